@@ -139,7 +139,7 @@ async def test_the_calls_of_a_deleted_replica_are_sent_to_the_leader(clock):
     async with started(clock) as nodes:
         former = follower(nodes)
         nodes.drops = lambda sender, receiver: receiver is former
-        former.group().replica._election_at = float("inf")
+        former.group().replica._timer.due_at = float("inf")
         reading = asyncio.create_task(former.call(get()))
         await nodes.move(sorted(nodes.keys() - {former.record.id}))
         await nodes.until(lambda: former.others.forwarded, within_s=1.0)

@@ -212,6 +212,14 @@ class Script:
         for number in words:
             self.group.members[int(number)].crash()
 
+    def suspect(self, words: list[str]) -> None:
+        """End the connections of some replicas to another one: `2 3 -> 1`."""
+        *numbers, _, lost = words
+        connected = [number for number, member in self.group.members.items() if member.replica is not None]
+        for member in (self.group.members[int(number)] for number in numbers):
+            member.up.suspect(int(lost), connected, 0, self.group.now)
+            member.iterate(self.group.now)
+
     def restart(self, words: list[str]) -> list[str]:
         for number in words:
             self.group.members[int(number)].start(self.group.now)
@@ -265,6 +273,7 @@ _COMMANDS: dict[str, Callable[[Script, list[str]], list[str] | None]] = {
     "fill": Script.fill,
     "read": Script.read,
     "transfer": Script.transfer,
+    "suspect": Script.suspect,
     "learners": Script.add_learners,
     "seal": Script.seal,
     "pause": Script.pause,

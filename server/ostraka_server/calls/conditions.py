@@ -52,6 +52,7 @@ class Condition(Enum):
     NO_LEADER = Status.UNAVAILABLE, Reason.NO_LEADER, 100
     NO_READ_INDEX = Status.UNAVAILABLE, Reason.NO_LEADER
     CONNECTION_LOST = Status.UNAVAILABLE, Reason.NO_LEADER, 100
+    LEADER_LOST = Status.UNAVAILABLE, Reason.NO_LEADER, 10  # The retry waits in a gateway for the next leader.
     REPLICA_REBUILT = Status.UNAVAILABLE, Reason.NO_LEADER, 100
     DISK_HUNG = Status.UNAVAILABLE, Reason.NO_LEADER, 100
 

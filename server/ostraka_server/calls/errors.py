@@ -199,7 +199,7 @@ def connection_lost(node: str, *, surely_not_done: bool) -> Reply:
     """Build the error for a call that was forwarded to the leader `node` over a connection that was then lost."""
     outcome = "the request had no effect" if surely_not_done else "whether the write took effect is unknown"
     message = f"the connection to the leader, node {node}, was lost; {outcome}"
-    return Condition.CONNECTION_LOST.reply(message, surely_not_done=surely_not_done)
+    return Condition.LEADER_LOST.reply(message, surely_not_done=surely_not_done)
 
 
 def outcome_unknown(shard: int) -> Reply:

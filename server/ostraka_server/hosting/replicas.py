@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 from random import Random
 
@@ -179,6 +179,11 @@ class Replicas:
     def receive(self, sender: NodeRecord, messages: Iterable[bytes]) -> None:
         """Handle replica messages from the node that has identified itself as `sender` on its connection."""
         self.driver.receive(sender, messages)
+
+    def suspect(self, lost: str, connected: Collection[str]) -> None:
+        """Replace the leaders on a node whose process has probably died. See `Peers.loss_listeners`."""
+        for group in self.groups.values():
+            group.suspect(lost, connected)
 
     async def open(self) -> None:
         """Open the system group and this node's shards. Raises StoreError if a store cannot be opened."""

@@ -351,6 +351,7 @@ class Node:
         await replicas.open()
         self._system = replicas.groups[SYSTEM_GROUP]
         await self.access.open(replicas.hosted[SYSTEM_GROUP])
+        self.peers.loss_listeners.append(replicas.suspect)
         deliver = partial(self.remote.receive, replicas.receive)
         self.handshake.serve(replicas.log, replicas.groups.values(), deliver)
         return replicas

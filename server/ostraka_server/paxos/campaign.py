@@ -11,6 +11,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from enum import Enum, auto
 
+from ostraka_server.paxos.acceptor import AHEAD_ENTRIES_MAX
 from ostraka_server.paxos.messages import Promise
 from ostraka_server.values import Ballot, ReplicaId
 
@@ -46,3 +47,14 @@ class Campaign:
         """Return the promising replica with the longest decided prefix, and the end of that prefix."""
         replica = max(self.promises, key=lambda each: (self.promises[each].decided_through, each))
         return replica, self.promises[replica].decided_through
+
+
+def is_within_bounds(promise: Promise) -> bool:
+    """Return whether a correct replica could have reported the slots in this promise.
+
+    Accepted entries are close above the decided prefix. After a restart that lost the end of the prefix, they may reach
+    further, but without gaps.
+    """
+    slots = [each.slot for each in promise.accepted] + [each.slot for each in promise.faulty]
+    bound = promise.decided_through + len(slots) + AHEAD_ENTRIES_MAX
+    return all(promise.decided_through < slot <= bound for slot in slots)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from math import inf
 
+from ostraka_server.paxos.messages import Decided
 from ostraka_server.values import ReplicaId
 
 
@@ -72,3 +73,9 @@ class CatchUp:
         self._asked = None
         self.deadline = now
         return True
+
+
+def is_gapless(batch: Decided) -> bool:
+    """Return whether a batch has consecutive slots from its first one, all within its sender's decided prefix."""
+    slots = range(batch.first, batch.first + len(batch.entries))
+    return [entry.slot for entry in batch.entries] == list(slots) and slots.stop <= batch.decided_through + 1

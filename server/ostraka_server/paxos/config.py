@@ -19,7 +19,7 @@ class PaxosConfig:
 
     A follower starts an election after one to two timeouts without a message from the leader. A leader steps down after
     one timeout without responses from a quorum. A voter that has heard from its leader within one timeout grants no
-    pre-vote.
+    pre-vote, unless its connections to that leader have ended.
     """
 
     window_entries: int = 64
@@ -40,8 +40,8 @@ class PaxosConfig:
         return max(self.heartbeat_s, self.election_timeout_s / 3)
 
     @property
-    def first_election_step_s(self) -> float:
-        """In a new epoch, how much later each voter starts an election than the voter that is ranked before it."""
+    def election_step_s(self) -> float:
+        """In a new epoch or a succession, how much later each voter starts an election than the one before it."""
         return self.heartbeat_s / 2
 
     @property

@@ -8,7 +8,8 @@ Rule 3: The rounds of an epoch are above those of all earlier epochs. Rounds see
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable, Sequence
+from typing import NamedTuple
 
 from ostraka_server.epochs import Configuration, round_before
 from ostraka_server.paxos.quorum import majority
@@ -16,6 +17,14 @@ from ostraka_server.values import Ballot, ReplicaId
 
 ROUND_MAX = 1 << 62
 """The highest valid round of a ballot. Messages above it are ignored, because an election adds only one round."""
+
+
+class Succession(NamedTuple):
+    """The order in which the remaining voters try to replace a lost leader."""
+
+    order: Sequence[ReplicaId]
+    rank: int
+    """How many voters should start an election before this one. Those without a connection do not count."""
 
 
 class Epoch:
@@ -72,6 +81,20 @@ class Epoch:
     def election_rank(self, former_leader: ReplicaId) -> int:
         """Return how many voters should try to win the epoch's first election before this one."""
         return sorted(self.voters, key=lambda voter: (voter != former_leader, voter)).index(self._replica)
+
+    def succession(self, lost: ReplicaId, connected: Collection[ReplicaId], rotation: int) -> Succession | None:
+        """Return the order in which the voters try to replace a lost leader, or None if this replica takes no part.
+
+        `connected` has the replicas whose connections are intact. If they are no quorum with this one, the network has
+        probably failed, and not the leader. `rotation` varies the order, and must be the same on all replicas.
+        """
+        others = sorted(self.voters - {lost})
+        if self._replica not in others:
+            return None
+        first = rotation % len(others)
+        order = others[first:] + others[:first]
+        available = [each for each in order if each == self._replica or each in connected]
+        return Succession(order, available.index(self._replica)) if len(available) >= self.quorum else None
 
     def _assign_roles(self) -> None:
         self.voters = frozenset(self.configuration.voters)

@@ -10,16 +10,16 @@ messages, and changes roles and epochs. The rules of each role are in the compon
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
-from math import inf
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import TYPE_CHECKING, Any
 
 from ostraka_server.epochs import FIRST_EPOCH, Configuration, next_configuration, recovery_ballot
-from ostraka_server.paxos.acceptor import AHEAD_ENTRIES_MAX, Acceptor, Durable
+from ostraka_server.paxos.acceptor import Acceptor, Durable
 from ostraka_server.paxos.adoption import adopt, open_slots
-from ostraka_server.paxos.campaign import Campaign, Phase
-from ostraka_server.paxos.catchup import CatchUp
+from ostraka_server.paxos.campaign import Campaign, Phase, is_within_bounds
+from ostraka_server.paxos.catchup import CatchUp, is_gapless
 from ostraka_server.paxos.config import PaxosConfig
+from ostraka_server.paxos.election_timer import ElectionTimer
 from ostraka_server.paxos.epoch import ROUND_MAX, Epoch
 from ostraka_server.paxos.leadership import Leadership
 from ostraka_server.paxos.messages import (
@@ -67,7 +67,6 @@ class Replica:
         self.elections = 0
         self.may_lead = True
         """False from the loss of this replica's state machine until a snapshot is installed."""
-        self._random = random
         self._epoch = Epoch(replica, configuration, durable.promised)
         self.acceptor = Acceptor(durable)
         self.catchup = CatchUp(config.heartbeat_s, config.election_timeout_s)
@@ -75,9 +74,8 @@ class Replica:
         self.leadership: Leadership | None = None
         """The leader's state, or None if this replica is not the leader."""
         self._leader: ReplicaId | None = None
-        self._leader_heard_at = self._hurry_until = -inf
+        self._timer = ElectionTimer(config, random, now)
         self._ready = Ready()
-        self._restart_election_timer(now)
         if self.epoch > max(durable.promised.epoch, FIRST_EPOCH):
             self.acceptor.enter(self._epoch.opening, self._ready)
 
@@ -166,7 +164,7 @@ class Replica:
     @property
     def deadline(self) -> float:
         """The next time at which `tick` has work to do."""
-        own = self.leadership.heartbeat_at if self.leadership else self._election_at
+        own = self.leadership.heartbeat_at if self.leadership else self._timer.due_at
         return own if self.acceptor.is_sealed else min(own, self.catchup.deadline)
 
     # Input
@@ -189,7 +187,7 @@ class Replica:
         """Run the election, heartbeat and catch-up timers. Calling it early is harmless."""
         lead = self.leadership
         if lead is None:
-            if now >= self._election_at:
+            if now >= self._timer.due_at:
                 self._start_pre_vote(now)
         elif lead.has_active_quorum(now):
             lead.tick(now, self._ready)
@@ -207,8 +205,7 @@ class Replica:
         known = (self._leader, self.ballot, self.acceptor.promised_durably, self.decided_through)
         if self._campaign is not None or known != (sender, message.ballot, message.ballot, message.decided_through):
             return None
-        self._leader_heard_at = now
-        self._election_at = now + self._election_timeout_s
+        self._timer.hear_leader(now)
         return HeartbeatAck(message.ballot, message.nonce, message.decided_through)
 
     def receive_idle_ack(self, sender: ReplicaId, ack: HeartbeatAck, now: float) -> bool:
@@ -256,6 +253,13 @@ class Replica:
         if self._leader is None and (self._campaign is None or self._campaign.phase is Phase.PRE_VOTING):
             self._start_pre_vote(now)
 
+    def suspect(self, lost: ReplicaId, connected: Collection[ReplicaId], rotation: int, now: float) -> None:
+        """Replace the leader early if it is `lost`, whose connections have ended. See `Epoch.succession`."""
+        if lost == self.ballot.replica and (succession := self._epoch.succession(lost, connected, rotation)):
+            self._leader = None
+            for sender, request in self._timer.begin_succession(succession, now):
+                self._on_pre_prepare(sender, request, now)
+
     def resign(self, now: float) -> None:
         """Step down and stay out of elections until `may_lead` is set again, because no entries can be applied."""
         self.may_lead = False
@@ -292,8 +296,7 @@ class Replica:
         That epoch has no voters. The replica's log therefore stays as it is until `force` or a snapshot changes it.
         """
         if epoch > self.epoch:
-            self._abandon_ballot(now)
-            self._leader, self._leader_heard_at = None, -inf
+            self._abandon_leader(now)
             self._epoch.skip_to(epoch)
             self.acceptor.enter(recovery_ballot(epoch), self._ready)
 
@@ -404,13 +407,11 @@ class Replica:
     def _enter_epoch(self, now: float) -> None:
         """Promise the new epoch. Its voters start elections one after another, beginning with the former leader."""
         former_leader = self.ballot.replica
-        self._abandon_ballot(now)
-        self._leader, self._leader_heard_at = None, -inf
+        self._abandon_leader(now)
         self.acceptor.enter(self._epoch.opening, self._ready)
-        self._restart_election_timer(now)
+        self._timer.restart(now)
         if self.is_voter:
-            self._election_at = now + self._epoch.election_rank(former_leader) * self.config.first_election_step_s
-            self._hurry_until = self._election_at + self.config.election_timeout_s
+            self._timer.begin_epoch(self._epoch.election_rank(former_leader), now)
 
     @property
     def _may_campaign(self) -> bool:
@@ -455,8 +456,7 @@ class Replica:
         self._follow(ballot, now)
         self._campaign = None
         self._leader = leader
-        self._leader_heard_at = now
-        self._election_at = now + self._election_timeout_s
+        self._timer.hear_leader(now)
 
     def _mark_decided(self, leader: ReplicaId, ballot: Ballot, through: int, now: float) -> None:
         if not self.acceptor.mark_decided(ballot, through, self._ready):
@@ -478,10 +478,9 @@ class Replica:
             return self._ignore("a leader learns from nobody")
         if self.is_frozen:
             return self._ignore("frozen by a recovery")
-        slots = [entry.slot for entry in message.entries]
-        if not slots or message.first > self.decided_through + 1 or self.acceptor.is_sealed:
+        if not message.entries or message.first > self.decided_through + 1 or self.acceptor.is_sealed:
             return self._ignore("decided entries of no use")
-        if slots != list(range(message.first, message.first + len(slots))) or slots[-1] > message.decided_through:
+        if not is_gapless(message):
             return self._ignore("decided entries with a gap")
         entries = self.acceptor.up_to_seal(message.entries, self.epoch)
         if any(entry.ballot.epoch > self.epoch or entry.ballot.round > ROUND_MAX for entry in entries):
@@ -503,7 +502,7 @@ class Replica:
         if self.acceptor.is_sealed:
             self._on_sealed(now)
         elif (campaign := self._campaign) is not None and campaign.phase is Phase.RECOVERING:
-            self._restart_election_timer(now)
+            self._timer.restart(now)
             self._recover(campaign, now)
 
     # Elections: pre-vote, prepare, collecting promises, and recovering entries that may have been chosen
@@ -511,13 +510,13 @@ class Replica:
     def _start_pre_vote(self, now: float) -> None:
         """Start a pre-vote, which asks whether a quorum would promise a higher ballot."""
         self._leader = None
-        self._restart_election_timer(now)
+        self._timer.restart(now)
         if not self._may_campaign:
             if self.epoch > FIRST_EPOCH or not self.is_voter or self._needs_learners:  # Older releases get no probe.
                 self._probe()
             return
-        if now < self._hurry_until and self.ballot == self._epoch.opening:  # Other voters may still be entering.
-            self._election_at = now + self.config.first_election_retry_s
+        if self.ballot == self._epoch.opening:
+            self._timer.repeat_while_entering(now)
         ballot = Ballot(self.epoch, self._epoch.highest_round + 1, self.id)
         self._campaign = Campaign(ballot, self.quorum)
         for other in self.others:
@@ -526,9 +525,12 @@ class Replica:
             self._prepare(now)
 
     def _on_pre_prepare(self, sender: ReplicaId, message: PrePrepare, now: float) -> None:
-        hears_leader = self.leads or now - self._leader_heard_at < self.config.election_timeout_s
-        lag = self.decided_through - message.decided_through
-        granted = message.ballot > self.ballot and not hears_leader and lag <= self.config.election_lag_entries
+        lag, lag_max = self.decided_through - message.decided_through, self.config.election_lag_entries
+        is_eligible = message.ballot > self.ballot and not self.leads and lag <= lag_max
+        granted = is_eligible and self._timer.allows(sender, message, self._campaign if -lag <= lag_max else None, now)
+        if granted and self._timer.is_in_succession(now):
+            self._campaign = None
+            self._timer.restart(now)
         self._before_sync(sender, PrePromise(message.ballot, granted, self.ballot, self.decided_through))
 
     def _on_pre_promise(self, sender: ReplicaId, message: PrePromise, now: float) -> None:
@@ -550,7 +552,7 @@ class Replica:
         self._epoch.note_round(ballot)
         self._campaign = Campaign(ballot, self.quorum, Phase.PREPARING)
         self._leader = None
-        self._restart_election_timer(now)
+        self._timer.restart(now)
         self.acceptor.promise(ballot, self._ready)
         for voter in (self.id, *self.others):
             self._after_sync(voter, Prepare(ballot, self.decided_through + 1))
@@ -567,11 +569,7 @@ class Replica:
         campaign = self._campaign
         if campaign is None or campaign.phase is Phase.PRE_VOTING or message.ballot != campaign.ballot:
             return self._ignore("late promise")
-        # Accepted entries are close above the decided prefix. After a restart that lost the end of the prefix, they may
-        # reach further, but without gaps.
-        slots = [each.slot for each in message.accepted] + [each.slot for each in message.faulty]
-        bound = message.decided_through + len(slots) + AHEAD_ENTRIES_MAX
-        if any(not message.decided_through < slot <= bound for slot in slots):
+        if not is_within_bounds(message):
             return self._ignore("promise out of bounds")
         if campaign.promised(sender, message):
             campaign.phase = Phase.RECOVERING
@@ -606,10 +604,6 @@ class Replica:
         if not self._may_campaign:
             return self._ignore("take-over by one that may not lead")
         self._prepare(now)
-
-    def _restart_election_timer(self, now: float) -> None:
-        self._election_timeout_s = self.config.election_timeout_s * (1 + self._random.random())
-        self._election_at = now + self._election_timeout_s
 
     # Leader
 
@@ -654,19 +648,17 @@ class Replica:
             self._step_down(now)
         elif campaign is not None and message.ballot == campaign.ballot < message.promised:
             self._campaign = None
-            self._restart_election_timer(now)
+            self._timer.restart(now)
         else:
             self._ignore("late nack")
 
     def _follow(self, ballot: Ballot, now: float) -> None:
-        """Promise `ballot`, and abandon any leadership or election under a lower one."""
+        """Promise `ballot`, and abandon any leadership or election that began under a lower promise."""
         if self.leadership is not None and self.leadership.ballot < ballot:
             self._step_down(now)
-        if self._campaign is not None and self._campaign.ballot < ballot:
-            self._campaign = None
         if ballot > self.ballot:
-            self._leader = None
-            self._restart_election_timer(now)
+            self._campaign = self._leader = None
+            self._timer.restart(now)
         self.acceptor.promise(ballot, self._ready)
 
     def _abandon_ballot(self, now: float) -> None:
@@ -675,11 +667,16 @@ class Replica:
         if self.leadership is not None:
             self._step_down(now)
 
+    def _abandon_leader(self, now: float) -> None:
+        self._abandon_ballot(now)
+        self._leader = None
+        self._timer.forget_leader()
+
     def _step_down(self, now: float) -> None:
         assert self.leadership is not None
         self._ready.failed_reads.extend(self.leadership.reads.abandon())
         self.leadership = self._leader = None
-        self._restart_election_timer(now)
+        self._timer.restart(now)
 
 
 _HANDLERS: dict[type, Callable[[Replica, ReplicaId, Any, float], None]] = {

@@ -93,6 +93,9 @@ class Owner(Protocol):
     bytes_sent: int
     bytes_received: int
 
+    def on_incoming(self, node: str) -> None:
+        """Handle a new connection from `node` whose Hello was accepted."""
+
 
 class _Connection(asyncio.Protocol, ABC):
     """One end of a connection, which reads and writes frames."""
@@ -282,6 +285,8 @@ class Incoming(_Connection):
         if is_probe:
             self._finish(Frame(hello=handler.hello()))
         elif not self._is_closing:
+            if self.peer is None:
+                self._owner.on_incoming(peer.name)
             self.peer, self.sends_reports = peer, hello.sends_reports
             if expects_response:
                 self.write(encode(Frame(hello=handler.hello())))

@@ -6,7 +6,7 @@ A connection that carries anything malformed is closed and opened again, without
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 
 from ostraka._shared.background import Background
 from ostraka.clock import Clock
@@ -48,6 +48,8 @@ class Peers:
         self.serve_unary = serve_unary
         self.report_listeners: list[Callable[[NodeRecord, Report], None]] = []
         """Called with each report from a node whose handshake was accepted."""
+        self.loss_listeners: list[Callable[[str, Collection[str]], None]] = []
+        """Called with a node whose process has probably died, and with the nodes whose connections are intact."""
         self.incoming: dict[Incoming, None] = {}  # A set would have no deterministic order.
         self.refused = 0
         self.log_limiter = LogLimiter(clock)
@@ -62,7 +64,7 @@ class Peers:
         self._links: dict[str, Outgoing] = {}
         self._listener: Listener | None = None
         self._background = Background()
-        self._dialers: dict[str, asyncio.Task[None]] = {}
+        self._dialers: dict[str, tuple[Dialer, asyncio.Task[None]]] = {}
         self._is_connecting = False
 
     async def listen(self, address: Address) -> Address:
@@ -85,11 +87,18 @@ class Peers:
             peer = link.peer if (link := self._links.get(node)) is not None else None
             if node not in self._addresses or (peer is not None and not self.handler.is_peer(peer)):
                 self._links.pop(node, None)
-                self._dialers.pop(node).cancel()
+                _, dialing = self._dialers.pop(node)
+                dialing.cancel()
         for node in self._addresses if self._is_connecting else ():
             if node not in self._dialers:
-                dialer = Dialer(node, self, self._sockets, self._addresses, self._links)
-                self._dialers[node] = self._background.start(dialer.run())
+                dialer = Dialer(node, self, self._sockets, self._addresses, self._links, self._on_unreachable)
+                self._dialers[node] = dialer, self._background.start(dialer.run())
+
+    def on_incoming(self, node: str) -> None:
+        """Dial a node soon that has just connected to this one, instead of waiting for the backoff to end."""
+        if node in self._dialers:
+            dialer, _ = self._dialers[node]
+            dialer.hurry()
 
     async def probe(self, address: Address) -> Frame:
         """Send a Hello to any node at `address`, and return its response. Raises OSError and PeerRejected."""
@@ -152,6 +161,13 @@ class Peers:
             self._listener.close()
         for incoming in tuple(self.incoming):
             incoming.close()
+
+    def _on_unreachable(self, node: str) -> None:
+        """Report a node as lost if its own connection has ended too. Otherwise its process is running."""
+        if not self.hears(node):
+            intact = {name for name, (dialer, _) in self._dialers.items() if dialer.is_steady}
+            for listener in self.loss_listeners:
+                listener(node, intact)
 
     def _link(self, node: str) -> Outgoing | None:
         """Return the connection to `node`, unless it might lead to another node with the same name."""

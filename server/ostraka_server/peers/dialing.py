@@ -1,14 +1,26 @@
-"""Opens connections: a lasting one to a peer, which is tried at all of its addresses in turn, or a single probe."""
+"""Opens connections: a lasting one to a peer, which is tried at all of its addresses in turn, or a single probe.
+
+The dialer also finds out whether the end of a connection means that the peer's process has died.
+
+Rule 1. When an established connection ends, the peer is dialed again immediately. If it responds, nothing is reported.
+Rule 2. The peer is reported as unreachable, once, if an attempt fails at least `GRACE_S` after the end, or if none has
+succeeded after `SILENCE_S`.
+Rule 3. A connection that ends within `FLAPPING_S` of the previous one counts as a failed attempt. It is not reported,
+and the backoff continues.
+"""
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import os
 import ssl
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
+from math import inf
 
-from ostraka._shared.waiting import Backoff, Retry, within
+from ostraka._shared.waiting import Backoff, within
+from ostraka.clock import Timer
 from ostraka_server.config import Address
 from ostraka_server.logging_setup import fields
 from ostraka_server.paxos.formation import PeerRejected
@@ -20,6 +32,17 @@ from ostraka_server.wire.replica_pb2 import Frame
 
 RECONNECT_BACKOFF = Backoff(0.05, 1.0)
 """It is used without jitter, because a peer has only one dialer on each other node."""
+
+GRACE_S = 0.04
+"""An attempt that fails sooner after the end of a connection proves nothing, because a proxy may be restarting. The
+second attempt is just later than this."""
+
+SILENCE_S = 0.4
+"""How long a peer may take to respond again after the end of a connection. It covers TCP, TLS and the Hello at a
+round-trip time of 120 ms."""
+
+FLAPPING_S = RECONNECT_BACKOFF.max_s
+"""A link is flapping if two of its connections end within this time."""
 
 RESPONSE_TIMEOUT_S = 5.0
 """How long a node may take to respond to a Hello."""
@@ -42,6 +65,7 @@ class Dialer:
         sockets: Sockets,
         addresses: Mapping[str, Sequence[Address]],
         links: dict[str, Outgoing],
+        on_unreachable: Callable[[str], None],
     ) -> None:
         """Create the dialer for `node`. It reads the live `addresses`, and keeps its open connection in `links`."""
         self._node = node
@@ -49,16 +73,52 @@ class Dialer:
         self._sockets = sockets
         self._addresses = addresses
         self._links = links
+        self._on_unreachable = on_unreachable
         self._last_used: Address | None = None
+        self._ended_at = -inf
+        """When the last established connection ended."""
+        self._suspicion: Timer | None = None
+        """The timer of rule 2, from the end of a connection until the peer is reported or found to be running."""
+        self._peer_is_up = asyncio.Event()
+
+    @property
+    def is_steady(self) -> bool:
+        """Whether there is a connection, and no earlier one ended together with a connection that is reported now."""
+        return self._node in self._links and self._owner.clock.now() > self._ended_at + SILENCE_S + GRACE_S
+
+    def hurry(self) -> None:
+        """Shorten the current pause between two attempts to its minimum, because the peer is known to be running."""
+        self._peer_is_up.set()
 
     async def run(self) -> None:
-        """Connect, and reconnect with exponential backoff whenever that fails or the connection is lost."""
-        retry = Retry(self._owner.clock, RECONNECT_BACKOFF)
-        while True:
-            is_persistent = RECONNECT_BACKOFF.pause_s(retry.failures + 1) == RECONNECT_BACKOFF.max_s
-            if await self._try_all(is_persistent=is_persistent):
-                retry.reset()
-            await retry.pause()
+        """Connect, and reconnect whenever the connection is lost. Failed attempts back off exponentially."""
+        clock, failures = self._owner.clock, 0
+        try:
+            while True:
+                self._peer_is_up.clear()
+                pause_s = RECONNECT_BACKOFF.pause_s(failures := failures + 1)
+                if await self._try_all(is_persistent=pause_s == RECONNECT_BACKOFF.max_s):
+                    failures, self._suspicion = 0, clock.call_at(clock.now() + SILENCE_S, self._report)
+                    continue
+                if (failed_at := clock.now()) >= self._ended_at + GRACE_S:
+                    self._report()
+                await clock.sleep(RECONNECT_BACKOFF.first_s)
+                if failures > 1:
+                    await within(clock, failed_at + pause_s, self._peer_is_up.wait())
+        finally:
+            self._end_suspicion()
+
+    def _report(self) -> None:
+        """Report a suspected peer, unless it has responded on a new connection."""
+        link = self._links.get(self._node)
+        if self._suspicion is not None and (link is None or link.peer is None):
+            self._on_unreachable(self._node)
+        self._end_suspicion()
+
+    def _end_suspicion(self) -> None:
+        if self._suspicion is not None:
+            self._suspicion.cancel()
+            self._suspicion = None
 
     async def _try_all(self, *, is_persistent: bool) -> bool:
         """Try each address once, starting with the last one that worked. Return True after a connection was used."""
@@ -85,7 +145,8 @@ class Dialer:
     async def _use(self, address: Address) -> None:
         """Connect, and return when the connection is lost.
 
-        Raises OSError or PeerRejected if no connection is made, or if the peer rejects it or closes it immediately.
+        Raises OSError or PeerRejected if no connection is made, if the peer rejects it or closes it immediately, or
+        if the link is flapping.
         """
         node, clock = self._node, self._owner.clock
         link = await self._sockets.connect(partial(Outgoing, self._owner, node, address), address)
@@ -103,11 +164,17 @@ class Dialer:
                 del self._links[node]
             link.close()
             link.rpc.close()
-        is_brief = clock.now() - made <= RECONNECT_BACKOFF.max_s
-        if isinstance(link.error, PeerRejected) or (is_brief and isinstance(link.error, ssl.SSLError)):
+        if isinstance(link.error, PeerRejected):
             raise link.error
-        if is_brief:
-            raise ConnectionRefusedError("the peer closed the connection immediately; its log may give the reason")
+        now = clock.now()
+        if link.peer is not None or now - made > FLAPPING_S:  # Older releases do not respond to a Hello.
+            self._end_suspicion()
+            previous, self._ended_at = self._ended_at, now
+            if now - previous > FLAPPING_S:
+                return
+        if isinstance(link.error, ssl.SSLError):
+            raise link.error
+        raise ConnectionRefusedError("the peer closed the connection immediately; its log may give the reason")
 
 
 async def probe(owner: Owner, sockets: Sockets, address: Address) -> Frame:

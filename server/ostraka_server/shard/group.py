@@ -6,9 +6,10 @@ done.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from math import inf
 from typing import Protocol
+from zlib import crc32
 
 from ostraka.clock import Clock, WallClock
 from ostraka.v1.common_pb2 import BOUNDED
@@ -256,6 +257,17 @@ class Group:
         """Start an election now if no leader is known."""
         self.replica.campaign_now(self._clock.now())
         self._host.wake()
+
+    def suspect(self, lost: str, connected: Collection[str]) -> None:
+        """Replace the leader early if it is on the node `lost`. The connections to `connected` are intact.
+
+        The group's number selects the first candidate, so that the shards of a failed node go to different nodes. It is
+        hashed, because successive splits of the last shard use only every second number.
+        """
+        if self.names.get(leader := self.replica.ballot.replica) == lost:
+            replicas = [replica for replica, node in self.names.items() if node in connected]
+            self.replica.suspect(leader, replicas, crc32(b"%d" % self.id), self._clock.now())
+            self._host.wake()
 
     # Epochs
 

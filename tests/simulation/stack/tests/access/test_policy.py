@@ -287,6 +287,8 @@ def test_a_node_that_was_down_while_access_control_was_turned_on_serves_no_clien
         await turn_on(cluster)
         assert (await cluster.client(token=ROOT).access.change(TURN_ON)).unconfirmed_nodes == [host.name]
         host.start()
+        # The node has also missed the first admin, so it knows nothing of access control until it reaches a peer.
+        await cluster.until(lambda: any(host.up.node.peers.hears(each.name) for each in cluster.nodes), 2.0)
         with pytest.raises(Unauthenticated):
             await cluster.client_through(host, timeout=20).get("a")
 

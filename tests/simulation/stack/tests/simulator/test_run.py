@@ -47,6 +47,8 @@ def test_no_leader_is_required_while_a_dead_leaders_heartbeats_still_arrive() ->
         cluster.wires.frames.conditions = Conditions(duplicate=1.0, straggle_s=10.0)
         await cluster.sleep(10.0)
         cluster.wires.calm()
+        for follower in cluster.followers:  # They must not notice the death by its connection resets.
+            follower.up.node.peers.loss_listeners.clear()
         cluster.must_lead.kill()
         died = cluster.now
         await healing_run(cluster)._serve(scene)

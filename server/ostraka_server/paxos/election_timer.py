@@ -1,0 +1,95 @@
+"""Decides when a replica starts an election, and until when it vouches for its leader by denying pre-votes.
+
+These times affect only liveness. No read, lease or lock relies on them.
+
+Rule 1: A replica starts an election after a random time of one to two election timeouts without a leader.
+Rule 2: It vouches for a leader for one election timeout after each message from it.
+Rule 3: The voters of a new epoch start one after another, and repeat their pre-votes while the others are entering.
+Rule 4: A voter that has lost its own connections to the leader stops vouching for it. A *succession* then lasts for one
+election timeout, in which the remaining voters start one after another, in an order that all of them compute alike.
+Rule 5: The voters notice such a loss at different times. A pre-vote that was denied since the leader's last message is
+therefore reconsidered when the succession begins, and no candidate has to repeat its request.
+Rule 6: In a succession, a voter that grants a pre-vote skips its own turn. A candidate grants one only to an earlier
+voter, and only until it has promised its own ballot. So if two requests cross, exactly one candidate yields.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from math import inf
+from typing import TYPE_CHECKING
+
+from ostraka_server.paxos.campaign import Campaign, Phase
+from ostraka_server.paxos.config import PaxosConfig
+from ostraka_server.paxos.epoch import Succession
+from ostraka_server.paxos.messages import PrePrepare
+from ostraka_server.values import ReplicaId
+
+if TYPE_CHECKING:
+    from random import Random
+
+
+class ElectionTimer:
+    """Schedules a replica's elections, and tracks its evidence about whether the leader is alive."""
+
+    def __init__(self, config: PaxosConfig, random: Random, now: float) -> None:
+        self._config = config
+        self._random = random
+        self._leader_heard_at = self._entering_until = self._succession_until = -inf
+        self._order: Sequence[ReplicaId] = ()
+        self._denied: dict[ReplicaId, tuple[PrePrepare, float]] = {}
+        self.restart(now)
+
+    def restart(self, now: float) -> None:
+        """Wait for a new random timeout. `due_at` is the time at which the replica starts a pre-vote."""
+        self._timeout_s = self._config.election_timeout_s * (1 + self._random.random())
+        self.due_at = now + self._timeout_s
+
+    def hear_leader(self, now: float) -> None:
+        """Record a message from the leader."""
+        self._leader_heard_at = now
+        self.due_at = now + self._timeout_s
+
+    def forget_leader(self) -> None:
+        """Stop vouching for the leader, and end any succession."""
+        self._leader_heard_at = self._succession_until = -inf
+
+    def allows(self, candidate: ReplicaId, request: PrePrepare, own: Campaign | None, now: float) -> bool:
+        """Return whether a pre-vote may be granted now. `own` is this replica's election, unless it cannot win."""
+        if self._vouches(now):
+            self._denied[candidate] = request, now
+            return False
+        if own is None or not self.is_in_succession(now):
+            return True
+        first = next((each for each in self._order if each in (candidate, own.ballot.replica)), None)
+        return own.phase is Phase.PRE_VOTING and first == candidate
+
+    def _vouches(self, now: float) -> bool:
+        return now - self._leader_heard_at < self._config.election_timeout_s
+
+    # A new epoch
+
+    def begin_epoch(self, rank: int, now: float) -> None:
+        """Schedule the first election of an epoch, in which `rank` voters start before this one."""
+        self.due_at = now + rank * self._config.election_step_s
+        self._entering_until = self.due_at + self._config.election_timeout_s
+
+    def repeat_while_entering(self, now: float) -> None:
+        """Schedule another pre-vote soon, if other voters may not have entered the epoch yet."""
+        if now < self._entering_until:
+            self.due_at = now + self._config.first_election_retry_s
+
+    # A lost leader
+
+    def begin_succession(self, succession: Succession, now: float) -> list[tuple[ReplicaId, PrePrepare]]:
+        """Stop vouching and schedule this replica's election. Return the pre-vote requests to reconsider."""
+        recent = {sender: request for sender, (request, at) in self._denied.items() if at >= self._leader_heard_at}
+        self._denied.clear()
+        self.forget_leader()
+        self._order, self._succession_until = succession.order, now + self._config.election_timeout_s
+        self.due_at = min(self.due_at, now + succession.rank * self._config.election_step_s)
+        return [(each, recent[each]) for each in succession.order if each in recent]
+
+    def is_in_succession(self, now: float) -> bool:
+        """Return whether the voters are replacing a leader to which they have lost their connections."""
+        return now < self._succession_until and not self._vouches(now)
