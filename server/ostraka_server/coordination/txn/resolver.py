@@ -2,7 +2,8 @@
 
 The anchor is the shard that decides a transaction. Its leader resolves what it has committed, by making the other
 shards apply their parts. The leader of any other shard asks the anchor about parts that have been staged (prepared) for
-too long. Every step is idempotent, and the next scan repeats a step that has failed.
+too long, or whose resolution may have been lost with a leader. Every step is idempotent, and the next scan repeats a
+step that has failed.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from ostraka._shared.background import Background
+from ostraka._shared.waiting import within
 from ostraka.clock import Clock
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.transaction_pb2 import Attempt, ForgetRequest, OutcomeRequest, ResolveRequest, Staged
@@ -23,7 +25,7 @@ from ostraka_server.machine.txn.staging import Stage, name_of
 from ostraka_server.shard.group import Group
 
 SCAN_INTERVAL_S = 0.25
-"""The interval between scans for unfinished transactions."""
+"""The interval between scans for unfinished transactions. Each change of a leader also starts a scan."""
 
 ORPHANED_S = 1.0
 """How long a transaction may stay prepared in a shard before that shard asks the deciding shard for the outcome."""
@@ -74,24 +76,36 @@ class Resolver:
 
     async def run(self) -> None:
         """Scan the shards that this node leads for unfinished transactions, until cancelled."""
+        has_changed = asyncio.Event()
+        self._shards.table.subscribe(lambda _: has_changed.set())
         while True:
-            await self._clock.sleep(SCAN_INTERVAL_S)
-            now, first_seen = self._clock.now(), {}
-            for group in self._led_groups():
-                if not group.replica.serving:
-                    continue
-                staging, key_range = group.machine.staging, group.machine.key_range
-                if key_range.split_slot == group.machine.applied_slot:
-                    # The first entry after a split drops the other shard's transaction records.
-                    group.proposer.propose_empty()
-                for name, commit in list(staging.commits.items()):
-                    first_seen[name] = self._first_seen.get(name, now)
-                    self.commit(commit.attempt, commit.staged)
-                for name, stage in list(staging.stages.items()):
-                    first_seen[name] = self._first_seen.get(name, now)
-                    if now - first_seen[name] >= ORPHANED_S:
-                        self._start_once(name, self._recover(stage, Slice(*key_range.range)))
-            self._first_seen = first_seen
+            await within(self._clock, self._clock.now() + SCAN_INTERVAL_S, has_changed.wait())
+            has_changed.clear()
+            self._scan()
+
+    def _scan(self) -> None:
+        now, first_seen = self._clock.now(), {}
+        for group in self._led_groups():
+            if not group.replica.serving:
+                continue
+            staging, key_range = group.machine.staging, group.machine.key_range
+            if key_range.split_slot == group.machine.applied_slot:
+                # The first entry after a split drops the other shard's transaction records.
+                group.proposer.propose_empty()
+            for name, commit in list(staging.commits.items()):
+                first_seen[name] = self._first_seen.get(name, now)
+                self.commit(commit.attempt, commit.staged)
+            for name, stage in list(staging.stages.items()):
+                first_seen[name] = self._first_seen.get(name, now)
+                if now - first_seen[name] >= ORPHANED_S or self._has_lost_a_leader(stage, group):
+                    self._start_once(name, self._recover(stage, Slice(*key_range.range)))
+        self._first_seen = first_seen
+
+    def _has_lost_a_leader(self, stage: Stage, group: Group) -> bool:
+        """Return whether a part was staged under an earlier leader of `group`, or its coordinator no longer leads."""
+        leadership, coordinator = group.replica.leadership, group.names.get(stage.attempt.replica)
+        is_inherited = leadership is not None and stage.slot < leadership.barrier
+        return is_inherited or self._shards.table.leader_of(stage.attempt.group) != coordinator
 
     def unfinished(self) -> list[UnfinishedTransaction]:
         """List the unfinished cross-shard transactions in the shards that this node leads, oldest first."""
