@@ -8,7 +8,7 @@ them.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from enum import Enum
 from functools import partial
 from math import inf
@@ -118,6 +118,10 @@ class Life:
         """Handle an operator's request to transfer leadership to `target`."""
         self._handle("clients", self._transfer, target)
 
+    def suspect(self, lost: int, connected: Collection[int]) -> None:
+        """Handle the end of the connections to the host `lost`."""
+        self._handle(lost, self._suspect, lost, connected)
+
     def pause(self) -> None:
         """Stop handling events until `resume`. A sync in flight continues."""
         self._inbox.pause()
@@ -191,6 +195,11 @@ class Life:
         if self.replica.transfer(target, self._clock.now()):
             self._trace.count(Fault.TRANSFER)
             self._note(f"hands over to {target}")
+        self._iterate()
+
+    def _suspect(self, lost: int, connected: Collection[int]) -> None:
+        self._note(f"loses its connections to {lost}")
+        self.replica.suspect(lost, connected, self._world.plan.seed, self._clock.now())
         self._iterate()
 
     # Time

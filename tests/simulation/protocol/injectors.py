@@ -38,8 +38,10 @@ class Injectors:
             Fault.ASYMMETRIC: self._asymmetric,
             Fault.RING: self._ring,
             Fault.FLICKER: self._flicker,
+            Fault.RESET: self._reset,
             Fault.CLOG: self._clog,
             Fault.CRASH: self._crash,
+            Fault.SILENT_CRASH: self._crash_silently,
             Fault.CRASH_ALL: self._crash_all,
             Fault.CRASH_AT_BOUNDARY: self._crash_at_boundary,
             Fault.PAUSE: self._pause,
@@ -149,11 +151,33 @@ class Injectors:
             self._fired(Fault.CLOG)
             self._network.clog(links, self._world.timeline.now + _lasting(random))
 
+    def _reset(self, random: Random) -> None:
+        """Tell some hosts that their connections to the target have ended, although it keeps running."""
+        self._fired(Fault.RESET)
+        hosts = random.sample(self._hosts, random.randint(1, len(self._hosts)))
+        self._report_loss(self._target(random), hosts, random)
+
+    def _report_loss(self, lost: Host, hosts: Iterable[Host], random: Random) -> None:
+        """Let each of `hosts` notice the loss after its own delay, possibly before the last messages have arrived."""
+
+        def report(host: Host) -> None:
+            if host.life is not None and host is not lost and not self._calm:
+                host.life.suspect(lost.me, [each.me for each in self._hosts if each.life is not None])
+
+        for host in hosts:
+            self._world.timeline.after(random.choice((0.005, 0.2)) * random.random(), partial(report, host))
+
     # Replicas
 
     def _crash(self, random: Random) -> None:
-        if self._down(self._target(random), random):
+        """Kill a process, whose peers notice that its connections have ended."""
+        if self._down(host := self._target(random), random):
             self._fired(Fault.CRASH)
+            self._report_loss(host, self._hosts, random)
+
+    def _crash_silently(self, random: Random) -> None:
+        if self._down(self._target(random), random):
+            self._fired(Fault.SILENT_CRASH)
 
     def _crash_all(self, random: Random) -> None:
         were_up = [self._down(host, random) for host in self._hosts]

@@ -15,8 +15,8 @@ LASTING = frozenset({Fault.LOSS, Fault.DELAY, Fault.REORDER, Fault.DUPLICATE, Fa
 """The conditions that hold for the whole run. The other faults are injected at specific times."""
 
 SUDDEN = frozenset({
-    Fault.FLICKER, Fault.REPLAY, Fault.PARTITION, Fault.ASYMMETRIC, Fault.RING, Fault.CLOG,
-    Fault.CRASH, Fault.CRASH_ALL, Fault.CRASH_AT_BOUNDARY, Fault.PAUSE, Fault.DRIFT, Fault.JUMP,
+    Fault.FLICKER, Fault.REPLAY, Fault.PARTITION, Fault.ASYMMETRIC, Fault.RING, Fault.RESET, Fault.CLOG,
+    Fault.CRASH, Fault.SILENT_CRASH, Fault.CRASH_ALL, Fault.CRASH_AT_BOUNDARY, Fault.PAUSE, Fault.DRIFT, Fault.JUMP,
     Fault.SLOW_SYNC, Fault.TRANSFER, Fault.DECAY, Fault.LOST_STORE,
     Fault.MEMBERSHIP, Fault.LEARNER, Fault.WIPED_DISK,
 })  # fmt: skip

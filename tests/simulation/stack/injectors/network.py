@@ -23,6 +23,7 @@ class NetworkInjectors:
             Fault.PARTITION: self._partition,
             Fault.ASYMMETRIC: self._asymmetric,
             Fault.RING: self._ring,
+            Fault.RESET: self._reset,
             Fault.FLICKER: self._flicker,
             Fault.CLOG: self._clog,
         }
@@ -57,6 +58,17 @@ class NetworkInjectors:
         if len(order) > 3:
             near.add(frozenset((order[-1], order[0])))
         self._cut(Fault.RING, random, (link for link in self._scene.links() if frozenset(link) not in near))
+
+    def _reset(self, random: Random) -> None:
+        """Reset the connections of one or all of a running node's links, which sometimes stay down for a while."""
+        target = self._scene.target(random).number
+        links = [link for link in self._scene.links() if target in link]
+        if links and random.random() < 0.7:
+            links = [link := random.choice(links), link[::-1]]
+        if self._wires.reset(links):
+            self._scene.fired(Fault.RESET)
+            if random.random() < 0.5:
+                self._wires.cut(links, lasting(random))
 
     def _cut(self, fault: Fault, random: Random, links: Iterable[Link]) -> None:
         cut = tuple(links)

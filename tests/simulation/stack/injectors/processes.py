@@ -26,6 +26,7 @@ class ProcessInjectors:
         self._trace = scene.cluster.trace
         self.by_fault: Mapping[Fault, Injector] = {
             Fault.CRASH: self._crash,
+            Fault.SILENT_CRASH: self._crash_silently,
             Fault.CRASH_ALL: self._crash_all,
             Fault.CRASH_AT_BOUNDARY: self._arm_crash,
             Fault.PAUSE: self._pause,
@@ -50,6 +51,14 @@ class ProcessInjectors:
         host = self._scene.target(random)
         if self._scene.may_end(host):
             self._scene.fired(Fault.CRASH)
+            self._scene.down(host, random)
+
+    def _crash_silently(self, random: Random) -> None:
+        """Take a machine off the network as it crashes, so that no reset tells its peers and clients."""
+        host, cluster = self._scene.target(random), self._scene.cluster
+        if self._scene.may_end(host):
+            self._scene.fired(Fault.SILENT_CRASH)
+            cluster.cut_off([host], lasting(random), clients_too=True)
             self._scene.down(host, random)
 
     def _crash_all(self, random: Random) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from random import Random
 from typing import Protocol
 
@@ -14,7 +14,7 @@ from tests.simulation.faults import Fault
 from tests.simulation.network import FLICKER_LOSS, Conditions, Network
 from tests.simulation.recorder import Link
 from tests.simulation.stack.simulator.process import Process
-from tests.simulation.stack.simulator.sockets import Letter, SimulatedListener
+from tests.simulation.stack.simulator.sockets import End, Letter, SimulatedListener
 from tests.simulation.stack.simulator.storage import Interrupted
 from tests.simulation.stack.simulator.streams import ExchangeContext, UnaryContext
 from tests.simulation.stack.simulator.tcp import Lines
@@ -159,6 +159,14 @@ class Wires:
         """Break a dead process's connections. Its operating system resets them, unless `silently` is true."""
         for connection in tuple(self.connections):
             connection.process_died(process, silently=silently)
+
+    def reset(self, links: Collection[Link]) -> int:
+        """Reset the replica connections between these pairs of hosts, as a proxy would. Return the number of ends."""
+        ends = [each for each in self.connections if isinstance(each, End)]
+        ends = [each for each in ends if each.link in links or each.link[::-1] in links]
+        for end in ends:
+            end.process.happen("reset", end.abort)
+        return len(ends)
 
     def host_died(self, number: int) -> None:
         """Break all connections to a host that has restarted or has been silent for too long."""

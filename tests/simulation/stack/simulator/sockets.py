@@ -11,6 +11,7 @@ from ostraka_server.commands.table import SPECS
 from ostraka_server.config import Address
 from ostraka_server.peers.frames import FrameReader
 from ostraka_server.peers.sockets import CONNECT_TIMEOUT_S, UNACKNOWLEDGED_MAX_MS, Listener
+from tests.simulation.recorder import Link
 from tests.simulation.stack.simulator.message_text import describe
 from tests.simulation.stack.simulator.process import Process, resolve
 from tests.simulation.stack.simulator.storage import Interrupted
@@ -48,6 +49,11 @@ class End(asyncio.Transport):
         self._over = False
         wires.connections[self] = None
         protocol.connection_made(self)
+
+    @property
+    def link(self) -> Link:
+        """The numbers of this end's host and of the other one."""
+        return self._line.link
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
         if self._over or not self.process.alive or self._host.boundary("before sending"):
