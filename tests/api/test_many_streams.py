@@ -6,6 +6,7 @@ import asyncio
 import gc
 from collections import Counter
 from contextlib import asynccontextmanager
+from functools import partial
 from types import FrameType, SimpleNamespace
 
 import pytest
@@ -15,7 +16,8 @@ from ostraka.v1.watch_pb2 import WatchRequest
 from ostraka_server.api.v1.watch_service import WatchService
 from ostraka_server.calls.intake import Intake
 from ostraka_server.config import Limits
-from ostraka_server.node.garbage import CHECK_INTERVAL_S, STREAMS_PER_COLLECTION, StreamAging
+from ostraka_server.node.garbage import INTERVAL_S, MANY_STREAMS, StreamAging
+from ostraka_server.status.problems import ProblemMonitor
 from tests.api.etcd.http.client import b64, chunk, request
 from tests.api.etcd.http.json_node import JsonNode
 from tests.rigs.clocks import VirtualClock, virtual_time
@@ -93,13 +95,27 @@ async def test_one_change_reaches_many_watches_over_several_iterations(clock: Vi
 
 
 @virtual_time
-async def test_young_objects_are_collected_only_after_many_streams_have_started(clock, monkeypatch) -> None:
-    collected, started = [], STREAMS_PER_COLLECTION - 1
+async def test_young_objects_are_collected_only_while_many_streams_are_open(clock, monkeypatch) -> None:
+    collected, streams = [], MANY_STREAMS - 1
     monkeypatch.setattr("ostraka_server.node.garbage.gc", SimpleNamespace(collect=collected.append))
-    aging = StreamAging(clock, lambda: started)
-    await clock.sleep(3 * CHECK_INTERVAL_S)
+    aging = StreamAging(clock, lambda: streams)
+    await clock.sleep(2.5 * INTERVAL_S)
     assert collected == []
-    started += 1
-    await clock.sleep(3 * CHECK_INTERVAL_S)
-    assert collected == [1]
+    streams += 1
+    await clock.sleep(2 * INTERVAL_S)
     aging.close()
+    await clock.sleep(2 * INTERVAL_S)
+    assert collected == [1, 1]
+
+
+@virtual_time
+async def test_each_limit_that_is_reached_is_logged_once(clock, caplog) -> None:
+    monitor, rejections = ProblemMonitor("n1", clock), Counter[str]()
+    for setting in ("rpcs_max", "connections_max"):
+        monitor.watch_limit(setting, "clients", partial(rejections.__getitem__, setting))
+    running = asyncio.create_task(monitor.run())
+    for setting in ("rpcs_max", "rpcs_max", "connections_max"):
+        rejections[setting] += 1
+        await clock.sleep(3)
+    running.cancel()
+    assert ["limits.connections_max" in str(vars(record)) for record in caplog.records] == [False, True]

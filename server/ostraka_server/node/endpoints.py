@@ -7,6 +7,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from ostraka_server.api import PortTaken
+from ostraka_server.api.capacity import WAITING_METHODS
 from ostraka_server.api.grpc.channelz import channelz_server
 from ostraka_server.api.grpc.health import Health
 from ostraka_server.api.grpc.interceptor import RpcStats
@@ -93,11 +94,12 @@ class MachinePorts:
         etcd = None if self._etcd is None else self._etcd.grpc
         return sum(server.times_full() for server in (*self._servers.values(), etcd) if server is not None)
 
-    def _streams_started(self) -> int:
-        return sum(method.started for method in self._rpcs.values() if method.kind != "unary")
+    def _open_streams(self) -> int:
+        methods = (each for path, each in self._rpcs.items() if each.kind != "unary" or path in WAITING_METHODS)
+        return sum(each.started - each.handled.total() for each in methods)
 
     async def open(self) -> None:
-        self._aging = StreamAging(self._node.surroundings.clock, self._streams_started)
+        self._aging = StreamAging(self._node.surroundings.clock, self._open_streams)
         config, load = self._node.config, LoadService(self._load, self._node.surroundings.clock)
         bound: dict[str, Address] = {}
         for name, (front_end, address) in self._front_ends.items():
