@@ -41,6 +41,12 @@ def _watch_rows(cases: dict[str, str], *names: str) -> list[Row]:
     ]
 
 
+def _many_clients(case: str, label: str) -> Row:
+    event = f"{{{case}, event s}}" if "watch" in case else ""
+    costs = _cells(f"{case}, ", "kB:.0f", "idle CPU %:.0f")
+    return ("many-clients", label, *costs, event, *_cells(f"{case}, ", "reconnect s", "elections"))
+
+
 def _by_value_size(*names: str) -> list[Row]:
     return [("overload", f"{size:,}", *_cells(f"{size} bytes, ", *names)) for size in (128, 65_536, 1_000_000)]
 
@@ -254,6 +260,25 @@ TABLES = {
                 for callers, label in ((1, "1 caller"), (100, "100 callers"))
             ),
         ],
+    ),
+    "many-clients": Measurements(
+        (
+            "Each client has",
+            "Memory per client (kB):",
+            "Idle CPU (%):",
+            "Event (s):",
+            "Reconnection (s):",
+            "Elections:",
+        ),
+        [
+            _many_clients("connection", "A connection only"),
+            _many_clients("sdk", "The SDK's stream"),
+            _many_clients("sdk-tls", "The SDK's stream, with TLS"),
+            _many_clients("watch", "Two `Watch` RPCs"),
+            _many_clients("etcd-watch", "Two watch streams of etcd's API"),
+            _many_clients("json-watch", "One watch stream on etcd's JSON port"),
+        ],
+        "There are {clients} clients. The CPU time is that of the leader, in percent of one core.",
     ),
     "queues": Measurements(
         ("Measurement", "Value:"),

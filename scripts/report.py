@@ -57,6 +57,7 @@ PARTS = (
     Part("leases", "bench.leases --json", "Measures the cost of 100,000 leases."),
     Part("queues", "bench.queues", "Measures the work queue, and increments of one key."),
     Part("watches", "bench.watches", "Compares watches with those of etcd, and measures their cost and a replay."),
+    Part("many-clients", "bench.many_clients", "Measures the cost of 10,000 idle clients, and their reconnection."),
     Part("balance", "bench.balance_compare", "Compares the balancers while one follower is slow."),
     Part("reads", "bench.reads_compare", "Compares reads from all replicas with reads from the leader alone."),
     Part("tls", "bench.tls_compare", "Compares throughput with and without TLS."),
