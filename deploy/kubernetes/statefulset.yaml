@@ -93,7 +93,7 @@ spec:
             failureThreshold: 6
           resources: # There is no CPU limit, because a throttled node loses its leaderships.
             requests: {cpu: 500m, memory: 1Gi}
-            limits: {memory: 2Gi}
+            limits: {memory: 2Gi} # A node derives its limits on clients from this: about 13,000.
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
