@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import sys
+from contextlib import closing
 from functools import partial
 
 import pytest
 
+from ostraka.clock import thread_cpu_seconds
 from ostraka_server import runner
 from ostraka_server.disk.store.statements import PACED_ROWS_MAX, ROWS_MAX, parts
-from ostraka_server.runner import PAUSE_S_MAX, Pace, ThreadRunner, with_pauses
+from ostraka_server.runner import ADVANCE_CPU_S, PAUSE_S_MAX, Pace, ThreadRunner, with_pauses
 
 
 class FakeTime:
@@ -106,3 +109,27 @@ def test_the_statements_of_a_flush_are_short_only_while_it_is_paced(time, thread
     found = run(thread, partial(pace.run, split))
     assert [len(part) for part in found] == [PACED_ROWS_MAX, PACED_ROWS_MAX, ROWS_MAX, 1]
     assert [row for part in found for row in part] == list(rows)
+
+
+def test_a_thread_has_advanced_if_it_has_completed_a_step_or_used_cpu_time(time, monkeypatch):
+    monkeypatch.setattr(runner, "cpu_clock_of", lambda thread: time.thread_time)
+    with closing(ThreadRunner("test")) as thread:
+        time.work([0])  # The steps of other threads do not count.
+        time.cpu_s += 0.6 * ADVANCE_CPU_S
+        assert not thread.has_advanced()
+        time.cpu_s += 0.6 * ADVANCE_CPU_S
+        assert [thread.has_advanced(), thread.has_advanced()] == [True, False]
+        run(thread, lambda: time.work([0]))
+        assert [thread.has_advanced(), thread.has_advanced()] == [True, False]
+
+
+def test_the_cpu_time_of_a_job_without_steps_is_progress_on_linux(thread):
+    def compute():
+        end = thread_cpu_seconds() + 2 * ADVANCE_CPU_S
+        while thread_cpu_seconds() < end:
+            pass
+
+    run(thread, compute)
+    assert thread.has_advanced() == (sys.platform == "linux")
+    compute()  # The CPU time of other threads does not count.
+    assert not thread.has_advanced()

@@ -248,6 +248,21 @@ def thread_cpu_seconds() -> float:
     return time.thread_time()
 
 
+def cpu_clock_of(thread: threading.Thread) -> Callable[[], float]:
+    """Return a function that reads a running thread's CPU time from any thread, or 0 where that is unsupported."""
+    if sys.platform != "linux" or thread.ident is None:
+        return float
+    clock = time.pthread_getcpuclockid(thread.ident)
+
+    def read() -> float:
+        try:
+            return time.clock_gettime(clock)
+        except OSError:  # The thread has ended.
+            return 0.0
+
+    return read
+
+
 def block_thread(seconds: float) -> None:
     """Suspend the calling thread in real time. It must be a worker thread, without an event loop."""
     time.sleep(seconds)

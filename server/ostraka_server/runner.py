@@ -9,7 +9,7 @@ from math import inf
 from queue import SimpleQueue
 from typing import Any, NamedTuple, Protocol, TypeVar
 
-from ostraka.clock import Clock, block_thread, thread_cpu_seconds
+from ostraka.clock import Clock, block_thread, cpu_clock_of, thread_cpu_seconds
 
 T = TypeVar("T")
 
@@ -22,12 +22,18 @@ STEP_S = 0.001
 PAUSE_S_MAX = 0.05
 """The longest pause, which is also the longest time that paced work takes to notice that it must hurry."""
 
+ADVANCE_CPU_S = 0.01
+"""The CPU time that proves that a thread is working. A thread that waits in the kernel may use a little too."""
+
 
 class Runner(Protocol):
     """Runs blocking functions outside the event loop, one at a time and in order."""
 
     def run(self, work: Callable[[], T]) -> Awaitable[T]:
         """Schedule `work`. The returned awaitable yields its result or raises its exception."""
+
+    def has_advanced(self) -> bool:
+        """Return whether the work has made progress since the last call that returned True."""
 
     def close(self) -> None:
         """Wait for the scheduled work to finish, and stop the thread."""
@@ -39,6 +45,12 @@ class _Job(NamedTuple):
     done: asyncio.Future[Any]
 
 
+class _Steps:
+    """The number of steps that the jobs of one thread have completed in loops marked with `with_pauses`."""
+
+    count = 0
+
+
 class ThreadRunner:
     """A `Runner` with a dedicated thread.
 
@@ -48,7 +60,10 @@ class ThreadRunner:
     def __init__(self, name: str) -> None:
         self._jobs: SimpleQueue[_Job | None] = SimpleQueue()
         self._thread = threading.Thread(target=self._run_jobs, name=name, daemon=True)
+        self._steps = _Steps()
         self._thread.start()
+        self._cpu_seconds = cpu_clock_of(self._thread)
+        self._seen_steps, self._seen_cpu_s = 0, 0.0
 
     def run(self, work: Callable[[], T]) -> Awaitable[T]:
         loop = asyncio.get_running_loop()
@@ -56,12 +71,20 @@ class ThreadRunner:
         self._jobs.put(_Job(work, loop, done))
         return done
 
+    def has_advanced(self) -> bool:
+        """CPU time covers every job, even within one SQL statement. Steps cover the systems that do not report it."""
+        steps, cpu_s = self._steps.count, self._cpu_seconds()
+        if steps == self._seen_steps and cpu_s < self._seen_cpu_s + ADVANCE_CPU_S:
+            return False
+        self._seen_steps, self._seen_cpu_s = steps, cpu_s
+        return True
+
     def close(self) -> None:
         self._jobs.put(None)
         self._thread.join()
 
     def _run_jobs(self) -> None:
-        _thread.jobs = self._jobs
+        _thread.jobs, _thread.steps = self._jobs, self._steps
         while (job := self._jobs.get()) is not None:
             try:
                 result, error = job.work(), None
@@ -73,23 +96,29 @@ class ThreadRunner:
 
 
 class TimedRunner:
-    """A `Runner` that records since when another one has been working on its current job."""
+    """A `Runner` that records since when the current job of another one has made no progress."""
 
     def __init__(self, runner: Runner, clock: Clock) -> None:
         self._runner = runner
         self._clock = clock
         self._jobs = 0
-        self.busy_since = inf
-        """The time at which the current job started, or infinity if there is none."""
+        self.stuck_since = inf
+        """When the current job started or `has_advanced` last found progress, or infinity if there is no job."""
 
     async def run(self, work: Callable[[], T]) -> T:
         self._jobs += 1
-        self.busy_since = min(self.busy_since, self._clock.now())
+        self.stuck_since = min(self.stuck_since, self._clock.now())
         try:
             return await self._runner.run(work)
         finally:
             self._jobs -= 1
-            self.busy_since = self._clock.now() if self._jobs else inf
+            self.stuck_since = self._clock.now() if self._jobs else inf
+
+    def has_advanced(self) -> bool:
+        has_advanced = self._jobs > 0 and self._runner.has_advanced()
+        if has_advanced:
+            self.stuck_since = self._clock.now()
+        return has_advanced
 
     def close(self) -> None:
         self._runner.close()
@@ -136,9 +165,10 @@ class Pace:
 
 
 class _Thread(threading.local):
-    """The job queue of the current thread, if it belongs to a `ThreadRunner`, and the pace of its running job."""
+    """The jobs and steps of the current thread, if it belongs to a `ThreadRunner`, and the pace of its running job."""
 
     jobs: SimpleQueue[_Job | None] | None = None
+    steps = _Steps()
     pace: Pace | None = None
 
 
@@ -151,9 +181,10 @@ def is_paced() -> bool:
 
 
 def with_pauses(steps: Iterable[T]) -> Iterator[T]:
-    """Yield the steps of a job. If the job has a `Pace`, pause between them."""
+    """Yield the steps of a job, and count them as progress. If the job has a `Pace`, pause between them."""
     for step in steps:
         yield step
+        _thread.steps.count += 1
         if _thread.pace is not None:
             _thread.pace.pause()
 

@@ -18,13 +18,12 @@ from ostraka_server.hosting.hosted_group import HostedGroup
 from ostraka_server.membership.notices import NoticeBoard
 from ostraka_server.membership.roster import Roster
 from ostraka_server.runner import TimedRunner
-from ostraka_server.shard.checkpoint.flusher import PAUSES_SHARE_MAX
 from ostraka_server.shard.group import Group
 
 CHECK_INTERVAL_S = 0.5
 
 HUNG_STORE_S = 15.0
-"""How long one write to a store may take, in addition to its deliberate pauses, before the disk counts as hung."""
+"""How long a job of the stores' thread may make no progress before the disk counts as hung."""
 
 SHORTEN_LOG_AFTER_S = 15.0
 """How long the disk must have been full before the log is shortened. Lagging replicas catch up in this time."""
@@ -54,7 +53,6 @@ class DiskMonitor:
         self._roster = roster
         self._board = board
         self._log_limit_s = SLOW_DISK_S + config.paxos.election_timeout_ms / 1000
-        self._store_limit_s = HUNG_STORE_S + PAUSES_SHARE_MAX * config.store.flush_interval_ms / 1000
         self._short_log_bytes = config.log.segment_bytes // RELOCATION_DIVISOR
         self._full_since = inf
         self._full_nodes: set[str] = set()
@@ -93,7 +91,8 @@ class DiskMonitor:
         A write must have been overdue at the previous check already, so that a pause of the process does not count.
         """
         self.log_hangs = self._driver.disk_busy_since + self._log_limit_s <= checked_at
-        self.store_hangs = self._store_runner.busy_since + self._store_limit_s <= checked_at
+        stores = self._store_runner
+        self.store_hangs = not stores.has_advanced() and stores.stuck_since + HUNG_STORE_S <= checked_at
         for group in list(self._driver.groups.values()):
             if self.log_hangs or (self.store_hangs and _is_blocked(group)):
                 group.stall()

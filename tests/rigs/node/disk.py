@@ -36,6 +36,9 @@ class InlineRunner:
         finally:
             self._after_job()
 
+    def has_advanced(self) -> bool:
+        return self.gate.is_set()
+
     def close(self) -> None: ...
 
 

@@ -184,6 +184,10 @@ class ProcessRunner:
         storage.timeline.at(begin + duration * storage.random.random(), partial(self._work, work, done, end))
         return await done
 
+    def has_advanced(self) -> bool:
+        """Return whether the disk works, however slowly."""
+        return self._storage.timeline.now >= self._storage.disk.hung_until.get(self._name, 0.0)
+
     def close(self) -> None:
         """Do nothing, because there is no thread to stop."""
 

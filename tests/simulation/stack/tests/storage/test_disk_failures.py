@@ -291,6 +291,19 @@ def test_a_leader_whose_store_hangs_steps_down_once_it_cannot_apply_entries():
     run(scenario, store=Store(flush_interval_ms=200, unflushed_entries_max=20))
 
 
+def test_a_long_job_of_the_store_counts_as_a_hung_disk_only_once_it_stops_advancing():
+    async def scenario(cluster):
+        host = cluster.must_lead
+        host.disk.slowness["store"] = 1e12
+        await cluster.client().put("key", "value")
+        await cluster.sleep(2 * HUNG_STORE_S)
+        assert not host.up.replicas.disk.store_hangs
+        hang(cluster, host, 60, "store")
+        await cluster.until(lambda: host.up.replicas.disk.store_hangs, HUNG_STORE_S + 1)
+
+    run(scenario, size=1, store=Store(flush_interval_ms=200))
+
+
 def test_a_pause_of_the_process_during_a_sync_is_not_a_hung_disk():
     async def scenario(cluster):
         host = cluster.must_lead
