@@ -121,6 +121,7 @@ class Machine:
             self._layers.keep_leases()
         self._deleter = self.lessor.deleter
         self._deleter.begin_entry(allows_large=self._allows_large_deletes)
+        self._sessions.begin_entry(self._level, follows_loss=False)
         self.is_applying = False
         """Whether `advance` has begun an entry that `apply` has not completed. The revision and the rows are then
         still reported as they were before it, but the other state may have changed."""
