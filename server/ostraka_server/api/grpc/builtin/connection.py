@@ -30,8 +30,8 @@ if TYPE_CHECKING:
 INPUT_BYTES_MAX: Final = 64 << 10
 """The size of the unprocessed input above which the socket is not read."""
 
-HANDSHAKE_COST: Final = 50
-"""The cost of one step of a TLS handshake."""
+HANDSHAKE_COST: Final = 200
+"""The cost of one step of a TLS handshake. The first one takes up to 4 ms."""
 
 INCOMPLETE_REQUESTS_MAX: Final = 4096
 """The number of RPCs that may wait for their request. `rpcs_max` counts an RPC only when that has arrived."""
