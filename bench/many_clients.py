@@ -16,6 +16,7 @@ import ssl
 import sys
 import tempfile
 import urllib.request
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -34,8 +35,11 @@ from ostraka.aio import Client
 
 STEP_S_MAX = 180.0
 
-CONNECT_S_MAX = 5.0
-"""The kernel drops connection attempts while the node's queue is full, and repeats them at ever longer intervals."""
+ATTEMPTS_MAX, TLS_ATTEMPTS_MAX = 4000, 200
+"""The number of clients that connect concurrently. The node always has a queue of them.
+
+The kernel's queue holds 4,096 by default, and this one process cannot complete more handshakes before they time out.
+"""
 
 _ELECTIONS = b"ostraka_group_elections_total"
 
@@ -65,6 +69,7 @@ class Fleet:
     def __init__(self, case: Case, port: int, tls: ssl.SSLContext | None) -> None:
         self.clients: list[RawClient] = []
         self.retries = 0
+        self._attempts = asyncio.Semaphore(ATTEMPTS_MAX if tls is None else TLS_ATTEMPTS_MAX)
         self._port, self._random = port + case.port_offset, Random()
         self._make = partial(RawClient, case.kind, raw_clients.header_block(case.kind), tls, HOST)
 
@@ -82,15 +87,12 @@ class Fleet:
 
     async def _connect(self) -> RawClient:
         while True:
-            try:
-                async with asyncio.timeout(CONNECT_S_MAX):
+            with suppress(ConnectionError):
+                async with self._attempts:
                     _, client = await asyncio.get_running_loop().create_connection(self._make, HOST, self._port)
-            except (ConnectionError, TimeoutError):
-                pass
-            else:
-                if await client.ready:
-                    return client
-                client.close()
+                    if await client.ready:
+                        return client
+                    client.close()
             self.retries += 1
             await asyncio.sleep(self._random.random())
 
@@ -101,7 +103,7 @@ async def measure(case: Case, cluster: Cluster, count: int, idle_s: float) -> di
     async with Client(endpoints, ca=ca, timeout=STEP_S_MAX) as client:
         leader = (await client.shards()).shards[0].leader_address
         pid, port = cluster.pids[endpoints.index(leader)], _port(leader)
-        fleet = Fleet(case, port, _context(ca, "h2"))
+        fleet = Fleet(case, port, _context("h2") if case.has_tls else None)
         await fleet.reconnect(1)  # etcd's API is enabled shortly after the start.
         elections, resident = _elections(endpoints, ca), _resident_kb(pid)
         await fleet.reconnect(count)
@@ -128,10 +130,10 @@ def _port(endpoint: str) -> int:
     return int(endpoint.rpartition(":")[2])
 
 
-def _context(ca: Path | None, protocol: str) -> ssl.SSLContext | None:
-    if ca is None:
-        return None
-    context = ssl.create_default_context(cafile=ca)
+def _context(protocol: str) -> ssl.SSLContext:
+    """Return a context that verifies nothing, because the clients would otherwise need more CPU time than the node."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     context.set_alpn_protocols([protocol])
     return context
 
@@ -144,7 +146,7 @@ def _elections(endpoints: list[str], ca: Path | None) -> int:
     total = 0
     for endpoint in endpoints:
         url = f"{'https' if ca else 'http'}://{HOST}:{_port(endpoint) + HTTP_PORTS}/metrics"
-        with urllib.request.urlopen(url, timeout=STEP_S_MAX, context=_context(ca, "http/1.1")) as page:
+        with urllib.request.urlopen(url, timeout=STEP_S_MAX, context=_context("http/1.1")) as page:
             total += sum(round(float(line.split()[1])) for line in page if line.startswith(_ELECTIONS))
     return total
 
