@@ -137,7 +137,7 @@ class Replicas:
             snapshot_runner=self._storage.runner("snapshot"),
             caches=Caches(config.store.cache_bytes),
             memory=MemoryBudget(
-                lambda: len(self.groups), lambda: [each.machine.unflushed_bytes for each in self.groups.values()]
+                lambda: len(self.groups), lambda: [each.applier.budgeted_bytes for each in self.groups.values()]
             ),
             change_buffers=ChangeBuffers(),
             space=self.reserve,

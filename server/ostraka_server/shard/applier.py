@@ -22,10 +22,7 @@ BACKLOG_BYTES_MAX = 16 << 20
 """The payload bytes of decided entries that one group keeps in memory. Further entries are read from the log later."""
 
 UNFLUSHED_DELETES_MAX = 10_000
-"""If large deletes have removed more keys since the last flush, the replica waits for the next one.
-
-Until then, a scan would have to skip each of these keys.
-"""
+"""A delete of more keys is flushed immediately, and a node has only one such delete in memory at a time."""
 
 log = logging.getLogger("ostraka.group")
 
@@ -148,20 +145,34 @@ class Applier:
 
     @property
     def lags(self) -> bool:
-        """Whether decided entries are waiting to be applied, or would have to. A leader then proposes nothing."""
-        return bool(self._backlog) or self.unread is not None or self.awaits_flush
+        """Whether decided entries are waiting to be applied. A leader then proposes nothing."""
+        return bool(self._backlog) or self.unread is not None
 
     @property
-    def awaits_flush(self) -> bool:
-        """Whether a large delete must be flushed before further entries are applied or ranges are read."""
+    def is_within_entry(self) -> bool:
+        """Whether an entry with several steps is incomplete, so that the state must not be read."""
+        return self.machine.is_applying and not self.lost
+
+    @property
+    def must_flush_delete(self) -> bool:
+        """Whether a large delete has been applied, and only a flush is needed to release its memory."""
         return self.machine.unflushed_deletes > UNFLUSHED_DELETES_MAX and not (
             self.lost or self.is_store_frozen or self.borrows_store
         )
 
     @property
     def is_deleting(self) -> bool:
-        """Whether a large delete is being applied, or is waiting for its flush."""
-        return (self.machine.is_applying and not self.lost) or self.awaits_flush
+        """Whether a large delete may be in progress, from its first step until the end of its flush."""
+        return self.is_within_entry or self.must_flush_delete
+
+    @property
+    def budgeted_bytes(self) -> int:
+        """The unflushed bytes that count towards the memory budget. A large delete stops counting with its flush."""
+        return self.machine.unflushed_bytes - self._flushing_delete_bytes
+
+    @property
+    def _flushing_delete_bytes(self) -> int:
+        return self.machine.lessor.deleter.flushing_bytes(UNFLUSHED_DELETES_MAX)
 
     def apply(self, entries: Iterable[Entry]) -> None:
         """Apply newly decided entries as far as the time and memory budgets allow. The rest waits for `resume`."""
@@ -178,6 +189,11 @@ class Applier:
         self._apply_backlog()
         self._on_progress()
         if self.unread is not None:  # Only an iteration reads the log, and an idle group would not get one.
+            self._wake()
+
+    def on_flush_begun(self) -> None:
+        """Let the entries after a large delete continue while it is being written."""
+        if self._flushing_delete_bytes:
             self._wake()
 
     def on_flushed(self) -> None:
@@ -241,13 +257,14 @@ class Applier:
     def _may_apply(self) -> bool:
         if self.lost or self.is_paused_at_split:
             return False
-        if self.machine.is_applying:  # Nothing can be flushed before the entry is complete.
-            return self.memory.admits_large_delete(self._wake)
-        if self.awaits_flush:
+        machine, delete_bytes = self.machine, self._flushing_delete_bytes
+        if machine.is_applying:  # No flush can begin before the entry is complete.
+            if machine.lessor.deleter.found_rows <= UNFLUSHED_DELETES_MAX:
+                return True
+            return not delete_bytes and self.memory.admits_large_delete(self._wake)
+        if machine.unflushed_entries >= self._unflushed_max and not (self.is_store_frozen or delete_bytes):
             return False
-        if self.machine.unflushed_entries >= self._unflushed_max and not self.is_store_frozen:
-            return False
-        return not self.memory.is_full(self.machine.unflushed_bytes)
+        return not self.memory.is_full(machine.unflushed_bytes - delete_bytes)
 
     def _apply(self, entry: Entry) -> None:
         results = self.machine.apply(entry.slot, entry.payload)

@@ -19,7 +19,7 @@ from ostraka_server.calls.call import Call
 from ostraka_server.calls.deadlines import DeadlineQueue
 from ostraka_server.calls.responses import ReplyBuilder, needs_other_shards
 from ostraka_server.commands.results import Result
-from ostraka_server.commands.table import CHANGES, GET, GETS, HOLD
+from ostraka_server.commands.table import CHANGES, HOLD
 from ostraka_server.disk.store import DamagedStore
 from ostraka_server.epochs import SEAL_TAG, Configuration, Voters
 from ostraka_server.machine import Machine
@@ -227,7 +227,7 @@ class Group:
 
     def read_locally(self, call: Call) -> None:
         """Serve a read from the current state, however old it is. The read is rerouted if the store is damaged."""
-        if self.applier.is_deleting and (self.machine.is_applying or not _reads_current_keys(call)):
+        if self.applier.is_within_entry:
             return self._postponed.add(call, None)
         if self.machine.key_range.check(call.spec, call.request) is not None:
             return self._host.reroute(call)  # The shard was split after the call had been routed.
@@ -341,7 +341,7 @@ class Group:
         elif self.applier.is_deleting:
             self._waits.pause(now)
         self._reroute(self.read_index.step(now, lost=self.applier.lost))
-        if self._local and not self.applier.is_deleting:
+        if self._local and not self.applier.is_within_entry:
             self._host.wake()  # The driver advances the scans only of groups that are awake.
         ready = self.replica.ready()
         self.applier.decided_through = self.replica.decided_through
@@ -356,7 +356,7 @@ class Group:
 
     def step_scans(self) -> bool:
         """Advance the range reads that take several steps. Return whether any of them is unfinished."""
-        if not self._local or self.applier.is_deleting:
+        if not self._local or self.applier.is_within_entry:
             return False
         if not self.lost:
             try:
@@ -544,7 +544,7 @@ class Group:
     def _serve_reads(self) -> None:
         if self.lost or self.machine.is_applying:
             return
-        if self._postponed and not self.applier.is_deleting:
+        if self._postponed:
             self._resume_postponed()
         self._resume_unblocked()
         for call in self.read_index.pending.take_ready(self.machine.applied_slot):
@@ -570,8 +570,3 @@ class Group:
             self._host.reroute(call)
         elif not call.is_done:
             self.read_locally(call)
-
-
-def _reads_current_keys(call: Call) -> bool:
-    """Return whether a read only looks up single keys in the current state, which no unflushed delete slows down."""
-    return call.spec is GETS or (call.spec is GET and not (call.read_options.revision or call.read_options.at_unix_ms))

@@ -65,6 +65,7 @@ class PendingWrites:
         self._replaced_sizes = replaced
         self._entry_bytes_max = entry_bytes_max
         self._queued = DeadlineQueue[None](clock)
+        self._deferred = DeadlineQueue[None](clock)
         self._due = inf
         self._in_flight = DeadlineQueue[None](clock, lambda call: call.respond(errors.deadline(surely_not_done=False)))
         self._proposed: defaultdict[int, list[_Proposed]] = defaultdict(list)
@@ -72,7 +73,7 @@ class PendingWrites:
     @property
     def queued(self) -> int:
         """The number of writes that wait to be proposed."""
-        return len(self._queued)
+        return len(self._queued) + len(self._deferred)
 
     @property
     def due(self) -> float:
@@ -87,6 +88,15 @@ class PendingWrites:
     def hurry(self) -> None:
         """Make all queued writes due now."""
         self._due = -inf
+
+    def defer_range_deletes(self, is_deferring: bool) -> None:
+        """Set the queued range deletes aside, so that other writes overtake them, or else queue them again."""
+        if is_deferring:
+            for call in [each for each in self._queued if each.spec.deletes_ranges(each.request)]:
+                self._deferred.add(call, None)
+        elif self._deferred:
+            for call in self._deferred.take():
+                self.add(call)
 
     def next_batch(self) -> list[Call]:
         """Remove and return the writes for one entry. The result is empty if no write is queued.
@@ -152,7 +162,7 @@ class PendingWrites:
 
     def take_queued(self) -> list[Call]:
         """Remove and return the writes that have not been proposed."""
-        return self._queued.take()
+        return [*self._deferred.take(), *self._queued.take()]
 
     def _take_slot(self, slot: int) -> Sequence[_Proposed]:
         proposed = self._proposed.pop(slot, ())
@@ -202,6 +212,8 @@ class Proposer:
 
         `stamp` returns the group time (the clock for leases) to store in an entry.
         """
+        # A second large delete would wait for the flush of the first, and with it all later entries.
+        self.writes.defer_range_deletes(self._applier.must_flush_delete)
         while now >= self.writes.due and self._replica.has_room and (calls := self.writes.next_batch()):
             self._propose(now, [call.command for call in calls], stamp(now), calls=calls)
             self._applier.stats.proposals += 1

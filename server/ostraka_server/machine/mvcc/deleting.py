@@ -80,8 +80,15 @@ class Deleter:
         self.allows_large = allows_large
         self.has_removed_large = False
         """Whether the entry has removed the rows of a large delete."""
+        self.found_rows = 0
+        """The number of rows that the entry has collected in steps."""
         self._removed: list[Row] = []  # They are kept so that they can be freed in steps.
         self._first_step_left = STEP_KEYS * _ROW_COST
+
+    def flushing_bytes(self, keys_over: int) -> int:
+        """Return the memory of the large deletes that are being flushed, or 0 unless they exceed `keys_over` keys."""
+        overlay = self._layers.flushing
+        return overlay.large_delete_bytes if overlay is not None and overlay.large_deletes > keys_over else 0
 
     def find(self, rows: Rows, request: DeleteRequest, allowance: Allowance) -> Steps[Found | Rejected]:
         """Return the rows that the request deletes and charge them to `allowance`, or return an error."""
@@ -111,6 +118,7 @@ class Deleter:
                 return Found(tuple(found), is_large=walk is not None)
             yield
             part = walk.read(rows, ScanBudget(STEP_KEYS))
+            self.found_rows += len(part)
 
     def _read_in_first_step(
         self, rows: Rows, start: bytes, end: bytes | None
@@ -142,6 +150,7 @@ class Deleter:
         for part in _parts(keys, STEP_KEYS // 2 + 1):
             yield
             found += self._layers.find(part)
+            self.found_rows += len(part)
         return Found(found, is_large=True)
 
     def remove(self, found: Found, revision: int, digest: StateDigest) -> Steps[None]:

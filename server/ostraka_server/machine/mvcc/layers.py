@@ -75,6 +75,11 @@ class Layers:
         """The number of keys that large deletes have removed, but that the checkpoint may still have."""
         return self._active.large_deletes + (self._flushing.large_deletes if self._flushing else 0)
 
+    @property
+    def flushing(self) -> Overlay | None:
+        """The changes that are being written to the checkpoint."""
+        return self._flushing
+
     def find(self, keys: Sequence[bytes]) -> list[Row]:
         """Return the rows of those `keys` that exist, in the same order. They may lack their values."""
         rows: dict[bytes, Row | None] = {}
@@ -157,12 +162,14 @@ class Layers:
     def delete_unread(self, rows: Sequence[Row], revision: int) -> None:
         """Delete existing keys, whose current `rows` may lack their values. This needs feature level 11."""
         active, flushing = self._active, self._flushing.rows if self._flushing else {}
+        size_before = active.size_bytes
         for row in rows:
             key = row[0]
             active.set(
                 key, None, active.rows.get(key) or flushing.get(key) or row_of((key, STORED, *row[2:])), revision
             )
         active.large_deletes += len(rows)
+        active.large_delete_bytes += active.size_bytes - size_before
 
     @contextmanager
     def scan(

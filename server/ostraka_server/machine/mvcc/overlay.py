@@ -36,6 +36,8 @@ class Overlay:
         """Estimated memory of `rows`."""
         self.large_deletes = 0
         """The number of keys that large deletes have removed. Their old versions may have the value `STORED`."""
+        self.large_delete_bytes = 0
+        """The part of `size_bytes` that these keys have added."""
         self._past: list[PastFields] = []  # Ordered by the revision at which they ended.
         self._past_bytes = 0
         self._new: set[bytes] = set()  # The keys that do not exist in the layers below.

@@ -207,7 +207,7 @@ class Flusher:
         if machine.unflushed_entries:
             self._work.set()
         entries = machine.unflushed_entries  # The counts include a flush in progress.
-        is_near_limit = self._applier.memory.is_urgent(machine.unflushed_bytes) or self._applier.awaits_flush
+        is_near_limit = self._applier.memory.is_urgent(self._applier.budgeted_bytes) or self._applier.must_flush_delete
         is_near_limit = is_near_limit or entries >= PACED_ENTRIES_FACTOR * self._urgent_entries
         if is_near_limit:
             self._pace.end()
@@ -310,6 +310,7 @@ class Flusher:
         await self._write(pace)
         if not self._applier.lost:  # A lost machine may have applied a part of an entry.
             self._delta = self._applier.machine.begin_flush()
+            self._applier.on_flush_begun()
             on_captured()
             await self._write(pace)
 

@@ -6,12 +6,13 @@ import asyncio
 
 import pytest
 
-from ostraka.txn import Put
+from ostraka.txn import Put, exists
+from ostraka_server import config
 from ostraka_server.disk.store import Store
 from ostraka_server.hosting import delete_space, hosted_group
 from ostraka_server.machine import Machine
 from ostraka_server.machine.mvcc import deleting
-from ostraka_server.shard import applier
+from ostraka_server.shard import applier, budgets
 from ostraka_server.shard.budgets import APPLY_MS_MAX, ApplyBudget
 from ostraka_server.shard.checkpoint import flusher
 from tests.simulation.stack.simulator.cluster import Cluster, run
@@ -83,6 +84,80 @@ def test_a_long_delete_costs_no_election_no_lease_and_no_other_shard(monkeypatch
     monkeypatch.setattr(
         applier.Applier, "_may_apply", lambda self: may_apply(self) and not (is_held and self.machine.is_applying)
     )
+    run(scenario)
+
+
+def delay_flushes(cluster: Cluster, seconds: float) -> None:
+    for host in cluster.nodes:
+        host.disk.hung_until["store"] = cluster.now + seconds
+
+
+def test_a_shard_keeps_serving_while_a_large_delete_is_flushed(monkeypatch) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        client = cluster.client(timeout=1)
+        before = (await client.txn(then=[Put(key, key) for key in KEYS])).revision
+        await cluster.sleep(5)
+        async with client.lease(2) as lease, client.watch(KEYS[0]) as watch:
+            await client.put("presence", "here", lease=lease)
+            delay_flushes(cluster, 10)
+            await client.delete(prefix="k")
+            for _ in range(10):
+                async with client.lock("lock", timeout=1):
+                    assert (await client.txn([exists("presence")], then=[Put("z", "value")])).succeeded
+                await cluster.sleep(0.5)
+            await client.put(KEYS[1], "new")
+            assert [item.key async for item in client.range(prefix="k")] == [KEYS[1]]
+            assert (await client.get(KEYS[0], revision=before)).value == KEYS[0]
+            assert (await watch.poll(1)).key == KEYS[0]
+            assert [group.machine.unflushed_deletes for group in cluster.groups(1)] == [len(KEYS)] * 3
+
+    monkeypatch.setattr(budgets, "UNFLUSHED_BYTES_MAX", 40_000)  # The delete alone exceeds it.
+    run(scenario, store=config.Store(flush_interval_ms=500, unflushed_entries_max=8))
+
+
+def test_a_second_large_delete_waits_for_the_flush_of_the_first_without_delaying_other_writes() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        client = cluster.client(timeout=20)
+        await client.txn(then=[Put(key, key) for key in KEYS])
+        await cluster.sleep(5)
+        delay_flushes(cluster, 8)
+        await client.delete(KEYS[0], KEYS[30])
+        second = asyncio.ensure_future(client.delete(prefix="k"))
+        await cluster.sleep(0.5)
+        await client.put("z", "value", timeout=1)
+        assert not second.done()
+        assert (await second).deleted == 30
+
+    run(scenario)
+
+
+def test_a_follower_with_a_slow_store_holds_one_large_delete_at_a_time() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        client, slow = cluster.client(timeout=20), cluster.followers[0]
+        await client.txn(then=[Put(key, key) for key in KEYS])
+        await cluster.sleep(5)
+        slow.disk.hung_until["store"] = cluster.now + 8
+        for last in (30, 59):
+            await client.delete(KEYS[0], KEYS[last])
+            await cluster.sleep(1)
+        machine = slow.up.group.machine
+        assert machine.is_applying and machine.unflushed_deletes == 30
+        await cluster.until(lambda: not machine.is_applying and not machine.unflushed_deletes, 10)
+
+    run(scenario)
+
+
+def test_a_small_entry_with_several_steps_does_not_wait_for_the_delete_of_another_shard() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        client = cluster.client(timeout=1)
+        await client.txn(then=[Put(key, key) for key in KEYS])
+        await client.split(KEYS[55], timeout=10)
+        await cluster.sleep(5)
+        delay_flushes(cluster, 8)
+        await client.delete(KEYS[0], KEYS[50])
+        await cluster.sleep(1)
+        assert (await client.delete(KEYS[55], "l")).deleted == 5
+
     run(scenario)
 
 
