@@ -17,6 +17,7 @@ from ostraka_server.levels import HIGHEST, Level
 from ostraka_server.machine import ChangeQuery, Machine, ScanBudget, read
 from ostraka_server.machine.lease import leases, lessor
 from ostraka_server.machine.mvcc import deleting
+from ostraka_server.machine.mvcc.layers import Layers
 from ostraka_server.values import EMPTY_STATE, STORED
 from tests.machine.bases import DictBase, apply, flush, ranged
 from tests.machine.commands import batch, delete, entry, get, put, puts, scan, txn
@@ -130,6 +131,33 @@ def test_the_limit_counts_the_keys_of_all_deletes_of_a_command(monkeypatch, step
     assert ranged(shard.machine).count == 25
     assert shard.apply(delete(KEYS[16], b"l"))[0].deleted == 9
     assert shard.apply(txn(then=[delete(KEYS[0], KEYS[8]), delete(KEYS[0], KEYS[10])]))[0].succeeded
+
+
+@pytest.mark.parametrize("wrap", [lambda each: each, lambda each: txn(then=[each]), stage])
+def test_a_delete_of_too_many_keys_is_rejected_after_reading_only_its_first_step(monkeypatch, small_steps, wrap):
+    def recorded(layers, start, end, **options):
+        starts.append(start)
+        return scan_rows(layers, start, end, **options)
+
+    monkeypatch.setattr(deleting, "DELETE_KEYS_MAX", len(KEYS) - 1)
+    shard, starts, scan_rows = Shard(*map(put, KEYS)), [], Layers.scan
+    shard.restart()
+    monkeypatch.setattr(Layers, "scan", recorded)
+    assert is_too_large(*shard.apply(wrap(delete(b"k", b"l"))))
+    assert starts == [b"k"]
+    assert shard.apply(delete(KEYS[1], b"l"))[0].deleted == len(KEYS) - 1
+
+
+@pytest.mark.parametrize("step_keys", [1, 100])
+@pytest.mark.parametrize(("keys_max", "returned_max", "limit"), [(5, 10, "DELETE_KEYS_MAX"), (10, 5, "prev_kv")])
+def test_a_delete_that_exceeds_two_limits_reports_the_same_one_with_any_steps(
+    monkeypatch, step_keys, keys_max, returned_max, limit
+):
+    monkeypatch.setattr(deleting, "STEP_KEYS", step_keys)
+    monkeypatch.setattr(deleting, "DELETE_KEYS_MAX", keys_max)
+    monkeypatch.setattr(deleting, "DELETE_PREV_KEYS_MAX", returned_max)
+    (rejected,) = Shard(*map(put, KEYS)).apply(delete(b"k", b"l", prev_kv=True))
+    assert limit in rejected.message
 
 
 def test_a_lease_is_limited_by_its_keys_and_so_is_the_expiry_in_one_entry(monkeypatch):

@@ -26,7 +26,7 @@ from ostraka_server.machine.mvcc.rows import Rows
 from ostraka_server.machine.mvcc.stepwise import Steps, in_parts
 from ostraka_server.machine.mvcc.walk import Walk
 from ostraka_server.machine.state_digest import StateDigest
-from ostraka_server.values import PastFields, Row
+from ostraka_server.values import Bounds, PastFields, Row
 
 T = TypeVar("T")
 
@@ -102,16 +102,25 @@ class Deleter:
             return _TOO_MANY_KEYS if allowance.keys < 0 else Found((row,))
         start, end = key_bounds(request.key, request.range_end)
         part, rest = yield from self._read_in_first_step(rows, start, end)
+        if rest is not None and not request.prev_kv:  # With prev_kv, a much lower limit ends the search early.
+            has_too_many = yield from _has_more_keys(rows, (rest, end), allowance.keys - len(part))
+            if has_too_many:
+                return _TOO_MANY_KEYS
         walk = None if rest is None else Walk((rest, end), values=request.prev_kv, keys=STEP_KEYS)
         found, returned_bytes = list[Row](), 0
         while True:
             found += part
-            allowance.keys -= sum([key_units(row[0]) for row in part])
             if request.prev_kv:
-                returned_bytes += sum(map(response_bytes, part))
-                allowance.returned_keys -= len(part)
-                if returned_bytes > DELETE_PREV_BYTES_MAX or allowance.returned_keys < 0:
-                    return _TOO_MUCH_RETURNED
+                for row in part:  # The limit that is exceeded first must not depend on the size of the parts.
+                    allowance.keys -= key_units(row[0])
+                    returned_bytes += response_bytes(row)
+                    allowance.returned_keys -= 1
+                    if returned_bytes > DELETE_PREV_BYTES_MAX or allowance.returned_keys < 0:
+                        return _TOO_MUCH_RETURNED
+                    if allowance.keys < 0:
+                        break
+            else:
+                allowance.keys -= sum([key_units(row[0]) for row in part])
             if allowance.keys < 0:
                 return _TOO_MANY_KEYS
             if walk is None or walk.rest is None:
@@ -193,6 +202,16 @@ def parts_to_detach(found: Found) -> Iterator[list[bytes]]:
 def _parts(items: Sequence[T], size: int = 0) -> Iterator[Sequence[T]]:
     size = size or STEP_KEYS
     return (items[first : first + size] for first in range(0, len(items), size))
+
+
+def _has_more_keys(rows: Rows, bounds: Bounds, keys_max: int) -> Steps[bool]:
+    """Return whether a range has more than `keys_max` keys. Counting them is much cheaper than reading their rows."""
+    walk = Walk(bounds, keys=STEP_KEYS)
+    while walk.rest is not None and keys_max >= 0:
+        yield
+        walk.expect(STEP_KEYS)
+        keys_max -= walk.count(rows, ScanBudget(STEP_KEYS))
+    return keys_max < 0
 
 
 def _find_with_values(rows: Rows, request: DeleteRequest, allowance: Allowance) -> Found | Rejected:
