@@ -45,7 +45,7 @@ async def test_a_bad_token_is_rejected_unquoted_and_never_falls_back_to_the_cert
     clock: VirtualClock, caplog: pytest.LogCaptureFixture, headers: list[str], is_private: bool, why: str
 ) -> None:
     node = GuardedNode(clock)
-    credentials = Credentials(headers, ["a.example"], is_private=is_private)
+    credentials = Credentials(headers, ["a.example"], is_private=is_private, peer="192.0.2.1:5000")
     (reply,) = node.send(node.guard.caller(credentials), put(b"a/1"))
     assert (reply.error.detail.reason, reply.error.detail.surely_not_done) == (UNAUTHENTICATED, True)
     assert why in reply.error.message

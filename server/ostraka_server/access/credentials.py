@@ -27,7 +27,7 @@ class Credentials:
 
     `authorization` has the values of all `authorization` headers. `certificate_names` are the names in a verified
     client certificate. `is_private` says whether the connection uses TLS or comes from a loopback address. `peer` is
-    the client's address, for the audit log.
+    the client's address as `host:port`, without a host if that is unknown.
     """
 
     __slots__ = ("certificate_names", "flaw", "is_private", "peer", "token_hash")
@@ -55,6 +55,8 @@ class Credentials:
             self.flaw = (
                 "the `authorization` header is malformed: send `Bearer TOKEN`, with a token from `ostraka token create`"
             )
+        elif not is_private and not peer.rpartition(":")[0]:
+            self.flaw = "the client's address is unknown, probably because it has disconnected: connect again"
         elif not is_private:
             self.flaw = "the token was sent over the network without TLS: connect with TLS, and replace the token"
         else:

@@ -44,6 +44,15 @@ def test_a_token_needs_tls_or_a_loopback_peer(peer: str, security: bytes, is_acc
     assert bool(credentials_of(context).token_hash) == is_accepted
 
 
+@pytest.mark.parametrize("peer", ["", "unknown", "ipv4::0"])
+def test_a_token_from_an_unknown_peer_is_rejected_without_being_called_exposed(peer: str) -> None:
+    credentials = credentials_of(
+        SimpleNamespace(invocation_metadata=lambda: [BEARER], peer=lambda: peer, auth_context=dict)
+    )
+    assert not credentials.token_hash
+    assert "address is unknown" in credentials.flaw and "replace" not in credentials.flaw
+
+
 @pytest.mark.long
 @both_engines
 def test_a_service_runs_as_the_user_of_the_token_or_else_of_the_certificate(tmp_path: Path) -> None:
