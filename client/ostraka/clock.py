@@ -34,6 +34,7 @@ __all__ = [
     "Timer",
     "WallClock",
     "block_thread",
+    "cpu_clock_of",
     "cpu_seconds",
     "interruptible",
     "next_turn",
