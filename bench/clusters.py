@@ -65,9 +65,9 @@ def ostraka(root: Path = ROOT) -> System:
     )
 
 
-def echo(load: list[str]) -> System:
-    """Return a grpcio server that does no work, with the given load generator."""
-    return System("echo", lambda data, port: [sys.executable, "-m", "bench.echo", str(port)], load)
+def with_grpcio(system: System) -> System:
+    """Return Ostraka with the RPC engine grpcio."""
+    return replace(system, serve=lambda data, port: ["env", "OSTRAKA_RPC_ENGINE=grpcio", *system.serve(data, port)])
 
 
 def with_tls(system: System, directory: Path) -> System:
