@@ -120,7 +120,7 @@ def _serialize(response: Message) -> bytes:
 
 
 def _when_done(context: Context, callback: Callable[[], None]) -> None:
-    context.add_done_callback(lambda _: callback())  # type: ignore[arg-type]  # The type stubs expect a class.
+    context.add_done_callback(lambda _: callback())
 
 
 async def _well_formed(requests: AsyncIterator[Any]) -> AsyncIterator[Any]:

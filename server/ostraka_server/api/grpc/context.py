@@ -1,8 +1,9 @@
-"""Helpers for the context of an RPC: its deadline, and ending it with an error."""
+"""The context of an RPC, which is the seam between the services and both engines, and helpers that use it."""
 
 from __future__ import annotations
 
-from typing import Any, NoReturn
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, NoReturn, Protocol
 
 import grpc
 
@@ -10,7 +11,25 @@ from ostraka.transport import DETAIL_KEY
 from ostraka.v1.exchange_pb2 import Error
 from ostraka_server.calls.call import current_caller
 
-Context = grpc.aio.ServicerContext[Any, Any]
+Metadata = Iterable[tuple[str, str | bytes]]
+
+
+class Context(Protocol):
+    """The part of `grpc.aio.ServicerContext` that services may use. The built-in engine implements only this part."""
+
+    def invocation_metadata(self) -> Sequence[tuple[str, str | bytes]]: ...
+    def peer(self) -> str: ...
+    def auth_context(self) -> Mapping[str, Sequence[bytes]]: ...
+    def time_remaining(self) -> float | None: ...
+    def code(self) -> grpc.StatusCode | None: ...
+    def set_code(self, code: grpc.StatusCode) -> None: ...
+    def set_details(self, details: str) -> None: ...
+    def set_trailing_metadata(self, trailing_metadata: Metadata) -> None: ...
+    def add_done_callback(self, callback: Callable[[Any], object]) -> None: ...
+    async def abort(self, code: grpc.StatusCode, details: str = "", trailing_metadata: Metadata = ()) -> NoReturn: ...
+    async def read(self) -> Any: ...
+    async def write(self, message: Any) -> None: ...
+
 
 _CODES: dict[int, grpc.StatusCode] = {code.value[0]: code for code in grpc.StatusCode}
 
@@ -36,12 +55,11 @@ async def abort(context: Context, error: Error) -> NoReturn:
     await current_caller().push_back()
     detail = ((DETAIL_KEY, error.detail.SerializeToString()),)
     await context.abort(status_code(error.code), error.message, detail)
-    raise AssertionError("context.abort() always raises")
 
 
 def seconds_left(context: Context) -> float | None:
     """Return the time until the caller's deadline, which may be 0, or None if the caller has set no deadline."""
-    return context.time_remaining()  # The type stubs omit None.
+    return context.time_remaining()
 
 
 def timeout_s(context: Context, limit_s: float) -> float:

@@ -257,7 +257,7 @@ class _Rpc:
         if self.caller is not None:
             self.caller.close()
         if error is None or isinstance(error, grpc.aio.AbortError):
-            code = cast("grpc.StatusCode | None", self._context.code()) or grpc.StatusCode.OK
+            code = self._context.code() or grpc.StatusCode.OK
         elif isinstance(error, asyncio.CancelledError | GeneratorExit):
             left_s = seconds_left(self._context)
             is_late = left_s is not None and left_s < _DEADLINE_SLACK_S

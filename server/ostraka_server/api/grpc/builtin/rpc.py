@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import aclosing
 from functools import partial
 from math import inf
-from typing import TYPE_CHECKING, Any, Final, NoReturn, cast
+from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 import grpc
 from grpc import StatusCode
@@ -18,8 +18,8 @@ from ostraka.clock import next_turn
 from ostraka_server.api.capacity import WAITING_METHODS
 from ostraka_server.api.grpc.builtin import wire
 from ostraka_server.api.grpc.builtin.inflater import Inflater
-from ostraka_server.api.grpc.builtin.wire import PREFIX, Metadata, RpcFailure
-from ostraka_server.api.grpc.context import abort
+from ostraka_server.api.grpc.builtin.wire import PREFIX, RpcFailure
+from ostraka_server.api.grpc.context import Metadata, abort
 from ostraka_server.api.grpc.policy import AHEAD_BYTES_MAX, METADATA_BYTES_MAX
 from ostraka_server.api.http2.frames import ErrorCode, Headers
 from ostraka_server.api.http2.protocol import Stream
@@ -245,7 +245,7 @@ class Rpc:
         """End the RPC and its connection, unless the connection may call this method although the port is full."""
         if not self._connection.server.admits_on_spare(self._connection, method):
             self._connection.drain()
-            await abort(cast(Any, self), _TOO_MANY_CONNECTIONS.error)
+            await abort(self, _TOO_MANY_CONNECTIONS.error)
 
     async def _requests(self) -> AsyncIterator[Any]:
         while (request := await self.read()) is not grpc.aio.EOF:

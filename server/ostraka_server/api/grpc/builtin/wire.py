@@ -5,15 +5,13 @@ from __future__ import annotations
 import base64
 import binascii
 import struct
-from collections.abc import Iterable
 from typing import Final
 from urllib.parse import quote
 
 from grpc import StatusCode
 
+from ostraka_server.api.grpc.context import Metadata
 from ostraka_server.api.http2.frames import Headers, header_block
-
-Metadata = Iterable[tuple[str, str | bytes]]
 
 PREFIX: Final = struct.Struct(">BI")
 """The start of each message: whether it is compressed, and its length."""
