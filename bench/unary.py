@@ -22,6 +22,9 @@ from bench.trial import Trial
 
 ETCD, ETCD_API, NATIVE, GRPCIO = "etcd", "etcd API", "native", "grpcio"
 
+COMPARED = (ETCD_API, ETCD), (NATIVE, ETCD), (NATIVE, GRPCIO)
+"""The pairs of systems whose throughput is divided."""
+
 LOADS = {
     "Puts, 1 caller": Trial("put", 1),
     "Gets, 1 caller": Trial("get", 1),
@@ -61,7 +64,7 @@ def compare(systems: dict[str, Cluster], trial: Trial, rounds: int) -> dict[str,
         figures[f"{name}, p99 ms"] = round(statistics.median(run.p99_ms for run in own), 1)
         figures[f"{name}, nodes us"] = round(statistics.median(run.nodes_us for run in own))
         figures[f"{name}, errors"] = sum(run.errors for run in own)
-    for name, base in ((ETCD_API, ETCD), (NATIVE, ETCD), (NATIVE, GRPCIO)):
+    for name, base in COMPARED:
         pairs = zip(runs[base], runs[name], strict=True)
         rates = comparison.Rates([(theirs.requests_per_s, ours.requests_per_s) for theirs, ours in pairs])
         figures |= {f"{name} to {base}, ratio": rates.ratio, f"{name} to {base}, ratios": rates.ratios}

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from bench import python_clients
+from bench import python_clients, unary
 from scripts.results import Measurements, Results, Row
 
 OPERATIONS = ("put", "get")
@@ -19,6 +19,16 @@ def _etcd(operation: str, callers: int) -> Row:
 def _cells(prefix: str, *names: str) -> tuple[str, ...]:
     """Return the templates for figures whose names share a prefix."""
     return tuple(f"{{{prefix}{name}}}" for name in names)
+
+
+def _unary_ratios(load: str) -> Row:
+    names = (f"{load}, {name} to {base}" for name, base in unary.COMPARED)
+    return ("unary", load, *(f"{{{name}, ratio:.2f}} ({{{name}, ratios:range}})" for name in names))
+
+
+def _unary_rates(load: str) -> Row:
+    names = (f"{load}, {name}" for name in (unary.ETCD, unary.ETCD_API, unary.NATIVE, unary.GRPCIO))
+    return ("unary", load, *(f"{{{name}, requests/s}} ({{{name}, nodes us}})" for name in names))
 
 
 def _replacement(label: str, figure: str, unit: str = "") -> Row:
@@ -77,39 +87,14 @@ TABLES = {
         ("Load", "Ostraka, requests/s:", "p99 (ms):", "etcd, requests/s:", "p99 (ms):", "Ratio (range):"),
         [_etcd(operation, callers) for operation in OPERATIONS for callers in CALLERS],
     ),
-    "single-calls": Measurements(
-        ("p50 latency in ms", "etcd, Go client:", "Ostraka, Go client:", "Ostraka, SDK:", "Echo, Go client:"),
-        [
-            ("single-calls", name.title(), *_cells(f"{name}, 1 caller, p50 ms", "[0]", "[1]", "[2]", "[3]"))
-            for name in OPERATIONS
-        ],
+    "unary-ratios": Measurements(
+        ("Ratio of the throughput", "etcd API to etcd:", "Native API to etcd:", "Built-in engine to grpcio:"),
+        [_unary_ratios(load) for load in unary.LOADS],
+        "etcd has the version {etcd version}. The range of the rounds is in parentheses.",
     ),
-    "unary": Measurements(
-        ("Requests/s", "Ostraka, Go client:", "Echo, Go client:"),
-        [
-            ("single-calls", f"{name.title()}s", *_cells(f"{name}, 100 callers, requests/s", "[1]", "[3]"))
-            for name in OPERATIONS
-        ],
-    ),
-    "etcd-api": Measurements(
-        (
-            "100 callers",
-            "Ostraka, requests/s:",
-            "etcd, requests/s:",
-            "Ratio (range):",
-            "p99 (ms), Ostraka / etcd:",
-            "CPU time per request (µs), Ostraka / etcd:",
-        ),
-        [
-            (
-                "etcd-api",
-                f"{name.title()}s",
-                *_cells(f"{name}, ", "requests/s[0]", "requests/s[1]"),
-                f"{{{name}, ratio:.2f}} ({{{name}, ratios:range}})",
-                *_cells(f"{name}, ", "p99 ms", "nodes us"),
-            )
-            for name in OPERATIONS
-        ],
+    "unary-rates": Measurements(
+        ("Requests/s (CPU time per request, µs)", "etcd:", "etcd API:", "Native API:", "Native API, grpcio:"),
+        [_unary_rates(load) for load in unary.LOADS],
     ),
     "large-loads": Measurements(
         (
@@ -372,13 +357,21 @@ TABLES = {
         "and offers {offered} puts/s. {repeated runs} runs were repeated because the hypervisor withheld more than 5% "
         "of the CPU time.",
     ),
+    "failover": Measurements(
+        ("After `kill -9` of a leader", "Kills:", "Median pause (s):", "Longest pause (s):"),
+        [
+            ("failover", label, "{rounds}", *_cells(f"{name}, ", "median pause s:.2f", "longest pause s:.2f"))
+            for name, label in (
+                ("puts", "Puts by one caller"),
+                ("transfers", "Transactions by six callers"),
+            )
+        ],
+    ),
     "failures": Measurements(
         ("Event", "Repetitions:", "Longest pause (s):"),
         [
             ("stop", "The leader is stopped with SIGTERM", "{rounds}", "{longest gap s, stop}"),
             ("stop", "Leadership is transferred", "{rounds}", "{longest gap s, transfer}"),
-            ("kill-leader", "The leader is killed with `kill -9`", "{rounds}", "{longest gap s}"),
-            ("kill-random", "A random node is killed with `kill -9`", "{rounds}", "{longest gap s}"),
             ("kill-all", "All nodes are killed with `kill -9` and restarted", "{rounds}", "{longest gap s}"),
         ],
     ),
@@ -458,10 +451,10 @@ def headlines(results: Results) -> str:
     python = _python_clients(
         "Ostraka's throughput divided by etcd's",
         "ratio:.2f",
-        "Both systems are called from Python: Ostraka through its SDK, and etcd 3.4 through python-etcd3 or aetcd.",
+        "Both systems are called from Python: Ostraka through its SDK, and etcd through python-etcd3 or aetcd.",
     )
-    killed = results["kill-leader"]
+    killed = results["failover"]
     comparison = "Ostraka's SDK combines concurrent calls into one message, while etcd's clients send one RPC per call."
-    pause = "When the leader was killed {rounds} times under load, writes paused for at most {longest gap s} s"
+    pause = "When the leader was killed {rounds} times, puts paused for at most {puts, longest pause s:.2f} s"
     failover = f"{killed.fill(pause)} ({killed.date})."
     return "\n\n".join((python.render(results), comparison, failover))

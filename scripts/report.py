@@ -33,8 +33,8 @@ PARTS = (
         for callers in (100, 500)
         for operation in ("put", "get")
     ),
-    Part("single-calls", "bench.peers --json", "Compares single and unbatched requests with etcd."),
-    Part("etcd-api", "bench.etcd_api", "Compares the etcd API with etcd itself, through etcd's Go client."),
+    Part("unary", "bench.unary", "Compares one RPC per request with etcd, and the two RPC engines with each other."),
+    Part("failover", "bench.failover", "Measures the pause after a leader is killed."),
     Part("cost", "bench.cost", "Measures the CPU time per request."),
     Part("shards", "bench.shards_compare", "Compares the throughput of four shards with that of one."),
     Part("scale-out", "bench.scale_out --plot=docs/scale-out.svg", "Measures the work per node on 3, 6 and 9 nodes."),

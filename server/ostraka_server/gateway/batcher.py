@@ -5,9 +5,9 @@ the same for callers that send one request per RPC.
 
 1. Each shard has one queue for each kind of request, and the queues are independent. An idle queue sends at the end of
    the event loop iteration. Otherwise it accumulates requests until a reply arrives or the batch is full.
-2. grpcio delivers the requests that it has already received one at a time, several iterations apart. A batch of several
-   requests therefore stays open until `QUIET_ITERATIONS` have added none. The event loop never sleeps meanwhile, and a
-   single request is sent immediately.
+2. The requests of concurrent callers reach their handlers several iterations apart. A batch of several requests
+   therefore stays open until `QUIET_ITERATIONS` have added none. The event loop never sleeps meanwhile, and a single
+   request is sent immediately.
 3. No request stays in the queue for longer than `STALLED_S`, or `DEADLINE_SHARE` of its timeout.
 4. Requests share a batch only if their deadlines differ by at most `DEADLINE_SHARE` of their remaining time. The batch
    has the earliest of these deadlines, so no put starts after its own deadline.
