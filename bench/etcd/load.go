@@ -14,6 +14,7 @@ import (
 	"sort"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"go.etcd.io/etcd/clientv3"
@@ -25,7 +26,7 @@ var (
 	endpoints   = flag.String("endpoints", "", "comma-separated")
 	operation   = flag.String("operation", "put", "put, or get, linearizable: every key is put first then")
 	callers     = flag.Int("callers", 100, "each waits for its answer before it asks again")
-	connections = flag.Int("connections", 10, "gRPC connections, shared by the callers")
+	connections = flag.Int("connections", 10, "clients, shared by the callers; each connects to every node")
 	seconds     = flag.Float64("seconds", 10, "measured time")
 	warmUp      = flag.Float64("warm-up-seconds", 1, "load before that")
 	valueBytes  = flag.Int("value-bytes", 128, "")
@@ -58,7 +59,11 @@ func (c etcd) put(ctx context.Context, key, value string) error {
 	return err
 }
 
-type ostraka struct{ connection *grpc.ClientConn }
+// Like etcd's client, it has a connection to each node, and uses them in turn.
+type ostraka struct {
+	connections []*grpc.ClientConn
+	requests    *uint32
+}
 
 func (c ostraka) get(ctx context.Context, key string) error {
 	return c.invoke(ctx, "/ostraka.v1.KV/Get", field(1, key))
@@ -70,7 +75,8 @@ func (c ostraka) put(ctx context.Context, key, value string) error {
 
 func (c ostraka) invoke(ctx context.Context, method string, request []byte) error {
 	var response []byte
-	return c.connection.Invoke(ctx, method, &request, &response)
+	turn := atomic.AddUint32(c.requests, 1) % uint32(len(c.connections))
+	return c.connections[turn].Invoke(ctx, method, &request, &response)
 }
 
 // Encodes a field in protobuf's wire format, so that no generated code is needed.
@@ -122,12 +128,16 @@ func connect() (clients []caller) {
 	addresses := strings.Split(*endpoints, ",")
 	for i := 0; i < *connections; i++ {
 		if *system == "ostraka" {
-			connection, err := grpc.Dial(addresses[i%len(addresses)], grpc.WithInsecure(), grpc.WithBlock(),
-				grpc.WithTimeout(5*time.Second), grpc.WithCodec(asBytes{}))
-			if err != nil {
-				log.Fatal(err)
+			client := ostraka{requests: new(uint32)}
+			for _, address := range addresses {
+				connection, err := grpc.Dial(address, grpc.WithInsecure(), grpc.WithBlock(),
+					grpc.WithTimeout(5*time.Second), grpc.WithCodec(asBytes{}))
+				if err != nil {
+					log.Fatal(err)
+				}
+				client.connections = append(client.connections, connection)
 			}
-			clients = append(clients, ostraka{connection})
+			clients = append(clients, client)
 			continue
 		}
 		client, err := clientv3.New(clientv3.Config{Endpoints: addresses, DialTimeout: 5 * time.Second})
