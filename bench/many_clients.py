@@ -34,6 +34,7 @@ from ostraka._devcluster.ports import HOST
 from ostraka.aio import Client
 
 STEP_S_MAX = 180.0
+BALANCING_S = 4.0
 
 ATTEMPTS_MAX, TLS_ATTEMPTS_MAX = 4000, 200
 """The number of clients that connect concurrently. The node always has a queue of them.
@@ -101,10 +102,11 @@ async def measure(case: Case, cluster: Cluster, count: int, idle_s: float) -> di
     """Return the figures of one case. Raises RuntimeError if a client loses its connection or a stream."""
     endpoints, ca = cluster.endpoints.split(","), cluster.data / "certs" / "ca.crt" if case.has_tls else None
     async with Client(endpoints, ca=ca, timeout=STEP_S_MAX) as client:
+        await _until_balanced(endpoints, ca)
         leader = (await client.shards()).shards[0].leader_address
         pid, port = cluster.pids[endpoints.index(leader)], _port(leader)
         fleet = Fleet(case, port, _context("h2") if case.has_tls else None)
-        await fleet.reconnect(1)  # etcd's API is enabled shortly after the start.
+        await fleet.reconnect(1)  # The first client loads code, which must not count as the memory of the clients.
         elections, resident = _elections(endpoints, ca), _resident_kb(pid)
         await fleet.reconnect(count)
         used_s = cpu_s(pid)
@@ -124,6 +126,13 @@ async def measure(case: Case, cluster: Cluster, count: int, idle_s: float) -> di
         figures["elections"] = _elections(endpoints, ca) - elections
         fleet.close()
     return {name: round(value, 1) for name, value in figures.items()}
+
+
+async def _until_balanced(endpoints: list[str], ca: Path | None) -> None:
+    """Wait until the leaders stop moving. Enabling etcd's API adds shards, and each transfer counts as an election."""
+    before = -1
+    while before != (before := _elections(endpoints, ca)):
+        await asyncio.sleep(BALANCING_S)
 
 
 def _port(endpoint: str) -> int:
