@@ -90,7 +90,7 @@ TABLES = {
     "unary-ratios": Measurements(
         ("Ratio of the throughput", "etcd API to etcd:", "Native API to etcd:", "Built-in engine to grpcio:"),
         [_unary_ratios(load) for load in unary.LOADS],
-        "etcd has the version {etcd version}. The range of the rounds is in parentheses.",
+        "The etcd version is {etcd version}. The range of the rounds is in parentheses.",
     ),
     "unary-rates": Measurements(
         ("Requests/s (CPU time per request, µs)", "etcd:", "etcd API:", "Native API:", "Native API, grpcio:"),
@@ -263,7 +263,7 @@ TABLES = {
             _many_clients("etcd-watch", "Two watch streams of etcd's API"),
             _many_clients("json-watch", "One watch stream on etcd's JSON port"),
         ],
-        "There are {clients} clients. The CPU time is that of the leader, in percent of one core.",
+        "There are {clients} clients. The CPU time is that of their node, in percent of one core.",
     ),
     "queues": Measurements(
         ("Measurement", "Value:"),

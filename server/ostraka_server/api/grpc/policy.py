@@ -30,7 +30,7 @@ DEAD_AFTER_IDLE_MS, DEAD_UNANSWERED_MS = 10_000, 5000
 
 
 class Policy(NamedTuple):
-    """What a port allows each client, in addition to `Limits`."""
+    """The limits and timers of a port that apply to each client, in addition to `Limits`."""
 
     request_bytes_max: int
     age_ms: int | None

@@ -263,7 +263,7 @@ class Http2:
             self._emit(frame(frames.PING, 0, 0, _DRAINING_PING))
 
     def refuse_streams(self) -> None:
-        """Tell the client which of its streams were accepted, and accept no later one. This completes `drain`."""
+        """Announce the last accepted stream to the client, and accept no later one. This completes `drain`."""
         if self._accepted_id_max == NUMBER_MAX and not self.is_closed:
             self._is_draining, self._accepted_id_max = True, min(self._last_id, NUMBER_MAX - 1)
             self._go_away(self._last_id, ErrorCode.NO_ERROR)

@@ -77,7 +77,7 @@ class Connection(asyncio.Protocol):
 
     @cached_property
     def auth_context(self) -> Mapping[str, Sequence[bytes]]:
-        """What TLS has established about the client, with the names of grpcio's properties."""
+        """The TLS identity of the client, with the names of grpcio's properties."""
         if self._tls is None:
             return {}
         session = self._tls.session
