@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from ostraka_server.config import Address, Member
+from ostraka_server.disk.directory.rollback_guard import RELAYED
 from ostraka_server.membership.directory import NodeRecord
 from ostraka_server.paxos.formation import Stage
 from ostraka_server.peers.admission import applicants
@@ -117,7 +118,7 @@ def test_a_wiped_founder_is_another_node_until_it_replaces_its_former_self(has_j
         await cluster.until(lambda: new.serves and are_linked(one, two, new), 3.0)
         await cluster.sleep(3.0)
         seen = one.up.node.handshake.hello().seen
-        assert {each.node for each in seen} == {"n2", "n3", f"n3/{own(new).id:016x}"}
+        assert {each.node.removeprefix(RELAYED) for each in seen} == {"n2", "n3", f"n3/{own(new).id:016x}"}
         assert own(new).id != former.id
 
     test()

@@ -15,6 +15,7 @@ MODULES = {
         "grpc_health",
         "grpc_reflection",
         "h11",
+        "hpack",
         "prometheus_client",
         "sortedcontainers",
     ),
