@@ -15,7 +15,8 @@ from tests.simulation.swarm import Size, Summary, Unit, campaign
 pytestmark = [pytest.mark.simulation, pytest.mark.long, pytest.mark.first]
 
 SUBJECT = Subject("stack")
-FIRST_SEEDS = range(0, 48, 12)
+PART_SEEDS = 12
+FIRST_SEEDS = 0, 12, 24, 36, 108  # No seed below 100 has a stray write.
 EVENTS = (
     "snapshot installed", "data directory rejected", "ended by its disk", "connection lost by silence", "stall",
     "call ok", "call failed", "call unknown", "history searched",
@@ -28,7 +29,7 @@ EVENTS = (
 @cache
 def summary(first: int) -> Summary:
     """Run one part of the campaign. Parts keep each test far below the time limit, even on a slow machine."""
-    return campaign(SUBJECT, Size(FIRST_SEEDS.step, Unit.SEEDS), first=first, processes=1)
+    return campaign(SUBJECT, Size(PART_SEEDS, Unit.SEEDS), first=first, processes=1)
 
 
 @pytest.mark.parametrize("first", FIRST_SEEDS)

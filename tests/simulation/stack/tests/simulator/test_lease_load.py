@@ -41,12 +41,13 @@ BUGS = {
     ),
     "L6": (patch.object(LeaseKeeper, "_renew", AsyncMock(return_value=False)),),
 }
+SEEDS = {"L4 by id": 4}  # With seed 1, L6 detects this bug first.
 
 
-def run():
+def run(seed=1):
     """Run a plan with one node and no faults other than splits."""
     tier = LeasesTier()
-    return tier.run(replace(tier.draw(1), members=1, clients=1, keys=30, duration_s=10.0))
+    return tier.run(replace(tier.draw(seed), members=1, clients=1, keys=30, duration_s=10.0))
 
 
 def test_the_invariants_hold():
@@ -60,4 +61,4 @@ def test_a_seeded_bug_breaks_its_invariant(rule):
     with ExitStack() as stack:
         for each in BUGS[rule]:
             stack.enter_context(each)
-        assert run().failure.invariant == rule.split()[0]
+        assert run(SEEDS.get(rule, 1)).failure.invariant == rule.split()[0]

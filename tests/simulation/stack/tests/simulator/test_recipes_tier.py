@@ -7,7 +7,7 @@ from tests.simulation.tiers import TIERS
 pytestmark = pytest.mark.simulation
 
 TIER = TIERS["recipes"]
-SEED = 5
+SEED = 7
 PATHS = (
     "semaphore released", "read lock released", "write lock released", "permit not free", "barrier passed",
     "barrier timed out", "recipe split", "compact", "recipe WaitCancelled",
