@@ -9,7 +9,7 @@ from functools import partial
 import pytest
 import uvloop
 
-from ostraka.clock import BootClock
+from ostraka.clock import BootClock, next_turn
 
 EARLY_S = 0.001
 
@@ -39,14 +39,26 @@ def test_no_timer_fires_early(new_loop):
 
 
 def test_a_rescheduled_timer_can_be_cancelled():
+    handles = []
+
+    class Immediate(asyncio.SelectorEventLoop):
+        def call_later(self, delay, callback, *arguments, context=None):
+            handles.append(self.call_soon(callback, *arguments, context=context))
+            return handles[-1]
+
     async def main():
         clock, fired = BootClock(), []
-        timer = clock.call_at(clock.now() + 2 * EARLY_S, lambda: fired.append("late"))
-        clock.call_at(clock.now() + 1.5 * EARLY_S, timer.cancel)
-        await clock.sleep(10 * EARLY_S)
+        clock.now = lambda: 0.0
+        timer = clock.call_at(1.0, lambda: fired.append("late"))
+        await next_turn()
+        assert len(handles) == 2
+        timer.cancel()
+        clock.now = lambda: 2.0
+        await next_turn()
+        assert handles[-1].cancelled()
         assert fired == []
 
-    with asyncio.Runner(loop_factory=EarlyLoop) as runner:
+    with asyncio.Runner(loop_factory=Immediate) as runner:
         runner.run(main())
 
 

@@ -150,8 +150,9 @@ def test_reflection_can_be_switched_off() -> None:
             serving(lambda server: add_all(server, reflection=False)) as address,
             grpc.aio.insecure_channel(address) as channel,
         ):
-            with pytest.raises(grpc.aio.AioRpcError) as caught:
-                await V1Client(channel).call(v1alpha.ServerReflectionRequest(list_services=""))
-            assert caught.value.code() is grpc.StatusCode.UNIMPLEMENTED
+            for service in (V1, V1ALPHA):
+                # No request is sent: grpc.aio replaces the status with INTERNAL if it arrives during a write.
+                call = channel.stream_stream(f"/{service}/ServerReflectionInfo")()
+                assert await call.code() is grpc.StatusCode.UNIMPLEMENTED
 
     asyncio.run(main())

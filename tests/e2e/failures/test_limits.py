@@ -39,6 +39,9 @@ def test_streams_beyond_the_limit_are_rejected_without_affecting_other_clients(t
             grpc.aio.insecure_channel(cluster.endpoints[0]) as channel,
         ):
             streams = [channel.stream_stream(EXCHANGE)() for _ in range(1000)]
+            # grpc.aio replaces a status that arrives during a write, so wait until the rejections have arrived.
+            await asyncio.gather(*(stream.wait_for_connection() for stream in streams), return_exceptions=True)
+            await channel.unary_unary("/grpc.health.v1.Health/Check")(b"")
             statuses = Counter(await asyncio.gather(*map(status_of_a_get, streams)))
             assert statuses.keys() == {grpc.StatusCode.OK, grpc.StatusCode.RESOURCE_EXHAUSTED}
             assert statuses[grpc.StatusCode.OK] <= 512
