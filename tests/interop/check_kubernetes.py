@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import secrets
 import shutil
 from collections.abc import Iterable
 from pathlib import Path
@@ -11,10 +10,8 @@ from typing import Any
 
 import pytest
 import yaml
-from cryptography.hazmat.primitives import serialization
-from cryptography.hazmat.primitives.asymmetric import ec
 
-from ostraka._devcluster.ports import find_free
+from tests.interop import kubernetes
 from tests.interop.programs import CommandFailed, Programs, until
 from tests.interop.store import SecuredStore, Store
 
@@ -24,44 +21,8 @@ PAGE = 7
 BEFORE, DURING = ([f"{phase}-{number:02}" for number in range(30)] for phase in ("before", "during"))
 
 
-class ApiServer:
-    """A kube-apiserver without nodes or controllers, and kubectl with its credentials."""
-
-    def __init__(self, programs: Programs, *etcd_options: str) -> None:
-        self._programs = programs
-        (port,), token = find_free(1), secrets.token_hex()
-        key = ec.generate_private_key(ec.SECP256R1()).private_bytes(
-            serialization.Encoding.PEM, serialization.PrivateFormat.TraditionalOpenSSL, serialization.NoEncryption()
-        )
-        programs.write("accounts.key", key.decode())
-        programs.write("tokens.csv", f"{token},admin,admin,system:masters\n")
-        self.process = programs.start(
-            "kube-apiserver",
-            "kube-apiserver",
-            *etcd_options,
-            "--bind-address=127.0.0.1",
-            "--advertise-address=127.0.0.1",
-            "--endpoint-reconciler-type=none",  # An Endpoints object cannot contain a loopback address.
-            f"--secure-port={port}",
-            "--cert-dir=certs",
-            "--token-auth-file=tokens.csv",
-            "--authorization-mode=RBAC",
-            "--service-account-issuer=https://127.0.0.1",
-            "--service-account-key-file=accounts.key",
-            "--service-account-signing-key-file=accounts.key",
-            "--service-cluster-ip-range=10.0.0.0/24",
-        )
-        server = (f"--server=https://127.0.0.1:{port}", "--certificate-authority=certs/apiserver.crt")
-        self.command = ("kubectl", *server, f"--token={token}")
-        until(self._is_ready, "kube-apiserver is ready")
-        until(lambda: self.kubectl("get", "namespace", "default"), "the default namespace exists")
-
-    def _is_ready(self) -> bool:
-        assert self.process.poll() is None, "kube-apiserver has exited"
-        return self.kubectl("get", "--raw=/readyz") == "ok"
-
-    def kubectl(self, *arguments: str) -> str:
-        return self._programs.output(*self.command, *arguments)
+class ApiServer(kubernetes.ApiServer):
+    """An API server with the operations on config maps that these checks need."""
 
     def get(self, query: str) -> dict[str, Any]:
         """Return one page of the list of config maps."""

@@ -18,10 +18,9 @@ from ostraka import Client
 from ostraka._devcluster.ports import find_free
 from tests import certificates
 from tests.e2e.commands import OSTRAKA
-from tests.e2e.foreground import endpoints, in_foreground
 from tests.e2e.member import environment
 from tests.interop.programs import SECONDS_MAX, Programs, until
-from tests.interop.store import SecuredStore, Store
+from tests.interop.store import SecuredStore, Store, running_store
 from tests.processes import in_background
 
 LOG_LINES = 40
@@ -36,13 +35,8 @@ def installed() -> Path:
 
 @pytest.fixture(scope="session")
 def store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Store]:
-    directory = tmp_path_factory.mktemp("store")
-    command = [OSTRAKA, "dev", "--etcd", "--nodes=3", "--base-port=0", "--data-dir=data"]
-    with (
-        in_foreground(command, directory, environment()) as printed,
-        Client(endpoints(printed), timeout=SECONDS_MAX) as client,
-    ):
-        yield Store(directory / "data" / "cluster.json", client)
+    with running_store(tmp_path_factory.mktemp("store")) as store:
+        yield store
 
 
 @pytest.fixture(scope="session")

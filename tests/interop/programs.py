@@ -21,9 +21,9 @@ SECONDS_MAX = 180
 POLL_SECONDS = 0.5
 
 
-def until(attempt: Callable[[], Result], what: str) -> Result:
+def until(attempt: Callable[[], Result], what: str, seconds: float = SECONDS_MAX) -> Result:
     """Return the first true result of `attempt`. A failed request or command counts as a false result."""
-    deadline = perf_counter() + SECONDS_MAX
+    deadline = perf_counter() + seconds
     while True:
         try:
             if last := attempt():

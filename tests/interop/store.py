@@ -6,6 +6,7 @@ import base64
 import json
 import os
 import signal
+import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -14,6 +15,9 @@ from pathlib import Path
 from typing import Any
 
 from ostraka import Client
+from tests.e2e.commands import OSTRAKA
+from tests.e2e.foreground import endpoints, in_foreground
+from tests.e2e.member import environment
 from tests.interop.programs import SECONDS_MAX, Programs, until
 
 
@@ -42,6 +46,22 @@ class Store:
 
     def _cluster(self) -> dict[str, Any]:
         return json.loads(self._cluster_file.read_text())
+
+    @property
+    def pids(self) -> list[int]:
+        return [node["pid"] for node in self._cluster()["nodes"]]
+
+    def ostraka(self, *arguments: str) -> None:
+        """Run an `ostraka` command in the cluster's directory."""
+        variables = environment() | {"OSTRAKA_ENDPOINTS": ",".join(self.native)}
+        directory = self._cluster_file.parents[1]
+        subprocess.run([OSTRAKA, *arguments], cwd=directory, env=variables, check=True, timeout=3 * SECONDS_MAX)
+
+    def replace_leader(self) -> None:
+        """Kill the leader of the pinned shard, and replace it with an empty node at the same addresses."""
+        name = self._cluster()["nodes"][self._leader_index()]["node"]
+        self.ostraka("dev", "--data-dir=data", f"--replace-node={name}", "--pending")
+        self.ostraka("node", "replace", name)
 
     def call(self, method: str, **fields: str | int) -> dict[str, Any]:
         """Call a method of the JSON API, such as "kv/range", on a living node. Strings are encoded in base64."""
@@ -84,6 +104,17 @@ class Store:
             lambda: fetch(node["etcd_http_address"], "/v3/kv/range", {"key": "YQ=="})[0] == 200,
             "the killed node serves again",
         )
+
+
+@contextmanager
+def running_store(directory: Path) -> Iterator[Store]:
+    """Run three nodes with the etcd API in a directory."""
+    command = [OSTRAKA, "dev", "--etcd", "--nodes=3", "--base-port=0", "--data-dir=data"]
+    with (
+        in_foreground(command, directory, environment()) as printed,
+        Client(endpoints(printed), timeout=SECONDS_MAX) as client,
+    ):
+        yield Store(directory / "data" / "cluster.json", client)
 
 
 @dataclass(frozen=True)
