@@ -23,8 +23,8 @@ from ostraka_server.status.node_status import NodeStatus
 from ostraka_server.wire import etcd_pb2 as etcd
 from ostraka_server.wire.membership_pb2 import Notice
 
-VERSION: Final = "3.5.13"
-"""The release of etcd whose API is served. kube-apiserver does not trust the progress requests of earlier ones."""
+VERSION: Final = "3.5.24"
+"""The release of etcd whose API is served. "The reported version" in DESIGN.md says what depends on it."""
 
 REVISION_TIMEOUT_S: Final = 1.0
 """How long `Status` waits for another node's replica to report its revision."""

@@ -33,7 +33,7 @@ async def test_one_connection_serves_every_prefix_and_the_pages(clock: VirtualCl
     assert (await client.post("/v3/kv/put", KEY | {"value": "dg=="})).status == 200
     for prefix in PREFIXES:
         assert (await client.post(f"{prefix}kv/range?x=1", KEY)).json["kvs"][0]["value"] == "dg=="
-    assert (await client.get("/version")).json == {"etcdserver": "3.5.13", "etcdcluster": "3.5.0"}
+    assert (await client.get("/version")).json == {"etcdserver": "3.5.24", "etcdcluster": "3.5.0"}
     assert (await client.get("/health")).json == {"health": "true", "reason": ""}
     assert (await client.get("/v2/keys")).status == 404
     wrong = await client.get("/v3/kv/put")
