@@ -11,6 +11,7 @@ from ostraka.transport.identity import OneCluster
 from ostraka_server.cluster.admin import Admin
 from ostraka_server.cluster.directory_store import DirectoryStore
 from ostraka_server.cluster.etcd import EtcdAlarms
+from ostraka_server.cluster.etcd_addresses import EtcdAddressStore
 from ostraka_server.cluster.forwarder import Forwarder
 from ostraka_server.cluster.layout_publisher import LayoutPublisher
 from ostraka_server.cluster.leader_balancer import LeaderBalancer
@@ -82,8 +83,10 @@ class ControlPlane:
         )
         self.forwarder = Forwarder(replicas.local, roster, clients, clock)
         self.alarms = EtcdAlarms(system, clock)
+        self.etcd_addresses = EtcdAddressStore(system, roster, peers.hears, clock)
 
-        leader_tasks: list[Task] = [publisher.run, Placer(config.placement, store, roster, board, survey, clock).run]
+        placer = Placer(config.placement, store, roster, board, survey, clock)
+        leader_tasks: list[Task] = [publisher.run, placer.run, self.etcd_addresses.run]
         if config.placement.admit == "auto":
             leader_tasks.append(changes.admit_automatically)
         self._survey, self._lead = survey, partial(run_while_leading, system, leader_tasks)

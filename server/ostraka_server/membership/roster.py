@@ -43,6 +43,8 @@ class Roster:
         """The names of the nodes that formed the cluster."""
         self.with_join: set[NodeId] = set()
         """The admitted nodes, including this one, that are known to run with the setting `join`."""
+        self.etcd_addresses: dict[str, tuple[str, str]] = {}
+        """The gRPC address and the JSON address of etcd's API that each name has last advertised to this process."""
         self.listeners: list[Callable[[], object]] = []
         """Called when the directory or an address has changed."""
         self._contacts = {own.id: own.contact}
@@ -74,6 +76,13 @@ class Roster:
         """Record the current addresses and zone of a node."""
         if self._contacts.get(node) != contact:
             self._contacts[node] = contact
+            self._changed()
+
+    def locate_etcd(self, name: str, grpc: object, http: object) -> None:
+        """Record where a node serves etcd's API. An address is None if the node does not have that port."""
+        before = self.etcd_addresses.get(name, ("", ""))
+        self.etcd_addresses[name] = addresses = str(grpc or ""), str(http or "")
+        if addresses != before:
             self._changed()
 
     def _changed(self) -> None:

@@ -36,7 +36,6 @@ def etcd_api(node: Node) -> EtcdApi:
     api = EtcdApi(config, keyspace, status=node.status, board=node.board, guard=node.guard, admin=node.admin)
     api.members.own = EtcdAddresses(config.advertise_etcd, config.advertise_etcd_http)
     node.handshake.contributors.append(api.members.add_to)
-    node.handshake.hello_listeners.append(api.members.receive)
     return api
 
 

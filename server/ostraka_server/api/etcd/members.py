@@ -7,9 +7,8 @@ from typing import NamedTuple
 from ostraka_server.api.etcd.errors import EtcdError
 from ostraka_server.api.etcd.keyspace import Keyspace, Rpc, member_id
 from ostraka_server.config import Address
-from ostraka_server.membership.directory import NodeId, NodeRecord
+from ostraka_server.membership.directory import NodeRecord
 from ostraka_server.membership.notices import NoticeBoard
-from ostraka_server.peers.admission.hellos import dialable
 from ostraka_server.status.node_status import NodeStatus
 from ostraka_server.wire import etcd_pb2 as etcd
 from ostraka_server.wire.membership_pb2 import Notice
@@ -24,25 +23,29 @@ class EtcdAddresses(NamedTuple):
 
 
 class Members:
-    """Implements `MemberList`. Connect `add_to` and `receive` to the node's handshakes."""
+    """Implements `MemberList`. Connect `add_to` to the node's handshakes."""
 
     def __init__(self, keyspace: Keyspace, status: NodeStatus, board: NoticeBoard, *, has_tls: bool) -> None:
-        self.own = EtcdAddresses()
-        """This node's advertised addresses. Set them before the first handshake."""
+        self._own = EtcdAddresses()
         self._keyspace = keyspace
         self._status = status
         self._board = board
         self._scheme = "https" if has_tls else "http"  # Nodes with and without TLS cannot form a cluster.
-        self._others: dict[NodeId, EtcdAddresses] = {}
         self._term = 0
+
+    @property
+    def own(self) -> EtcdAddresses:
+        """This node's advertised addresses. Set them before the first handshake."""
+        return self._own
+
+    @own.setter
+    def own(self, addresses: EtcdAddresses) -> None:
+        self._own, roster = addresses, self._status.roster
+        roster.locate_etcd(roster.own.name, *addresses)
 
     def add_to(self, hello: Hello) -> None:
         """Advertise this node's addresses."""
         hello.etcd_address, hello.etcd_http_address = (str(address or "") for address in self.own)
-
-    def receive(self, node: NodeRecord, hello: Hello) -> None:
-        """Record the addresses that another node advertises."""
-        self._others[node.id] = EtcdAddresses(dialable(hello.etcd_address), dialable(hello.etcd_http_address))
 
     @property
     def nodes(self) -> list[NodeRecord]:
@@ -84,18 +87,17 @@ class Members:
         return max((notice.round for notice in self.replicas().values() if notice.serving), default=0)
 
     async def member_list(self, request: etcd.MemberListRequest, rpc: Rpc) -> etcd.MemberListResponse:
-        """List all nodes with their URLs for the protocol of this RPC. A node that does not serve it has none."""
+        """List the nodes that serve the protocol of this RPC, whether or not they are running. Each has one URL."""
         known = await self._keyspace.current_header(rpc) if request.linearizable else None
         response, roster = etcd.MemberListResponse(header=self.header(known)), self._status.roster
+        serving = self._status.serving()
+        addresses = roster.etcd_addresses if serving is None else serving.control.etcd_addresses.current()
         for node in self.nodes:
-            addresses = self.own if node.id == roster.own.id else self._others.get(node.id, EtcdAddresses())
-            response.members.add(
-                ID=member_id(node.name),
-                name=node.name,
-                peerURLs=self._urls(roster.contact(node).replica_address),
-                clientURLs=self._urls(addresses.http if rpc.is_json else addresses.grpc),
-            )
+            grpc, http = addresses.get(node.name, ("", ""))
+            if urls := self._urls(http if rpc.is_json else grpc):
+                peer_urls = self._urls(roster.contact(node).replica_address)
+                response.members.add(ID=member_id(node.name), name=node.name, peerURLs=peer_urls, clientURLs=urls)
         return response
 
-    def _urls(self, address: Address | str | None) -> list[str]:
+    def _urls(self, address: str) -> list[str]:
         return [f"{self._scheme}://{address}"] if address else []

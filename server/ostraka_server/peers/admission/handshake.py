@@ -208,6 +208,7 @@ class Handshake:
         (self.roster.with_join.add if hello.joins else self.roster.with_join.discard)(sender.id)
         self._check_levels(sender.name, hello)
         self._check_logs(greeting)
+        self.roster.locate_etcd(sender.name, *map(hellos.dialable, (hello.etcd_address, hello.etcd_http_address)))
         for listener in self.hello_listeners:
             listener(sender, hello)
         return sender

@@ -1,0 +1,61 @@
+"""Stores the nodes' addresses of etcd's API in the system group, so that those of a stopped node stay known."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Callable
+from typing import Final
+
+from ostraka._shared.waiting import within
+from ostraka.clock import Clock
+from ostraka.v1.exchange_pb2 import Command
+from ostraka.v1.kv_pb2 import PutRequest
+from ostraka_server.calls.errors import as_reply
+from ostraka_server.gateway.system_store import SystemStore
+from ostraka_server.membership.roster import Roster
+from ostraka_server.shard.group import Group
+
+ADDRESSES_KEY: Final = b"etcd/addresses"
+"""It is not under `settings/`, so a backup omits it."""
+
+CHECK_INTERVAL_S: Final = 1.0
+"""The longest time between two comparisons with the stored addresses, and the timeout of storing them."""
+
+
+class EtcdAddressStore:
+    """Combines the addresses that the nodes have advertised to this process with the stored ones."""
+
+    def __init__(self, system: Group, roster: Roster, hears: Callable[[str], bool], clock: Clock) -> None:
+        self._store, self._roster, self._hears, self._clock = SystemStore(system), roster, hears, clock
+        self._stored: dict[str, tuple[str, str]] = {}
+        self._changed = asyncio.Event()
+        roster.listeners.append(self._changed.set)
+
+    def current(self) -> dict[str, tuple[str, str]]:
+        """Return the gRPC address and the JSON address of each admitted node that has either, by the node's name.
+
+        A node that is not connected may have advertised newer addresses to the leader, so the stored ones win.
+        """
+        if (row := self._store.get(ADDRESSES_KEY)) is not None and row.version:  # A lost replica changes nothing.
+            self._stored = {name: (grpc, http) for name, (grpc, http) in json.loads(row.value).items()}
+        roster = self._roster
+        live = {name: each for name, each in roster.etcd_addresses.items() if self._is_live(name)}
+        known = roster.etcd_addresses | self._stored | live
+        return {name: known[name] for name in roster.directory.occupants if any(known.get(name, ()))}
+
+    async def run(self) -> None:
+        """Keep the stored addresses up to date until cancelled. This is a task of the system group's leader."""
+        while True:
+            self._changed.clear()
+            deadline = self._clock.now() + CHECK_INTERVAL_S
+            if (current := self.current()) != self._stored:
+                put = PutRequest(key=ADDRESSES_KEY, value=json.dumps(current).encode())
+                await as_reply(self._store.execute(Command(put=put), deadline))
+            if current or self._stored:
+                await within(self._clock, deadline, self._changed.wait())
+            else:  # A cluster without these ports needs no timer.
+                await self._changed.wait()
+
+    def _is_live(self, name: str) -> bool:
+        return name == self._roster.own.name or self._hears(name)
