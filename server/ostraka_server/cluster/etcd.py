@@ -27,12 +27,13 @@ from ostraka_server.cluster.upgrade import Upgrade
 from ostraka_server.commands.bounds import after_prefix
 from ostraka_server.config import Config
 from ostraka_server.gateway.gateway import Gateway
-from ostraka_server.gateway.routing import SYSTEM_GROUP
+from ostraka_server.gateway.routing import SYSTEM_GROUP, Layout
 from ostraka_server.gateway.system_store import SystemStore
 from ostraka_server.gateway.unary import execute
 from ostraka_server.hosting.replicas import Replicas
 from ostraka_server.levels import Level
 from ostraka_server.logging_setup import fields
+from ostraka_server.membership.notices import NoticeBoard
 from ostraka_server.membership.roster import Roster
 from ostraka_server.shard.group import Group
 from ostraka_server.wire.membership_pb2 import SetAlarmRequest, SetAlarmResponse
@@ -63,10 +64,25 @@ class EtcdPrefix:
         self._prefix: bytes | None = None
 
     def get(self) -> bytes | None:
-        """Return the prefix, or None if the API is not enabled. Once it is known, this does not read the replica."""
+        """Return the prefix, or None if the local replica lacks it. Once it is known, this reads nothing."""
         if self._prefix is None:
             self.refresh()
         return self._prefix
+
+    def is_current(self, layout: Layout, board: NoticeBoard) -> bool:
+        """Return whether this node knows the prefix and its shard, or has evidence that the API is not enabled.
+
+        The evidence is a replica that has applied all that a serving leader has recently reported as decided.
+        """
+        if (prefix := self.get()) is not None:
+            return layout.shard_of(prefix or b"\0").start == prefix
+        if (system := self._system()) is None or system.lost:
+            return False
+        notices = (board.of_replica(node, SYSTEM_GROUP) for node, _ in board.current())
+        decided = [notice.decided_through for notice in notices if notice is not None and notice.serving]
+        if system.replica.serving:
+            decided.append(system.replica.decided_through)
+        return bool(decided) and system.machine.applied_slot >= max(decided)
 
     def refresh(self) -> None:
         """Read the replica. The known prefix is kept if the replica lacks it, as it does while it is rebuilt."""

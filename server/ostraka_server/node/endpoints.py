@@ -148,6 +148,10 @@ class MachinePorts:
     def retire(self) -> None:
         self._health.retire()
 
+    async def linger(self) -> None:
+        if self._etcd is not None:  # etcd's clients keep using an endpoint for as long as they are connected to it.
+            await self._etcd.close()
+
     async def close(self) -> None:
         if self._aging is not None:
             self._aging.close()

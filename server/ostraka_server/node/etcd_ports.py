@@ -29,6 +29,7 @@ def etcd_api(node: Node) -> EtcdApi:
         node.gateway,
         node=config.node,
         prefix=lambda: node.etcd_prefix,
+        has_caught_up=lambda: node.etcd_setting.is_current(node.gateway.layout, node.board),
         limits=EtcdLimits(config.limits.txn_operations_max, request_bytes_max, config.etcd.response_bytes_max),
         clock=node.surroundings.clock,
         random=node.surroundings.random,

@@ -79,6 +79,9 @@ class Ports(Protocol):
     def retire(self) -> None:
         """Report that the node no longer accepts requests."""
 
+    async def linger(self) -> None:
+        """Close the ports of a removed node whose clients do not ask it for the other nodes."""
+
     async def close(self) -> None:
         """Stop listening, and end the requests in flight. This is safe to call after `open` has failed."""
 
@@ -387,7 +390,7 @@ class Node:
             await self._until_stopped(asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED))
             if not any(task.done() for task in tasks) and self._failure is None:
                 ports.retire()
-                tasks += asyncio.create_task(self._retire(replicas)), asyncio.create_task(self._failed.wait())
+                tasks += asyncio.create_task(self._retire(replicas, ports)), asyncio.create_task(self._failed.wait())
                 await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         finally:
             self._running = None
@@ -398,11 +401,12 @@ class Node:
             if not task.cancelled() and (error := task.exception()) is not None:
                 raise error
 
-    async def _retire(self, replicas: Replicas) -> None:
+    async def _retire(self, replicas: Replicas, ports: Ports) -> None:
         """Finish the requests in flight. A removed node then lingers, so that its clients can find the other nodes."""
         await replicas.retire()
         if self._removed.is_set():
             self.services.exchange.retire_streams()
+            await ports.linger()
             clock = self.surroundings.clock
             await within(clock, clock.now() + self.config.placement.removed_linger_ms / 1000, self._stop.wait())
 

@@ -10,6 +10,7 @@ from ostraka_server.api.etcd.errors import Known
 from ostraka_server.api.etcd.keyspace import Rpc
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import acting_as
+from ostraka_server.calls.conditions import Condition
 from ostraka_server.wire import etcd_pb2 as etcd
 from tests.access.guarded_node import GuardedNode
 from tests.api.etcd.lone_services import ALL, Services, error_of
@@ -68,6 +69,23 @@ async def test_an_unknown_outcome_is_retried_only_for_reads(clock: VirtualClock,
     assert len(services.commands) == 3
     services.lost_replies = [reply]
     assert (await services.range(b"k")).kvs[0].version == 2
+
+
+@virtual_time
+async def test_no_unknown_outcome_is_retried_or_gets_an_error_that_clients_retry(clock: VirtualClock) -> None:
+    services = Services(clock)
+    for condition in Condition:
+        services.rejections = [condition.reply("why", surely_not_done=False)]
+        error = await error_of(services.delete(b"k"))
+        assert error.code == Status.UNAVAILABLE and error.message.startswith(Known.TIMED_OUT.message), condition
+
+
+@virtual_time
+async def test_every_condition_of_an_unavailable_node_stays_unavailable(clock: VirtualClock) -> None:
+    services = Services(clock)
+    for condition in (each for each in Condition if each.code in (Status.UNAVAILABLE, Status.DEADLINE_EXCEEDED)):
+        services.rejections = [condition.reply("why")] * 1000
+        assert (await error_of(services.delete(b"k"))).code == Status.UNAVAILABLE, condition
 
 
 @pytest.mark.parametrize(

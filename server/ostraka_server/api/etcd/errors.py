@@ -126,10 +126,32 @@ def deadline_exceeded() -> EtcdError:
 
 
 def not_enabled() -> EtcdError:
-    """Build the error for a request to a node that does not know the prefix of etcd's key space."""
+    """Build the error for a request to a node that knows that the API has not been enabled."""
     return EtcdError(
         Status.FAILED_PRECONDITION, "the etcd API is not enabled in this cluster: run `ostraka etcd enable`"
     )
+
+
+def catching_up() -> EtcdError:
+    """Build the error of a node that does not know yet whether the API is enabled, or which shard has it."""
+    return EtcdError(
+        Status.UNAVAILABLE,
+        "this node has not caught up with the cluster's settings yet: try again, or use another node. If that "
+        "continues, see `ostraka health` and `ostraka etcd status`",
+    )
+
+
+def leader_unreachable() -> EtcdError:
+    """Build the error for a stream whose node has only just lost the leader. Clients open another stream after it."""
+    return EtcdError(Status.UNAVAILABLE, "this node cannot reach a leader now: try again, or use another node")
+
+
+def resend_elsewhere() -> EtcdError:
+    """Build the only kind of UNAVAILABLE after which etcd's Go client sends a write again, to its next endpoint.
+
+    It may be returned only for a request that this node has not begun to execute.
+    """
+    return EtcdError(Status.UNAVAILABLE, "there is no connection available")
 
 
 def cancel_reason(error: EtcdError) -> str:

@@ -5,13 +5,14 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Final
 
+from ostraka.errors import Status
 from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.access.guard import Guard, client_caller
 from ostraka_server.admin.dispatcher import Dispatcher
 from ostraka_server.api.etcd.alarms import AlarmService
 from ostraka_server.api.etcd.auth import AuthService
-from ostraka_server.api.etcd.errors import EtcdError, Known, from_reply
+from ostraka_server.api.etcd.errors import EtcdError, Known, from_reply, resend_elsewhere
 from ostraka_server.api.etcd.keyspace import Keyspace
 from ostraka_server.api.etcd.maintenance import MaintenanceService
 from ostraka_server.api.etcd.members import Members
@@ -29,6 +30,11 @@ _STORE_DATA: Final = (
     "/v3electionpb.Election/Proclaim",
 )
 """The methods that a NOSPACE alarm stops."""
+
+_NOT_REPEATED: Final = frozenset(
+    f"/etcdserverpb.{name}" for name in ("KV/Put", "KV/DeleteRange", "KV/Txn", "KV/Compact", "Auth/Authenticate")
+)
+"""The methods of applications that etcd's Go client does not send again after an ordinary UNAVAILABLE."""
 
 
 class EtcdApi:
@@ -58,6 +64,15 @@ class EtcdApi:
         """Raise EtcdError if this node cannot serve a supported method yet. Call this before `method.run`."""
         if method.is_supported:
             _ = self.keyspace.prefix
+
+    def redirect_go_client(self, method: Method) -> None:
+        """Raise the error that sends a write of etcd's Go client to another node, if this one is not in service."""
+        if method.path in _NOT_REPEATED:
+            try:
+                self.keyspace.check_accepting()
+                self.check_enabled(method)
+            except EtcdError as error:
+                raise resend_elsewhere() if error.code == Status.UNAVAILABLE else error from None
 
 
 def admission_error(rejection: Reply) -> EtcdError:

@@ -37,6 +37,9 @@ PING_AFTER_MS, PING_TIMEOUT_MS = 30_000, 20_000
 
 _REQUIRES_LEADER: Final = ("hasleader", "true")
 
+_GO_CLIENT: Final = "client-api-version"
+"""The metadata that etcd's Go client sends with every RPC."""
+
 
 def etcd_server(
     config: Config,
@@ -86,11 +89,13 @@ def _handler(api: EtcdApi, method: Method) -> Handler:
     clock, run = api.keyspace.clock, method.run
 
     def begin(context: Context) -> Rpc:
+        metadata = context.invocation_metadata() or ()
+        if not api.keyspace.is_in_service and any(name == _GO_CLIENT for name, _ in metadata):
+            api.redirect_go_client(method)
         api.check_enabled(method)
         left_s = seconds_left(context)
         deadline = inf if left_s is None else clock.now() + left_s
-        requires_leader = _REQUIRES_LEADER in (context.invocation_metadata() or ())
-        return Rpc(deadline, requires_leader, when_sent=partial(_when_done, context))
+        return Rpc(deadline, _REQUIRES_LEADER in metadata, when_sent=partial(_when_done, context))
 
     async def unary(request: Any, context: Context) -> Any:
         try:

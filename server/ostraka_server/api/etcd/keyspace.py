@@ -15,7 +15,7 @@ from ostraka.clock import Clock
 from ostraka.v1 import common_pb2
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.kv_pb2 import RangeRequest
-from ostraka_server.api.etcd.errors import Known, from_reply, not_enabled
+from ostraka_server.api.etcd.errors import Known, catching_up, from_reply, not_enabled
 from ostraka_server.calls.call import Caller, current_caller
 from ostraka_server.calls.conditions import Condition, is_claimed, is_not_ready, is_overloaded, is_transient
 from ostraka_server.commands.bounds import FROM_KEY_ON, after_prefix
@@ -82,14 +82,19 @@ class Keyspace:
         limits: EtcdLimits,
         clock: Clock,
         random: Random,
+        has_caught_up: Callable[[], bool] = lambda: True,
     ) -> None:
-        """Create the key space of one node. `prefix` returns None until the API has been enabled."""
+        """Create the key space of one node.
+
+        `prefix` returns None until the API has been enabled. Its result is trusted only if `has_caught_up` says so.
+        """
         self.gateway = gateway
         self.limits = limits
         self.clock = clock
         self.random = random
         self.member_id = member_id(node)
         self._find_prefix = prefix
+        self._has_caught_up = has_caught_up
         self._prefix: bytes | None = None
 
     # Keys
@@ -98,9 +103,11 @@ class Keyspace:
     def prefix(self) -> bytes:
         """The prefix of all keys, which never changes. Raises EtcdError if this node does not know it yet."""
         if self._prefix is None:
-            self._prefix = self._find_prefix()
+            if has_caught_up := self._has_caught_up():
+                self._prefix = self._find_prefix()
             if self._prefix is None:
-                raise not_enabled() if self.gateway.rejection is None else from_reply(self.gateway.rejection)
+                self.check_accepting()
+                raise not_enabled() if has_caught_up else catching_up()
         return self._prefix
 
     @property
@@ -173,6 +180,16 @@ class Keyspace:
     # Execution
 
     @property
+    def is_in_service(self) -> bool:
+        """Whether this node accepts commands, and has found the prefix before."""
+        return self._prefix is not None and self.gateway.rejection is None
+
+    def check_accepting(self) -> None:
+        """Raise EtcdError if this node rejects all commands, because it is starting, joining or stopping."""
+        if self.gateway.rejection is not None:
+            raise from_reply(self.gateway.rejection)
+
+    @property
     def has_leader(self) -> bool:
         """Whether this node knows a leader of the shard, or a node that may reach one."""
         backend = self.gateway.backend
@@ -206,6 +223,7 @@ class Keyspace:
         deadline = self.deadline(rpc)
         while True:
             if rpc.requires_leader and not self.has_leader:
+                self.check_accepting()
                 raise Known.NO_LEADER.error()
             result: Any = await attempt(deadline - self.clock.now())
             if type(result) is not Reply or not result.HasField("error"):
@@ -216,16 +234,16 @@ class Keyspace:
     async def _wait_for_retry(self, reply: Reply, deadline: float, *, idempotent: bool) -> None:
         """Return when a failed request should be sent again, or raise its error."""
         detail, caller = reply.error.detail, current_caller()
+        if not (detail.surely_not_done or idempotent):
+            raise from_reply(reply)
         if is_overloaded(reply):
             # Requests that waited for a user's rate limit would use up the node's RPCs, so they fail immediately.
             is_limited = caller.standing_rejection() is not None
             if is_limited or detail.retry_after_ms != Condition.QUEUE_FULL.retry_after_ms:
                 await caller.push_back()
                 raise Known.TOO_MANY_REQUESTS.error(reply) if is_limited else from_reply(reply)
-        else:
-            may_succeed = is_transient(reply) or is_claimed(reply) or is_not_ready(reply)
-            if not may_succeed or not (detail.surely_not_done or idempotent):
-                raise from_reply(reply)
+        elif not (is_transient(reply) or is_claimed(reply) or is_not_ready(reply)):
+            raise from_reply(reply)
         if not await Retry(self.clock, RETRY_BACKOFF, deadline, rng=self.random).pause(detail.retry_after_ms):
             raise from_reply(reply)
         await self.gateway.stream_intake.enter()

@@ -6,13 +6,15 @@ import asyncio
 from collections.abc import AsyncIterator, Sequence
 from functools import partial
 from itertools import chain
+from math import inf
 
 from ostraka._shared.background import forget_cancellation
 from ostraka.errors import Status
 from ostraka.v1.common_pb2 import PERMISSION_DENIED
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.lease_pb2 import GrantRequest, LeaseInfo, LeaseKeysRequest, LeasesRequest, RenewRequest, RevokeRequest
-from ostraka_server.api.etcd.errors import EtcdError, Known, from_reply
+from ostraka_server.api.etcd.changes import LEADERLESS_S, outage_error
+from ostraka_server.api.etcd.errors import EtcdError, Known, from_reply, leader_unreachable
 from ostraka_server.api.etcd.keyspace import Keyspace, Rpc, signed, unsigned
 from ostraka_server.api.etcd.runs import discard, in_parts, merged
 from ostraka_server.calls.call import current_caller
@@ -36,6 +38,8 @@ class LeaseService:
     def __init__(self, keyspace: Keyspace) -> None:
         self._keyspace = keyspace
         self._copies = Leases(keyspace.gateway, keyspace.clock)
+        self._outage = -inf, -inf
+        """When the latest series of renewals that have failed for lack of a leader began, and when it last grew."""
 
     async def grant(self, request: etcd.LeaseGrantRequest, rpc: Rpc) -> etcd.LeaseResponse:
         """Create a lease.
@@ -80,7 +84,7 @@ class LeaseService:
             backlog.close()
 
     async def _renew(self, leases: Sequence[int], rpc: Rpc) -> tuple[etcd.ResponseHeader, Sequence[int]]:
-        keyspace = self._keyspace
+        keyspace, began = self._keyspace, self._keyspace.clock.now()
         renew = RenewRequest(key=keyspace.routing_key, leases=map(unsigned, leases))
         try:
             result = (await keyspace.execute(Command(renew=renew), rpc, idempotent=True)).renew
@@ -90,10 +94,24 @@ class LeaseService:
                 reply: Reply = await keyspace.retry(attempt, rpc, idempotent=True)
                 result = reply.renew
         except EtcdError as error:
+            if error.message == Known.NO_LEADER.message:
+                raise self._leaderless(began) from None
             if error.reason != PERMISSION_DENIED:
                 raise
             return await keyspace.current_header(rpc), [0] * len(leases)  # The stream also serves other leases.
+        self._outage = -inf, -inf
         return keyspace.header(header), result.remaining_ms
+
+    def _leaderless(self, began: float) -> EtcdError:
+        """Return the error for a renewal that began at this time and has found no leader.
+
+        etcd's Go client stops renewing the leases that require a leader after "no leader", so an election must not
+        cause that error. The stream ends nevertheless, because another node may reach the leader in time.
+        """
+        (first, last), now = self._outage, self._keyspace.clock.now()
+        first = first if began <= last + LEADERLESS_S else began
+        self._outage = first, now
+        return outage_error(self._keyspace) if now >= first + LEADERLESS_S else leader_unreachable()
 
     async def time_to_live(self, request: etcd.LeaseTimeToLiveRequest, rpc: Rpc) -> etcd.LeaseTimeToLiveResponse:
         """Describe a lease. The TTL is the number of whole seconds that are left, or -1 if there is no such lease."""

@@ -390,5 +390,8 @@ class Life:
     def retire(self) -> None:
         """Do nothing, because the health service is not simulated."""
 
+    async def linger(self) -> None:
+        """Do nothing, because etcd's methods are called without a port."""
+
     async def close(self) -> None:
         """Do nothing, because the host already knows when the process has ended."""

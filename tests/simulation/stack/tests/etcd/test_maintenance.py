@@ -39,6 +39,7 @@ async def alarm(host: Host, action: str = "GET", **fields: Any) -> Any:
 def test_a_node_reports_the_remedy_until_the_api_is_enabled() -> None:
     async def scenario(cluster: Cluster) -> None:
         (host,) = cluster.nodes
+        await cluster.until(lambda: host.leads_group(SYSTEM_GROUP), 5.0)
         for name, request in (("KV/Put", PUT), ("Cluster/MemberList", etcd.Empty()), ("Watch/Watch", etcd.Empty())):
             error = await etcd_call(host, name, request)
             assert error.code == Status.FAILED_PRECONDITION and "ostraka etcd enable" in error.message
