@@ -62,6 +62,9 @@ class Level(IntEnum):
     MANY_SESSIONS = 11
     """A limit on the sessions of a shard that suits 10,000 clients on each of several nodes."""
 
+    WRITE_ORDER = 11
+    """A pinned shard's history has the order of each transaction's writes."""
+
     INDEXED_STORE = 11
     """The store layout with a narrow key index. A store is converted in the background once it has this level."""
 

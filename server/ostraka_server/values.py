@@ -101,6 +101,12 @@ MOD: Final = 3
 END: Final = 6
 """The indexes of `mod_revision` and `end_revision` in `PastFields`. The fields before `END` are those of a `Row`."""
 
+ORDER_KEY: Final = b""
+"""The key whose old versions hold the order of a transaction's writes. No request can name it or include it in a range.
+
+Unlike other versions, these have `mod_revision == end_revision`. See `machine/mvcc/write_order.py`.
+"""
+
 
 class _Stored(bytes):
     """The type of `STORED`."""

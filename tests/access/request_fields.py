@@ -85,7 +85,10 @@ _OSTRAKA: Mapping[str, Mapping[Effect, str]] = {
         LOCK: "held",
         DATA: "operator value version create_revision mod_revision lease signed_lease unchanged_since",
     },
-    "ChangesRequest": {READ: "key range_end", VIEW: "after from_key until prev_kv no_puts no_deletes continuing"},
+    "ChangesRequest": {
+        READ: "key range_end",
+        VIEW: "after from_key until prev_kv no_puts no_deletes continuing write_order",
+    },
     "WatchRequest": {
         READ: "key range_end",
         VIEW: "after after_revision until until_revision initial prev_kv no_puts no_deletes",

@@ -185,6 +185,7 @@ class ChangesRequest(_message.Message):
     NO_PUTS_FIELD_NUMBER: _builtins.int
     NO_DELETES_FIELD_NUMBER: _builtins.int
     CONTINUING_FIELD_NUMBER: _builtins.int
+    WRITE_ORDER_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
     """The key, or the first key of the range. The request goes to the shard of this key."""
     range_end: _builtins.bytes
@@ -202,6 +203,8 @@ class ChangesRequest(_message.Message):
     """Marks a request that continues a watch. It succeeds after a compaction if the node still has the changes in memory,
     and it is accepted beyond `limits.watches_max`.
     """
+    write_order: _builtins.bool
+    """Requests `write_indexes`."""
     def __init__(
         self,
         *,
@@ -214,10 +217,11 @@ class ChangesRequest(_message.Message):
         no_puts: _builtins.bool = ...,
         no_deletes: _builtins.bool = ...,
         continuing: _builtins.bool = ...,
+        write_order: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "continuing", b"continuing", "from_key", b"from_key", "key", b"key", "no_deletes", b"no_deletes", "no_puts", b"no_puts", "prev_kv", b"prev_kv", "range_end", b"range_end", "until", b"until"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "continuing", b"continuing", "from_key", b"from_key", "key", b"key", "no_deletes", b"no_deletes", "no_puts", b"no_puts", "prev_kv", b"prev_kv", "range_end", b"range_end", "until", b"until", "write_order", b"write_order"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -234,6 +238,7 @@ class ChangesResponse(_message.Message):
     THROUGH_FIELD_NUMBER: _builtins.int
     NEXT_KEY_FIELD_NUMBER: _builtins.int
     END_FIELD_NUMBER: _builtins.int
+    WRITE_INDEXES_FIELD_NUMBER: _builtins.int
     through: _builtins.int
     """No event is missing up to this revision. Pass it as `after` in the next request."""
     next_key: _builtins.bytes
@@ -248,6 +253,12 @@ class ChangesResponse(_message.Message):
     def events(self) -> _containers.RepeatedCompositeFieldContainer[Global___Event]:
         """The events, ordered by revision and then by key."""
 
+    @_builtins.property
+    def write_indexes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """One number for each event. A stable sort of a revision's events by it yields the order of the transaction's writes.
+        It is empty if that is the order of the keys. Only the shard of etcd's API records the order, since 0.4.
+        """
+
     def __init__(
         self,
         *,
@@ -256,10 +267,11 @@ class ChangesResponse(_message.Message):
         through: _builtins.int = ...,
         next_key: _builtins.bytes = ...,
         end: _builtins.bytes = ...,
+        write_indexes: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["end", b"end", "events", b"events", "header", b"header", "next_key", b"next_key", "through", b"through"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["end", b"end", "events", b"events", "header", b"header", "next_key", b"next_key", "through", b"through", "write_indexes", b"write_indexes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

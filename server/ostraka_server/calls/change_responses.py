@@ -5,7 +5,7 @@ from __future__ import annotations
 from ostraka.v1.watch_pb2 import ChangesRequest, ChangesResponse, Event
 from ostraka_server.commands.bounds import key_bounds
 from ostraka_server.commands.result_codec import fill_row
-from ostraka_server.machine import ChangePage, ChangeQuery, Machine
+from ostraka_server.machine import ChangePage, ChangeQuery, Machine, write_indexes
 from ostraka_server.values import END, row_of
 
 
@@ -29,6 +29,7 @@ def query_of(request: ChangesRequest, machine: Machine) -> ChangeQuery:
         not request.no_deletes,
         request.prev_kv,
         is_clipped,
+        request.write_order,
     )
 
 
@@ -37,6 +38,8 @@ def fill_changes(response: ChangesResponse, query: ChangeQuery, page: ChangePage
     response.through, response.next_key = page.through, page.next_key
     if query.is_clipped:
         response.end = query.end or b""
+    if page.orders:
+        response.write_indexes.extend(write_indexes(page))
     add, with_prev = response.events.add, query.prev
     for revision, key, row, past in page.changes:
         event = add()

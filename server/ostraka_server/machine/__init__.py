@@ -12,6 +12,7 @@ from ostraka_server.machine.mvcc.changes import ChangePage, ChangeQuery, KeyChan
 from ostraka_server.machine.mvcc.deleting import DELETE_BYTES_MAX, DELETE_PREV_BYTES_MAX
 from ostraka_server.machine.mvcc.range_scan import RangeScan, needs_scan, read
 from ostraka_server.machine.mvcc.rows import Base, Rows
+from ostraka_server.machine.mvcc.write_order import order_in, with_orders, write_indexes
 
 __all__ = [
     "DELETE_BYTES_MAX",
@@ -40,6 +41,9 @@ __all__ = [
     "children_in",
     "lock_status",
     "needs_scan",
+    "order_in",
     "page_of",
     "read",
+    "with_orders",
+    "write_indexes",
 ]

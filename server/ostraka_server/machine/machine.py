@@ -104,7 +104,7 @@ class Machine:
         """The staged (prepared) parts of cross-shard transactions. Callers must not modify them."""
         self.lessor = Lessor(self._layers, self.key_range, self.staging.claims)
         """The leases and locks. Callers must not modify them."""
-        self._participant = Participant(group, self._layers, self.lessor, self.staging, self.rows_at)
+        self._participant = Participant(self.key_range, self._layers, self.lessor, self.staging, self.rows_at)
         leases, locks = self.lessor.leases, self.lessor.locks
         self._configuration = StoredConfiguration()
         self.restore = Restore(self._layers, self.key_range, self.lessor, self.staging, self._discard_history)
@@ -573,7 +573,7 @@ class Machine:
     def last_changes(self) -> list[KeyChange]:
         """Return the changes that the last entry made to keys. Call this directly after `apply`.
 
-        This is slow if the entry has a `large_span`, because it then reads the deleted values.
+        They include the write orders (`order_in`). With a `large_span`, this is slow: it reads the deleted values.
         """
         ended = self._layers.ended_after(self._revision_before_entry)
         if self.large_span is not None:

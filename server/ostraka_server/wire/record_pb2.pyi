@@ -83,6 +83,36 @@ class LostHistory(_message.Message):
 Global___LostHistory: _TypeAlias = LostHistory  # noqa: Y015
 
 @_typing.final
+class WriteOrder(_message.Message):
+    """The writes of a transaction that were not in key order. This is stored in the history (machine/mvcc/write_order.py)."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FIRST_KEYS_FIELD_NUMBER: _builtins.int
+    LAST_KEYS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def first_keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """The lowest key that each write has changed."""
+
+    @_builtins.property
+    def last_keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """The highest key that each write has changed. It is empty if the write has changed only one key."""
+
+    def __init__(
+        self,
+        *,
+        first_keys: _abc.Iterable[_builtins.bytes] | None = ...,
+        last_keys: _abc.Iterable[_builtins.bytes] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["first_keys", b"first_keys", "last_keys", b"last_keys"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___WriteOrder: _TypeAlias = WriteOrder  # noqa: Y015
+
+@_typing.final
 class Domain(_message.Message):
     """The record `domain`, which holds the shard's key range. A shard without this record holds all keys."""
 

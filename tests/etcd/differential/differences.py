@@ -62,13 +62,4 @@ def comparable(observation: Observation) -> Observation:
                     part.TTL = part.grantedTTL
             case pb.LeaseLeasesResponse():
                 part.leases.sort(key=lambda lease: lease.ID)
-            case pb.WatchResponse():
-                _sort_each_revision(part)
     return observation
-
-
-def _sort_each_revision(response: pb.WatchResponse) -> None:
-    """Ostraka orders the events of one revision by key, and etcd by operation."""
-    revisions = [event.kv.mod_revision for event in response.events]
-    if revisions == sorted(revisions):
-        response.events.sort(key=lambda event: (event.kv.mod_revision, event.kv.key))

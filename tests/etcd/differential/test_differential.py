@@ -10,7 +10,7 @@ from google.protobuf.message import Message
 from ostraka_server.wire import etcd_pb2 as pb
 from tests.etcd.differential.comparison import compare, reduce
 from tests.etcd.differential.connection import Connection
-from tests.etcd.differential.programs import LONG_TTL_S, Step, program_of
+from tests.etcd.differential.programs import HEAD, LONG_TTL_S, Step, program_of
 from tests.etcd.differential.runner import messages_in
 from tests.etcd.servers import DevCluster
 
@@ -36,7 +36,36 @@ def puts(count: int, size: int) -> list[pb.RequestOp]:
     return [pb.RequestOp(request_put={"key": b"%d" % number, "value": bytes(size)}) for number in range(count)]
 
 
+def writes(*spans: bytes, lease: int = 0) -> list[pb.RequestOp]:
+    """Return a put for each "KEY", and a delete for each "KEY-" or "KEY-END"."""
+    return [
+        pb.RequestOp(request_delete_range={"key": key, "range_end": end})
+        if dash
+        else pb.RequestOp(request_put={"key": key, "lease": lease})
+        for key, dash, end in (span.partition(b"-") for span in spans)
+    ]
+
+
+def nested(*operations: pb.RequestOp) -> pb.RequestOp:
+    return pb.RequestOp(request_txn={"success": operations})
+
+
 RARE_PROGRAMS = {
+    "orders of writes": [
+        Step("LeaseGrant", pb.LeaseGrantRequest(ID=1, TTL=LONG_TTL_S)),
+        Step("Txn", pb.TxnRequest(success=writes(b"f", b"c", b"e", b"a", b"d", b"b", b"g"))),
+        Step(
+            "Txn", pb.TxnRequest(success=[*writes(b"y"), nested(*writes(b"z", b"w", lease=1)), *writes(b"x", lease=1)])
+        ),
+        Step(
+            "Txn", pb.TxnRequest(success=[*writes(b"h", b"c-", b"q-"), nested(*writes(b"e-g")), *writes(b"b-h", b"a")])
+        ),
+        Step("LeaseRevoke", pb.LeaseId(ID=1)),
+        *(
+            Step("Watch", pb.WatchRequest(create_request={**keys, "start_revision": HEAD - 3, "prev_kv": True}))
+            for keys in ({"key": b"a", "range_end": b"\0"}, {"key": b"d", "range_end": b"y", "filters": [0]})
+        ),
+    ],
     "numbers of operations": [
         Step("Txn", request)
         for count in (127, 128, 129)

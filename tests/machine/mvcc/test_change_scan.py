@@ -11,7 +11,7 @@ import pytest
 from ostraka.v1.common_pb2 import COMPACTED
 from ostraka_server.disk.store import blocks, past, versions
 from ostraka_server.levels import Level
-from ostraka_server.machine import ChangeQuery, ScanBudget, change_bytes, page_of
+from ostraka_server.machine import ChangePage, ChangeQuery, ScanBudget, change_bytes, page_of
 from ostraka_server.machine.mvcc import change_scan
 from ostraka_server.machine.mvcc.change_scan import ChangeScan
 from ostraka_server.values import Row
@@ -143,8 +143,8 @@ def test_the_change_log_and_the_scan_by_key_give_identical_pages(small_units, mo
 def test_a_page_divides_a_revision_only_if_that_revision_alone_exceeds_it():
     changes = [(2, b"a", None, None), *((3, key, None, None) for key in (b"a", b"b", b"c"))]
     query, two_changes = ChangeQuery(b"a", None, 1, 3), 2 * change_bytes(changes[0], prev=False)
-    assert page_of(changes, query, two_changes) == (changes[:1], 2, b"")
-    assert page_of(changes[1:], query._replace(after=2), two_changes) == (changes[1:3], 2, b"c")
+    assert page_of(changes, query, two_changes) == ChangePage(changes[:1], 2, b"")
+    assert page_of(changes[1:], query._replace(after=2), two_changes) == ChangePage(changes[1:3], 2, b"c")
 
 
 # Compaction and feature levels

@@ -6,11 +6,13 @@ DESIGN.md has the invariants.
 from __future__ import annotations
 
 import asyncio
+import heapq
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from math import inf
+from operator import itemgetter
 from typing import Any, Final
 
 from ostraka._shared.background import forget_cancellation
@@ -21,6 +23,7 @@ from ostraka.v1.watch_pb2 import ChangesRequest, ChangesResponse, Event
 from ostraka_server.api.etcd.changes import LEADERLESS_S, ChangeReader, outage_error
 from ostraka_server.api.etcd.errors import EtcdError, Known, WatchRejection, cancel_reason, from_reply
 from ostraka_server.api.etcd.keyspace import LOWEST_KEY, Keyspace, Rpc
+from ostraka_server.api.etcd.runs import discard, in_parts
 from ostraka_server.calls.call import current_caller
 from ostraka_server.commands.bounds import FROM_KEY_ON
 from ostraka_server.commands.table import CHANGES
@@ -44,6 +47,11 @@ FRAGMENT_BYTES_MAX: Final = 3 << 19
 """The size at which the events of a watch that allows fragments are divided."""
 
 LEADER_CHECK_INTERVAL_S: Final = 1.0
+
+_Ranked = tuple[tuple[int, int], Event]
+"""An event after its rank, which is its revision and the index of the write that caused it."""
+
+_RANK: Final = itemgetter(0)
 
 
 class WatchService:
@@ -279,7 +287,7 @@ class _Stream:
     def _create(self, options: etcd.WatchCreateRequest, revision: int) -> None:
         """Start or reject a watch. `revision` is from a read that began after the request had arrived."""
         key, range_end = self._keyspace.range(options.key or LOWEST_KEY, options.range_end)
-        request = ChangesRequest(key=key, range_end=range_end, prev_kv=options.prev_kv)
+        request = ChangesRequest(key=key, range_end=range_end, prev_kv=options.prev_kv, write_order=True)
         request.no_puts = options.NOPUT in options.filters
         request.no_deletes = options.NODELETE in options.filters and not request.no_puts  # See `_translate`.
         if reason := self._denial(request) or self._problem(options):
@@ -409,11 +417,12 @@ class _Stream:
         """Request the next changes, and queue them. Drop them and read them again if the stream must wait."""
         must_not_wait = watch.through < watch.target or not watch.request.continuing
         watch.is_polling = not must_not_wait
-        response = await self._read(watch, watch.target if must_not_wait else 0)
+        response = await self._read(watch, watch.through, watch.target if must_not_wait else 0)
         watch.is_polling, watch.request.continuing = False, True
         is_blocked = 0 < self._barrier < response.through or (self._outbox.is_full and bool(response.events))
         if not is_blocked and not response.next_key:
-            return self._advance(watch, self._translate(watch, response.events, []), response.through)
+            events = [each for _, each in _ranked(response)] if response.write_indexes else response.events
+            return self._advance(watch, self._translate(watch, events, []), response.through)
         until = response.through + bool(response.next_key)
         del response
         await self._wait_at_barrier(watch)
@@ -422,9 +431,9 @@ class _Stream:
             if (until := min(until, self._barrier or until)) > watch.through:
                 self._advance(watch, *await self._read_whole(watch, until))
 
-    async def _read(self, watch: _Watch, until: int, from_key: bytes = b"") -> ChangesResponse:
+    async def _read(self, watch: _Watch, after: int, until: int, from_key: bytes = b"") -> ChangesResponse:
         request = watch.request
-        request.after, request.until, request.from_key = watch.through, until, from_key
+        request.after, request.until, request.from_key = after, until, from_key
         response = await self._reader.changes(request)
         self._observe(self._keyspace.header(response.header))
         return response
@@ -432,20 +441,29 @@ class _Stream:
     async def _read_whole(self, watch: _Watch, until: int) -> tuple[list[_Part], int]:
         """Return the events of one or more whole revisions up to `until`, and the last of these revisions.
 
-        Each page is translated when it arrives, because a revision may have hundreds of thousands of events.
+        A revision may have hundreds of thousands of events. Each page is therefore translated when it arrives, or
+        sorted if the transaction has not written its keys in their order.
         """
-        response = await self._read(watch, until)
-        parts = self._translate(watch, response.events, [])
+        response, parts, runs = await self._read(watch, watch.through, until), list[_Part](), list[list[_Ranked]]()
         size, limit = response.ByteSize(), self._keyspace.limits.response_bytes_max
-        while response.next_key:
-            response = await self._read(watch, watch.through + 1, response.next_key)
-            self._translate(watch, response.events, parts)
+        while True:
+            if response.write_indexes:
+                runs.append(_ranked(response))
+            else:
+                self._translate(watch, response.events, parts)
+            if not response.next_key:
+                break
+            revision = response.through + 1
+            response = await self._read(watch, revision - 1, revision, response.next_key)
             if (size := size + response.ByteSize()) > limit:
                 raise EtcdError(
                     Status.RESOURCE_EXHAUSTED,
-                    f"the events of revision {watch.through + 1} exceed etcd.response_bytes_max ({limit}): watch a "
+                    f"the events of revision {revision} exceed etcd.response_bytes_max ({limit}): watch a "
                     "smaller range, or do not set prev_kv",
                 )
+        async for ranked in in_parts(heapq.merge(*runs, key=_RANK)):
+            self._translate(watch, [each for _, each in ranked], parts)
+        await discard(runs)
         return parts, response.through
 
     async def _skip_to(self, watch: _Watch, revision: int) -> None:
@@ -494,3 +512,9 @@ class _Stream:
                     parts.append(_Part(etcd.WatchResponse(events=[translated]), size))
                     del part.response.events[-1]
         return parts
+
+
+def _ranked(response: ChangesResponse) -> list[_Ranked]:
+    """Return the events of a response that has `write_indexes`, in the order of the writes."""
+    pairs = zip(response.events, response.write_indexes, strict=True)
+    return sorted([((event.kv.mod_revision, index), event) for event, index in pairs], key=_RANK)

@@ -32,6 +32,7 @@ from ostraka_server.machine.mvcc.changes import (
 )
 from ostraka_server.machine.mvcc.layers import Layers
 from ostraka_server.machine.mvcc.overlay import Overlay
+from ostraka_server.machine.mvcc.write_order import find_orders, revisions_to_order
 from ostraka_server.values import END, MOD, STORED, PastFields, Row, row_of
 
 OVERLAY_KEYS_PER_STEP = OVERLAY_VERSIONS_PER_STEP = 64
@@ -74,8 +75,9 @@ class ChangeScan:
         self._interval_end = self._cutoff
         """Changes from this place on are left to a later interval of the scan by revision."""
         self._is_truncated = False
+        self._page: ChangePage | None = None
         # With a strong reference, an abandoned scan and its rows would wait for the cyclic garbage collector.
-        self._steps = ChangeScan._scan(proxy(self), list(layers.overlays()), needs_checkpoint=needs_checkpoint)
+        self._steps = ChangeScan._run(proxy(self), list(layers.overlays()), needs_checkpoint=needs_checkpoint)
 
     def advance(self, budget: ScanBudget) -> ChangePage | None:
         """Continue for as much work as `budget` allows. Return the page if it is complete, or else None."""
@@ -83,8 +85,18 @@ class ChangeScan:
         for _ in self._steps:
             if budget.is_spent:
                 return None
+        return self._page
+
+    def _run(self, overlays: list[Overlay], *, needs_checkpoint: bool) -> Iterator[None]:
+        yield from self._scan(overlays, needs_checkpoint=needs_checkpoint)
         changes = self._truncate()
-        return page_of(changes, self._query, self._bytes_max, self._cutoff if self._is_truncated else None)
+        page = page_of(changes, self._query, self._bytes_max, self._cutoff if self._is_truncated else None)
+        orders: dict[int, bytes] = {}
+        for found in find_orders(self._layers, revisions_to_order(self._query, page)):
+            orders |= found
+            self._budget.charge_rows(BLOCK_COST_ROWS + len(found))
+            yield
+        self._page = page._replace(orders=orders)
 
     @property
     def _through(self) -> int:

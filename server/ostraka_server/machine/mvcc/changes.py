@@ -8,7 +8,8 @@ Rule 3. A page ends between two revisions, unless its first revision alone excee
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from types import MappingProxyType
 from typing import NamedTuple
 
 from ostraka_server.values import END, MOD, PastFields, Row
@@ -42,6 +43,8 @@ class ChangeQuery(NamedTuple):
     """Whether the previous rows are returned."""
     is_clipped: bool = False
     """Whether the requested range continues beyond `end`, in another shard."""
+    write_order: bool = False
+    """Whether the page must have its `orders`."""
 
     @property
     def first(self) -> Place:
@@ -59,6 +62,8 @@ class ChangePage(NamedTuple):
     changes: Sequence[KeyChange]
     through: int
     next_key: bytes = b""
+    orders: Mapping[int, bytes] = MappingProxyType({})
+    """The encoded order of the writes of each revision in which it differs from that of the keys (`write_order.py`)."""
 
 
 def changes_of(created: Iterable[Row], ended: Iterable[PastFields]) -> list[KeyChange]:

@@ -26,7 +26,7 @@ from ostraka_server.machine.mvcc.rows import Rows
 from ostraka_server.machine.mvcc.stepwise import Steps, in_parts
 from ostraka_server.machine.mvcc.walk import Walk
 from ostraka_server.machine.state_digest import StateDigest
-from ostraka_server.values import Bounds, PastFields, Row
+from ostraka_server.values import ORDER_KEY, Bounds, PastFields, Row
 
 T = TypeVar("T")
 
@@ -184,7 +184,7 @@ class Deleter:
             del self._removed[-STEP_KEYS:]
         extremes: list[bytes] = []
         changed: Iterable[Row | PastFields] = chain(self._layers.written, self._layers.ended_after(after))
-        keys = (row[0] for row in changed)
+        keys = (row[0] for row in changed if row[0] != ORDER_KEY)
         yield from in_parts(keys, STEP_KEYS, lambda part: extremes.extend((min(part), max(part))))
         return min(extremes), max(extremes)
 

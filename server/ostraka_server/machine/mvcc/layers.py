@@ -159,6 +159,10 @@ class Layers:
         """Delete an existing key. `row` must be its current row, including the value."""
         self._active.set(row.key, None, row, revision)
 
+    def set_order(self, revision: int, order: bytes) -> None:
+        """Store the encoded order of the writes of the latest revision."""
+        self._active.set_order(revision, order)
+
     def delete_unread(self, rows: Sequence[Row], revision: int) -> None:
         """Delete existing keys, whose current `rows` may lack their values. This needs feature level 11."""
         active, flushing = self._active, self._flushing.rows if self._flushing else {}

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Sequence
 from sortedcontainers import SortedList
 
 from ostraka_server.machine.mvcc.rows import UNKNOWN, Unknown
-from ostraka_server.values import END, MOD, PastFields, Row, row_of
+from ostraka_server.values import END, MOD, ORDER_KEY, PastFields, Row, row_of
 
 ROW_OVERHEAD_BYTES = 400
 """The estimated memory of one changed row in bytes, apart from its key and value: Python objects and container entries.
@@ -38,6 +38,8 @@ class Overlay:
         """The number of keys that large deletes have removed. Their old versions may have the value `STORED`."""
         self.large_delete_bytes = 0
         """The part of `size_bytes` that these keys have added."""
+        self.orders: dict[int, bytes] = {}
+        """The order of the writes of each revision that has one. It is also among the old versions."""
         self._past: list[PastFields] = []  # Ordered by the revision at which they ended.
         self._past_bytes = 0
         self._new: set[bytes] = set()  # The keys that do not exist in the layers below.
@@ -67,6 +69,12 @@ class Overlay:
         if prev is not None:
             self._past.append((*prev, revision) if self.keeps_leases else (*prev[:5], 0, revision))
             self._past_bytes += PAST_OVERHEAD_BYTES + len(prev[1])
+
+    def set_order(self, revision: int, order: bytes) -> None:
+        """Store the encoded order of the writes of the latest revision."""
+        self.orders[revision] = order
+        self._past.append((ORDER_KEY, order, revision, revision, 1, 0, revision))
+        self._past_bytes += PAST_OVERHEAD_BYTES + len(order)
 
     def put_many(
         self, keys: Sequence[bytes], values: Sequence[bytes], revision: int, below: Callable[[bytes], Row | None]

@@ -27,12 +27,14 @@ from ostraka_server.commands.txn_validation import keys_if_simple
 from ostraka_server.commands.validation import check_part
 from ostraka_server.levels import Level
 from ostraka_server.machine.claims import Claim, claims_in, leases_in, of_lease
+from ostraka_server.machine.key_range import KeyRange
 from ostraka_server.machine.lease.leases import Lease
 from ostraka_server.machine.lease.lessor import Lessor
 from ostraka_server.machine.mvcc.deleting import Found
 from ostraka_server.machine.mvcc.layers import Layers
 from ostraka_server.machine.mvcc.rows import Rows
 from ostraka_server.machine.mvcc.stepwise import Steps
+from ostraka_server.machine.mvcc.write_order import order_of
 from ostraka_server.machine.state_digest import StateDigest
 from ostraka_server.machine.txn.evaluation import (
     TXN_RESPONSE_BYTES_MAX,
@@ -61,9 +63,15 @@ class Participant:
     """Executes one shard's local transactions, and its steps in the two-phase commit of cross-shard transactions."""
 
     def __init__(
-        self, group: int, layers: Layers, lessor: Lessor, staging: Staging, rows_at: Callable[[int], Rows | Rejected]
+        self,
+        key_range: KeyRange,
+        layers: Layers,
+        lessor: Lessor,
+        staging: Staging,
+        rows_at: Callable[[int], Rows | Rejected],
     ) -> None:
-        self._group = group
+        self._key_range = key_range
+        self._group = key_range.group
         self._layers = layers
         self._lessor = lessor
         self._staging = staging
@@ -125,6 +133,8 @@ class Participant:
             else:
                 self._layers.put(*write)
                 digest.put(write[0])
+        if self._key_range.is_pinned and len(workspace.writes) > 1 and self.level >= Level.WRITE_ORDER:
+            self._record_order(workspace)
         if not (workspace.leased or self._lessor.leases.attached):  # This is the common case.
             return workspace.revision
         named = {lease.id for _, lease in workspace.leased}
@@ -136,6 +146,14 @@ class Participant:
             if isinstance(write, Found) and write.is_large:
                 yield from self._lessor.leases.detach_large(write)
         return workspace.revision
+
+    def _record_order(self, workspace: Workspace) -> None:
+        spans = [
+            (write.rows[0].key, write.rows[-1].key) if isinstance(write, Found) else (write[0].key, write[0].key)
+            for write in workspace.writes
+        ]
+        if (order := order_of(spans)) is not None:
+            self._layers.set_order(workspace.revision, order)
 
     def stage(self, request: StageRequest, revision: int, digest: StateDigest) -> Steps[Applied]:
         part, attempt, claims = request.part, request.attempt, self._staging.claims

@@ -6,7 +6,7 @@ from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from operator import attrgetter
 
-from ostraka_server.machine import ChangeQuery, KeyChange
+from ostraka_server.machine import ChangeQuery, KeyChange, order_in
 
 BUFFERS_BYTES_MAX = 32 << 20
 """The estimated memory of the recent changes that a node keeps for watches, in all shards together."""
@@ -80,6 +80,12 @@ class ChangeBuffer:
             for change in changes[bisect_left(changes, query.first) : bisect_left(changes, (query.through + 1,))]:
                 if start <= change[1] and (end is None or change[1] < end):
                     yield change
+
+    def order_at(self, revision: int) -> bytes | None:
+        """Return the order of the writes of a buffered revision that has changes, unless it is that of the keys."""
+        return order_in(
+            self._segments[bisect_left(self._segments, revision, key=attrgetter("through"))].changes, revision
+        )
 
 
 class ChangeBuffers:

@@ -6,6 +6,7 @@ DESIGN.md has the invariants.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from math import inf
 
 from ostraka.clock import Clock
@@ -15,7 +16,7 @@ from ostraka_server.calls.call import Call
 from ostraka_server.calls.change_responses import query_of, required_revision
 from ostraka_server.calls.deadlines import DeadlineQueue
 from ostraka_server.calls.responses import ReplyBuilder
-from ostraka_server.machine import ChangePage, ChangeQuery, KeyChange
+from ostraka_server.machine import ChangePage, ChangeQuery, KeyChange, order_in, with_orders
 from ostraka_server.paxos import Replica
 from ostraka_server.shard.applier import Applier
 from ostraka_server.shard.reads.read_index import WATCHED_INTERVAL_S, PendingReads
@@ -91,7 +92,8 @@ class Watches:
         elif (query := query_of(request, machine)).after < min(buffer.after, query.through):
             return False
         else:
-            self._serve_buffered(call, query, self._replies.page_of(buffer.select(query), query))
+            page = self._replies.page_of(buffer.select(query), query)
+            self._serve_buffered(call, query, with_orders(query, page, buffer.order_at))
         return True
 
     def on_applied(self) -> None:
@@ -109,8 +111,9 @@ class Watches:
             changes = machine.last_changes()
             self._buffers.append(buffer, changes, machine.revision)
             if self._waiting:
+                order_at = partial(order_in, changes)  # The buffer may have evicted them already.
                 for calls, matching in self._index.match(changes):
-                    self._wake(calls, matching)
+                    self._wake(calls, matching, order_at)
         if machine.compact_revision != self._compact_revision:
             self._compact_revision = machine.compact_revision
             self._release(call for call, query in self._waiting.items() if self._is_near_compaction(query))
@@ -173,15 +176,17 @@ class Watches:
             self._index.add(query[:2], call)
             self._queries[call] = query
 
-    def _wake(self, calls: Sequence[Call], changes: Sequence[KeyChange]) -> None:
+    def _wake(
+        self, calls: Sequence[Call], changes: Sequence[KeyChange], order_at: Callable[[int], bytes | None]
+    ) -> None:
         """Reply to the requests that wait for one key range, unless their filters exclude all of these changes."""
-        replies: dict[tuple[bool, bool, bool], Reply | None] = {}
+        replies: dict[tuple[bool, ...], Reply | None] = {}
         for call in calls:
             if (query := self._queries.get(call)) is None:  # An earlier reply has cancelled this request.
                 continue
-            if (options := (query.puts, query.deletes, query.prev)) not in replies:
+            if (options := (query.puts, query.deletes, query.prev, query.write_order)) not in replies:
                 query = query._replace(through=self._applier.machine.revision)
-                page = self._replies.page_of(changes, query)
+                page = with_orders(query, self._replies.page_of(changes, query), order_at)
                 replies[options] = self._reply(query, page) if page.changes else None
             if (reply := replies[options]) is not None:
                 self._respond(call, reply)
