@@ -630,16 +630,21 @@ def show_node(
     methods: Mapping[str, MethodStats],
 ) -> None:
     """Export the metrics that exist from the start of the process. `methods` is keyed by `/package.Service/Method`."""
-
-    def called() -> Mapping[Labels, MethodStats]:
-        return {(rpcs.kind, *name[1:].split("/")): rpcs for name, rpcs in methods.items()}
-
     metrics.show(OF_NODE, node)
     metrics.show_each(OF_MEMBERSHIP, (), lambda: {(): node.nodes()} if node.groups else {})
     metrics.show_each(OF_VOTERS, BY_GROUP, lambda: by_group(node.voter_counts()))
     metrics.show(OF_GATEWAY, gateway)
     metrics.show(OF_EXCHANGE, exchange)
     metrics.show(OF_PEERS, peers)
+    show_rpcs(metrics, methods)
+
+
+def show_rpcs(metrics: Metrics, methods: Mapping[str, MethodStats], prefixes: tuple[str, ...] = ("/",)) -> None:
+    """Export the metrics of the gRPC methods whose paths have one of the prefixes."""
+
+    def called() -> Mapping[Labels, MethodStats]:
+        return {(rpcs.kind, *name[1:].split("/")): rpcs for name, rpcs in methods.items() if name.startswith(prefixes)}
+
     metrics.show_each(OF_METHOD, ("grpc_type", "grpc_service", "grpc_method"), called)
 
 

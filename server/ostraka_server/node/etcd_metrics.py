@@ -1,0 +1,94 @@
+"""The series of etcd's standard alerts that have a true equivalent here, for `/metrics` on etcd's ports.
+
+They describe the shard of etcd's API. They need no credentials, as in etcd, so they must not name keys or users.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import NamedTuple
+
+from prometheus_client.core import CounterMetricFamily as C
+from prometheus_client.core import GaugeMetricFamily as G
+from prometheus_client.core import HistogramMetricFamily as H
+
+from ostraka_server.api.etcd.errors import EtcdError
+from ostraka_server.api.etcd.keyspace import Keyspace
+from ostraka_server.api.grpc.interceptor import MethodStats
+from ostraka_server.hosting.hosted_group import HostedGroup
+from ostraka_server.hosting.replicas import Replicas
+from ostraka_server.metrics.registry import Labels, Metric, Metrics
+from ostraka_server.node.metric_definitions import show_rpcs
+from ostraka_server.status.node_status import NodeStatus
+
+PACKAGES = "/etcdserverpb.", "/v3lockpb.", "/v3electionpb."
+
+
+class Replica(NamedTuple):
+    """This node's replica of the shard, and all replicas, with which it shares the log and the disk."""
+
+    hosted: HostedGroup
+    of_node: Replicas
+
+
+def has_leader(keyspace: Keyspace) -> bool:
+    """Return whether the node can pass requests to a leader. It cannot before it knows the shard."""
+    try:
+        return keyspace.has_leader
+    except EtcdError:
+        return False
+
+
+def quota_bytes(replica: Replica) -> int:
+    """Return the size of the store at which the disk would reach its reserve, if nothing else were to grow."""
+    reserve = replica.of_node.reserve
+    return replica.hosted.store_bytes + max(0, reserve.free_bytes - reserve.needed_bytes)
+
+
+OF_KEYSPACE: tuple[Metric[Keyspace], ...] = (
+    Metric(G, "etcd_server_has_leader", "1 if this node can reach a leader of the shard.", has_leader),
+)
+OF_REPLICA: tuple[Metric[Replica], ...] = (
+    Metric(G, "etcd_server_is_leader", "1 if this node leads the shard.", lambda r: r.hosted.group.leads),
+    Metric(
+        C,
+        "etcd_server_leader_changes_seen_total",
+        "Leader changes that this node has observed.",
+        lambda r: r.hosted.group.stats.leaders,
+    ),
+    Metric(
+        C,
+        "etcd_server_proposals_failed_total",
+        "Times that a proposed entry lost its slot to another one.",
+        lambda r: r.hosted.group.stats.proposal_failures,
+    ),
+    Metric(
+        H,
+        "etcd_disk_wal_fsync_duration_seconds",
+        "Time to write and sync one batch of log records.",
+        lambda r: r.of_node.driver.sync_seconds,
+    ),
+    Metric(G, "etcd_mvcc_db_total_size_in_bytes", "Size of the shard's store.", lambda r: r.hosted.store_bytes),
+    Metric(
+        G, "etcd_server_quota_backend_bytes", "Size of the store plus the free space above the reserve.", quota_bytes
+    ),
+)
+
+
+def etcd_metrics(keyspace: Keyspace, status: NodeStatus, rpcs: Mapping[str, MethodStats]) -> Callable[[], bytes]:
+    """Return a function that renders the current values in the Prometheus text format."""
+
+    def replica() -> Mapping[Labels, Replica]:
+        try:
+            shard, serving = keyspace.shard, status.serving()
+        except EtcdError:
+            return {}
+        if serving is None or (hosted := serving.replicas.hosted.get(shard)) is None:
+            return {}
+        return {(): Replica(hosted, serving.replicas)}
+
+    metrics = Metrics()
+    metrics.show(OF_KEYSPACE, keyspace)
+    metrics.show_each(OF_REPLICA, (), replica)
+    show_rpcs(metrics, rpcs, PACKAGES)
+    return metrics.exposition
