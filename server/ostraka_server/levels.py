@@ -65,6 +65,9 @@ class Level(IntEnum):
     WRITE_ORDER = 11
     """A pinned shard's history has the order of each transaction's writes."""
 
+    ETCD_IMPORT = 11
+    """Discarding the rows of an unfinished restore, so that an import from etcd can be repeated or abandoned."""
+
     INDEXED_STORE = 11
     """The store layout with a narrow key index. A store is converted in the background once it has this level."""
 

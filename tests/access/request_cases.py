@@ -174,6 +174,7 @@ CASES = (
     Case(restore.RestoreImportRequest(key=KEY, run=1), ADMIN),
     Case(restore.RestoreFinishRequest(key=KEY, run=1, revision=1), ADMIN),
     Case(restore.RestoreCancelRequest(key=KEY, run=1), ADMIN),
+    Case(restore.RestoreResetRequest(key=KEY, run=1, backup="backup"), ADMIN),
     *(Case(kind(), ADMIN) for kind in _ADMIN_REQUESTS),
 )
 

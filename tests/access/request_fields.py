@@ -46,7 +46,7 @@ _OSTRAKA: Mapping[str, Mapping[Effect, str]] = {
         NESTS: "get gets range put puts update ttl delete txn txns changes leased_put fenced batch register close "
         "grant create_lease renew revoke leases lease_keys acquire release proclaim locks wait",
         ADMIN: "compact pin token_floor hold describe_shard export_leases "
-        "restore_state restore_begin restore_import restore_finish restore_cancel",
+        "restore_state restore_begin restore_import restore_finish restore_cancel restore_reset",
         NODES: "stage commit resolve outcome forget",
         DELIVERY: "client sequence attempt answered_below",
         REPLACED: "actor",
@@ -126,6 +126,7 @@ _OSTRAKA_RESTRICTED: Mapping[str, str] = {
     "RestoredLease": "lease ttl_ms remaining_ms of_key shards owner",
     "RestoreFinishRequest": "key run revision token_floor",
     "RestoreCancelRequest": "key run",
+    "RestoreResetRequest": "key run backup previous_run",
     "RestoreSettingsRequest": "run settings forwarded author",
     "KeyValue": "key value create_revision mod_revision version lease",
     "StatusRequest": "samples",

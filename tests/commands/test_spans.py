@@ -97,7 +97,7 @@ ONE_KEY = {
     "locks": Command(locks=LocksRequest(name=b"k")),
     **{
         f"restore_{step}": Command(**{f"restore_{step}": {"key": b"k"}})
-        for step in ("state", "begin", "import", "finish", "cancel")
+        for step in ("state", "begin", "import", "finish", "cancel", "reset")
     },
     "stage": Command(stage=StageRequest(start=b"k", end=b"k\0")),
     "commit": Command(commit=CommitRequest(start=b"k", end=b"k\0")),

@@ -36,7 +36,7 @@ ENDPOINT = "n1:7401"
 def decoders(traffic: Traffic) -> list[Decoder]:
     detail = ErrorDetail(reason=NOT_LEADER, leader_node="n2", leader_address="n2:7401", retry_after_ms=5)
     responses, errors = traffic.samples("response"), (OstrakaError,)
-    unary = ("ostraka.transport:Method.call",)
+    unary = ("ostraka.transport:Method.parse",)
     routing = (*unary, "ostraka.transport.identity:_cluster_of")
     frames = tuple(f"ostraka.transport.http2:Http2.{name}" for name in ("_receive_frames", "_divide_into_messages"))
     documents = [b'{"to": "ada", "tries": [1, 2.5, null]}', '\ufeff"é"'.encode()]

@@ -232,7 +232,8 @@ def names_in_a_restore():
     rows = {"keys": [b"a"], "values": [b"b"], "create_revisions": [2], "mod_revisions": [3], "versions": [2]}
     lease = {"lease": 1, "ttl_ms": 100, "remaining_ms": 100, "of_key": True, "owner": "ada"}
     steps = [
-        Command(restore_begin={**step, "backup": "text"}),
+        Command(restore_begin={**step, "run": 2, "backup": "text"}),
+        Command(restore_reset={**step, "previous_run": 2, "backup": "text"}),
         Command(
             restore_import={**step, "rows": {**rows, "lease_ids": [1]}, "leases": [lease, {**lease, "shards": [2]}]}
         ),

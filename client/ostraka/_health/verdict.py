@@ -33,6 +33,7 @@ from ostraka._health.reports import (
     reported_leaders,
     shortfalls,
 )
+from ostraka._shared.etcd_prefix import how_to_resume
 from ostraka._shared.phrases import counted, numbers
 from ostraka.errors import OstrakaError, PermissionDenied, Unauthenticated
 from ostraka.v1.cluster_pb2 import NodesResponse
@@ -107,8 +108,8 @@ class Survey:
         summary = f"{node_summary}{self._voter_summary()}, {shard_summary}"
         if restoring := self.unfinished_restore():
             problems.append(
-                f"A restore of {restoring} has not finished, so requests are rejected. If it was interrupted, run "
-                "the same `ostraka restore` command again."
+                f"A restore of {restoring} has not finished, so requests are rejected. If it was interrupted, "
+                f"{how_to_resume(restoring)}."
             )
             summary += ", being restored"
         warnings = self._reported(warning=True)

@@ -10,6 +10,16 @@ PREFIX_KEY: Final = b"settings/etcd/prefix"
 VALUE_BYTES_MAX: Final = 3 << 19
 """The size of a value under the prefix that a node accepts even if `limits.value_bytes_max` is lower."""
 
+IMPORT_NAME: Final = "etcd "
+"""The start of the name under which an import from etcd closes the shard, in place of the name of a backup."""
+
+
+def how_to_resume(backup: str) -> str:
+    """Return the advice for an operator whose restore or import, which has this name, was interrupted."""
+    if backup.startswith(IMPORT_NAME):
+        return "run `ostraka etcd import` again, or `ostraka etcd import --abandon`"
+    return "run the same `ostraka restore` command again"
+
 
 def is_inside(key: bytes, prefix: bytes) -> bool:
     """Return whether a shard that started at `key` would divide the keys with this prefix."""

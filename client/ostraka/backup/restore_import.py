@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import sqlite3
 from bisect import bisect_left
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import closing
 from itertools import groupby, islice
 from operator import itemgetter
@@ -33,33 +33,58 @@ async def import_cut(
     steps: Steps, run: int, backup: BackupReader, cut: Cut, etcd_prefix: bytes | None, advance: Callable[[int], None]
 ) -> None:
     """Import everything that the cluster lacks of a cut. `advance` receives the number of rows of each batch."""
-    batch_bytes = await steps.batch_bytes()
-    with closing(_LeaseTable(backup.leases(cut))) as leases:
-        importer = _Importer(steps, run, leases)
-        batches = _batches(backup.rows(cut), batch_bytes)
 
-        async def work() -> None:
-            for rows in batches:
-                await importer.add_rows(rows)
-                advance(len(rows))
+    async def parts() -> AsyncIterator[Iterable[RowFields]]:
+        yield backup.rows(cut)
 
-        workers = [asyncio.ensure_future(work()) for _ in range(IN_FLIGHT_MAX)]
-        try:
-            await asyncio.gather(*workers)
-        finally:
-            for worker in workers:
-                worker.cancel()
-            await asyncio.gather(*workers, return_exceptions=True)
-        # etcd's API looks for a lease only in the shard of its prefix, whereas the native API searches all shards.
-        await importer.add_leases(etcd_prefix or FIRST_KEY, leases.without_keys(), batch_bytes)
-        for shard, start in importer.starts.items():
-            await importer.add_leases(start, leases.links_of(shard), batch_bytes)
+    with closing(LeaseTable()) as leases:
+        leases.add(backup.leases(cut))
+        await import_rows(steps, run, parts(), leases, etcd_prefix, advance)
+
+
+async def import_rows(
+    steps: Steps,
+    run: int,
+    parts: AsyncIterator[Iterable[RowFields]],
+    leases: LeaseTable,
+    etcd_prefix: bytes | None,
+    advance: Callable[[int], None],
+) -> None:
+    """Import rows that arrive in key order, and all `leases`. A row's lease must be in the table when it arrives."""
+    batch_bytes, importer, reading = await steps.batch_bytes(), _Importer(steps, run, leases), asyncio.Lock()
+    batches = (rows async for part in parts for rows in _batches(part, batch_bytes))
+
+    async def next_batch() -> list[RowFields] | None:
+        async with reading:
+            return await anext(batches, None)
+
+    async def work() -> None:
+        while rows := await next_batch():
+            await importer.add_rows(rows)
+            advance(len(rows))
+
+    await concurrently(work, IN_FLIGHT_MAX)
+    # etcd's API looks for a lease only in the shard of its prefix, whereas the native API searches all shards.
+    await importer.add_leases(etcd_prefix or FIRST_KEY, leases.without_keys(), batch_bytes)
+    for shard, start in importer.starts.items():
+        await importer.add_leases(start, leases.links_of(shard), batch_bytes)
+
+
+async def concurrently(work: Callable[[], Awaitable[None]], count: int) -> None:
+    """Run `count` calls of `work`. The first error cancels the others, and is raised."""
+    workers = [asyncio.ensure_future(work()) for _ in range(count)]
+    try:
+        await asyncio.gather(*workers)
+    finally:
+        for worker in workers:
+            worker.cancel()
+        await asyncio.gather(*workers, return_exceptions=True)
 
 
 class _Importer:
     """Sends imports, and records which shards have received a copy of each lease."""
 
-    def __init__(self, steps: Steps, run: int, leases: _LeaseTable) -> None:
+    def __init__(self, steps: Steps, run: int, leases: LeaseTable) -> None:
         self.starts: dict[int, bytes] = {}
         """The first key of each shard that has received rows, by its number. A split changes neither."""
         self._steps = steps
@@ -94,16 +119,24 @@ class _Importer:
             await self._steps.write(Command(restore_import=request), key)
 
 
-class _LeaseTable:
-    """The leases of a cut and the shards that have their copies, in a temporary database on disk."""
+class LeaseTable:
+    """The leases to import and the shards that have their copies, in a temporary database on disk."""
 
-    def __init__(self, leases: Iterable[Lease]) -> None:
+    def __init__(self) -> None:
         self._db = db = sqlite3.connect("")
         db.execute("create table leases (id blob primary key, ttl_ms, remaining_ms, of_key, owner) without rowid")
         db.execute("create table copies (lease, shard, primary key (lease, shard)) without rowid")
         db.execute("create index copies_by_shard on copies (shard, lease)")
+
+    def __len__(self) -> int:
+        return int(self._db.execute("select count(*) from leases").fetchone()[0])
+
+    def __contains__(self, lease: int) -> bool:
+        return self._db.execute("select 1 from leases where id = ?", (lease.to_bytes(8),)).fetchone() is not None
+
+    def add(self, leases: Iterable[Lease]) -> None:
         fields = ((each.id.to_bytes(8), each.ttl_ms, each.remaining_ms, each.of_key, each.owner) for each in leases)
-        db.executemany("insert into leases values (?, ?, ?, ?, ?)", fields)
+        self._db.executemany("insert into leases values (?, ?, ?, ?, ?)", fields)
 
     def close(self) -> None:
         self._db.close()

@@ -34,14 +34,14 @@ class Steps:
 
     async def survey(self, key_bytes: int, value_bytes: int) -> list[RestoreResponse]:
         """Return the state of every shard. Raises TooLarge if keys or values of these sizes exceed the limits."""
-        return await _in_each_shard(partial(self._state, key_bytes=key_bytes, value_bytes=value_bytes))
+        return await _in_each_shard(partial(self.state, key_bytes=key_bytes, value_bytes=value_bytes))
 
     async def batch_bytes(self) -> int:
         """Return a size of imports that the cluster accepts. A request may always be as large as the largest value."""
         size = BATCH_BYTES_MAX
         while size > _BATCH_BYTES_MIN:
             try:
-                await self._state(FIRST_KEY, value_bytes=size)
+                await self.state(FIRST_KEY, value_bytes=size)
             except TooLarge:
                 size //= 2
             else:
@@ -69,7 +69,8 @@ class Steps:
             # Like a read, the request can be repeated after any failure.
             await self._core.call(WRITE_SETTINGS, request, self.timeout_s)
 
-    async def _state(self, key: bytes, key_bytes: int = 0, value_bytes: int = 0) -> RestoreResponse:
+    async def state(self, key: bytes, key_bytes: int = 0, value_bytes: int = 0) -> RestoreResponse:
+        """Return the state of the shard of `key`. Raises TooLarge like `survey`."""
         request = RestoreStateRequest(key=key, key_bytes=key_bytes, value_bytes=value_bytes)
         return (await self._core.query(Command(restore_state=request), key)).restore
 

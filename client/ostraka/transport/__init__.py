@@ -121,9 +121,12 @@ class Method(Generic[Response]):
 
         Raises TransportError if the call fails or the response is malformed.
         """
-        answer = await transport.unary(address, self.path, request.SerializeToString(), timeout)
+        return self.parse(await transport.unary(address, self.path, request.SerializeToString(), timeout))
+
+    def parse(self, response: bytes) -> Response:
+        """Parse a response of this method. Raises TransportError if it is malformed."""
         try:
-            return self.response.FromString(answer)
+            return self.response.FromString(response)
         except DecodeError:
             why = f"the node's response is not a {self.response.DESCRIPTOR.name}"
             raise TransportError(to_wire(Status.INTERNAL, why)) from None

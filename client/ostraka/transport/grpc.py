@@ -17,7 +17,7 @@ from ostraka.errors import Status, to_wire
 from ostraka.tls import Tls
 from ostraka.transport import EXCHANGE, TransportError, process, statuses
 from ostraka.transport.connector import Connector
-from ostraka.transport.http2 import Rpc
+from ostraka.transport.http2 import ForeignToken, Rpc
 from ostraka.transport.link import Link
 from ostraka.transport.loan import Loan
 from ostraka.v1.common_pb2 import REASON_UNSPECIFIED
@@ -93,7 +93,11 @@ class GrpcTransport:
         self._current, self._open = {}, set()
 
     async def open(self, address: str, *, token: str | None = None) -> GrpcStream:
-        return GrpcStream(*await self._start(address, EXCHANGE, None, token))
+        return await self.open_call(address, EXCHANGE, token)
+
+    async def open_call(self, address: str, method: str, token: str | None) -> GrpcStream:
+        """Start a call of any streaming method."""
+        return GrpcStream(*await self._start(address, method, None, token))
 
     async def unary(
         self, address: str, method: str, request: bytes, timeout: float, *, token: str | None = None
@@ -167,7 +171,8 @@ class GrpcTransport:
             if isinstance(failure := current.link.exception(), TransportError):
                 raise TransportError(_copy(failure.error))
             link = current.link.result()
-            if token is not None and current.context is None and not _is_loopback(link.peer):
+            needs_privacy = token is not None and not isinstance(token, ForeignToken)
+            if needs_privacy and current.context is None and not _is_loopback(link.peer):
                 raise TransportError(_token_withheld(link.peer))
             rpc = await link.start(method, None if deadline is None else deadline - self._clock.now(), token)
             if rpc is not None:

@@ -31,6 +31,7 @@ from h2.errors import ErrorCodes
 from h2.exceptions import H2Error, ProtocolError
 from h2.settings import SettingCodes, Settings
 
+from ostraka._shared.tokens import Secret
 from ostraka.errors import Status, to_wire
 from ostraka.transport import DETAIL_KEY, statuses
 from ostraka.v1.common_pb2 import ErrorDetail
@@ -128,6 +129,15 @@ class TlsSession:
         return self._outgoing.read()
 
 
+class ForeignToken(Secret):
+    """A token that another server, such as etcd, has issued in exchange for a password on the same connection.
+
+    It is sent without the scheme `Bearer`, which etcd 3.4 does not accept, and also without TLS, as the password was.
+    """
+
+    __slots__ = ()
+
+
 class _HeaderEncoder:
     """Wraps the HPACK encoder of `h2`, and encodes a token itself, because that encoder logs headers at level DEBUG.
 
@@ -155,7 +165,7 @@ class _HeaderEncoder:
         block: bytes = self._encoder.encode(headers)
         if self.token is None:
             return block
-        value = b"Bearer " + self.token.encode("ascii")
+        value = (b"" if isinstance(self.token, ForeignToken) else b"Bearer ") + self.token.encode("ascii")
         rest = len(value) - 127  # A length has 7 bits in its first byte, and continues in groups of 7 bits.
         length = (len(value),) if rest < 0 else (127, rest) if rest < 128 else (127, 128 | rest % 128, rest // 128)
         return block + self._AUTHORIZATION + bytes(length) + value

@@ -58,6 +58,12 @@ def original_status(error: Error) -> int:
     return _OF_HTTP.get(found[1], Status.UNAVAILABLE) if found[1] else int(found[2])
 
 
+def original_message(error: Error) -> str:
+    """Return the message of a server that is not a node, without the text that attributes it to a proxy."""
+    found = _PROXY_MESSAGE.search(error.message)
+    return error.message[found.end() :] if found and found[2] else error.message
+
+
 def _is_from_grpcio(status: Error) -> bool:
     return status.code in _FROM_GRPCIO and _FROM_GRPCIO[status.code].search(status.message) is not None
 

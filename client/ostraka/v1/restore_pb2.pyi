@@ -320,6 +320,42 @@ class RestoreCancelRequest(_message.Message):
 Global___RestoreCancelRequest: _TypeAlias = RestoreCancelRequest  # noqa: Y015
 
 @_typing.final
+class RestoreResetRequest(_message.Message):
+    """Passes a shard from one run to the next, which may load other data. `ostraka etcd import` uses it. Since 0.4.
+
+    An open shard is closed as by RestoreBegin. A closed shard stays closed, and discards a limited number of keys and
+    leases. Repeat the step with a new `run` each time, until RestoreState reports that the shard is empty.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEY_FIELD_NUMBER: _builtins.int
+    RUN_FIELD_NUMBER: _builtins.int
+    BACKUP_FIELD_NUMBER: _builtins.int
+    PREVIOUS_RUN_FIELD_NUMBER: _builtins.int
+    key: _builtins.bytes
+    run: _builtins.int
+    """As in RestoreBeginRequest."""
+    backup: _builtins.str
+    previous_run: _builtins.int
+    """The request fails unless this is the shard's latest run, or 0 if it has had none."""
+    def __init__(
+        self,
+        *,
+        key: _builtins.bytes = ...,
+        run: _builtins.int = ...,
+        backup: _builtins.str = ...,
+        previous_run: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "key", b"key", "previous_run", b"previous_run", "run", b"run"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RestoreResetRequest: _TypeAlias = RestoreResetRequest  # noqa: Y015
+
+@_typing.final
 class RestoreResponse(_message.Message):
     """The response to every step: the state of the shard when the response was made."""
 
@@ -334,6 +370,7 @@ class RestoreResponse(_message.Message):
     EMPTY_FIELD_NUMBER: _builtins.int
     FINISH_REVISION_FIELD_NUMBER: _builtins.int
     FINISH_TOKEN_FLOOR_FIELD_NUMBER: _builtins.int
+    LEASES_FIELD_NUMBER: _builtins.int
     start: _builtins.bytes
     """The shard's key range. An empty `end` means the end of the key space."""
     end: _builtins.bytes
@@ -347,6 +384,8 @@ class RestoreResponse(_message.Message):
     finish_revision: _builtins.int
     """The `revision` and `token_floor` of the RestoreFinishRequest that opened the shard, or 0 before that."""
     finish_token_floor: _builtins.int
+    leases: _builtins.int
+    """The number of leases in the shard. Since 0.4."""
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     def __init__(
@@ -361,10 +400,11 @@ class RestoreResponse(_message.Message):
         empty: _builtins.bool = ...,
         finish_revision: _builtins.int = ...,
         finish_token_floor: _builtins.int = ...,
+        leases: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "closed", b"closed", "empty", b"empty", "end", b"end", "finish_revision", b"finish_revision", "finish_token_floor", b"finish_token_floor", "header", b"header", "run", b"run", "start", b"start"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "closed", b"closed", "empty", b"empty", "end", b"end", "finish_revision", b"finish_revision", "finish_token_floor", b"finish_token_floor", "header", b"header", "leases", b"leases", "run", b"run", "start", b"start"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

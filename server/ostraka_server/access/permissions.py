@@ -135,7 +135,7 @@ _RULES: Mapping[Rule, str] = {
     _release: "release",
     _batch: "batch",
     _admin: "compact pin token_floor hold describe_shard export_leases "
-    "restore_state restore_begin restore_import restore_finish restore_cancel",
+    "restore_state restore_begin restore_import restore_finish restore_cancel restore_reset",
     _nodes_only: "stage commit resolve outcome forget",
 }
 

@@ -28,6 +28,7 @@ from ostraka_server.gateway.routing import SYSTEM_GROUP
 from ostraka_server.gateway.system_store import SystemStore
 from ostraka_server.levels import Level
 from ostraka_server.machine import Machine, RangeScan, ScanBudget, read
+from ostraka_server.machine.restore import CLOSED
 from ostraka_server.membership.directory import LINEAGE_SHIFT
 from ostraka_server.membership.roster import Roster
 from ostraka_server.shard.group import Group
@@ -86,7 +87,7 @@ class Backups:
         """Describe the cluster as this node knows it, together with the replicas that it can read."""
         response = self._read(SYSTEM_GROUP, lambda machine: self._description(machine, request.after))
         usable = (group for _, group in sorted(self._groups.items()) if group.id != SYSTEM_GROUP and not group.lost)
-        response.replicas.extend(description_of(group.machine) for group in usable)
+        response.replicas.extend(description_of(each.machine) for each in usable if not each.machine.restore.is_closed)
         return response
 
     async def read_replica(self, request: pb.ReadReplicaRequest) -> pb.ReadReplicaResponse:
@@ -141,6 +142,8 @@ class Backups:
                     f"node {self._config.node} has no replica of shard {shard}: if it has moved, start the backup again"
                 )
             )
+        if self._groups[shard].machine.restore.is_closed:
+            raise RequestFailed(errors.rejected(CLOSED))
         return self._read(shard, read_state)
 
     def _read(self, number: int, read_state: Callable[[Machine], Response]) -> Response:

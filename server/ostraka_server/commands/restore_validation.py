@@ -39,7 +39,7 @@ def check_step(request: _Step) -> Rejected | None:
     return check_key(request) if request.run else invalid("run is 0: pass the random id of the restore")
 
 
-def check_begin(request: pb.RestoreBeginRequest) -> Rejected | None:
+def check_begin(request: pb.RestoreBeginRequest | pb.RestoreResetRequest) -> Rejected | None:
     if not 0 < (size := len(request.backup.encode())) <= BACKUP_NAME_BYTES_MAX:
         return invalid(f"backup must have 1 to {BACKUP_NAME_BYTES_MAX} bytes; got {size}")
     return check_step(request)

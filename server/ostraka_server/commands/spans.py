@@ -219,7 +219,8 @@ def of_restore(
     | restore.RestoreBeginRequest
     | restore.RestoreImportRequest
     | restore.RestoreFinishRequest
-    | restore.RestoreCancelRequest,
+    | restore.RestoreCancelRequest
+    | restore.RestoreResetRequest,
 ) -> Iterator[Span]:
     """Yield the key that selects the shard for a step of a restore. The step concerns that whole shard."""
     return _if_named(KEYS, request.key)

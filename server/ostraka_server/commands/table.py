@@ -454,7 +454,14 @@ RESTORE_FINISH = CommandSpec(
 RESTORE_CANCEL = CommandSpec(
     "restore_cancel", restore.RestoreCancelRequest, check=restore_validation.check_step, **_RESTORE_MARK
 )
-RESTORE_WRITES = RESTORE_BEGIN, RESTORE_IMPORT, RESTORE_FINISH, RESTORE_CANCEL
+RESTORE_RESET = CommandSpec(
+    "restore_reset",
+    restore.RestoreResetRequest,
+    check=restore_validation.check_begin,
+    deletes_ranges=always,
+    **{**_RESTORE_MARK, "level": Level.ETCD_IMPORT, "feature": "an import from etcd"},
+)
+RESTORE_WRITES = RESTORE_BEGIN, RESTORE_IMPORT, RESTORE_FINISH, RESTORE_CANCEL, RESTORE_RESET
 
 # The steps of two-phase commit
 

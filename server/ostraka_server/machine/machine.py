@@ -166,12 +166,11 @@ class Machine:
             table.RESTORE_IMPORT: in_steps(self.restore.import_rows),
             table.RESTORE_FINISH: revising(self.restore.finish),
             table.RESTORE_CANCEL: revising(self.restore.cancel),
+            table.RESTORE_RESET: in_steps(self.restore.reset),
         }
 
     def _revising(self, execute: Callable[[Any, int, StateDigest], tuple[Result, int]]) -> Handler:
-        """Wrap a method that takes and returns the shard's revision as a command handler that updates this machine's
-        revision.
-        """
+        """Wrap a method that takes and returns the shard's revision as a handler that updates this machine's."""
 
         def handler(request: Any, digest: StateDigest) -> Result:
             result, self._revision = execute(request, self._revision, digest)

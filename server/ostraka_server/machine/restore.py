@@ -1,4 +1,4 @@
-"""Executes the steps that fill an empty shard from a backup. "Restores" in DESIGN.md has the invariants.
+"""Executes the steps that fill an empty shard from a backup or from etcd. "Restores" in DESIGN.md has the invariants.
 
 Each handler takes the shard's revision and returns the new one.
 """
@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Callable, Mapping, Sequence
+from itertools import islice
 
 from ostraka.v1 import common_pb2
 from ostraka.v1 import restore_pb2 as pb
@@ -16,6 +17,7 @@ from ostraka_server.commands.validation import invalid
 from ostraka_server.machine.key_range import KeyRange
 from ostraka_server.machine.lease.leases import LEASES_MAX, Lease
 from ostraka_server.machine.lease.lessor import Applied, Lessor
+from ostraka_server.machine.mvcc.deleting import STEP_KEYS, Found, in_lease_steps
 from ostraka_server.machine.mvcc.layers import Layers
 from ostraka_server.machine.mvcc.rows import Rows
 from ostraka_server.machine.mvcc.stepwise import Steps
@@ -29,10 +31,13 @@ from ostraka_server.wire.record_pb2 import Restore as Record
 
 _NAME = b"restore"
 
+DISCARDED_MAX = 20_000
+"""The number of keys, and of leases, that one reset discards. It is part of the entry format."""
+
 CLOSED = Rejected(
     common_pb2.NOT_READY,
-    "the cluster is being restored from a backup and serves no requests yet: wait for `ostraka restore` to finish, or "
-    "run the same command again if it was interrupted",
+    "the shard is being restored from a backup or imported from etcd, and serves no requests yet: wait for `ostraka "
+    "restore` or `ostraka etcd import` to finish, or run the same command again if it was interrupted",
 )
 """The error for every other request to a shard that is closed for a restore."""
 
@@ -80,6 +85,7 @@ class Restore:
         response.start, response.end = self._key_range.range
         response.run, response.backup, response.closed = record.run, record.backup, self.is_closed
         response.finish_revision, response.finish_token_floor = record.finish_revision, record.finish_token_floor
+        response.leases = len(self._lessor.leases)
         return response.header
 
     def is_empty(self, rows: Callable[[], Rows]) -> Steps[bool]:
@@ -91,7 +97,9 @@ class Restore:
             return False
         return not (yield from _has_keys(rows, (self._key_range.start, self._key_range.end or None)))
 
-    def begin(self, request: pb.RestoreBeginRequest, revision: int, digest: StateDigest) -> Steps[Applied]:
+    def begin(
+        self, request: pb.RestoreBeginRequest | pb.RestoreResetRequest, revision: int, digest: StateDigest
+    ) -> Steps[Applied]:
         if request.run != self._record.run:
             if self.is_closed:
                 return self._other_run(), revision
@@ -108,6 +116,41 @@ class Restore:
                 return invalid("the restore cannot be cancelled, because it has imported data: finish it"), revision
             self._store(Record(), digest)
         return NumbersResult(revision, ()), revision
+
+    def reset(self, request: pb.RestoreResetRequest, revision: int, digest: StateDigest) -> Steps[Applied]:
+        old = self._record
+        if request.run == old.run:
+            return NumbersResult(revision, ()), revision
+        if request.previous_run != old.run:
+            return invalid("another import or restore has begun in this shard: let that one finish"), revision
+        if not self.is_closed:
+            return (yield from self.begin(request, revision, digest))
+        yield from self._discard_some(revision + 1, digest)
+        record = Record(run=request.run, backup=request.backup, closed=True, revision=old.revision, token=old.token)
+        self._store(record, digest)
+        revision = self._advance(revision + 2, digest)  # The rows that the compaction revision deletes would be kept.
+        return NumbersResult(revision, ()), revision
+
+    def _discard_some(self, revision: int, digest: StateDigest) -> Steps[None]:
+        """Delete the first keys at `revision`, and end the first leases once no key is left."""
+        leases, rows = self._lessor.leases, list[Row]()
+        walk = Walk((self._key_range.start, self._key_range.end or None), keys=STEP_KEYS)
+        while walk.rest is not None and len(rows) <= DISCARDED_MAX:
+            yield
+            rows += walk.read(self._layers, new_step())
+        if rows:
+            found = Found(rows[:DISCARDED_MAX], is_large=True)
+            yield from self._lessor.deleter.remove(found, revision, digest)
+            yield from leases.detach_large(found)
+
+        def end(some: Sequence[Lease]) -> None:
+            for lease in some:
+                digest.lease(lease.id, 0)
+                leases.end(lease)
+            leases.encode_changes()
+
+        if len(rows) <= DISCARDED_MAX:
+            yield from in_lease_steps(list(islice(leases.after(0), DISCARDED_MAX)), end)
 
     def import_rows(self, request: pb.RestoreImportRequest, revision: int, digest: StateDigest) -> Steps[Applied]:
         if request.run != self._record.run:

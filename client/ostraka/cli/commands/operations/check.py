@@ -9,6 +9,7 @@ import click
 
 from ostraka._client.base import core_of
 from ostraka._client.check import ShardCheck, check_shards
+from ostraka._shared.etcd_prefix import how_to_resume
 from ostraka.cli.exits import Exit
 from ostraka.cli.formats.records import text_field
 from ostraka.cli.output.console import printable
@@ -110,7 +111,7 @@ def _report(checks: Sequence[ShardCheck], restoring: str) -> Report:
     if restoring:
         yield (
             f"A restore of {printable(restoring)} has not finished, so the data may be incomplete. If it was "
-            "interrupted, run the same `ostraka restore` command again."
+            f"interrupted, {how_to_resume(restoring)}."
         )
 
 

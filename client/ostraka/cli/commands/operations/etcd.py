@@ -1,24 +1,35 @@
-"""The `etcd` commands, which enable etcd's API and show its state."""
+"""The `etcd` commands, which enable etcd's API, show its state, and import the data of an etcd cluster."""
 
 from __future__ import annotations
 
 import os
-from typing import TYPE_CHECKING
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING, BinaryIO
 
 import click
 
 from ostraka._shared.etcd_prefix import DEFAULT_PREFIX
+from ostraka._shared.phrases import counted
+from ostraka.cli.exits import Exit
 from ostraka.cli.output.console import printable
 from ostraka.cli.output.messages import as_json
-from ostraka.cli.session import Session, pass_session
+from ostraka.cli.output.progress import status_display
+from ostraka.cli.parameters import FileType, PathType, as_usage_error
+from ostraka.cli.session import Failure, Session, pass_session
 
 if TYPE_CHECKING:
+    from ostraka._migration.connection import Login
+    from ostraka._migration.importer import Imported
+    from ostraka.aio import Client
     from ostraka.v1.cluster_pb2 import EtcdStatusResponse
 
 
 @click.group()
 def etcd() -> None:
-    """Enable etcd's v3 API, or show its state.
+    """Enable etcd's v3 API, show its state, or import from etcd.
 
     Nodes serve the API on the addresses in the settings listen_etcd and listen_etcd_http.
 
@@ -26,6 +37,7 @@ def etcd() -> None:
     Examples:
       ostraka etcd enable
       ostraka etcd status
+      ostraka etcd import etcd1:2379
     """
 
 
@@ -59,6 +71,124 @@ def status(session: Session) -> None:
       ostraka etcd status
     """
     _show(session, session.run(lambda client: client.etcd_status()))
+
+
+@etcd.command("import")
+@click.argument("endpoint", required=False)
+@click.option("--etcd-ca", type=PathType(path_type=Path), help="Verify etcd with the CA certificates in this file.")
+@click.option("--etcd-cert", type=PathType(path_type=Path), help="Client certificate for etcd.")
+@click.option("--etcd-key", type=PathType(path_type=Path), help="Private key of that certificate.")
+@click.option("--etcd-user", metavar="NAME", help="Log in to etcd as this user, who must be able to read all keys.")
+@click.option(
+    "--etcd-password-file",
+    type=FileType("rb"),
+    help="File with the user's password, or - for standard input. By default, the command prompts for it.",
+)
+@click.option("--abandon", is_flag=True, help="Discard an unfinished import, and open the empty prefix again.")
+@pass_session
+def import_(
+    session: Session,
+    endpoint: str | None,
+    etcd_ca: Path | None,
+    etcd_cert: Path | None,
+    etcd_key: Path | None,
+    etcd_user: str | None,
+    etcd_password_file: BinaryIO | None,
+    abandon: bool,
+) -> None:
+    """Copy the keys and leases of etcd into the empty etcd prefix.
+
+    ENDPOINT is a client URL of etcd, or a comma-separated list of them. Stop every program that writes to etcd first:
+    the import fails if a key changes meanwhile, unless its lease has ended. Keys keep their revisions, versions and
+    leases, and later revisions are higher than etcd's. The history, users and roles are not copied.
+
+    The prefix rejects all requests until the copy has been verified. If the import is interrupted, run it again.
+
+    \b
+    Examples:
+      ostraka etcd import http://etcd1:2379,http://etcd2:2379
+      ostraka etcd import etcd1 --etcd-ca ca.crt --etcd-cert client.crt --etcd-key client.key
+      ostraka etcd import --abandon
+    """
+    from ostraka._client.base import core_of
+    from ostraka._migration.connection import Etcd, parse_endpoints
+    from ostraka._migration.importer import import_etcd
+    from ostraka.tls import Tls
+    from ostraka.transport.grpc import GrpcTransport
+
+    if abandon != (endpoint is None):
+        raise click.UsageError("pass either the ENDPOINT of etcd or --abandon")
+    if endpoint is None:
+        return _abandon(session)
+    with as_usage_error():
+        tls = Tls(etcd_ca, etcd_cert, etcd_key)
+        addresses, uses_tls = parse_endpoints(endpoint, has_tls_files=bool(tls.files))
+        transport = GrpcTransport(tls=tls if uses_tls else None)
+        login = _login(etcd_user, etcd_password_file)
+
+    async def run(client: Client) -> Imported:
+        clock = core_of(client).clock
+        try:
+            with status_display(clock) as show:
+                return await import_etcd(client, Etcd(transport, addresses, login, clock, session.timeout), show)
+        finally:
+            await transport.close()
+
+    with _as_failure():
+        imported = session.run(run)
+    contents = f"{counted(imported.keys, 'key')} and {counted(imported.leases, 'lease')}"
+    revisions = f"etcd's revision {imported.source_revision}. Ostraka continues at revision {imported.revision}"
+    return session.print(imported._asdict(), f"Imported and verified {contents} from {revisions}.")
+
+
+def _abandon(session: Session) -> None:
+    from ostraka._migration.importer import abandon_import
+
+    with _as_failure():
+        abandoned = session.run(abandon_import)
+    text = "Abandoned the import. The etcd prefix is empty." if abandoned else "There is no unfinished import."
+    session.print({"abandoned": abandoned}, text)
+
+
+def _login(user: str | None, password_file: BinaryIO | None) -> Login | None:
+    """Return the credentials for etcd. Raises ValueError."""
+    from ostraka._migration.connection import Login
+    from ostraka._shared.tokens import Secret
+
+    if user is None:
+        if password_file is not None:
+            raise ValueError("--etcd-password-file needs --etcd-user")
+        return None
+    if password_file is None and not sys.stdin.isatty():
+        raise ValueError("--etcd-user needs a password: pass --etcd-password-file")
+    try:
+        if password_file is None:
+            password = click.prompt("Password for etcd", hide_input=True, err=True)
+        else:
+            password = password_file.read().decode().rstrip("\r\n")
+        (user + password).encode()
+    except UnicodeError:
+        raise ValueError("the user's name and password must be valid UTF-8") from None
+    return Login(user, Secret(password))
+
+
+@contextmanager
+def _as_failure() -> Iterator[None]:
+    """Give each error of an import its exit code, and say in which state it has left the prefix."""
+    from ostraka._migration.connection import SourceError, SourceUnavailable
+    from ostraka._migration.importer import ImportIncomplete, ImportRejected
+
+    try:
+        yield
+    except (ImportRejected, SourceError) as error:
+        code = Exit.UNAVAILABLE if isinstance(error, SourceUnavailable) else Exit.REFUSED
+        raise Failure(f"{error}. No data was changed.", code) from error
+    except ImportIncomplete as error:
+        raise Failure(
+            f"import incomplete: {error}. The etcd prefix may reject all requests until you run the import again, or "
+            "run `ostraka etcd import --abandon`.",
+            Exit.UNKNOWN,
+        ) from error
 
 
 def _show(session: Session, response: EtcdStatusResponse) -> None:

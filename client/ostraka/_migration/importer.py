@@ -1,0 +1,264 @@
+"""Loads etcd's data into the shard of the etcd prefix, with the steps of a restore. DESIGN.md explains their order."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
+from contextlib import aclosing, closing, contextmanager
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from ostraka._client.base import core_of
+from ostraka._client.check import hash_shard
+from ostraka._codec import END_OF_KEYS, prefix_end
+from ostraka._leases.protocol import FIRST_KEY
+from ostraka._migration.connection import Etcd, SourceError
+from ostraka._migration.source import Source, shown
+from ostraka._shared import row_hash
+from ostraka._shared.etcd_prefix import IMPORT_NAME, VALUE_BYTES_MAX, how_to_resume
+from ostraka._shared.phrases import counted
+from ostraka._shared.row_hash import RowFields
+from ostraka.backup.model import TTL_MS_MIN, Lease
+from ostraka.backup.restore_import import LeaseTable, concurrently, import_rows
+from ostraka.backup.restore_steps import Steps
+from ostraka.errors import OstrakaError, Permanent, Retryable, TooLarge
+from ostraka.v1.exchange_pb2 import Command
+from ostraka.v1.restore_pb2 import RestoreFinishRequest, RestoreResetRequest, RestoreResponse
+
+if TYPE_CHECKING:
+    from ostraka.aio import Client
+
+REVISION_GAP: Final = 1_000_000
+"""The number of revisions that are skipped. It exceeds those that etcd can still use for the expiry of its leases."""
+
+CHECK_INTERVAL_S: Final = 5.0
+"""How often etcd is checked for writes during the copy, so that a long import fails early."""
+
+LEASE_READS_MAX: Final = 16
+"""The number of leases that are read concurrently."""
+
+_ABANDONED: Final = f"{IMPORT_NAME}data that is being discarded"
+
+Show = Callable[[float, str], None]
+"""Receives the completed fraction of the import, and a description of the current step."""
+
+
+class ImportRejected(Exception):
+    """The prefix cannot receive an import. Nothing was changed. The message names the problem and the remedy."""
+
+
+class ImportIncomplete(Exception):
+    """The import has failed, and may have left the prefix closed. The message names the cause."""
+
+
+class Imported(NamedTuple):
+    """The result of an import."""
+
+    keys: int
+    leases: int
+    source_revision: int
+    """The revision of etcd whose state was copied."""
+    revision: int
+    """The revision at which the shard continues."""
+
+
+async def import_etcd(client: Client, etcd: Etcd, show: Show = lambda *_: None) -> Imported:
+    """Copy the keys and leases of etcd into the empty etcd prefix, in place of those of an unfinished import.
+
+    Raises:
+        ImportRejected: The API is not enabled, or its prefix is not empty.
+        SourceError: etcd is unavailable, is being written to, or has data that cannot be stored. Nothing was changed.
+        OstrakaError: The cluster could not be reached, or has not been upgraded to 0.4. Nothing was changed.
+        ImportIncomplete: One of these problems has occurred after the prefix was closed.
+    """
+    shard = await _Shard.find(client)
+    source = await Source.current(etcd)
+    if etcd.cluster_id == shard.state.header.cluster:
+        raise ImportRejected("the endpoint belongs to this Ostraka cluster: pass a client URL of etcd")
+    name, state = f"{IMPORT_NAME}cluster {etcd.cluster_id:x} at revision {source.revision}", shard.state
+    if not (state.closed or state.empty):
+        if state.backup != name or state.header.revision != state.finish_revision:
+            raise _not_empty(shard.prefix, state)
+        return Imported(source.keys, state.leases, source.revision, state.finish_revision)  # The response was lost.
+    with closing(LeaseTable()) as leases:
+        return await _Import(client, shard, source, leases, show).run(name)
+
+
+async def abandon_import(client: Client) -> bool:
+    """Discard the data of an unfinished import, and open the prefix. Return False if there is no such import.
+
+    It raises like `import_etcd`.
+    """
+    shard = await _Shard.find(client)
+    if not shard.state.closed:
+        return False
+    await shard.close_empty(_ABANDONED)
+    with _as_incomplete():
+        await shard.open(0)
+    return True
+
+
+class _Shard:
+    """The shard of the etcd prefix, and its state after the latest step."""
+
+    def __init__(self, client: Client, prefix: bytes, state: RestoreResponse) -> None:
+        self.prefix, self.state, self.steps = prefix, state, Steps(client)
+        self.key = prefix or FIRST_KEY
+        self.run = 0
+        """The run under which this attempt has closed the shard."""
+        self._ids = core_of(client).ids
+
+    @classmethod
+    async def find(cls, client: Client) -> _Shard:
+        status = await client.etcd_status()
+        if not status.enabled:
+            raise ImportRejected("etcd's API is not enabled: run `ostraka etcd enable` first")
+        state = await Steps(client).state(status.prefix or FIRST_KEY)
+        if (state.start or FIRST_KEY, state.end or END_OF_KEYS) != (
+            status.prefix or FIRST_KEY,
+            prefix_end(status.prefix),
+        ):
+            raise ImportRejected("the etcd prefix does not have a shard of its own: run `ostraka etcd enable` again")
+        if state.closed and not state.backup.startswith(IMPORT_NAME):
+            raise ImportRejected(f"a restore of {state.backup} has not finished: {how_to_resume(state.backup)}")
+        return cls(client, status.prefix, state)
+
+    async def close_empty(self, name: str) -> None:
+        """Close the shard, or take it over from an earlier attempt and discard what that has imported."""
+        self.run = self.state.run
+        with _as_incomplete(unless=(Permanent, Retryable)):
+            await self._reset(name)
+        with _as_incomplete():
+            while not (await self.refresh()).empty:
+                await self._reset(name)
+
+    async def refresh(self) -> RestoreResponse:
+        self.state = await self.steps.state(self.key)
+        return self.state
+
+    async def open(self, revision: int) -> None:
+        finish = RestoreFinishRequest(key=self.key, run=self.run, revision=revision)
+        await self.steps.write(Command(restore_finish=finish), self.key)
+
+    async def _reset(self, name: str) -> None:
+        run = self._ids.getrandbits(64) or 1
+        reset = RestoreResetRequest(key=self.key, run=run, backup=name, previous_run=self.run)
+        await self.steps.write(Command(restore_reset=reset), self.key)
+        self.run = run
+
+
+class _Import:
+    """One attempt to import a state of etcd."""
+
+    def __init__(self, client: Client, shard: _Shard, source: Source, leases: LeaseTable, show: Show) -> None:
+        self._client, self._shard, self._source, self._leases, self._show = client, shard, source, leases, show
+        self._clock = core_of(client).clock
+        self._row_hash = 0
+        self._key_bytes, self._value_bytes = 0, VALUE_BYTES_MAX
+        """The largest sizes that the cluster is known to accept."""
+
+    async def run(self, name: str) -> Imported:
+        shard, source = self._shard, self._source
+        await self._read_leases()
+        await source.check_unchanged()
+        self._show(0.1, "emptying the prefix" if shard.state.closed else "closing the prefix")
+        await shard.close_empty(name)
+        with _as_incomplete():
+            async with aclosing(self._rows()) as rows:
+                advance = self._progress("copying", source.keys, "key", 0.1, 0.85)
+                await import_rows(shard.steps, shard.run, rows, self._leases, shard.prefix, advance)
+            await self._verify()
+            await source.check_unchanged()
+            revision = max(source.checked_revision + REVISION_GAP, shard.state.header.revision + 1)
+            await shard.open(revision)
+        return Imported(source.keys, len(self._leases), source.revision, revision)
+
+    async def _read_leases(self) -> None:
+        ids = await self._source.lease_ids()
+        unread, advance = iter(ids), self._progress("reading", len(ids), "lease", 0.0, 0.1)
+
+        async def read() -> None:
+            for each in unread:
+                if (lease := await self._source.lease(each)) is not None:
+                    self._leases.add([lease])
+                advance(1)
+
+        await concurrently(read, LEASE_READS_MAX)
+
+    async def _rows(self) -> AsyncGenerator[Sequence[RowFields]]:
+        """Yield the pages of etcd as rows that can be stored and whose leases are known, and hash them."""
+        prefix, checked_at = self._shard.prefix, self._clock.now()
+        async for page in self._source.pages():
+            rows = [
+                (prefix + kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease) for kv in page
+            ]
+            for key, value, *_ in rows:
+                if len(key) > self._key_bytes or len(value) > self._value_bytes:
+                    await self._check_sizes(key, value)
+            for lease in sorted({row[-1] for row in rows} - {0}):
+                if lease not in self._leases:  # It has ended, or the member that listed the leases was lagging.
+                    self._leases.add([await self._source.lease(lease) or Lease(lease, TTL_MS_MIN, 0)])
+            self._row_hash = row_hash.combine(self._row_hash, row_hash.hash_rows(rows))
+            yield rows
+            if self._clock.now() >= checked_at + CHECK_INTERVAL_S:
+                await self._source.check_unchanged()
+                checked_at = self._clock.now()
+
+    async def _check_sizes(self, key: bytes, value: bytes) -> None:
+        shard, is_long = self._shard, len(value) > self._value_bytes
+        try:
+            await shard.steps.state(shard.key, len(key), len(value) if is_long else 0)
+        except TooLarge:
+            raise SourceError(
+                f"the key {shown(key[len(shard.prefix) :])} cannot be stored, because it has {len(key)} bytes with the "
+                f"prefix and its value has {len(value)} bytes: delete it in etcd, or raise limits.key_bytes_max"
+                f"{' or limits.value_bytes_max' if is_long else ''} on every node"
+            ) from None
+        self._key_bytes, self._value_bytes = max(self._key_bytes, len(key)), max(self._value_bytes, len(value))
+
+    async def _verify(self) -> None:
+        """Compare the shard with the rows that were read, and with the number of keys that etcd has counted."""
+        keys, leases = self._source.keys, len(self._leases)
+        advance = self._progress("verifying", keys, "key", 0.85, 1.0)
+        stored = await hash_shard(self._client, self._shard.state.header.shard, advance=advance)
+        state = await self._shard.refresh()
+        if state.run != self._shard.run:
+            raise ImportIncomplete("another `ostraka etcd import` has taken over: let that one finish")
+        if (stored.row_hash, stored.keys, state.leases) != (self._row_hash, keys, leases):
+            raise ImportIncomplete(
+                f"the copy differs from etcd's data. It has {counted(stored.keys, 'key')} and "
+                f"{counted(state.leases, 'lease')}, and etcd has {keys} and {leases}: compare etcd's members with "
+                "`etcdctl endpoint hashkv`, and run `ostraka check`"
+            )
+
+    def _progress(self, verb: str, total: int, noun: str, start: float, end: float) -> Callable[[int], None]:
+        """Return a function that advances a step, which takes the fractions from `start` to `end` of the import."""
+        done = 0
+
+        def advance(count: int) -> None:
+            nonlocal done
+            done += count
+            self._show(start + (end - start) * done / max(1, total), f"{verb} {noun}s: {done:,} of {total:,}")
+
+        return advance
+
+
+def _not_empty(prefix: bytes, state: RestoreResponse) -> ImportRejected:
+    is_imported = state.backup.startswith(IMPORT_NAME) and state.backup != _ABANDONED
+    earlier = f"the import of {state.backup} has completed, and " if is_imported else ""
+    return ImportRejected(
+        f"{earlier}the prefix {shown(prefix)} is not empty. Its shard must have no keys, leases or locks, and has "
+        f"{counted(state.leases, 'lease')}: stop its clients, delete the keys and revoke the leases, if they may be "
+        "replaced"
+    )
+
+
+@contextmanager
+def _as_incomplete(unless: tuple[type[OstrakaError], ...] = ()) -> Iterator[None]:
+    """Convert errors whose own remedies would say that nothing was changed."""
+    try:
+        yield
+    except unless:
+        raise
+    except SourceError as error:
+        raise ImportIncomplete(str(error)) from error
+    except OstrakaError as error:
+        raise ImportIncomplete(f"{error.what}: {error.why}") from error

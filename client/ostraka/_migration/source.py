@@ -1,0 +1,140 @@
+"""Reads the keys and leases that etcd had at one revision, and checks that no program has written since."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Sequence
+from typing import Final
+
+from ostraka._codec import END_OF_KEYS, next_key, prefix_end
+from ostraka._migration.connection import LEASES, RANGE, TIME_TO_LIVE, Etcd, ResponseTooLarge, SourceError
+from ostraka.backup.model import TTL_MS_MAX, Lease
+from ostraka.transport import etcd_source_pb2 as pb
+from ostraka.transport.http2 import MESSAGE_BYTES_MAX
+
+PAGE_KEYS_MIN: Final = 4
+"""The size of the first page. That many values of 1.5 MiB fit into a response."""
+PAGE_KEYS_MAX: Final = 512
+"""It bounds the memory that etcd needs for a page in which large values follow small ones."""
+PAGE_BYTES: Final = 2 << 20
+"""The intended size of a page."""
+
+COUNTED_KEYS_MAX: Final = 8192
+"""etcd visits every key of a range to count it, whatever the limit. A range with more keys is narrowed."""
+
+_FIRST_KEY: Final = b"\0"
+
+
+class Source:
+    """The state of etcd at one revision. Its methods raise SourceError."""
+
+    def __init__(self, etcd: Etcd, revision: int, keys: int) -> None:
+        self.revision: Final = revision
+        self.keys: Final = keys
+        """The number of keys, as etcd has counted them."""
+        self.checked_revision = revision
+        """The revision through which only the ends of leases have changed etcd's keys."""
+        self._etcd = etcd
+
+    @classmethod
+    async def current(cls, etcd: Etcd) -> Source:
+        """Return the state that includes every write that etcd has acknowledged."""
+        response = await etcd.call(RANGE, pb.RangeRequest(key=_FIRST_KEY, range_end=END_OF_KEYS, count_only=True))
+        return cls(etcd, response.header.revision, response.count)
+
+    async def pages(self) -> AsyncIterator[Sequence[pb.KeyValue]]:
+        """Yield all keys in order. Each request covers the remaining keys that have the prefix `scope`."""
+        start, scope, limit = _FIRST_KEY, b"", PAGE_KEYS_MIN
+        while True:
+            end = prefix_end(scope)
+            request = pb.RangeRequest(key=start, range_end=end, limit=limit, revision=self.revision)
+            try:
+                page = await self._etcd.call(RANGE, request)
+            except ResponseTooLarge:
+                if limit == 1:
+                    raise SourceError(
+                        f"the value of the first key from {shown(start)} on exceeds {MESSAGE_BYTES_MAX} bytes, so it "
+                        "cannot be imported: delete the key, or shorten its value"
+                    ) from None
+                limit = PAGE_KEYS_MIN if limit > PAGE_KEYS_MIN else 1
+                continue
+            if kvs := page.kvs:
+                yield kvs
+                size = sum([len(kv.key) + len(kv.value) for kv in kvs])
+                limit = max(1, min(4 * limit, PAGE_KEYS_MAX, len(kvs) * PAGE_BYTES // size))
+            if page.more:
+                start = next_key(kvs[-1].key)
+                if page.count > COUNTED_KEYS_MAX:
+                    scope = _common_prefix(kvs[0].key, kvs[-1].key)
+            elif end == END_OF_KEYS:
+                return
+            else:
+                start, scope = end, end[:-1]
+
+    async def lease_ids(self) -> list[int]:
+        """Return the ids of the leases that one member knows."""
+        try:
+            return [lease.ID for lease in (await self._etcd.call(LEASES, pb.Empty())).leases]
+        except ResponseTooLarge:
+            raise SourceError(
+                f"etcd's list of leases exceeds {MESSAGE_BYTES_MAX} bytes, which is about 600,000 leases: wait until "
+                "enough of them have expired"
+            ) from None
+
+    async def lease(self, lease: int) -> Lease | None:
+        """Return a lease as etcd's leader knows it, or None if it has ended."""
+        response = await self._etcd.call(TIME_TO_LIVE, pb.LeaseId(ID=lease))
+        if response.grantedTTL <= 0:
+            return None
+        if response.grantedTTL * 1000 > TTL_MS_MAX:
+            raise SourceError(
+                f"lease {lease:016x} has a TTL of {response.grantedTTL} seconds, but the maximum is 366 days: write "
+                "its keys again with a shorter lease or without one, and revoke it"
+            )
+        # etcd rounds down, and reports a huge number while it changes its leader.
+        remaining_s = min(max(0, response.TTL + 1), response.grantedTTL)
+        return Lease(lease, response.grantedTTL * 1000, remaining_s * 1000)
+
+    async def check_unchanged(self) -> None:
+        """Raise SourceError if a later revision has done anything but delete the keys of a lease that has ended."""
+        current = (await self._etcd.call(RANGE, pb.RangeRequest(key=_FIRST_KEY, count_only=True))).header.revision
+        if current < self.checked_revision:
+            raise SourceError(f"etcd's revision has gone back to {current}: do not restore etcd during the import")
+        request = pb.WatchCreateRequest(key=_FIRST_KEY, range_end=END_OF_KEYS, prev_kv=True, fragment=True)
+        request.start_revision = self.checked_revision + 1
+
+        async def check(response: pb.WatchResponse) -> bool:
+            await self._check_events(response.events)
+            if response.events and not response.fragment:
+                self.checked_revision = response.events[-1].kv.mod_revision
+                request.start_revision = self.checked_revision + 1
+            return self.checked_revision >= current
+
+        if current > self.checked_revision:
+            await self._etcd.watch(request, check)
+
+    async def _check_events(self, events: Sequence[pb.Event]) -> None:
+        ended = set[int]()
+        for event in events:
+            is_delete, lease = event.type == pb.Event.DELETE, event.prev_kv.lease
+            if is_delete and lease and (lease in ended or await self._has_expired(lease)):
+                ended.add(lease)
+                continue
+            raise SourceError(
+                f"etcd's revision has advanced during the import, because the key {shown(event.kv.key)} was "
+                f"{'deleted' if is_delete else 'written'} at revision {event.kv.mod_revision}: stop every program that "
+                "writes to etcd. Leases may continue to expire"
+            )
+
+    async def _has_expired(self, lease: int) -> bool:
+        """The leader may still have an expired lease whose keys another member has already deleted."""
+        return (await self._etcd.call(TIME_TO_LIVE, pb.LeaseId(ID=lease))).TTL <= 0
+
+
+def _common_prefix(one: bytes, other: bytes) -> bytes:
+    differences = (place for place, (left, right) in enumerate(zip(one, other, strict=False)) if left != right)
+    return one[: next(differences, len(other))]
+
+
+def shown(key: bytes) -> str:
+    """Format a key, which may be binary or very long, for a message."""
+    return repr(key[:200]).removeprefix("b") + ("..." if len(key) > 200 else "")
