@@ -32,6 +32,9 @@ DERIVED_LIMITS = {
 }
 """The lowest effective value of each limit whose default is 0 since 0.4. Raising a limit breaks no program."""
 
+RAISED_LIMITS = {"etcd.response_bytes_max": 1 << 30}
+"""The limits whose default has been raised since a release."""
+
 
 @pytest.fixture(params=RECORDS, ids=lambda folder: folder.name)
 def record(request):
@@ -82,7 +85,12 @@ def test_messages_of_programs_of_nodes_and_in_data_directories(record):
 def test_the_configuration(record):
     recorded = load(record / "configuration.json")
     derived = {key: {**recorded[key], "default": "0"} for key in DERIVED_LIMITS}
-    compare({**recorded, **derived}, configuration.described(Config.describe()))
+    raised = {
+        key: {**recorded[key], "default": str(max(default, int(recorded[key]["default"])))}
+        for key, default in RAISED_LIMITS.items()
+        if key in recorded
+    }
+    compare({**recorded, **derived, **raised}, configuration.described(Config.describe()))
 
 
 def test_derived_limits_are_never_below_their_earlier_defaults(record):

@@ -316,7 +316,7 @@ class Limits:
         About(
             "Memory from which the node derives the number of clients that it accepts: one for every 160 KiB, from "
             "1,024 to 50,000. With 0, it is the memory limit of the node's container, or else the "
-            "machine's memory.",
+            "machine's memory. Half of it may hold large responses of etcd's API.",
             low=0,
         ),
     ] = 0
@@ -500,12 +500,12 @@ class Etcd:
     response_bytes_max: Annotated[
         int,
         About(
-            "Maximum size of the response to a range read through etcd's API. A larger read fails, and is never "
-            "truncated.",
+            "Maximum size of a response of etcd's API, including the events of one revision. A larger one fails, and "
+            "is never truncated.",
             low=KiB,
             high=1024 * MiB,
         ),
-    ] = 64 * MiB
+    ] = 1024 * MiB
     progress_notify_ms: Annotated[
         int, About("Interval between the progress notifications of an idle etcd watch that asks for them.", low=100)
     ] = 600_000

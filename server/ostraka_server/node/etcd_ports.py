@@ -25,12 +25,19 @@ def etcd_api(node: Node) -> EtcdApi:
     config = node.config
     # Only `limits.request_bytes_max` guarantees that a request fits into the proposal window and a log segment.
     request_bytes_max = min(config.etcd.request_bytes_max, config.limits.request_bytes_max)
+    limits = EtcdLimits(
+        config.limits.txn_operations_max,
+        request_bytes_max,
+        config.etcd.response_bytes_max,
+        config.limits.memory_bytes,
+        config.limits.watches_max,
+    )
     keyspace = Keyspace(
         node.gateway,
         node=config.node,
         prefix=lambda: node.etcd_prefix,
         has_caught_up=lambda: node.etcd_setting.is_current(node.gateway.layout, node.board),
-        limits=EtcdLimits(config.limits.txn_operations_max, request_bytes_max, config.etcd.response_bytes_max),
+        limits=limits,
         clock=node.surroundings.clock,
         random=node.surroundings.random,
     )

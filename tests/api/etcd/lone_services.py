@@ -13,6 +13,7 @@ from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka_server.api.etcd.errors import EtcdError
 from ostraka_server.api.etcd.keyspace import EtcdLimits, Keyspace, Rpc
 from ostraka_server.api.etcd.kv import KvService
+from ostraka_server.api.etcd.large.parts import whole
 from ostraka_server.api.etcd.leases import LeaseService
 from ostraka_server.wire import etcd_pb2 as etcd
 from tests.rigs.node.stepped import SteppedNode
@@ -57,16 +58,16 @@ class Services:
         return await self.kv.put(etcd.PutRequest(key=key, value=value, **fields), Rpc())
 
     async def range(self, key: bytes, **fields: Any) -> etcd.RangeResponse:
-        return await self.kv.range(etcd.RangeRequest(key=key, **fields), Rpc())
+        return whole(await self.kv.range(etcd.RangeRequest(key=key, **fields), Rpc()))
 
     async def keys(self, key: bytes, **fields: Any) -> list[bytes]:
         return [each.key for each in (await self.range(key, **fields)).kvs]
 
     async def delete(self, key: bytes, **fields: Any) -> etcd.DeleteRangeResponse:
-        return await self.kv.delete_range(etcd.DeleteRangeRequest(key=key, **fields), Rpc())
+        return whole(await self.kv.delete_range(etcd.DeleteRangeRequest(key=key, **fields), Rpc()))
 
     async def txn(self, **fields: Any) -> etcd.TxnResponse:
-        return await self.kv.txn(etcd.TxnRequest(**fields), Rpc())
+        return whole(await self.kv.txn(etcd.TxnRequest(**fields), Rpc()))
 
     async def compact(self, revision: int) -> etcd.HeaderResponse:
         return await self.kv.compact(etcd.CompactionRequest(revision=revision), Rpc())

@@ -14,8 +14,9 @@ from ostraka.clock import next_turn
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import RangeRequest, RangeResponse
 from ostraka.v1.watch_pb2 import Event
-from ostraka_server.api.etcd import ranges, runs, watch
+from ostraka_server.api.etcd import runs, watch
 from ostraka_server.api.etcd.keyspace import Rpc
+from ostraka_server.api.etcd.large import ranges
 from ostraka_server.api.v1 import watch_service
 from ostraka_server.config import Limits
 from ostraka_server.coordination import ranges as cross_shard
@@ -67,6 +68,7 @@ async def test_a_range_is_translated_in_parts(
     services, work = filled(clock, page_bytes), Work()
     monkeypatch.setattr(runs, "ROWS_PER_ITERATION", 10)
     monkeypatch.setattr(ranges, "add_kvs", work.counting(ranges.add_kvs, lambda _to, kvs, _keyspace: len(kvs)))
+    services.keyspace.fill_kv = work.counting(services.keyspace.fill_kv, lambda *_: 1)
     keys = await services.keys(**ALL, sort_target=target, serializable=True)
     assert keys == (KEYS if target == "KEY" else KEYS[::-1])
     assert 0 < work.most <= 20

@@ -14,7 +14,8 @@ from ostraka.errors import Status
 from ostraka.v1.exchange_pb2 import Command
 from ostraka_server.api.etcd.errors import Known
 from ostraka_server.api.etcd.keyspace import Rpc
-from ostraka_server.api.etcd.ranges import RESPONSES_HELD_MAX
+from ostraka_server.api.etcd.large.memory import BUILDERS_MAX
+from ostraka_server.api.etcd.large.parts import whole
 from ostraka_server.calls.call import NODE, acting_as
 from ostraka_server.config import Limits
 from ostraka_server.wire import etcd_pb2 as etcd
@@ -51,12 +52,12 @@ def after_each_command(services: Services, action: Callable[[], object]) -> None
 
 @virtual_time
 async def test_the_size_of_a_page_does_not_affect_the_response(clock: VirtualClock) -> None:
-    paged, whole = await filled(clock), await filled(clock, MIB)
+    paged, single = await filled(clock), await filled(clock, MIB)
     options = {}, {"keys_only": True}, {"min_mod_revision": 20, "max_create_revision": 25}, {"revision": 40}
     for target, order, limit, more in product(range(5), (0, 2), (0, 2, 12, KEYS), options):
         request = {**ALL, "sort_target": target, "sort_order": order, "limit": limit, **more}
-        assert await paged.range(**request) == await whole.range(**request), request
-    assert len(paged.commands) > 3 * len(whole.commands)
+        assert await paged.range(**request) == await single.range(**request), request
+    assert len(paged.commands) > 3 * len(single.commands)
 
 
 @pytest.mark.parametrize("target", ["KEY", "MOD"])
@@ -96,7 +97,7 @@ async def test_a_response_above_the_limit_fails_but_its_first_rows_can_be_read(
     clock: VirtualClock, target: str
 ) -> None:
     services = await filled(clock, response_bytes_max=1500)
-    for _ in range(RESPONSES_HELD_MAX + 1):
+    for _ in range(BUILDERS_MAX + 1):
         assert "etcd.response_bytes_max" in (await error_of(services.range(**ALL, sort_target=target))).message
     expected = await (await filled(clock)).range(**ALL, sort_target=target, limit=8)
     assert await services.range(**ALL, sort_target=target, limit=8) == expected
@@ -106,17 +107,17 @@ async def test_a_response_above_the_limit_fails_but_its_first_rows_can_be_read(
 async def test_large_reads_wait_while_unread_responses_use_the_memory(clock: VirtualClock) -> None:
     services, unsent = await filled(clock, response_bytes_max=4200), list[Callable[[], None]]()
 
-    def read(timeout_s: float) -> asyncio.Task[etcd.RangeResponse]:
+    def read(timeout_s: float) -> asyncio.Task[Any]:
         rpc = Rpc(clock.now() + timeout_s, when_sent=unsent.append)
         return asyncio.create_task(services.kv.range(etcd.RangeRequest(**ALL), rpc))
 
-    await asyncio.gather(*(read(1) for _ in range(RESPONSES_HELD_MAX)))
+    await asyncio.gather(*(read(1) for _ in range(BUILDERS_MAX)))
     cancelled, impatient, patient = read(9), read(1), read(9)
     assert (await error_of(impatient)).message == Known.TOO_MANY_REQUESTS.message
     assert len(await services.keys(**ALL, limit=2)) == 2 and not patient.done()
     unsent.pop()()
     cancelled.cancel()
-    assert len((await patient).kvs) == KEYS
+    assert len(whole(await patient).kvs) == KEYS
 
 
 @virtual_time

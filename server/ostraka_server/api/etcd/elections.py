@@ -11,6 +11,7 @@ from ostraka_server.api.etcd.changes import ChangeReader
 from ostraka_server.api.etcd.errors import EtcdError, RecipeFailure, from_reply
 from ostraka_server.api.etcd.keyspace import Keyspace, Rpc
 from ostraka_server.api.etcd.kv import KvService
+from ostraka_server.api.etcd.large.parts import whole
 from ostraka_server.api.etcd.waiters import Waiters, if_created_at, queue_of, recipe_errors
 from ostraka_server.calls.call import current_caller
 from ostraka_server.commands.table import CHANGES
@@ -37,7 +38,7 @@ class ElectionService:
         leader = _leader_in(request)
         put = etcd.RequestOp(request_put=etcd.PutRequest(key=leader.key, value=request.value, lease=leader.lease))
         with recipe_errors():
-            response = await self._kv.txn(if_created_at(leader.key, leader.rev, put), rpc)
+            response = whole(await self._kv.txn(if_created_at(leader.key, leader.rev, put), rpc))
         if not response.succeeded:
             raise RecipeFailure.NOT_LEADER.error()
         return etcd.HeaderResponse(header=response.header)
@@ -47,12 +48,12 @@ class ElectionService:
         leader = _leader_in(request)
         delete = etcd.RequestOp(request_delete_range=etcd.DeleteRangeRequest(key=leader.key))
         with recipe_errors():
-            response = await self._kv.txn(if_created_at(leader.key, leader.rev, delete), rpc)
+            response = whole(await self._kv.txn(if_created_at(leader.key, leader.rev, delete), rpc))
         return etcd.HeaderResponse(header=response.header)
 
     async def leader(self, request: etcd.LeaderRequest, rpc: Rpc) -> etcd.LeaderResponse:
         """Return the current leader's key and value."""
-        if not (response := await self._kv.range(queue_of(request.name), rpc)).kvs:
+        if not (response := whole(await self._kv.range(queue_of(request.name), rpc))).kvs:
             raise RecipeFailure.NO_LEADER.error()
         return etcd.LeaderResponse(header=response.header, kv=response.kvs[0])
 
@@ -78,7 +79,7 @@ class ElectionService:
     async def _follow_leader(self, queue: etcd.RangeRequest, rpc: Rpc) -> AsyncGenerator[etcd.LeaderResponse]:
         """Wait for a leader, and yield its values until its key is deleted."""
         keyspace, reader = self._keyspace, ChangeReader(self._keyspace, rpc)
-        current = await self._waiters.retry(lambda each: self._kv.range(queue, each), rpc)
+        current = whole(await self._waiters.retry(lambda each: self._kv.range(queue, each), rpc))
         request = ChangesRequest(after=current.header.revision, continuing=True)
         request.key, request.range_end = keyspace.range(queue.key, queue.range_end)
         leader = None

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import AsyncIterator, Callable
 from contextlib import aclosing
 from functools import partial
@@ -19,7 +19,9 @@ from ostraka_server.api.etcd.auth import authorization_of
 from ostraka_server.api.etcd.errors import EtcdError, from_reply
 from ostraka_server.api.etcd.front_end import EtcdApi, admission_error
 from ostraka_server.api.etcd.keyspace import Rpc
+from ostraka_server.api.etcd.large.parts import Parted, joined
 from ostraka_server.api.etcd.methods import Method
+from ostraka_server.api.grpc.builtin.rpc import Rpc as BuiltinContext
 from ostraka_server.api.grpc.context import Context, seconds_left, status_code
 from ostraka_server.api.grpc.credentials import credentials_with
 from ostraka_server.api.grpc.health import Health
@@ -34,6 +36,9 @@ OVERHEAD_BYTES: Final = 512 << 10
 """A request may exceed its limit by this much and still get etcd's error. gRPC itself rejects a larger one."""
 
 PING_AFTER_MS, PING_TIMEOUT_MS = 30_000, 20_000
+
+GRPCIO_COPIES: Final = 3
+"""grpcio needs a response as one string, which it copies. The memory of the parts may not be reused for either."""
 
 _REQUIRES_LEADER: Final = ("hasleader", "true")
 
@@ -95,20 +100,22 @@ def _handler(api: EtcdApi, method: Method) -> Handler:
         api.check_enabled(method)
         left_s = seconds_left(context)
         deadline = inf if left_s is None else clock.now() + left_s
-        return Rpc(deadline, _REQUIRES_LEADER in metadata, when_sent=partial(_when_done, context))
+        copies = 1 if type(context) is BuiltinContext else GRPCIO_COPIES
+        return Rpc(deadline, _REQUIRES_LEADER in metadata, when_sent=partial(_when_done, context), copies=copies)
 
     async def unary(request: Any, context: Context) -> Any:
         try:
-            return await run(request, begin(context))
+            response = await run(request, begin(context))
         except EtcdError as error:
             await _fail(context, error)
+        return await _encoded(response, context) if type(response) is Parted else response
 
     async def stream(request: Any, context: Context) -> None:
         try:  # gRPC would not close a generator whose RPC is cancelled during a write.
             requests = _well_formed(request) if method.streams_requests else request
             async with aclosing(run(requests, begin(context))) as responses:
                 async for response in responses:
-                    await context.write(response)
+                    await context.write(await _encoded(response, context) if type(response) is Parted else response)
         except EtcdError as error:
             await _fail(context, error)
 
@@ -120,8 +127,14 @@ def _handler(api: EtcdApi, method: Method) -> Handler:
     return grpc.unary_unary_rpc_method_handler(unary, parse, _serialize)
 
 
-def _serialize(response: Message) -> bytes:
-    return response.SerializeToString()
+async def _encoded(response: Parted[Any], context: Context) -> deque[bytes] | bytes:
+    """Return a large response in the form that the RPC's engine can send."""
+    parts = response.take_encoded()
+    return parts if type(context) is BuiltinContext else await joined(parts)
+
+
+def _serialize(response: Message | bytes) -> bytes:
+    return response if isinstance(response, bytes) else response.SerializeToString()
 
 
 def _when_done(context: Context, callback: Callable[[], None]) -> None:

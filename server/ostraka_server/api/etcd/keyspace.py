@@ -16,6 +16,7 @@ from ostraka.v1 import common_pb2
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.kv_pb2 import RangeRequest
 from ostraka_server.api.etcd.errors import Known, catching_up, from_reply, not_enabled
+from ostraka_server.api.etcd.large.memory import ResponseMemory
 from ostraka_server.calls.call import Caller, current_caller
 from ostraka_server.calls.conditions import Condition, is_claimed, is_not_ready, is_overloaded, is_transient
 from ostraka_server.commands.bounds import FROM_KEY_ON, after_prefix
@@ -45,6 +46,8 @@ class Rpc:
 
     If this is None, a response counts as sent when the service returns it.
     """
+    copies: int = 1
+    """How many times the size of a large response the transport holds in memory while it sends it."""
 
 
 class EtcdLimits(NamedTuple):
@@ -52,7 +55,9 @@ class EtcdLimits(NamedTuple):
 
     txn_operations_max: int = 128
     request_bytes_max: int = 3 << 19
-    response_bytes_max: int = 64 << 20
+    response_bytes_max: int = 1 << 30
+    memory_bytes: int = 0
+    watches_max: int = 50_000
 
 
 def member_id(node: str) -> int:
@@ -92,6 +97,7 @@ class Keyspace:
         self.limits = limits
         self.clock = clock
         self.random = random
+        self.memory = ResponseMemory(limits.response_bytes_max, limits.memory_bytes, clock)
         self.member_id = member_id(node)
         self._find_prefix = prefix
         self._has_caught_up = has_caught_up

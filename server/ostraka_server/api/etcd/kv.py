@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import TypeVar
+from typing import Any, TypeAlias, TypeVar
+
+from google.protobuf.message import Message
 
 from ostraka.errors import Status
 from ostraka.v1 import kv_pb2 as kv
@@ -14,7 +16,9 @@ from ostraka.v1.lease_pb2 import LeasesRequest
 from ostraka_server.api.etcd import translation
 from ostraka_server.api.etcd.errors import EtcdError, Known
 from ostraka_server.api.etcd.keyspace import Keyspace, Rpc, unsigned
-from ostraka_server.api.etcd.ranges import LargeReads, copy_rows, is_whole
+from ostraka_server.api.etcd.large.parts import Parted
+from ostraka_server.api.etcd.large.ranges import LargeResponse, copy_rows, is_whole
+from ostraka_server.api.etcd.large.transactions import LargeTxn, outline_of
 from ostraka_server.commands.txn_validation import is_read_only, pieces
 from ostraka_server.gateway.batcher import Batcher
 from ostraka_server.wire import etcd_pb2 as etcd
@@ -23,17 +27,18 @@ SNAPSHOT_ATTEMPTS = 3
 """How often a large read of the current state is started if compactions keep discarding the revision that it reads."""
 
 _T = TypeVar("_T")
+_M = TypeVar("_M", bound=Message)
+_Response: TypeAlias = _M | Parted[_M]
 
 
 class KvService:
-    """Serves Range, Put, DeleteRange, Txn and Compact."""
+    """Serves Range, Put, DeleteRange, Txn and Compact. A response that exceeds a native one is `Parted`."""
 
     def __init__(self, keyspace: Keyspace) -> None:
         self._keyspace = keyspace
         self._batcher = Batcher(keyspace.gateway, keyspace.clock)
-        self._large_reads = LargeReads(keyspace)
 
-    async def range(self, request: etcd.RangeRequest, rpc: Rpc) -> etcd.RangeResponse:
+    async def range(self, request: etcd.RangeRequest, rpc: Rpc) -> _Response[etcd.RangeResponse]:
         """Return all keys that the request selects, in one response."""
         translation.check_range(request)
         keyspace = self._keyspace
@@ -50,7 +55,7 @@ class KvService:
         translation.fill_get_response(response, found, keyspace)
         return response
 
-    async def _read_range(self, request: etcd.RangeRequest, rpc: Rpc) -> etcd.RangeResponse | None:
+    async def _read_range(self, request: etcd.RangeRequest, rpc: Rpc) -> _Response[etcd.RangeResponse] | None:
         """Read a range. Return None if a compaction has discarded the revision that was chosen for its pages."""
         keyspace, command, response = self._keyspace, Command(), etcd.RangeResponse()
         translation.fill_range(native := command.range, request, keyspace)
@@ -66,16 +71,20 @@ class KvService:
         native.revision = first.read_revision
         if request.serializable:  # The next page may come from a replica that is further behind.
             native.min_revision = first.read_revision
-        if not self._large_reads.has_capacity:
-            first = None
+        unused = [first] if keyspace.memory.has_capacity else []  # A read that waits for memory holds no rows.
+        large, first = LargeResponse(keyspace, rpc), None
+
+        async def fill() -> Parted[etcd.RangeResponse]:
+            parted = Parted(response, "kvs")
+            response.count, response.more = await large.read(parted, [native], unused.pop() if unused else None)
+            return parted
+
         try:
-            async with self._large_reads.begin(rpc) as large:
-                await large.read(response, native, first)
+            return await large.build(fill)
         except EtcdError as error:
             if error.reason == Reason.COMPACTED and request.revision <= 0:
                 return None
             raise
-        return response
 
     async def put(self, request: etcd.PutRequest, rpc: Rpc) -> etcd.PutResponse:
         """Set a key. The response's header has the revision that this put has created."""
@@ -106,32 +115,51 @@ class KvService:
                     raise Known.LEASE_NOT_FOUND.error() from None
             raise
 
-    async def delete_range(self, request: etcd.DeleteRangeRequest, rpc: Rpc) -> etcd.DeleteRangeResponse:
+    async def delete_range(self, request: etcd.DeleteRangeRequest, rpc: Rpc) -> _Response[etcd.DeleteRangeResponse]:
         """Delete the keys of a range in one revision."""
         keyspace, command, response = self._keyspace, Command(), etcd.DeleteRangeResponse()
         translation.fill_delete(command.delete, request, keyspace)
-        result = (await keyspace.execute(command, rpc)).delete
+        try:
+            result = (await keyspace.execute(command, rpc)).delete
+        except EtcdError as error:
+            if error.reason != Reason.TOO_LARGE or not request.prev_kv:
+                raise
+            as_txn: Any = await self._large_txn(kv.TxnRequest(then=[kv.Operation(delete=command.delete)]), rpc)
+            parted: Parted[etcd.DeleteRangeResponse] = as_txn.parts[0].parts[0]
+            parted.head.header.CopyFrom(as_txn.head.header)
+            return parted
         keyspace.fill_header(response.header, result.header)
         translation.fill_delete_response(response, result, keyspace)
         return response
 
-    async def txn(self, request: etcd.TxnRequest, rpc: Rpc) -> etcd.TxnResponse:
+    async def txn(self, request: etcd.TxnRequest, rpc: Rpc) -> _Response[etcd.TxnResponse]:
         """Execute a transaction."""
         keyspace = self._keyspace
         native = translation.translate_txn(request, keyspace)
-        if not is_read_only(native):
+        if writes := not is_read_only(native):
             self._check_size(request.ByteSize())
-            return self._response(await self._write_txn(native, rpc))
-        if next(pieces(native), None) is None:
+        elif next(pieces(native), None) is None:
             response = _succeed_without_keys(request)
             response.header.CopyFrom(await keyspace.current_header(rpc))
             return response
         try:
-            return self._response((await keyspace.execute(Command(txn=native), rpc)).txn)
+            return self._response(await (self._write_txn if writes else self._read_txn)(native, rpc))
         except EtcdError as error:
-            if error.reason != Reason.TOO_LARGE:
+            if error.reason != Reason.TOO_LARGE or outline_of(native) == native:
                 raise
-        return await _until_not_overtaken(partial(self._read_large_txn, native, rpc))
+        return await self._large_txn(native, rpc)
+
+    async def _large_txn(self, request: kv.TxnRequest, rpc: Rpc) -> Parted[etcd.TxnResponse]:
+        """Execute a transaction that the shard has rejected as too large, and has therefore not applied."""
+        execute = self._read_txn if is_read_only(request) else self._write_txn
+
+        async def execute_outline() -> etcd.TxnResponse:
+            return self._response(await execute(outline_of(request), rpc))
+
+        return await _until_not_overtaken(lambda: LargeTxn(self._keyspace, rpc, request, execute_outline).run())
+
+    async def _read_txn(self, request: kv.TxnRequest, rpc: Rpc) -> kv.TxnResponse:
+        return (await self._keyspace.execute(Command(txn=request), rpc)).txn
 
     async def _write_txn(self, request: kv.TxnRequest, rpc: Rpc) -> kv.TxnResponse:
         """Execute a transaction that may write.
@@ -161,27 +189,6 @@ class KvService:
         except EtcdError as error:
             if error.reason in (Reason.NO_SUCH_KEY, Reason.NO_SUCH_LEASE):
                 raise
-
-    async def _read_large_txn(self, request: kv.TxnRequest, rpc: Rpc) -> etcd.TxnResponse | None:
-        """Evaluate the compares of a read-only transaction, and then read each range at the same revision.
-
-        Return None if a compaction has discarded that revision.
-        """
-        outline = Command(txn=request)
-        for operation in _reads(outline.txn):
-            _as_range(operation).MergeFrom(kv.RangeRequest(count_only=True, without_count=True))
-        result = (await self._keyspace.execute(outline, rpc)).txn
-        response = self._response(result)
-        try:
-            async with self._large_reads.begin(rpc) as large:
-                for read, to in _executed_reads(request, response):
-                    read.revision = read.revision or result.header.revision
-                    await large.read(to, read)
-        except EtcdError as error:
-            if error.reason == Reason.COMPACTED:  # The next outline fails if the request itself names that revision.
-                return None
-            raise
-        return response
 
     def _response(self, result: kv.TxnResponse) -> etcd.TxnResponse:
         response = etcd.TxnResponse()
@@ -223,30 +230,3 @@ def _succeed_without_keys(request: etcd.TxnRequest) -> etcd.TxnResponse:
     """Return the response to a transaction that contains nothing but other transactions."""
     responses = [etcd.ResponseOp(response_txn=_succeed_without_keys(each.request_txn)) for each in request.success]
     return etcd.TxnResponse(header=etcd.ResponseHeader(), succeeded=True, responses=responses)
-
-
-def _reads(request: kv.TxnRequest) -> Iterator[kv.Operation]:
-    """Yield the gets and ranges in all branches of a read-only transaction."""
-    for operation in (*request.then, *request.otherwise):
-        yield from _reads(operation.txn) if operation.HasField("txn") else (operation,)
-
-
-def _executed_reads(
-    request: kv.TxnRequest, response: etcd.TxnResponse
-) -> Iterator[tuple[kv.RangeRequest, etcd.RangeResponse]]:
-    """Yield a copy of each read that a read-only transaction has executed, together with its response."""
-    for operation, result in zip(
-        request.then if response.succeeded else request.otherwise, response.responses, strict=True
-    ):
-        if operation.HasField("txn"):
-            yield from _executed_reads(operation.txn, result.response_txn)
-        else:
-            (copy := kv.Operation()).CopyFrom(operation)
-            yield _as_range(copy), result.response_range
-
-
-def _as_range(read: kv.Operation) -> kv.RangeRequest:
-    """Return the range of a read, after replacing a get by the equivalent range."""
-    if read.HasField("get"):
-        read.range.CopyFrom(kv.RangeRequest(key=read.get.key, revision=read.get.revision))
-    return read.range

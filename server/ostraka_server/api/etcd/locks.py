@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from ostraka_server.api.etcd.keyspace import Rpc
 from ostraka_server.api.etcd.kv import KvService
+from ostraka_server.api.etcd.large.parts import whole
 from ostraka_server.api.etcd.waiters import Waiters, recipe_errors
 from ostraka_server.wire import etcd_pb2 as etcd
 
@@ -24,5 +25,5 @@ class LockService:
     async def unlock(self, request: etcd.UnlockRequest, rpc: Rpc) -> etcd.HeaderResponse:
         """Release a lock by deleting its key."""
         with recipe_errors():
-            response = await self._kv.delete_range(etcd.DeleteRangeRequest(key=request.key), rpc)
+            response = whole(await self._kv.delete_range(etcd.DeleteRangeRequest(key=request.key), rpc))
         return etcd.HeaderResponse(header=response.header)

@@ -20,6 +20,7 @@ from ostraka_server.api.etcd.changes import RETRY_BACKOFF, ChangeReader
 from ostraka_server.api.etcd.errors import EtcdError, RecipeFailure
 from ostraka_server.api.etcd.keyspace import Keyspace, Rpc
 from ostraka_server.api.etcd.kv import KvService
+from ostraka_server.api.etcd.large.parts import whole
 from ostraka_server.api.etcd.leases import LeaseService
 from ostraka_server.wire import etcd_pb2 as etcd
 
@@ -112,7 +113,7 @@ class Waiters:
         async def attempt(each: Rpc) -> etcd.TxnResponse:
             nonlocal attempts
             attempts += 1
-            return await self._kv.txn(request, each)
+            return whole(await self._kv.txn(request, each))
 
         response = await self.retry(attempt, rpc)
         own, first = (each.response_range.kvs[0] for each in response.responses[1:])
@@ -126,7 +127,7 @@ class Waiters:
         before.max_create_revision = own.create_revision - 1
         request = if_created_at(own.key, own.create_revision, etcd.RequestOp(request_range=before))
         reader = ChangeReader(self._keyspace, rpc)
-        while (response := await self.retry(lambda each: self._kv.txn(request, each), rpc)).succeeded:
+        while (response := whole(await self.retry(lambda each: self._kv.txn(request, each), rpc))).succeeded:
             if not (predecessors := response.responses[0].response_range.kvs):
                 return response.header
             keys, after = (predecessors[0].key, own.key), response.header.revision

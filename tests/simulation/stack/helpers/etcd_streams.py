@@ -10,6 +10,7 @@ from typing import Any
 from ostraka_server.access.credentials import Credentials
 from ostraka_server.api.etcd.errors import EtcdError
 from ostraka_server.api.etcd.keyspace import Rpc
+from ostraka_server.api.etcd.large.parts import whole
 from ostraka_server.calls.call import set_caller
 from ostraka_server.node.etcd_ports import etcd_api
 from ostraka_server.wire import etcd_pb2 as etcd
@@ -39,7 +40,7 @@ class Port:
         """Start a unary RPC."""
 
         async def call() -> Any:
-            return await self.run(name, self._methods[name].request_type(**fields), Rpc())
+            return whole(await self.run(name, self._methods[name].request_type(**fields), Rpc()))
 
         return self.host.process.start(call())
 
@@ -69,7 +70,7 @@ class Stream:
         try:
             async with aclosing(port.run(name, request, rpc)) as responses:
                 async for response in responses:
-                    self.responses.append(response)
+                    self.responses.append(whole(response))
                     await self.is_reading.wait()
         except EtcdError as error:
             self.error = error

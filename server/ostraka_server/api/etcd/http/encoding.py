@@ -5,16 +5,19 @@ from __future__ import annotations
 import json
 from binascii import b2a_base64
 from collections.abc import Callable, Iterator, Mapping
+from itertools import chain
 from typing import Any, Final
 
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
+from ostraka_server.api.etcd.large.parts import Parted
+
 PIECE_BYTES: Final = 64 << 10
 """A piece ends once it has this size. Encoding one takes a few milliseconds, even if it has only tiny fields."""
 
 
-def encode(message: Message) -> Iterator[bytes]:
+def encode(message: Message | Parted[Any]) -> Iterator[bytes]:
     """Yield the JSON form of a message in pieces. Each has at most `PIECE_BYTES` plus one field, and none is empty."""
     parts: list[bytes] = []
     size = 0
@@ -27,9 +30,18 @@ def encode(message: Message) -> Iterator[bytes]:
     yield b"".join(parts)
 
 
-def _parts(message: Message) -> Iterator[bytes]:
+def _fields(message: Parted[Any]) -> list[tuple[Any, Any]]:
+    """Return the fields that are set, as `ListFields` does. The elements of the parted one are decoded lazily."""
+    fields, elements = message.head.ListFields(), message.elements()
+    if (first := next(elements, None)) is not None:
+        field = message.head.DESCRIPTOR.fields_by_name[message.name]
+        fields.append((field, chain((first,), elements) if field.is_repeated else first))
+    return sorted(fields, key=lambda each: each[0].number)
+
+
+def _parts(message: Message | Parted[Any]) -> Iterator[bytes]:
     before = b"{"
-    for field, value in message.ListFields():
+    for field, value in _fields(message) if isinstance(message, Parted) else message.ListFields():
         name, before = b'%b"%b":' % (before, field.name.encode()), b","
         scalar = _SCALARS.get(field.type)
         if field.is_repeated:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
+from collections import deque
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import aclosing
 from functools import partial
@@ -64,6 +65,7 @@ class Rpc:
         "_http",
         "_is_over",
         "_metadata",
+        "_parts",
         "_readable",
         "_stream",
         "_task",
@@ -83,6 +85,8 @@ class Rpc:
         self._buffer: bytes | bytearray = b""
         self._readable: asyncio.Future[None] | None = None
         self._writable: asyncio.Future[None] | None = None
+        self._parts: deque[bytes] | None = None
+        """The rest of a response that was given in parts."""
         self._wants_data = True
         self._has_responded = self._is_over = False
         self._code: StatusCode | None = None
@@ -140,11 +144,17 @@ class Rpc:
         return await self._read(is_only=False)
 
     async def write(self, message: Any) -> None:
-        """Send a response on a stream, and wait while the client is not reading."""
+        """Send a response on a stream, and wait while the client is not reading.
+
+        `message` may be a deque with the parts of an encoded message. A unary handler may also return one.
+        """
         if self._is_over:
             raise asyncio.CancelledError
-        serialize = self._handler.response_serializer
-        self._send(message if serialize is None else serialize(message))
+        if type(message) is deque:
+            self._start_parts(message)
+        else:
+            serialize = self._handler.response_serializer
+            self._send(message if serialize is None else serialize(message))
         self._connection.flush_response(self)
         if self._stream.unsent:
             self._writable = asyncio.get_running_loop().create_future()
@@ -165,13 +175,16 @@ class Rpc:
             self.wake_reader()  # Padding can use up the window, which the reader then opens again.
 
     def on_sent(self) -> None:
-        _wake(self._writable)
+        if self._parts:
+            self._send_parts(self._parts)
+        if not self._stream.unsent:
+            _wake(self._writable)
 
     def on_closed(self) -> None:
         if not self._is_over:
             self._is_over = True
             self._cancel()
-        self._buffer, self._wants_data, self._task = b"", False, None
+        self._buffer, self._wants_data, self._task, self._parts = b"", False, None, None
         self._connection.on_rpc_closed(self)
         for callback in self._callbacks:
             self._connection.server.cancellations.run(partial(asyncio.get_running_loop().call_soon, callback, self))
@@ -209,7 +222,9 @@ class Rpc:
                 raise RpcFailure(StatusCode.UNIMPLEMENTED, "this method needs exactly one request message")
             if not handler.response_streaming:
                 response = await (handler.unary_unary or handler.stream_unary)(request, self)
-                if self._code is None or self._code is StatusCode.OK:
+                if type(response) is deque:
+                    await self.write(response)
+                elif self._code is None or self._code is StatusCode.OK:
                     self._respond(response)
             elif inspect.isasyncgen(result := (handler.unary_stream or handler.stream_stream)(request, self)):
                 async with aclosing(result):
@@ -356,11 +371,26 @@ class Rpc:
             self._http.respond(self._stream, wire.RESPONSE_HEADERS, PREFIX.pack(0, size) + data, trailers)
             self._connection.flush_response(self)
 
-    def _send(self, data: bytes) -> None:
-        http, stream = self._http, self._stream
+    def _send_headers(self) -> None:
         if not self._has_responded:
             self._has_responded = True
-            http.send_headers(stream, wire.RESPONSE_HEADERS)
+            self._http.send_headers(self._stream, wire.RESPONSE_HEADERS)
+
+    def _start_parts(self, parts: deque[bytes]) -> None:
+        self._send_headers()
+        parts.appendleft(PREFIX.pack(0, sum(map(len, parts))))
+        self._parts = parts
+        self._send_parts(parts)
+
+    def _send_parts(self, parts: deque[bytes]) -> None:
+        """Pass on parts until one must wait. The others are not `unsent`, because their sender limits their memory."""
+        while parts and not self._stream.unsent:
+            if part := parts.popleft():
+                self._http.send_data(self._stream, part)
+
+    def _send(self, data: bytes) -> None:
+        http, stream = self._http, self._stream
+        self._send_headers()
         if len(data) <= SMALL_BYTES:
             http.send_data(stream, PREFIX.pack(0, len(data)) + data)
         else:

@@ -1,0 +1,158 @@
+"""Limits the size of each large response, and the memory of all that a node builds or has not sent yet.
+
+1. A response starts with a reservation of `ORDINARY_BYTES` in the ordinary pool. If it needs more, it moves to the pool
+   for huge responses, so those never delay an ordinary one.
+2. A response that waits for memory holds none, so there is no deadlock. If it cannot grow immediately, it drops its
+   rows, waits for twice the memory that it needed, and is built again.
+3. A response that is being built reserves at least `1 / BUILDERS_MAX` of its pool, which bounds the work in one
+   iteration of the event loop. A finished one keeps only what it uses.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Awaitable, Callable
+from contextlib import nullcontext, suppress
+from math import inf
+from typing import Final, TypeVar
+
+from ostraka.clock import Clock, time_limit
+from ostraka.errors import Status
+from ostraka_server.api.etcd.errors import EtcdError, Known
+
+ORDINARY_BYTES: Final = 64 << 20
+BUILDERS_MAX: Final = 4
+
+HUGE_POOL_BYTES_MIN: Final = 192 << 20
+HUGE_POOL_BYTES_MAX: Final = 4 << 30
+"""Between these bounds, the pool for huge responses is half of the node's memory."""
+
+_T = TypeVar("_T")
+
+
+class _Pool:
+    """An amount of memory, which is granted in the order of the requests."""
+
+    def __init__(self, capacity: int) -> None:
+        self.capacity = self.free = capacity
+        self.share = capacity // BUILDERS_MAX
+        self.waiting: deque[tuple[int, asyncio.Future[None]]] = deque()
+
+    async def take(self, size: int) -> None:
+        self.waiting.append(waiter := (size, granted := asyncio.get_running_loop().create_future()))
+        self.give(0)
+        try:
+            await asyncio.shield(granted)
+        except BaseException:
+            if not granted.done():
+                self.waiting.remove(waiter)
+            self.give(size if granted.done() else 0)
+            raise
+
+    def give(self, size: int) -> None:
+        self.free += size
+        while self.waiting and self.waiting[0][0] <= self.free:
+            wanted, granted = self.waiting.popleft()
+            self.free -= wanted
+            granted.set_result(None)
+
+
+class _Outgrown(Exception):
+    """A response needs more memory than is free."""
+
+
+class ResponseMemory:
+    """The memory of one node for large responses."""
+
+    def __init__(self, response_bytes_max: int, memory_bytes: int, clock: Clock) -> None:
+        self.response_bytes_max = response_bytes_max
+        self.clock = clock
+        self.ordinary = _Pool(BUILDERS_MAX * min(ORDINARY_BYTES, response_bytes_max))
+        self.huge = _Pool(min(max(memory_bytes // 2, HUGE_POOL_BYTES_MIN), HUGE_POOL_BYTES_MAX))
+
+    @property
+    def has_capacity(self) -> bool:
+        """Whether a response could start without waiting."""
+        return self.ordinary.free >= self.ordinary.share
+
+
+class Reservation:
+    """The memory of one response. Its owner must call `release` when the response has been sent or abandoned."""
+
+    def __init__(self, memory: ResponseMemory, copies: int, advice: str) -> None:
+        """Reserve nothing yet. Sending needs `copies` times a response's size, and `advice` ends the error messages."""
+        self.size = 0
+        """The size of the rows that have been added to the response."""
+        self._memory = memory
+        self._copies = copies
+        self._advice = advice
+        self._pool: _Pool | None = None
+        self._reserved = self._needed = 0
+
+    async def build(self, fill: Callable[[], Awaitable[_T]], deadline: float, *, is_stream: bool = False) -> _T:
+        """Wait for memory, and call `fill` until it has had enough. Raises EtcdError if the deadline passes first.
+
+        A stream holds one large response at a time, and for as long as its client likes. It therefore takes nothing
+        from the ordinary pool.
+        """
+        ordinary, huge = self._memory.ordinary, self._memory.huge
+        try:
+            await self._take(_Pool(ordinary.capacity) if is_stream else ordinary, ordinary.share, deadline)
+            while True:
+                with suppress(_Outgrown):
+                    result = await fill()
+                    self._shrink_to(self.size * self._copies)
+                    return result
+                self.release()
+                await self._take(huge, min(max(2 * self._needed, huge.share), huge.capacity), deadline)
+        except BaseException:
+            self.release()
+            raise
+
+    def add(self, size: int) -> None:
+        """Count rows that are added to the response. Only `fill` may call this and `expect`."""
+        self.expect(size, 0)
+        self.size += size
+
+    def expect(self, size: int, memory: int) -> None:
+        """Make room for rows of this size, which take `memory` until they are added. Raises EtcdError."""
+        limit, huge = self._memory.response_bytes_max, self._memory.huge
+        if self.size + size > limit:
+            raise self._error(f"would exceed etcd.response_bytes_max ({limit} bytes)")
+        self._needed = needed = max((self.size + size) * self._copies, self.size + memory)
+        if needed <= self._reserved:
+            return
+        if needed > huge.capacity:
+            raise self._error(
+                f"needs more than the {huge.capacity} bytes of memory that this node has for large responses, which "
+                "follow from limits.memory_bytes"
+            )
+        wanted, is_huge = max(needed, huge.share), self._pool is huge
+        if wanted > huge.free + is_huge * self._reserved or (huge.waiting and not is_huge):
+            raise _Outgrown
+        huge.free -= wanted
+        self._shrink_to(0)
+        self._pool, self._reserved = huge, wanted
+
+    def release(self) -> None:
+        """Return the memory. This may be called more than once."""
+        self.size = 0
+        self._shrink_to(0)
+
+    def _shrink_to(self, size: int) -> None:
+        if self._pool is not None:
+            self._pool.give(self._reserved - size)
+            self._reserved = size
+
+    async def _take(self, pool: _Pool, size: int, deadline: float) -> None:
+        clock = self._memory.clock
+        try:
+            async with nullcontext() if deadline == inf else time_limit(clock, deadline - clock.now()):
+                await pool.take(size)
+                self._pool, self._reserved = pool, size
+        except TimeoutError:
+            raise Known.TOO_MANY_REQUESTS.error() from None
+
+    def _error(self, problem: str) -> EtcdError:
+        return EtcdError(Status.RESOURCE_EXHAUSTED, f"the response {problem}: {self._advice}")

@@ -1,0 +1,74 @@
+"""A response whose rows are kept as encoded parts, so that no step has to copy or encode all of them.
+
+Protobuf parses the concatenation of several messages as one message, in which their repeated fields are joined.
+"""
+
+from __future__ import annotations
+
+import io
+from collections import deque
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from typing import Any, Generic, TypeVar
+
+from google.protobuf.message import Message
+
+from ostraka.clock import next_turn
+
+_LENGTH_DELIMITED = 2
+
+_M = TypeVar("_M", bound=Message)
+
+
+@dataclass(slots=True)
+class Parted(Generic[_M]):
+    """A message of which one field, whose elements are messages, is stored separately."""
+
+    head: _M
+    """The message without that field."""
+    name: str
+    parts: list[bytes | Parted[Any]] = field(default_factory=list)
+    """Each part is an encoded message of the type of `head` that has only that field, or one element of the field."""
+
+    def elements(self) -> Iterator[Message | Parted[Any]]:
+        """Yield the elements of the field. They are decoded one part at a time."""
+        for part in self.parts:
+            if isinstance(part, Parted):
+                yield part
+            else:
+                value = getattr(self.head.FromString(part), self.name)
+                yield from (value,) if isinstance(value, Message) else value
+
+    def take_encoded(self) -> deque[bytes]:
+        """Return the encoded message in parts. This object gives them up, so each is freed once it has been sent."""
+        encoded, parts, self.parts = deque([self.head.SerializeToString()]), self.parts, []
+        tag = _varint(self.head.DESCRIPTOR.fields_by_name[self.name].number << 3 | _LENGTH_DELIMITED)
+        for part in parts:
+            if isinstance(part, Parted):
+                element = part.take_encoded()
+                encoded += (tag + _varint(sum(map(len, element))), *element)
+            else:
+                encoded.append(part)
+        return encoded
+
+
+def whole(response: _M | Parted[_M]) -> _M:
+    """Return a response as one message. This takes one step, so it is for responses with few rows."""
+    return response.head.FromString(b"".join(response.take_encoded())) if isinstance(response, Parted) else response
+
+
+async def joined(parts: deque[bytes]) -> bytes:
+    """Copy one part after another into a single string, and free them meanwhile."""
+    buffer = io.BytesIO()  # Unlike a bytearray, it becomes bytes without another copy.
+    while parts:
+        buffer.write(parts.popleft())
+        await next_turn()
+    return buffer.getvalue()
+
+
+def _varint(number: int) -> bytes:
+    encoded = bytearray()
+    while number >= 0x80:
+        encoded.append(number & 0x7F | 0x80)
+        number >>= 7
+    return bytes((*encoded, number))

@@ -1,0 +1,178 @@
+"""Reads ranges that exceed one native page, because etcd's clients expect a whole range in one response.
+
+1. The pages of a range are read at fixed revisions, so later writes do not affect it.
+2. A read is admitted once. Its further pages count toward the user's rate limit, but that limit does not reject them.
+3. Rows are translated, encoded, sorted and freed in parts, so that other requests run meanwhile.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from math import inf
+from operator import attrgetter
+from typing import Any, TypeVar
+
+from ostraka.clock import next_turn
+from ostraka.v1 import kv_pb2 as kv
+from ostraka.v1.common_pb2 import KeyValue
+from ostraka.v1.exchange_pb2 import Command
+from ostraka_server.api.etcd.errors import from_reply
+from ostraka_server.api.etcd.keyspace import Keyspace, Rpc
+from ostraka_server.api.etcd.large.memory import Reservation
+from ostraka_server.api.etcd.large.parts import Parted
+from ostraka_server.api.etcd.large.sorter import Ranked, Sorter
+from ostraka_server.api.etcd.runs import in_parts
+from ostraka_server.api.etcd.translation import add_kvs
+from ostraka_server.calls.call import NODE, current_caller
+from ostraka_server.commands.table import RANGE
+from ostraka_server.wire import etcd_pb2 as etcd
+
+_RANKS = {
+    kv.BY_VERSION: attrgetter("version"),
+    kv.BY_CREATE_REVISION: attrgetter("create_revision"),
+    kv.BY_MOD_REVISION: attrgetter("mod_revision"),
+    kv.BY_VALUE: attrgetter("value"),
+}
+
+_T = TypeVar("_T")
+
+
+def is_whole(request: kv.RangeRequest, page: kv.RangeResponse) -> bool:
+    """Return whether a page has everything that the request selects."""
+    return not page.more or len(page.kvs) == request.limit
+
+
+async def copy_rows(to: etcd.RangeResponse, page: kv.RangeResponse, keyspace: Keyspace) -> None:
+    """Append the rows of a page to a response, and set `more`."""
+    async for part in in_parts(page.kvs):
+        add_kvs(to.kvs, part, keyspace)
+    to.more = page.more
+
+
+class LargeResponse:
+    """Reads the ranges of one response, which share its size limit and its memory."""
+
+    def __init__(self, keyspace: Keyspace, rpc: Rpc) -> None:
+        self._keyspace = keyspace
+        self._rpc = rpc
+        self._room = Reservation(keyspace.memory, rpc.copies, "read the range in pages by setting a limit")
+
+    async def build(self, fill: Callable[[], Awaitable[_T]]) -> _T:
+        """Call `fill`, which calls `read`, when there is memory. It is called again if it has had to wait for more."""
+        keyspace, rpc = self._keyspace, self._rpc
+        deadline = (
+            keyspace.clock.now() + keyspace.gateway.timeout_ms_max / 1000 if rpc.deadline == inf else rpc.deadline
+        )
+        response = await self._room.build(fill, deadline)
+        if rpc.when_sent is None:
+            self._room.release()
+        else:
+            rpc.when_sent(self._room.release)
+        return response
+
+    async def read(
+        self, to: Parted[Any], sections: Sequence[kv.RangeRequest], first: kv.RangeResponse | None = None
+    ) -> tuple[int, bool]:
+        """Add the rows of a range to `to`, and return its `count` and `more`.
+
+        The range consists of `sections` in ascending order, which differ only in their keys and their revisions.
+        `first` is the first page of the only section, if it has been read already.
+        """
+        request = sections[0]
+        if request.sort_target != kv.BY_KEY and not request.count_only:
+            if len(sections) == 1:
+                first = first or await self._read_page(request)
+            if first is None or not is_whole(request, first):
+                return await self._read_sorted(to, sections)
+        count, rows, more = 0, 0, False
+        for section in reversed(sections) if request.sort_order == kv.DESCENDING else sections:
+            is_full = 0 < request.limit == rows
+            rest = changed(section, limit=request.limit and max(1, request.limit - rows))
+            async for page in self._pages(rest, first):
+                count += page.count
+                if is_full:
+                    more |= bool(page.kvs)
+                    continue
+                rows, more = rows + len(page.kvs), page.more
+                async for part in in_parts(page.kvs):
+                    self._add(to, self._encode(to, part))
+        return count, more
+
+    def _add(self, to: Parted[Any], part: bytes) -> None:
+        self._room.add(len(part))
+        to.parts.append(part)
+
+    def _encode(self, to: Parted[Any], kvs: list[KeyValue]) -> bytes:
+        field = getattr(part := type(to.head)(), to.name)
+        if isinstance(field, etcd.KeyValue):
+            self._keyspace.fill_kv(field, kvs[0])
+        else:
+            add_kvs(field, kvs, self._keyspace)
+        encoded: bytes = part.SerializeToString()
+        return encoded
+
+    async def _read_sorted(self, to: Parted[Any], sections: Sequence[kv.RangeRequest]) -> tuple[int, bool]:
+        """Scan a range in key order and sort it here, because a native page in another order cannot be continued."""
+        request, bytes_max = sections[0], self._keyspace.limits.response_bytes_max
+        keys_only, limit = request.keys_only and request.sort_target != kv.BY_VALUE, request.limit
+        sorter, count, rows = Sorter(reverse=request.sort_order == kv.DESCENDING_TIES_ASCENDING), 0, 0
+        try:
+            for section in sections:
+                scan = changed(section, limit=0, sort_target=kv.BY_KEY, sort_order=kv.ASCENDING, keys_only=keys_only)
+                async for page in self._pages(scan):
+                    count, rows = count + page.count, rows + len(page.kvs)
+                    async for part in in_parts(page.kvs):
+                        sorter.add(self._ranked(part, request))
+                    if 0 < limit < sorter.rows and (
+                        sorter.rows > 2 * limit or self._room.size + sorter.size > bytes_max
+                    ):
+                        await sorter.keep_first(limit)
+                    self._room.expect(sorter.size, sorter.memory)
+            if 0 < limit < sorter.rows:
+                await sorter.keep_first(limit)
+            for encoded in await sorter.take_parts():
+                self._add(to, encoded)
+        finally:
+            await sorter.clear()
+        return count, 0 < limit < rows
+
+    def _ranked(self, kvs: list[KeyValue], request: kv.RangeRequest) -> list[Ranked]:
+        rank_of, ranked = _RANKS[request.sort_target], list[Ranked]()
+        for each in kvs:
+            self._keyspace.fill_kv(row := (response := etcd.RangeResponse()).kvs.add(), each)
+            if request.keys_only:
+                row.value = b""
+            ranked.append((rank_of(each), response.SerializeToString()))
+        return ranked
+
+    async def _pages(
+        self, rest: kv.RangeRequest, first: kv.RangeResponse | None = None
+    ) -> AsyncIterator[kv.RangeResponse]:
+        """Yield the pages of a range, which this changes. Only the first page has the count."""
+        yield (page := first or await self._read_page(rest))
+        rest.without_count = True
+        while not is_whole(rest, page):
+            if rest.sort_order == kv.DESCENDING:
+                rest.range_end = page.kvs[-1].key
+            else:
+                rest.key = page.kvs[-1].key + b"\0"
+            if rest.limit:
+                rest.limit -= len(page.kvs)
+            yield (page := await self._read_page(rest))
+
+    async def _read_page(self, request: kv.RangeRequest) -> kv.RangeResponse:
+        await next_turn()  # A serializable read can be immediate, so a series of them would block the event loop.
+        caller = current_caller()
+        if (rejection := caller.recheck(RANGE, request)) is not None:
+            raise from_reply(rejection)
+        page = (await self._keyspace.execute(Command(range=request), self._rpc, caller=NODE)).range
+        caller.count_response(page)
+        return page
+
+
+def changed(request: kv.RangeRequest, **fields: Any) -> kv.RangeRequest:
+    """Return a copy of a range request with other values in some fields."""
+    (copy := kv.RangeRequest()).CopyFrom(request)
+    for name, value in fields.items():
+        setattr(copy, name, value)
+    return copy

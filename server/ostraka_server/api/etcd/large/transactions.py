@@ -1,0 +1,150 @@
+"""Executes a transaction whose response exceeds the limits of a native one.
+
+The shard executes the transaction's *outline*, which has the same compares and writes but returns no rows. The rows are
+then read from the history. A transaction changes a key at most once, so an operation has seen each key either at the
+transaction's revision, if an earlier operation covers that key, or else at the revision before.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterator
+from operator import itemgetter
+from typing import Any
+
+from ostraka.errors import Status
+from ostraka.v1 import kv_pb2 as kv
+from ostraka.v1.common_pb2 import Reason
+from ostraka_server.api.etcd.errors import EtcdError
+from ostraka_server.api.etcd.keyspace import Keyspace, Rpc
+from ostraka_server.api.etcd.large.parts import Parted
+from ostraka_server.api.etcd.large.ranges import LargeResponse, changed
+from ostraka_server.commands.bounds import FROM_KEY_ON, key_bounds
+from ostraka_server.values import Bounds
+from ostraka_server.wire import etcd_pb2 as etcd
+
+_ROW_FIELDS = {"response_range": "kvs", "response_put": "prev_kv", "response_delete_range": "prev_kvs"}
+
+
+def outline_of(request: kv.TxnRequest) -> kv.TxnRequest:
+    """Return a transaction that has the same effect and the same errors, but returns no rows."""
+    (outline := kv.TxnRequest()).CopyFrom(request)
+    _omit_rows(outline)
+    return outline
+
+
+def _omit_rows(request: kv.TxnRequest) -> None:
+    for operation in (*request.then, *request.otherwise):
+        if operation.HasField("txn"):
+            _omit_rows(operation.txn)
+        elif isinstance(piece := _piece_of(operation), kv.RangeRequest):
+            operation.range.CopyFrom(changed(piece, count_only=True, without_count=True))
+        else:
+            piece.prev_kv = False
+
+
+class LargeTxn:
+    """One attempt to execute a transaction. `execute_outline` is called at most once."""
+
+    def __init__(
+        self,
+        keyspace: Keyspace,
+        rpc: Rpc,
+        request: kv.TxnRequest,
+        execute_outline: Callable[[], Awaitable[etcd.TxnResponse]],
+    ) -> None:
+        self._large = LargeResponse(keyspace, rpc)
+        self._request = request
+        self._execute_outline = execute_outline
+        self._result: etcd.TxnResponse | None = None
+
+    async def run(self) -> Parted[etcd.TxnResponse] | None:
+        """Return the response, or None if nothing was written and a compaction has discarded the revision to read."""
+        try:
+            return await self._large.build(self._fill)
+        except EtcdError as error:
+            if self._result is None:
+                raise
+            if _has_written(self._result):
+                raise EtcdError(
+                    Status.UNAVAILABLE,
+                    f"the request was applied at revision {self._result.header.revision}, but the keys and values of "
+                    f"its response could not be read ({error.message}): do not repeat it, and read them separately",
+                ) from None
+            if error.reason == Reason.COMPACTED:  # The next outline fails if the request itself names that revision.
+                return None
+            raise
+
+    async def _fill(self) -> Parted[etcd.TxnResponse]:
+        result = self._result = self._result or await self._execute_outline()
+        revision = result.header.revision
+        return await self._read_txn(self._request, result, _Seen(revision - _has_written(result), revision))
+
+    async def _read_txn(self, request: kv.TxnRequest, result: etcd.TxnResponse, seen: _Seen) -> Parted[Any]:
+        response = Parted(etcd.TxnResponse(header=result.header, succeeded=result.succeeded), "responses")
+        for operation, each in zip(
+            request.then if result.succeeded else request.otherwise, result.responses, strict=True
+        ):
+            kind = each.WhichOneof("response")
+            assert kind is not None, "every operation has a response"
+            if kind == "response_txn":
+                inner = await self._read_txn(operation.txn, each.response_txn, seen)
+            else:
+                await self._read_rows(inner := Parted(getattr(each, kind), _ROW_FIELDS[kind]), operation, seen)
+            response.parts.append(Parted(etcd.ResponseOp(), kind, [inner]))
+        return response
+
+    async def _read_rows(self, to: Parted[Any], operation: kv.Operation, seen: _Seen) -> None:
+        if isinstance(piece := _piece_of(operation), kv.RangeRequest):
+            if sections := [piece] if piece.revision else list(seen.sections(piece)):
+                to.head.count, to.head.more = await self._large.read(to, sections)
+            return
+        keys = kv.RangeRequest(key=piece.key, range_end=getattr(piece, "range_end", b""), without_count=True)
+        if piece.prev_kv and (sections := list(seen.sections(keys))):
+            await self._large.read(to, sections)
+        seen.written.append(key_bounds(keys.key, keys.range_end))
+
+
+class _Seen:
+    """The state that the next operation of a transaction has seen."""
+
+    def __init__(self, before: int, after: int) -> None:
+        self.written: list[Bounds] = []
+        """The keys that the earlier operations have put or deleted."""
+        self._before, self._after = before, after
+
+    def sections(self, read: kv.RangeRequest) -> Iterator[kv.RangeRequest]:
+        """Divide a range into ranges that can each be read at one revision. An empty range has none."""
+
+        def section(low: bytes, high: bytes | None, revision: int) -> kv.RangeRequest:
+            return changed(read, key=low, range_end=high or FROM_KEY_ON, revision=revision)
+
+        start, end = key_bounds(read.key, read.range_end)
+        for first, last in sorted(self.written, key=itemgetter(0)):
+            low, high = max(first, start), min(last, end) if last and end else last or end
+            if high is not None and high <= low:
+                continue
+            if start < low:
+                yield section(start, low, self._before)
+            yield section(low, high, self._after)
+            if high is None:
+                return
+            start = high
+        if end is None or start < end:
+            yield section(start, end, self._before)
+
+
+def _piece_of(operation: kv.Operation) -> kv.RangeRequest | kv.PutRequest | kv.UpdateRequest | kv.DeleteRequest:
+    """Return the request of an operation that is not a transaction. A get is returned as the equivalent range."""
+    kind = operation.WhichOneof("request")
+    if kind == "get":
+        return kv.RangeRequest(key=operation.get.key, revision=operation.get.revision)
+    return operation.leased_put.put if kind == "leased_put" else getattr(operation, kind or "")
+
+
+def _has_written(result: etcd.TxnResponse) -> bool:
+    return any(
+        each.HasField("response_put")
+        or each.response_delete_range.deleted > 0
+        or (each.HasField("response_txn") and _has_written(each.response_txn))
+        for each in result.responses
+    )

@@ -1,0 +1,78 @@
+"""Each transport sends a response that was built in parts as one message."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from ostraka.v1.exchange_pb2 import Command
+from ostraka_server.api.etcd.grpc_port import services_of
+from ostraka_server.calls.call import NODE
+from ostraka_server.config import Limits
+from ostraka_server.wire import etcd_pb2 as etcd
+from tests.api.etcd.http.json_node import JsonNode
+from tests.api.etcd.lone_services import ALL
+from tests.api.etcd.test_response_memory import is_unused
+from tests.rigs.clocks import VirtualClock, virtual_time
+from tests.rigs.http2_client import CANCEL, INITIAL_WINDOW_SIZE, message, reset
+from tests.rigs.memory_port import MemoryPort
+
+MIB = 1 << 20
+RANGE = "/etcdserverpb.KV/Range"
+EVERYTHING = etcd.RangeRequest(**ALL).SerializeToString()
+VALUES = [bytes([number]) * MIB for number in range(4)]
+
+
+def filled(clock: VirtualClock) -> JsonNode:
+    node = JsonNode(clock)
+    for number, value in enumerate(VALUES):
+        node.send(NODE, Command(put={"key": b"%d" % number, "value": value}))
+    return node
+
+
+def values_in(encoded: bytes) -> list[bytes]:
+    return [each.value for each in etcd.RangeResponse.FromString(encoded).kvs]
+
+
+@pytest.mark.parametrize("end", ["read", "cancel", "deadline"])
+@virtual_time
+async def test_an_unread_response_does_not_affect_others_on_its_connection(clock: VirtualClock, end: str) -> None:
+    node, port = filled(clock), MemoryPort(clock, Limits(unsent_bytes_max=2 * MIB))
+    port._interceptor.add_generic_rpc_handlers(services_of(node.api))
+    client = await port.client({INITIAL_WINDOW_SIZE: 0})
+    client.opens_windows = False
+    client.grant(0, 9 * MIB)
+    await client.send_body(large := client.start(RANGE, [("grpc-timeout", "3S")]), message(EVERYTHING))
+    client.grant(large, 1000)
+    await client.until(lambda: len(client.responses[large].body) == 1000)
+    await client.send_body(small := client.start(RANGE), message(etcd.RangeRequest(key=b"1").SerializeToString()))
+    client.grant(small, 2 * MIB)
+    assert list(map(values_in, (await client.response(small)).messages)) == [[VALUES[1]]]
+    assert not is_unused(node.api.keyspace)
+    if end == "read":
+        client.grant(large, 5 * MIB)
+        response = await client.response(large)
+        assert (response.status, list(map(values_in, response.messages))) == (0, [VALUES])
+    elif end == "cancel":
+        client.send(reset(large))
+    else:
+        assert (await client.response(large)).reset == CANCEL
+    await port.settle()
+    assert is_unused(node.api.keyspace)
+    await port.close()
+
+
+@virtual_time
+async def test_grpcio_gets_one_string_whose_copies_are_counted(clock: VirtualClock) -> None:
+    node, done = filled(clock), list[Any]()
+    details: Any = SimpleNamespace(method=RANGE)
+    handler: Any = next(filter(None, (each.service(details) for each in services_of(node.api))))
+    context = SimpleNamespace(time_remaining=lambda: None, invocation_metadata=tuple, add_done_callback=done.append)
+    response = await handler.unary_unary(handler.request_deserializer(EVERYTHING), context)
+    assert values_in(handler.response_serializer(response)) == VALUES
+    pool = node.api.keyspace.memory.ordinary
+    assert (pool.capacity - pool.free) // MIB == 3 * len(VALUES)
+    done.pop()(context)
+    assert is_unused(node.api.keyspace)
