@@ -20,6 +20,7 @@ import grpc
 from ostraka.clock import Clock
 from ostraka_server.api.capacity import LongRpcs
 from ostraka_server.api.grpc.builtin.connection import Connection
+from ostraka_server.api.grpc.builtin.guest import Guest
 from ostraka_server.api.grpc.builtin.server import BuiltinServer
 from ostraka_server.api.grpc.interceptor import Interceptor, RpcStats
 from ostraka_server.api.grpc.policy import native_policy
@@ -134,6 +135,15 @@ class MemorySocket:
         self._has_written_eof = True
         self._reader.feed_eof()
 
+    def can_write_eof(self) -> bool:
+        return True
+
+    def set_protocol(self, protocol: asyncio.Protocol) -> None:
+        self.connection = protocol
+
+    def get_extra_info(self, name: str) -> object:
+        return ("127.0.0.1", 1) if name == "peername" else None
+
     def pause_reading(self) -> None:
         self._is_paused = True
 
@@ -148,6 +158,8 @@ class MemorySocket:
         if not self._is_closing:
             self._is_closing = True
             asyncio.get_running_loop().call_soon(self._lose)
+
+    close = abort
 
     def _lose(self) -> None:
         connection, self.connection = self.connection, None
@@ -175,13 +187,13 @@ class MemorySocket:
 class MemoryPort:
     """A server with a `Service`. The clock must be a `VirtualClock`."""
 
-    def __init__(self, clock: Clock, limits: Limits | None = None) -> None:
+    def __init__(self, clock: Clock, limits: Limits | None = None, guest: Guest | None = None) -> None:
         limits, self.clock, self.service = limits or Limits(), clock, Service(clock)
         self._interceptor = Interceptor(limits.requests_allowed, clock, RpcStats(), long_rpcs=LongRpcs(limits))
         self._interceptor.register(self.service.add_to)
         # The event loop runs a timer up to a nanosecond early, which the production clock never does.
         punctual: Any = SimpleNamespace(now=clock.now, call_at=lambda when, call: clock.call_at(when + 2e-9, call))
-        self.server = BuiltinServer(self._interceptor, limits, native_policy(limits), punctual)
+        self.server = BuiltinServer(self._interceptor, limits, native_policy(limits), punctual, guest=guest)
         self.server.random.seed(0)
         self.sockets: list[MemorySocket] = []
         self._totals_at_start = self._totals()

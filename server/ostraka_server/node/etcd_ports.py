@@ -12,7 +12,9 @@ from ostraka_server.api.grpc.health import Health
 from ostraka_server.api.grpc.interceptor import RpcStats
 from ostraka_server.api.grpc.server import Server, listen
 from ostraka_server.api.http.server import HttpServer
-from ostraka_server.config import Address
+from ostraka_server.api.http.shared_port import SharedHttpServer
+from ostraka_server.config import Address, Config
+from ostraka_server.node.etcd_metrics import etcd_metrics
 from ostraka_server.node.node import Node
 from ostraka_server.tls.certificates import Certificates
 
@@ -42,7 +44,7 @@ def etcd_api(node: Node) -> EtcdApi:
         random=node.surroundings.random,
     )
     api = EtcdApi(config, keyspace, status=node.status, board=node.board, guard=node.guard, admin=node.admin)
-    api.members.own = EtcdAddresses(config.advertise_etcd, config.advertise_etcd_http)
+    api.members.own = _addresses(config, config.advertise_etcd, config.advertise_etcd_http)
     node.handshake.contributors.append(api.members.add_to)
     return api
 
@@ -60,26 +62,28 @@ class EtcdPorts:
         self._certificates = certificates
         self._files = files
         self.grpc: Server | None = None
-        self._http: HttpServer | None = None
+        self._metrics = etcd_metrics(self.api.keyspace, node.status, stats)
+        self._http: list[HttpServer] = []
 
     async def open(self) -> dict[str, Address]:
         """Start listening, and return the bound address of each port by its name. Raises PortTaken."""
         config, bound = self._node.config, dict[str, Address]()
         if config.listen_etcd is not None:
+            guest = self._new_guest() if _shares_port(config) else None
             self.grpc = etcd_server(
-                config, self.api, self._health, self._stats, self._node.guard, self._certificates, self._files
+                config, self.api, self._health, self._stats, self._node.guard, self._certificates, self._files, guest
             )
             bound["etcd"] = listen(self.grpc, config.listen_etcd, "listen_etcd", self._certificates)
             await self.grpc.start()
         if config.listen_etcd_http is not None:
             clock, certificates = self._node.surroundings.clock, self._certificates
-            gateway = JsonGateway(self.api, self._node.guard, config.limits, clock, self._stats)
-            http = self._http = HttpServer(gateway, config.limits, clock, self._files)
+            self._http.append(http := HttpServer(self._gateway("listen_etcd_http"), config.limits, clock, self._files))
             monitor = self._node.status.monitor
             monitor.watch_limit("connections_max", "HTTP connections", lambda: http.quota.rejected)
             contexts = None if certificates is None else certificates.for_clients()
-            bound["etcd_http"] = await self._http.listen(config.listen_etcd_http, contexts)
-        self.api.members.own = EtcdAddresses(
+            bound["etcd_http"] = await http.listen(config.listen_etcd_http, contexts)
+        self.api.members.own = _addresses(
+            config,
             _advertised(config.advertise_etcd, bound.get("etcd")),
             _advertised(config.advertise_etcd_http, bound.get("etcd_http")),
         )
@@ -89,8 +93,32 @@ class EtcdPorts:
         """Stop listening, and end all streams. This is safe to call after `open` has failed."""
         if self.grpc is not None:
             await self.grpc.stop(grace=STOP_GRACE_S)
-        if self._http is not None:
-            await self._http.close(STOP_GRACE_S)
+        for server in self._http:
+            await server.close(STOP_GRACE_S)
+
+    def _new_guest(self) -> SharedHttpServer:
+        """Return the HTTP server for `listen_etcd`."""
+        node = self._node
+        check = None if self._certificates is None else self._certificates.check_client
+        gateway = self._gateway("listen_etcd")
+        guest = SharedHttpServer(gateway, node.config.limits, node.surroundings.clock, self._files, check)
+        node.status.monitor.watch_limit("connections_max", "HTTP/2 requests", lambda: guest.streams.rejected)
+        self._http.append(guest)
+        return guest
+
+    def _gateway(self, setting: str) -> JsonGateway:
+        node, clock = self._node, self._node.surroundings.clock
+        return JsonGateway(self.api, node.guard, node.config.limits, clock, self._stats, self._metrics, setting)
+
+
+def _shares_port(config: Config) -> bool:
+    """Return whether `listen_etcd` also serves HTTP."""
+    return config.effective_rpc_engine == "builtin"
+
+
+def _addresses(config: Config, grpc: Address | None, http: Address | None) -> EtcdAddresses:
+    """Return the addresses for the member list. JSON clients use `listen_etcd` if they have no port of their own."""
+    return EtcdAddresses(grpc, http or (grpc if _shares_port(config) else None))
 
 
 def _advertised(configured: Address | None, bound: Address | None) -> Address | None:

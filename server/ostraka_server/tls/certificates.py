@@ -54,14 +54,17 @@ class Certificates:
         assert cert is not None and key is not None
         return _contexts(ssl.PROTOCOL_TLS_SERVER, Path(cert), Path(key), self.client_authorities, self.check_client)
 
-    def for_grpc(self) -> MadeOfFiles[ssl.SSLContext]:
-        """Return the contexts for a gRPC port. It applies `check_client` to each RPC, to report the reason."""
+    def for_grpc(self, *, http1: bool = False) -> MadeOfFiles[ssl.SSLContext]:
+        """Return the contexts for a gRPC port. It applies `check_client` to each request, to report the reason.
+
+        With `http1`, the port also offers HTTP/1.1. It prefers HTTP/2, because some gRPC clients offer both.
+        """
         cert, key = self.as_client.cert, self.as_client.key
         assert cert is not None and key is not None
 
         def make() -> ssl.SSLContext:
             context = _context(ssl.PROTOCOL_TLS_SERVER, Path(cert), Path(key), self.client_authorities, None)
-            context.set_alpn_protocols(["h2"])
+            context.set_alpn_protocols(["h2", "http/1.1"] if http1 else ["h2"])
             context.options |= ssl.OP_NO_RENEGOTIATION
             forbid_resumption(context)
             return context

@@ -64,6 +64,14 @@ class AlarmService:
         """Describe each alarm for the `errors` of a status."""
         return [f"memberID:{each.memberID} alarm:{etcd.AlarmType.Name(each.alarm)}" for each in self._active()]
 
+    def affecting_this_node(self) -> list[str]:
+        """Name the raised alarms and those observed on this node. Another node's disk or replica does not affect it."""
+        try:
+            own = [each.alarm for each in self._observed() if each.memberID == self._keyspace.member_id]
+        except EtcdError:  # This node does not know the shard yet.
+            return []
+        return [etcd.AlarmType.Name(each) for each in (*own, *(etcd.NOSPACE for _ in self._raised_members()))]
+
     def needing_space(self, run: Callable[[Any, Rpc], Any]) -> Callable[[Any, Rpc], Any]:
         """Wrap a unary method that stores data, so that it fails while a raised alarm is active."""
 

@@ -21,6 +21,7 @@ from ostraka_server.api.etcd.front_end import EtcdApi, admission_error
 from ostraka_server.api.etcd.keyspace import Rpc
 from ostraka_server.api.etcd.large.parts import Parted, joined
 from ostraka_server.api.etcd.methods import Method
+from ostraka_server.api.grpc.builtin.guest import Guest
 from ostraka_server.api.grpc.builtin.rpc import Rpc as BuiltinContext
 from ostraka_server.api.grpc.context import Context, seconds_left, status_code
 from ostraka_server.api.grpc.credentials import credentials_with
@@ -54,8 +55,9 @@ def etcd_server(
     guard: Guard,
     certificates: Certificates | None = None,
     files: ConnectionQuota | None = None,
+    guest: Guest | None = None,
 ) -> Server:
-    """Return a gRPC server, without ports, for etcd's methods and for health checks."""
+    """Return a gRPC server, without ports, for etcd's methods and for health checks. `guest` shares its port."""
 
     def add(server: grpc.aio.Server) -> None:
         server.add_generic_rpc_handlers((*services_of(api), health.handler()))
@@ -78,6 +80,7 @@ def etcd_server(
         policy=policy,
         certificates=certificates,
         files=files,
+        guest=guest,
     )
 
 
@@ -151,7 +154,6 @@ async def _well_formed(requests: AsyncIterator[Any]) -> AsyncIterator[Any]:
 async def _fail(context: Context, error: EtcdError) -> NoReturn:
     await current_caller().push_back()
     await context.abort(status_code(error.code), error.message)
-    raise AssertionError("context.abort() always raises")
 
 
 async def _reject(context: Context, error: Error) -> NoReturn:

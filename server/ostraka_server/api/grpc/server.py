@@ -13,6 +13,7 @@ from ostraka.clock import BootClock, Clock
 from ostraka_server.access.guard import Guard
 from ostraka_server.api import PortTaken
 from ostraka_server.api.capacity import ConnectionQuota, LongRpcs
+from ostraka_server.api.grpc.builtin.guest import Guest
 from ostraka_server.api.grpc.builtin.server import BuiltinServer
 from ostraka_server.api.grpc.grpcio_server import GrpcioServer
 from ostraka_server.api.grpc.interceptor import NATIVE, Conventions, Interceptor, RpcStats
@@ -59,6 +60,7 @@ def new_server(
     policy: Policy | None = None,
     certificates: Certificates | None = None,
     files: ConnectionQuota | None = None,
+    guest: Guest | None = None,
 ) -> Server:
     """Return a server, without ports, for the services that `add` registers.
 
@@ -66,6 +68,7 @@ def new_server(
     `guard`, every RPC is allowed. `policy` replaces the one that suits `ostraka.v1`.
     `certificates` must be those that are passed to `listen`. `files` is the quota of connections that the limit on
     open files leaves to the server, which other servers may share.
+    `guest` serves the requests that are not gRPC, and needs the built-in engine.
     """
     stats, clock = RpcStats() if stats is None else stats, BootClock()
     check_client = None if certificates is None else certificates.check_client
@@ -73,7 +76,11 @@ def new_server(
         limits.requests_allowed, clock, stats, load, guard, conventions, check_client, LongRpcs(limits)
     )
     interceptor.register(add)
-    return ENGINES[engine or DEFAULT_ENGINE](interceptor, limits, policy or native_policy(limits), clock, files)
+    engine, policy = engine or DEFAULT_ENGINE, policy or native_policy(limits)
+    if guest is None:
+        return ENGINES[engine](interceptor, limits, policy, clock, files)
+    assert engine == "builtin", "grpcio cannot share its port"
+    return BuiltinServer(interceptor, limits, policy, clock, files, guest)
 
 
 def listen(

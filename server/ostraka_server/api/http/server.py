@@ -1,7 +1,7 @@
 """An HTTP/1.1 server with persistent connections and streaming in both directions. h11 parses and frames the messages.
 
 Each connection has one task, which serves its requests in order and is cancelled when the connection closes.
-`page_server.py` and etcd's JSON gateway are its applications.
+`page_server.py` and etcd's JSON gateway are its applications. `shared_port.py` adds HTTP/2.
 """
 
 from __future__ import annotations
@@ -10,11 +10,13 @@ import asyncio
 import logging
 import socket
 import ssl
-from collections.abc import Sequence
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from http import HTTPStatus
-from typing import Final, NamedTuple, Protocol, cast
+from typing import Any, Final, NamedTuple, Protocol, cast
+from urllib.parse import parse_qs
 
 import h11
 
@@ -32,6 +34,7 @@ from ostraka_server.config.parsers import is_loopback
 from ostraka_server.logging_setup import fields
 from ostraka_server.tls import listening
 from ostraka_server.tls.certificates import names_in
+from ostraka_server.tls.node_names import Check, chain_in
 
 HEADER_BYTES_MAX: Final = 16 << 10
 """The maximum size of the request line and the headers together."""
@@ -53,6 +56,8 @@ JSON: Final = "application/json"
 
 ITERATION_STEPS_MAX: Final = 64
 """The number of requests that start, or of connections that end, in one iteration of the event loop."""
+
+_PARAMETERS_MAX: Final = 32
 
 _KEEPALIVE: Final = {"TCP_KEEPIDLE": 10, "TCP_KEEPINTVL": 1, "TCP_KEEPCNT": 5}
 """These options detect within 15 s that the host of an idle watch has disappeared."""
@@ -93,6 +98,8 @@ class Peer:
     certificate_names: Sequence[str]
     is_private: bool
     """Whether the connection uses TLS or comes from a loopback address."""
+    rejection: str = ""
+    """Why the client's certificate is not accepted, although the handshake has succeeded."""
 
     def credentials(self, authorization: Sequence[str]) -> Credentials:
         """Return the credentials of a request from this client that has these Authorization values."""
@@ -128,12 +135,31 @@ class HttpServer:
         self.connections: set[Connection] = set()
         self.quota = ConnectionQuota(limits.http_connections_allowed, files)
         self.intake = Intake(ITERATION_STEPS_MAX)
+        self.check_client: Check | None = None
+        """A check of the clients' certificates that their handshakes do not include."""
         self._is_for_clients = files is not None
         self._listener: listening.Server | None = None
 
     def new_connection(self) -> Connection:
         """Return the protocol for a connection that has just been accepted."""
         return Connection(self)
+
+    def peer_of(self, extra_info: Callable[[str], Any]) -> Peer:
+        """Describe the client of a connection, given its transport's `get_extra_info`."""
+        host, port, *_ = extra_info("peername") or ("", 0)
+        host = host.removeprefix("::ffff:")  # This is how an IPv4 client of a wildcard address appears.
+        names, session = sorted(names_in(extra_info("peercert") or {})), extra_info("ssl_object")
+        rejection = "" if self.check_client is None else self.check_client(chain_in(session))
+        return Peer(str(Address(host, port)), names, session is not None or is_loopback(host), rejection)
+
+    async def serve(self, exchange: Exchange) -> None:
+        """Check a request, and run the application as its client. Raises HttpError before the response has started."""
+        if problem := exchange.peer.rejection:
+            why = f"the client certificate was rejected, because {problem}: use a certificate from tls.client_ca"
+            raise HttpError(HTTPStatus.UNAUTHORIZED, why)
+        exchange.check()
+        with acting_as(self.application.identify(exchange)):
+            await self.application.serve(exchange)
 
     async def listen(self, address: Address, contexts: MadeOfFiles[ssl.SSLContext] | None = None) -> Address:
         """Start accepting connections, with TLS if `contexts` is given. Return the bound address. Raises PortTaken."""
@@ -162,7 +188,10 @@ class HttpServer:
 
 
 class Connection(asyncio.Protocol):
-    """One client connection. A client that closes its sending side has closed the connection, as in etcd."""
+    """One client connection. A client that closes its sending side has closed the connection, as in etcd.
+
+    The exception is a GET or HEAD request without TLS, because the probes of scripts close it before they read.
+    """
 
     _transport: asyncio.Transport
 
@@ -174,6 +203,8 @@ class Connection(asyncio.Protocol):
         self._clock = server.clock
         self._unread = bytearray()
         self._is_discarding = self._is_busy = False
+        self._method = b""
+        """The method of the request that is being served."""
         self._readable, self._writable = asyncio.Event(), asyncio.Event()
         self._writable.set()
         self._task: asyncio.Task[None] | None = None
@@ -185,7 +216,7 @@ class Connection(asyncio.Protocol):
             return self._transport.abort()
         self._server.connections.add(self)
         _enable_keepalive(transport)
-        self._task = asyncio.create_task(self._run(_peer_of(transport)))
+        self._task = asyncio.create_task(self._run(self._server.peer_of(transport.get_extra_info)))
         self._task.add_done_callback(forget_cancellation)
 
     def connection_lost(self, error: Exception | None) -> None:
@@ -201,6 +232,10 @@ class Connection(asyncio.Protocol):
             self._limit_input()
 
     def eof_received(self) -> bool:
+        method = self._method or self._unread[:5].partition(b" ")[0]
+        if method in (b"GET", b"HEAD") and self._transport.can_write_eof():
+            self.is_reusable = False
+            return True
         self.abort()
         return False
 
@@ -239,7 +274,7 @@ class Connection(asyncio.Protocol):
             except h11.RemoteProtocolError as error:
                 status = HTTPStatus(error.error_status_hint)
                 is_too_large = status is HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE
-                raise _headers_too_large() if is_too_large else InvalidHttp(status) from error
+                raise headers_too_large() if is_too_large else InvalidHttp(status) from error
             if isinstance(event, h11.Event):
                 self._limit_input()
                 return event
@@ -298,15 +333,14 @@ class Connection(asyncio.Protocol):
         self._is_busy = True
         try:
             await self._server.intake.enter()
-            exchange = Exchange(self, await self._receive_head(), peer)
-            exchange.check()
-            with acting_as(application.identify(exchange)):
-                await application.serve(exchange)
+            request = await self._receive_head()
+            exchange, self._method = _Http1Exchange(self, request, peer), request.method
+            await self._server.serve(exchange)
         except HttpError as error:
             self.is_reusable = False
             await (exchange or self).respond(application.describe(error))
         finally:
-            self._is_busy = False
+            self._is_busy, self._method = False, b""
 
     async def _receive_head(self) -> h11.Request:
         try:
@@ -366,27 +400,70 @@ class Connection(asyncio.Protocol):
         await self._clock.sleep(WRITE_TIMEOUT_MS / 1000)
 
 
-class Exchange:
+class Exchange(ABC):
     """One request and its response. The body may be read by another task while the response is being written."""
 
-    def __init__(self, connection: Connection, request: h11.Request, peer: Peer) -> None:
+    def __init__(self, peer: Peer, method: bytes, target: bytes, headers: Iterable[tuple[bytes, bytes]]) -> None:
         self.peer = peer
-        self.method = request.method.decode("latin-1")
-        self.path = request.target.decode("latin-1").partition("?")[0]
-        self.allows_waiting = connection.allows_waiting
-        self._connection = connection
+        self.method = method.decode("latin-1")
+        self.path, _, self._query = target.decode("latin-1").partition("?")
         self.headers: dict[str, list[str]] = {}
-        for name, value in request.headers:
-            self.headers.setdefault(name.decode("latin-1"), []).append(value.decode("latin-1"))
+        for name, value in headers:
+            self.headers.setdefault(name.decode("latin-1").lower(), []).append(value.decode("latin-1"))
+
+    def header(self, name: str) -> Sequence[str]:
+        """Return the values of all headers with this lowercase name."""
+        return self.headers.get(name, ())
+
+    def query(self) -> dict[str, list[str]]:
+        """Return the values of each parameter in the query. Excess parameters are ignored."""
+        parameters = self._query.split("&", _PARAMETERS_MAX)[:_PARAMETERS_MAX]
+        return parse_qs("&".join(parameters), keep_blank_values=True)
+
+    @abstractmethod
+    def check(self) -> None:
+        """Raise HttpError if the request's head is unacceptable, although it could be parsed."""
+
+    @property
+    @abstractmethod
+    def has_responded(self) -> bool:
+        """Whether the status has been sent."""
+
+    @abstractmethod
+    def allows_waiting(self) -> bool:
+        """Return whether the port keeps enough capacity for other requests if this one waits for an event."""
+
+    @abstractmethod
+    async def read(self) -> bytes:
+        """Return the next piece of the body, or no bytes at its end. Raises HttpError."""
+
+    @abstractmethod
+    async def respond(self, page: Page, headers: Headers = ()) -> None:
+        """Send a whole response. The rest of the request's body cannot be read afterwards."""
+
+    @abstractmethod
+    async def send_chunk(self, data: bytes) -> None:
+        """Send a part of a JSON response with status 200, as exactly one chunk in HTTP/1.1."""
+
+    @abstractmethod
+    async def end_chunks(self) -> None:
+        """End a response that consists of any number of chunks."""
+
+
+class _Http1Exchange(Exchange):
+    """A request on a `Connection`, which is closed after the response if the body has not been read."""
+
+    def __init__(self, connection: Connection, request: h11.Request, peer: Peer) -> None:
+        super().__init__(peer, request.method, request.target, request.headers)
+        self._connection = connection
         self._request = request
         self._has_read = False
 
     def check(self) -> None:
-        """Raise HttpError if the request line or the headers are unacceptable, although h11 has parsed them."""
         request = self._request
         size = len(request.method) + len(request.target) + sum(len(name + value) + 4 for name, value in request.headers)
         if size > HEADER_BYTES_MAX:
-            raise _headers_too_large()
+            raise headers_too_large()
         if not request.http_version.startswith(b"1."):
             raise InvalidHttp(HTTPStatus.HTTP_VERSION_NOT_SUPPORTED)
         if self.header("content-length") and self.header("transfer-encoding"):
@@ -394,15 +471,12 @@ class Exchange:
 
     @property
     def has_responded(self) -> bool:
-        """Whether the status has been sent."""
         return self._connection.http.our_state is not h11.SEND_RESPONSE
 
-    def header(self, name: str) -> Sequence[str]:
-        """Return the values of all headers with this lowercase name."""
-        return self.headers.get(name, ())
+    def allows_waiting(self) -> bool:
+        return self._connection.allows_waiting()
 
     async def read(self) -> bytes:
-        """Return the next piece of the body, or no bytes at its end. Raises HttpError."""
         connection = self._connection
         if connection.http.they_are_waiting_for_100_continue:
             await connection.send(h11.InformationalResponse(status_code=100, headers=[], reason="Continue"))
@@ -416,7 +490,6 @@ class Exchange:
         return bytes(event.data)
 
     async def respond(self, page: Page, headers: Headers = ()) -> None:
-        """Send a whole response. If the body of the request has not been read, the connection is then closed."""
         connection = self._connection
         has_body = self.header("transfer-encoding") or self.header("content-length") not in ((), ["0"])
         if not has_body and connection.http.their_state is h11.SEND_BODY:
@@ -424,11 +497,9 @@ class Exchange:
         await connection.respond(page, headers, with_body=self.method != "HEAD")
 
     async def send_chunk(self, data: bytes) -> None:
-        """Send `data` as exactly one chunk of a JSON response with status 200. The first call sends the headers."""
         await self._stream(h11.Data(data=data))
 
     async def end_chunks(self) -> None:
-        """End a response that consists of any number of chunks."""
         await self._stream(h11.EndOfMessage())
 
     async def _stream(self, event: h11.Event) -> None:
@@ -436,17 +507,10 @@ class Exchange:
         await self._connection.send(*head, event)
 
 
-def _headers_too_large() -> HttpError:
+def headers_too_large() -> HttpError:
+    """Return the error for a request whose head exceeds `HEADER_BYTES_MAX`."""
     problem = f"the headers are larger than HEADER_BYTES_MAX ({HEADER_BYTES_MAX} bytes)"
     return HttpError(HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE, problem)
-
-
-def _peer_of(transport: asyncio.BaseTransport) -> Peer:
-    host, port, *_ = transport.get_extra_info("peername") or ("", 0)
-    host = host.removeprefix("::ffff:")  # This is how an IPv4 client of a wildcard address appears.
-    names = sorted(names_in(transport.get_extra_info("peercert") or {}))
-    is_private = transport.get_extra_info("ssl_object") is not None or is_loopback(host)
-    return Peer(str(Address(host, port)), names, is_private)
 
 
 def _enable_keepalive(transport: asyncio.BaseTransport) -> None:

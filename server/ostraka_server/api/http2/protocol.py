@@ -148,6 +148,11 @@ class Http2:
         return len(self._input) - self._position
 
     @property
+    def unprocessed(self) -> bytes:
+        """The input that has not been processed."""
+        return self._input[self._position :]
+
+    @property
     def has_output(self) -> bool:
         """Whether `take_output` has work to do."""
         return bool(self._output or (self._sending and self._window > 0))
@@ -220,12 +225,15 @@ class Http2:
             self.send_data(stream, data)
             self.end(stream, trailers)
 
-    def end(self, stream: Stream, block: bytes) -> None:
-        """End the response on an open stream with encoded trailers, after its unsent data."""
+    def end(self, stream: Stream, block: bytes = b"") -> None:
+        """End the response on an open stream after its unsent data, with encoded trailers if there are any."""
         if stream.unsent:
             stream.trailers = block
             return
-        self.send_headers(stream, block, END_STREAM)
+        if block:
+            self.send_headers(stream, block, END_STREAM)
+        else:
+            self._emit(frame(DATA, END_STREAM, stream.id, b""))
         if stream.has_request_ended:
             self._remove(stream)
         else:

@@ -18,13 +18,17 @@ from ostraka_server.api.etcd.http.gateway import JsonGateway
 from ostraka_server.api.etcd.keyspace import EtcdLimits, Keyspace, Rpc
 from ostraka_server.api.grpc.interceptor import RpcStats
 from ostraka_server.api.http.server import HttpServer
+from ostraka_server.api.http.shared_port import SharedHttpServer
 from ostraka_server.config import Address, Config, Limits
 from ostraka_server.membership.directory import Directory, NodeRecord
 from ostraka_server.membership.notices import NoticeBoard
 from ostraka_server.membership.roster import Roster
+from ostraka_server.tls.node_names import Check
 from tests.access.guarded_node import GuardedNode
 from tests.api.etcd.http.client import Client
 from tests.rigs.node.base import MEMBERS
+
+METRICS = b"etcd_server_has_leader 1.0\n"
 
 _CONFIG = Config(
     cluster="c",
@@ -65,6 +69,12 @@ class JsonNode(GuardedNode):
         self.api.methods = [replace(m, run=run) if json_path in m.json_paths else m for m in self.api.methods]
         self.server = self._new_server()
 
+    def new_guest(self, check_client: Check | None = None) -> SharedHttpServer:
+        """Return an HTTP server for a gRPC port."""
+        return SharedHttpServer(self._new_gateway("listen_etcd"), self._port_limits, self.clock, None, check_client)
+
     def _new_server(self) -> HttpServer:
-        limits, clock = self._port_limits, self.clock
-        return HttpServer(JsonGateway(self.api, self.guard, limits, clock, self.stats), limits, clock)
+        return HttpServer(self._new_gateway("listen_etcd_http"), self._port_limits, self.clock)
+
+    def _new_gateway(self, setting: str) -> JsonGateway:
+        return JsonGateway(self.api, self.guard, self._port_limits, self.clock, self.stats, lambda: METRICS, setting)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import logging
 import re
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
@@ -19,14 +18,15 @@ from ostraka.errors import Status
 from ostraka_server.access.guard import ClientCaller, Guard, client_caller
 from ostraka_server.api.capacity import LongRpcs, is_request, only_waits
 from ostraka_server.api.etcd.auth import authorization_of
-from ostraka_server.api.etcd.errors import EtcdError, Known, deadline_exceeded, from_reply
+from ostraka_server.api.etcd.errors import EtcdError, Known, deadline_exceeded
 from ostraka_server.api.etcd.front_end import EtcdApi, admission_error
 from ostraka_server.api.etcd.http.encoding import encode
+from ostraka_server.api.etcd.http.probes import Handler, Probes, Query, json_page
 from ostraka_server.api.etcd.http.requests import Requests
 from ostraka_server.api.etcd.keyspace import Rpc
-from ostraka_server.api.etcd.maintenance import VERSION
 from ostraka_server.api.etcd.methods import Method
 from ostraka_server.api.grpc.interceptor import MethodStats, RpcStats
+from ostraka_server.api.http.pages import PROMETHEUS_TEXT
 from ostraka_server.api.http.server import JSON, Exchange, Headers, HttpError, InvalidHttp, Page
 from ostraka_server.config import Limits
 
@@ -58,21 +58,30 @@ log = logging.getLogger("ostraka.etcd")
 
 
 class JsonGateway:
-    """Serves every method in etcd's table as JSON, and /version and /health. Implements `server.Application`."""
+    """Serves every method in etcd's table as JSON, and the probes and metrics. Implements `server.Application`."""
 
-    setting = "listen_etcd_http"
     headers: Headers = (("X-Content-Type-Options", "nosniff"),)
 
-    def __init__(self, api: EtcdApi, guard: Guard, limits: Limits, clock: Clock, stats: RpcStats) -> None:
-        """Create the gateway. Its calls are counted in `stats`, under the names of their gRPC methods."""
+    def __init__(
+        self,
+        api: EtcdApi,
+        guard: Guard,
+        limits: Limits,
+        clock: Clock,
+        stats: RpcStats,
+        metrics: Callable[[], bytes],
+        setting: str,
+    ) -> None:
+        """Create the gateway for the port that `setting` names.
+
+        Its calls are counted in `stats`, under the names of their gRPC methods. `metrics` returns Prometheus text.
+        """
+        self.setting, self._metrics = setting, metrics
         self._api, self._guard, self._limits, self._clock, self._stats = api, guard, limits, clock, stats
         self._routes = {
             prefix + path: method for method in api.methods for path in method.json_paths for prefix in PREFIXES
         }
-        self._pages: Mapping[str, Callable[[], tuple[HTTPStatus, object]]] = {
-            "/version": _version,
-            "/health": self._health,
-        }
+        self._pages: Mapping[str, Handler] = {**Probes(api, guard).pages, "/metrics": self._metrics_page}
         self._running = 0
         self._long_rpcs = LongRpcs(limits)
 
@@ -80,6 +89,8 @@ class JsonGateway:
         return self._guard.caller(exchange.peer.credentials(authorization_of(_metadata(exchange))))
 
     def describe(self, error: HttpError) -> Page:
+        if isinstance(error, InvalidHttp) and self.setting != "listen_etcd":
+            error = HttpError(error.status, f"{error}: this port serves JSON, and gRPC clients must use listen_etcd")
         return _error_page(error.status, _translate(error))
 
     async def serve(self, exchange: Exchange) -> None:
@@ -94,20 +105,10 @@ class JsonGateway:
         elif method is not None:
             await self._call(method, exchange)
         elif page is not None:
-            status, document = page()
-            await exchange.respond(Page(status, JSON, _dumps(document)))
+            await exchange.respond(await page(exchange.query()))
 
-    def _health(self) -> tuple[HTTPStatus, object]:
-        """Report whether this node can serve requests. This reads only local state, because anyone may ask."""
-        keyspace = self._api.keyspace
-        try:
-            if (rejection := keyspace.gateway.rejection or self._guard.source.rejection) is not None:
-                raise from_reply(rejection)
-            if not keyspace.has_leader:
-                raise Known.NO_LEADER.error()
-        except EtcdError as error:
-            return HTTPStatus.SERVICE_UNAVAILABLE, {"health": "false", "reason": error.message}
-        return HTTPStatus.OK, {"health": "true", "reason": ""}
+    async def _metrics_page(self, query: Query) -> Page:
+        return Page(HTTPStatus.OK, PROMETHEUS_TEXT, self._metrics())
 
     async def _call(self, method: Method, exchange: Exchange) -> None:
         """Run one call and send its outcome. A call whose connection closes is counted as cancelled."""
@@ -219,10 +220,6 @@ def _timeout_s(exchange: Exchange) -> float:
     return int(found[1]) * _UNITS_S[found[2]] or inf
 
 
-def _version() -> tuple[HTTPStatus, object]:
-    return HTTPStatus.OK, {"etcdserver": VERSION, "etcdcluster": f"{VERSION.rpartition('.')[0]}.0"}
-
-
 async def _send_response(exchange: Exchange, response: Message) -> None:
     """Send the response of a unary call. A large one is encoded only as fast as the client reads it."""
     pieces = encode(response)
@@ -252,7 +249,7 @@ async def _send_error(
     if not exchange.has_responded:
         return await exchange.respond(_error_page(status, error), headers)
     details = {"grpc_code": error.code, "http_code": status, "message": error.message, "http_status": status.phrase}
-    await exchange.send_chunk(_dumps({"error": details}) + b"\n")
+    await exchange.send_chunk(json_page(status, {"error": details}).body + b"\n")
     await exchange.end_chunks()
 
 
@@ -260,17 +257,11 @@ def _translate(error: Exception) -> EtcdError:
     if isinstance(error, EtcdError):
         return error
     if isinstance(error, HttpError):
-        hint = (
-            ": this port serves JSON, and gRPC clients must use listen_etcd" if isinstance(error, InvalidHttp) else ""
-        )
-        return EtcdError(Status.INVALID_ARGUMENT, error.message + hint)
+        is_unauthorized = error.status is HTTPStatus.UNAUTHORIZED
+        return EtcdError(Status.UNAUTHENTICATED if is_unauthorized else Status.INVALID_ARGUMENT, error.message)
     log.error("a call of etcd's API failed unexpectedly", exc_info=error)
     return EtcdError(Status.UNKNOWN, "internal error, so the outcome is unknown: see the node's log")
 
 
 def _error_page(status: HTTPStatus, error: EtcdError) -> Page:
-    return Page(status, JSON, _dumps({"error": error.message, "message": error.message, "code": error.code}))
-
-
-def _dumps(document: object) -> bytes:
-    return json.dumps(document, separators=(",", ":")).encode()
+    return json_page(status, {"error": error.message, "message": error.message, "code": error.code})

@@ -15,10 +15,11 @@ from grpc import StatusCode
 
 from ostraka.clock import Timer
 from ostraka.transport.http2 import TlsSession
+from ostraka_server.api.grpc.builtin.guest import Guest, TlsTransport
 from ostraka_server.api.grpc.builtin.rpc import Rpc
-from ostraka_server.api.grpc.builtin.wire import RpcFailure
-from ostraka_server.api.http2.frames import Headers
-from ostraka_server.api.http2.protocol import STREAM_COST, Http2, Stream
+from ostraka_server.api.grpc.builtin.wire import CONTENT_TYPE, RpcFailure
+from ostraka_server.api.http2.frames import PREFACE, Headers
+from ostraka_server.api.http2.protocol import STREAM_COST, Http2, Receiver, Stream
 from ostraka_server.logging_setup import fields
 from ostraka_server.tls.certificates import names_in
 from ostraka_server.tls.listening import reason
@@ -60,6 +61,8 @@ class Connection(asyncio.Protocol):
         self.http = Http2(server.settings, self._accept)
         self._tls = None if context is None else TlsSession(context, None)
         self._encrypted = b""
+        self._offered_to = server.guest
+        """The guest, until the first bytes have shown the client's protocol. Nothing is sent meanwhile."""
         self._rpcs: dict[Rpc, None] = {}
         self._expired: list[Rpc] = []
         """The RPCs whose deadline has passed. They end in this connection's turns."""
@@ -83,6 +86,14 @@ class Connection(asyncio.Protocol):
         session = self._tls.session
         names = [name.encode() for name in sorted(names_in(session.getpeercert() or {}))]
         return {"transport_security_type": [b"ssl"], "peer_dns": names, "x509_pem_cert": [chain_in(session)]}
+
+    @cached_property
+    def extra_info(self) -> Mapping[str, Any]:
+        """The socket and its TLS session for a guest, under the names that asyncio's transports use."""
+        info = {name: self._transport.get_extra_info(name) for name in ("peername", "socket")}
+        if self._tls is not None:
+            info |= {"ssl_object": self._tls.session, "peercert": self._tls.session.getpeercert()}
+        return info
 
     @cached_property
     def inflating(self) -> asyncio.Semaphore:
@@ -131,6 +142,8 @@ class Connection(asyncio.Protocol):
         if self._is_closing:
             return 0
         cost = self._decrypt(self._tls) if self._tls is not None and self._encrypted else 0
+        if self._offered_to is not None and not self._detect_http2(self._offered_to):
+            return cost
         while self._expired and cost < budget:
             self._expired.pop().terminate(StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded")
             cost += STREAM_COST
@@ -207,6 +220,10 @@ class Connection(asyncio.Protocol):
         if not self._rpcs:
             self._idle_since = self.server.clock.now()
 
+    def on_stream_closed(self) -> None:
+        """Learn that a stream of the guest has been closed."""
+        self._idle_since = self.server.clock.now()
+
     def drain(self) -> None:
         """Ask the client to move to another connection. This one closes when its RPCs have ended."""
         self._drain_at = inf
@@ -239,10 +256,35 @@ class Connection(asyncio.Protocol):
         if not self._transport.is_closing():
             self._transport.resume_reading()
 
-    def _accept(self, stream: Stream, headers: Headers) -> Rpc | None:
+    def _detect_http2(self, guest: Guest) -> bool:
+        """Return whether the whole preface has arrived. Give the connection to the guest if anything else has."""
+        received = self.http.unprocessed
+        if received.startswith(PREFACE):
+            self._offered_to = None
+            return True
+        if not PREFACE.startswith(received) and self.is_open and not self._is_closing:
+            self._hand_over(guest.new_connection(), received)
+        return False
+
+    def _hand_over(self, protocol: asyncio.Protocol, received: bytes) -> None:
+        """Leave the socket to another protocol, which takes this connection's place in the quota."""
+        socket, is_writing_paused = self._transport, self._is_writing_paused
+        self._resume_reading()
+        self.connection_lost(None)
+        tls = None if self._tls is None else TlsTransport(socket, self._tls, protocol, self.extra_info)
+        socket.set_protocol(tls or protocol)
+        protocol.connection_made(tls or socket)
+        if is_writing_paused:
+            protocol.pause_writing()
+        protocol.data_received(received)
+
+    def _accept(self, stream: Stream, headers: Headers) -> Receiver | None:
+        named, guest = dict(headers), self.server.guest
+        if guest is not None and not named.get(b"content-type", b"").startswith(CONTENT_TYPE):
+            return guest.accept_stream(self, stream, headers)
         if self.server.incomplete_requests >= INCOMPLETE_REQUESTS_MAX and len(self._rpcs) >= ASSURED_STREAMS:
             return None
-        self._rpcs[rpc := Rpc(self, stream, headers, self._heard_at)] = None
+        self._rpcs[rpc := Rpc(self, stream, headers, named, self._heard_at)] = None
         if rpc.deadline < self._timer_at:
             self._set_timer(rpc.deadline)
         return rpc
@@ -282,7 +324,8 @@ class Connection(asyncio.Protocol):
 
     def _flush(self) -> None:
         http, tls, self._is_flush_due, self._flushed_at = self.http, self._tls, False, self._heard_at
-        if not (self._is_writing_paused or self._is_closing or (tls is not None and not tls.is_established)):
+        is_early = self._offered_to is not None or (tls is not None and not tls.is_established)
+        if not (self._is_writing_paused or self._is_closing or is_early):
             data = http.take_output()
             try:
                 self._write(data if tls is None else tls.encrypt(data))
@@ -340,7 +383,7 @@ class Connection(asyncio.Protocol):
         if not has_pinged and now >= self._heard_at + policy.ping_after_ms / 1000:
             self._pinged_at, has_pinged = now, True
             self.http.ping()
-        idle_by = (now if self._rpcs else self._idle_since) + self.server.limits.connection_idle_ms / 1000
+        idle_by = (now if self.http.streams else self._idle_since) + self.server.limits.connection_idle_ms / 1000
         if now >= self._drain_at:
             self._close_at = now + policy.age_grace_ms / 1000
         if now >= min(idle_by, self._drain_at):

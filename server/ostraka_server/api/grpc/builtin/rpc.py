@@ -79,8 +79,13 @@ class Rpc:
     _handler: Any
     """The method's `grpc.RpcMethodHandler`, once the task has started."""
 
-    def __init__(self, connection: Connection, stream: Stream, headers: Headers, now: float) -> None:
-        """Start the RPC. Its task first runs in the next iteration, by when a small request has usually arrived."""
+    def __init__(
+        self, connection: Connection, stream: Stream, headers: Headers, named: Mapping[bytes, bytes], now: float
+    ) -> None:
+        """Start the RPC, whose `headers` are also `named`.
+
+        Its task first runs in the next iteration, by when a small request has usually arrived.
+        """
         self._connection, self._http, self._stream, self._headers = connection, connection.http, stream, headers
         self._buffer: bytes | bytearray = b""
         self._readable: asyncio.Future[None] | None = None
@@ -96,7 +101,6 @@ class Rpc:
         self._callbacks: tuple[Callable[[Any], object], ...] = ()
         self.reserved_bytes = 0
         """The size of the request that is being received, if it exceeds the stream's usual window."""
-        named = dict(headers)
         self._encoding = named.get(b"grpc-encoding")
         timeout_s = wire.timeout_s(named[b"grpc-timeout"]) if b"grpc-timeout" in named else None
         self.deadline = inf if timeout_s is None else now + timeout_s
@@ -250,7 +254,7 @@ class Rpc:
             raise RpcFailure(StatusCode.RESOURCE_EXHAUSTED, why)
         if named.get(b":method") != b"POST":
             raise RpcFailure(StatusCode.INTERNAL, "this port serves gRPC, whose method is POST", 405)
-        if not named.get(b"content-type", b"").startswith(b"application/grpc"):
+        if not named.get(b"content-type", b"").startswith(wire.CONTENT_TYPE):
             raise RpcFailure(StatusCode.INTERNAL, "this port serves gRPC, whose content type is application/grpc", 415)
         if self.deadline == inf and b"grpc-timeout" in named:
             raise RpcFailure(StatusCode.INTERNAL, "grpc-timeout must be a number and a unit, such as 500m")

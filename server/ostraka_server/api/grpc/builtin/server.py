@@ -19,6 +19,7 @@ from ostraka.clock import Clock
 from ostraka.tls import MadeOfFiles
 from ostraka_server.api.capacity import OPERATOR_METHODS, SPARE_CONNECTIONS, ConnectionQuota
 from ostraka_server.api.grpc.builtin.connection import Connection
+from ostraka_server.api.grpc.builtin.guest import Guest
 from ostraka_server.api.grpc.builtin.turns import Turns
 from ostraka_server.api.grpc.builtin.wire import RpcFailure
 from ostraka_server.api.grpc.policy import AHEAD_BYTES_MAX, METADATA_BYTES_MAX, PING_INTERVAL_MIN_MS, Policy
@@ -61,8 +62,9 @@ class BuiltinServer:
         policy: Policy,
         clock: Clock,
         files: ConnectionQuota | None = None,
+        guest: Guest | None = None,
     ) -> None:
-        self.limits, self.policy, self.clock = limits, policy, clock
+        self.limits, self.policy, self.clock, self.guest = limits, policy, clock, guest
         self.settings = Settings(
             limits.streams_per_connection_max or REQUESTS_PER_CONNECTION,
             AHEAD_BYTES_MAX,
@@ -81,7 +83,7 @@ class BuiltinServer:
         self.cancellations = Intake()
         self.spare: dict[Connection, bool] = {}
         """The connections beyond the limit, oldest first, and whether each has called one of `OPERATOR_METHODS`."""
-        self._quota = ConnectionQuota(limits.connections_allowed, files)
+        self._quota = ConnectionQuota(limits.connections_allowed, files) if guest is None else guest.quota
         self._serves_operators = False
         self._services: Any = services
         self._handlers: dict[bytes, Any] = {}
@@ -95,7 +97,7 @@ class BuiltinServer:
         bound = listening.dual_stack_socket(address)
         family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
         bound = bound or socket.create_server((address.host, address.port), family=family)
-        self._sockets[bound] = None if certificates is None else certificates.for_grpc()
+        self._sockets[bound] = None if certificates is None else certificates.for_grpc(http1=self.guest is not None)
         bound.setblocking(False)
         bound.listen(listening.BACKLOG)
         return int(bound.getsockname()[1])

@@ -19,6 +19,9 @@ PREFIX: Final = struct.Struct(">BI")
 WINDOW_BITS: Final = {b"gzip": 31, b"deflate": 15}
 """The argument of `zlib.decompressobj` for each supported value of `grpc-encoding`."""
 
+CONTENT_TYPE: Final = b"application/grpc"
+"""The start of the content type of every RPC."""
+
 RESPONSE_HEADERS: Final = b"\x88\x0f\x10\x10application/grpc"
 """`:status: 200` and the content type, with the names from HPACK's static table."""
 
@@ -94,4 +97,4 @@ def trailers(code: StatusCode, details: str, metadata: Metadata) -> bytes:
 def response_headers(http_status: int) -> bytes:
     """Return the headers of a response that rejects a request, which also list the supported kinds of compression."""
     accepted = (b"grpc-accept-encoding", b",".join((b"identity", *WINDOW_BITS)))
-    return header_block([(b":status", b"%d" % http_status), (b"content-type", b"application/grpc"), accepted])
+    return header_block([(b":status", b"%d" % http_status), (b"content-type", CONTENT_TYPE), accepted])

@@ -1,0 +1,130 @@
+"""etcd's /version, /health, /livez and /readyz, which anyone may request."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
+from http import HTTPStatus
+from typing import Final
+
+from ostraka._shared.background import shielded
+from ostraka_server.access.guard import Guard
+from ostraka_server.api.etcd.errors import EtcdError, Known, from_reply
+from ostraka_server.api.etcd.front_end import EtcdApi
+from ostraka_server.api.etcd.keyspace import Rpc
+from ostraka_server.api.etcd.maintenance import VERSION
+from ostraka_server.api.http.server import JSON, Page
+from ostraka_server.calls.call import NODE, acting_as
+from ostraka_server.calls.conditions import is_overloaded
+
+READ_TIMEOUT_S: Final = 5.0
+
+TEXT: Final = "text/plain; charset=utf-8"
+
+Query = Mapping[str, Sequence[str]]
+Handler = Callable[[Query], Awaitable[Page]]
+
+Check = Callable[[], Awaitable[str]]
+"""Returns why the check fails, or an empty string."""
+
+
+class Probes:
+    """Reports whether this node can serve etcd's clients. `pages` has the handler of each path."""
+
+    def __init__(self, api: EtcdApi, guard: Guard) -> None:
+        self._keyspace, self._alarms, self._guard = api.keyspace, api.alarms, guard
+        self._reads: dict[bool, asyncio.Task[EtcdError | None]] = {}
+        """The latest read, by whether it is serializable."""
+        self.pages: dict[str, Handler] = {"/version": _version, "/health": self._health}
+        self._add("/livez", {"serializable_read": self._local_read})
+        self._add(
+            "/readyz",
+            {
+                "data_corruption": self._corruption,
+                "serializable_read": partial(self._read_problem, serializable=True),
+                "linearizable_read": partial(self._read_problem, serializable=False),
+            },
+        )
+        # etcd's learners reject requests, but Ostraka's forward them, so this check has nothing to fail on.
+        self.pages["/readyz/non_learner"] = partial(_run_checks, {"non_learner": _no_problem})
+
+    def _add(self, path: str, checks: Mapping[str, Check]) -> None:
+        async def run_all(query: Query) -> Page:
+            excluded = query.get("exclude", ())
+            return await _run_checks({name: each for name, each in checks.items() if name not in excluded}, query)
+
+        self.pages[path] = run_all
+        self.pages |= {f"{path}/{name}": partial(_run_checks, {name: each}) for name, each in checks.items()}
+
+    async def _health(self, query: Query) -> Page:
+        if alarms := [name for name in self._alarms.affecting_this_node() if name not in query.get("exclude", ())]:
+            reason = f"ALARM {alarms[0]}"
+        else:
+            problem = await self._read_problem(serializable=query.get("serializable", [""])[0] == "true")
+            reason = "RAFT NO LEADER" if problem == Known.NO_LEADER.message else problem and f"RANGE ERROR:{problem}"
+        status = HTTPStatus.SERVICE_UNAVAILABLE if reason else HTTPStatus.OK
+        return json_page(status, {"health": "false" if reason else "true", "reason": reason})
+
+    async def _corruption(self) -> str:
+        return "alarm activated: CORRUPT" if "CORRUPT" in self._alarms.affecting_this_node() else ""
+
+    async def _read_problem(self, *, serializable: bool) -> str:
+        error = await self._read(serializable=serializable)
+        return "" if error is None else error.message
+
+    async def _local_read(self) -> str:
+        """Read from this node's replica. A restart would not help a node that has none to read, or is overloaded."""
+        gateway = self._keyspace.gateway
+        if gateway.backend is None or gateway.rejection is not None:
+            return ""
+        try:
+            replica = gateway.backend.shards.local.groups.get(self._keyspace.shard)
+        except EtcdError:  # The API is not enabled.
+            return ""
+        if replica is None or not replica.accepts_reads or (error := await self._read(serializable=True)) is None:
+            return ""
+        return "" if error.reply is not None and is_overloaded(error.reply) else error.message
+
+    async def _read(self, *, serializable: bool) -> EtcdError | None:
+        """Return the error of a read. Concurrent probes share one, because no rate limit applies to them."""
+        if (read := self._reads.get(serializable)) is None or read.done():
+            read = self._reads[serializable] = asyncio.create_task(self._try_read(serializable=serializable))
+        return await shielded(read)
+
+    async def _try_read(self, *, serializable: bool) -> EtcdError | None:
+        keyspace = self._keyspace
+        # The access policy becomes stale without a quorum, which a serializable probe must tolerate.
+        rejection = keyspace.gateway.rejection or (None if serializable else self._guard.source.rejection)
+        rpc = Rpc(keyspace.clock.now() + READ_TIMEOUT_S, requires_leader=not serializable)
+        with acting_as(NODE):
+            if rejection is not None:
+                return from_reply(rejection)
+            try:
+                await keyspace.current_header(rpc, serializable=serializable)
+            except EtcdError as error:
+                return error.with_traceback(None)
+        return None
+
+
+def json_page(status: HTTPStatus, document: object) -> Page:
+    """Return a response with compact JSON."""
+    return Page(status, JSON, json.dumps(document, separators=(",", ":")).encode())
+
+
+async def _version(query: Query) -> Page:
+    return json_page(HTTPStatus.OK, {"etcdserver": VERSION, "etcdcluster": f"{VERSION.rpartition('.')[0]}.0"})
+
+
+async def _no_problem() -> str:
+    return ""
+
+
+async def _run_checks(checks: Mapping[str, Check], query: Query) -> Page:
+    """Run checks, and list their results if one fails or the query has `verbose`."""
+    problems = {name: await check() for name, check in checks.items()}
+    lines = "".join(f"[-]{name} failed: {why}\n" if why else f"[+]{name} ok\n" for name, why in problems.items())
+    if any(problems.values()):
+        return Page(HTTPStatus.SERVICE_UNAVAILABLE, TEXT, f"{lines}\n".encode())
+    return Page(HTTPStatus.OK, TEXT, f"{lines if 'verbose' in query else ''}ok\n".encode())

@@ -1,0 +1,232 @@
+"""The HTTP server on a port of the built-in RPC engine, which accepts the connections and terminates TLS.
+
+The engine passes on each connection that is not HTTP/2, and each HTTP/2 stream that is not an RPC.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Mapping
+from http import HTTPStatus
+from typing import Any, Final, Protocol
+
+from ostraka._shared.background import forget_cancellation
+from ostraka.clock import Clock, next_turn, time_limit
+from ostraka_server.api.capacity import ConnectionQuota
+from ostraka_server.api.http.server import (
+    HEADER_BYTES_MAX,
+    JSON,
+    PIECE_BYTES,
+    WRITE_TIMEOUT_MS,
+    Application,
+    Exchange,
+    Headers,
+    HttpError,
+    HttpServer,
+    Page,
+    headers_too_large,
+)
+from ostraka_server.api.http2 import frames
+from ostraka_server.api.http2.protocol import Http2, Stream
+from ostraka_server.config import Limits
+from ostraka_server.logging_setup import fields
+from ostraka_server.tls.node_names import Check
+
+_LENGTH_DIGITS_MAX: Final = 20
+
+log = logging.getLogger("ostraka.http")
+
+
+class Host(Protocol):
+    """An HTTP/2 connection of the engine."""
+
+    http: Http2
+
+    @property
+    def extra_info(self) -> Mapping[str, Any]:
+        """The client's address and its TLS session, under the names that asyncio's transports use."""
+
+    def flush_soon(self) -> None:
+        """Write the output of `http`."""
+
+    def on_stream_closed(self) -> None:
+        """Learn that a stream of this server has been closed."""
+
+
+class SharedHttpServer(HttpServer):
+    """Serves HTTP/1.0, HTTP/1.1 and HTTP/2 without listening itself. It implements the engine's `Guest`."""
+
+    def __init__(
+        self,
+        application: Application,
+        limits: Limits,
+        clock: Clock,
+        files: ConnectionQuota | None = None,
+        check_client: Check | None = None,
+    ) -> None:
+        """Create the server. `check_client` is the check of certificates that the engine's handshake omits."""
+        super().__init__(application, limits, clock)
+        self.check_client = check_client
+        self.quota = ConnectionQuota(limits.connections_allowed, files)
+        self.streams = ConnectionQuota(limits.http_connections_allowed)
+        """The HTTP/2 requests. Each can hold as much memory as an HTTP/1.1 connection, so they have the same limit."""
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    def accept_stream(self, host: Host, stream: Stream, headers: frames.Headers) -> _Http2Exchange | None:
+        """Start to serve a request, or return None if there are too many."""
+        if not self.streams.take():
+            return None
+        exchange = _Http2Exchange(self, host, stream, headers)
+        assert exchange.task is not None
+        self._tasks.add(exchange.task)
+        exchange.task.add_done_callback(self._on_task_done)
+        return exchange
+
+    async def close(self, grace_s: float) -> None:
+        """Close the HTTP/1 connections. The engine must have been stopped, which has cancelled all other requests."""
+        await super().close(grace_s)
+        if self._tasks:
+            await asyncio.wait(self._tasks)
+
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
+        self._tasks.discard(task)
+        self.streams.release()
+        forget_cancellation(task)
+
+
+class _Http2Exchange(Exchange):
+    """A request on an HTTP/2 stream, with the task that serves it. It implements the stream's `Receiver`."""
+
+    def __init__(self, server: SharedHttpServer, host: Host, stream: Stream, headers: frames.Headers) -> None:
+        named = dict(headers)
+        peer = server.peer_of(host.extra_info.get)
+        super().__init__(peer, named.get(b":method", b""), named.get(b":path", b""), headers)
+        self._server, self._host, self._stream = server, host, stream
+        self._window_bytes = stream.window
+        self._unread = bytearray()
+        self._received_bytes = 0
+        self._readable, self._writable = asyncio.Event(), asyncio.Event()
+        self._expects_continue = "100-continue" in self.header("expect")
+        self._has_started = self._has_responded = self._has_ended = False
+        self.task: asyncio.Task[None] | None = asyncio.create_task(self._run())
+        """The task, until the stream is closed or the response has ended."""
+
+    # The stream's receiver
+
+    def on_data(self, data: bytes, is_last: bool) -> None:
+        self._unread += data
+        self._received_bytes += len(data)
+        self._readable.set()
+
+    def on_sent(self) -> None:
+        self._writable.set()
+
+    def on_closed(self) -> None:
+        task, self.task, self._has_ended = self.task, None, True
+        self._host.on_stream_closed()
+        if task is not None and self._has_started:
+            self._server.intake.run(task.cancel)
+        elif task is not None:
+            task.cancel()  # Otherwise a client could fill the quota by opening and resetting streams.
+
+    # The application's exchange
+
+    def check(self) -> None:
+        if self._stream.header_bytes > HEADER_BYTES_MAX:
+            raise headers_too_large()
+        lengths = self.header("content-length")
+        are_numbers = all(each.isdecimal() and len(each) <= _LENGTH_DIGITS_MAX for each in lengths)
+        if not (self.method and self.path and are_numbers):
+            raise HttpError(HTTPStatus.BAD_REQUEST, "the request needs :method, :path and a valid Content-Length")
+
+    @property
+    def has_responded(self) -> bool:
+        return self._has_responded
+
+    def allows_waiting(self) -> bool:
+        return self._server.streams.allows_waiting()
+
+    async def read(self) -> bytes:
+        stream = self._stream
+        while not self._unread and not stream.has_request_ended:
+            self._check_open()
+            if self._expects_continue and not self._has_responded:
+                self._expects_continue = False
+                self._host.http.send_headers(stream, frames.header_block([(b":status", b"100")]))
+            if stream.window <= self._window_bytes // 2:
+                self._host.http.grant(stream, self._window_bytes - stream.window)
+            self._host.flush_soon()
+            self._readable.clear()
+            await self._readable.wait()
+        self._check_open()
+        if stream.has_request_ended and any(int(n) != self._received_bytes for n in self.header("content-length")):
+            raise HttpError(HTTPStatus.BAD_REQUEST, "the size of the body differs from Content-Length")
+        data, self._unread = bytes(self._unread), bytearray()
+        return data
+
+    async def respond(self, page: Page, headers: Headers = ()) -> None:
+        length = ("Content-Length", str(len(page.body)))
+        self._send_head(page.status, [("Content-Type", page.content_type), length, *headers])
+        if self.method != "HEAD":
+            await self.send_chunk(page.body)
+        await self.end_chunks()
+
+    async def send_chunk(self, data: bytes) -> None:
+        if not self._has_responded:
+            self._send_head(HTTPStatus.OK, [("Content-Type", JSON)])
+        try:
+            for start in range(0, len(data), PIECE_BYTES):
+                if start:
+                    await next_turn()
+                await self._send_piece(data[start : start + PIECE_BYTES])
+        except (TimeoutError, asyncio.CancelledError):
+            self._reset()  # Nothing can follow a chunk that was sent incompletely.
+            raise asyncio.CancelledError from None
+
+    async def end_chunks(self) -> None:
+        await self.send_chunk(b"")
+        self._check_open()
+        self.task = None
+        self._host.http.end(self._stream)
+        self._host.flush_soon()
+
+    async def _run(self) -> None:
+        server = self._server
+        try:
+            await server.intake.enter()
+            self._has_started = True
+            try:
+                await server.serve(self)
+            except HttpError as error:
+                await self.respond(server.application.describe(error))
+        except Exception:
+            log.exception("an HTTP request failed unexpectedly", extra=fields(port=server.application.setting))
+        finally:
+            self.task = None
+            self._reset()
+
+    def _check_open(self) -> None:
+        if self._has_ended:
+            raise asyncio.CancelledError  # The task is about to be cancelled by `on_closed`.
+
+    def _send_head(self, status: HTTPStatus, headers: Headers) -> None:
+        self._check_open()
+        self._has_responded = True
+        headers = [(":status", str(status.value)), *headers, *self._server.application.headers]
+        block = frames.header_block((name.lower().encode(), value.encode()) for name, value in headers)
+        self._host.http.send_headers(self._stream, block)
+
+    async def _send_piece(self, data: bytes) -> None:
+        self._check_open()
+        self._host.http.send_data(self._stream, data)
+        self._host.flush_soon()
+        if self._stream.unsent:
+            self._writable.clear()
+            async with time_limit(self._server.clock, WRITE_TIMEOUT_MS / 1000):
+                await self._writable.wait()
+
+    def _reset(self) -> None:
+        if not self._has_ended:
+            self._host.http.reset(self._stream, frames.ErrorCode.CANCEL)
+            self._host.flush_soon()
