@@ -93,7 +93,7 @@ def concurrently(function: Callable[[Any], Any], arguments: Iterable[Any]) -> li
 
 
 def apply(server: ApiServer, objects: Objects) -> None:
-    concurrently(lambda each: until(lambda: server.request("PATCH", *each), f"{each[0]} is written"), objects)
+    concurrently(lambda each: until(lambda: server.put(*each), f"{each[0]} is written"), objects)
 
 
 def fingerprints(server: ApiServer) -> dict[str, tuple[str, str]]:
@@ -167,7 +167,7 @@ def write_during(server: ApiServer, change: Callable[[], None]) -> None:
         while not is_done.is_set():
             name = f"during-{next(numbers)}"
             try:
-                written = server.request("PATCH", f"{LOAD}/{name}", config_map(name))
+                written = server.put(f"{LOAD}/{name}", config_map(name))
                 acknowledged[name] = written["metadata"]["resourceVersion"]
             except RequestFailed as error:
                 failures.append(error)

@@ -94,8 +94,12 @@ class ApiServer:
         return self._programs.output(*self.command, *arguments)
 
     def request(self, method: str, path: str, body: object = None) -> dict[str, Any]:
-        """Send a request on the calling thread's connection. PATCH is a server-side apply, and so is idempotent."""
-        return json.load(self._send(method, path + ("?fieldManager=check" if method == "PATCH" else ""), body))
+        """Send a request on the calling thread's connection."""
+        return json.load(self._send(method, path, body))
+
+    def put(self, path: str, body: dict[str, Any]) -> dict[str, Any]:
+        """Create or update an object with a server-side apply, which is idempotent."""
+        return self.request("PATCH", f"{path}?fieldManager=check", body | {"metadata": {"name": path.split("/")[-1]}})
 
     def items(self, path: str, page: int = 100) -> Iterator[dict[str, Any]]:
         """List a collection in pages."""
