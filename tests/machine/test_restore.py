@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextlib import closing
+
 import pytest
 
 from ostraka.v1.common_pb2 import COMPACTED, INVALID, NOT_READY, TOO_LARGE
@@ -10,10 +12,11 @@ from ostraka.v1.restore_pb2 import RestoredRows
 from ostraka_server.commands import table
 from ostraka_server.commands.results import Rejected
 from ostraka_server.config import Limits
+from ostraka_server.disk.store import MemoryFactory, Owner, Store
 from ostraka_server.levels import HIGHEST, Level
 from ostraka_server.machine import Machine, restore
 from ostraka_server.machine.mvcc import stepwise
-from ostraka_server.values import Row
+from ostraka_server.values import EMPTY_STATE, Row
 from tests import audit
 from tests.machine.bases import DictBase, apply, empty, flush, ranged
 from tests.machine.commands import batch, delete, entry, numbered, put, puts, register, txn, validate
@@ -39,6 +42,10 @@ def begin(run=RUN):
 
 def cancel(run=RUN):
     return Command(restore_cancel={"key": b"a", "run": run})
+
+
+def reset(run, previous_run):
+    return Command(restore_reset={"key": b"a", "run": run, "previous_run": previous_run, "backup": "etcd"})
 
 
 def finish(run=RUN, revision=5000, token_floor=0):
@@ -251,3 +258,40 @@ def test_everything_that_a_step_changes_is_saved(steps):
 def test_a_shard_below_level_10_does_not_know_the_steps():
     (result,) = apply(empty(), entry(begin(), level=Level.LEASES))
     assert result.message.endswith(" known here")
+
+
+def test_each_reset_discards_some_keys_and_then_some_leases_and_ends_the_previous_run(monkeypatch):
+    monkeypatch.setattr(restore, "DISCARDED_MAX", 1)
+    machine, states = after(reset(RUN, 0), import_of(A, B, Z)), []
+    for run in range(RUN + 1, RUN + 5):
+        before = machine.revision
+        steps = reset(run, run - 1), reset(run, run - 1), reset(99, run - 1), import_of(A), finish(), put(b"k")
+        assert execute(machine, *steps) == [None, None, INVALID, INVALID, INVALID, NOT_READY]
+        assert machine.compact_revision == machine.revision > before
+        states.append((rows_of(machine), len(machine.lessor.leases)))
+    assert states == [([B, Z], 2), ([Z], 2), ([], 1), ([], 0)]
+    assert execute(machine, import_of(B, run=run), reset(run, run - 1), finish(run)) == [None] * 3
+    assert rows_of(machine) == [B]
+
+
+def test_a_reset_never_discards_the_keys_of_an_open_shard():
+    machine = after(begin(), import_of(A), finish())
+    assert execute(machine, reset(OTHER_RUN, RUN), reset(RUN, 0)) == [INVALID, None]
+    assert rows_of(machine) == [A] and not machine.restore.is_closed
+
+
+def test_a_reset_needs_the_level_of_its_release():
+    (result,) = apply(machine := empty(), entry(reset(RUN, 0), level=Level.RESTORES, wall_ms=NOW_MS))
+    assert result.reason == INVALID and not machine.restore.is_closed
+
+
+def test_the_history_does_not_confuse_a_discarded_row_with_an_imported_one_of_the_same_revision():
+    with closing(Store.open(MemoryFactory(), Owner("c", "n1", 1))) as store:
+        machine, old, new = Machine(store, EMPTY_STATE), A._replace(value=b"1" * 5000), A._replace(value=b"2" * 5000)
+        for commands in [
+            (reset(RUN, 0), import_of(old)),
+            (reset(OTHER_RUN, RUN), import_of(new, run=OTHER_RUN), finish(OTHER_RUN), put(b"a")),
+        ]:
+            assert not any(execute(machine, *commands))
+            flush(machine, store)
+        assert machine.rows_at(5000).get(b"a") == new

@@ -51,9 +51,10 @@ class Source:
                 page = await self._etcd.call(RANGE, request)
             except ResponseTooLarge:
                 if limit == 1:
+                    request.keys_only = True
                     raise SourceError(
-                        f"the value of the first key from {shown(start)} on exceeds {MESSAGE_BYTES_MAX} bytes, so it "
-                        "cannot be imported: delete the key, or shorten its value"
+                        f"the key {shown((await self._etcd.call(RANGE, request)).kvs[0].key)} cannot be stored, "
+                        f"because its value exceeds {MESSAGE_BYTES_MAX} bytes: delete it in etcd, or shorten its value"
                     ) from None
                 limit = PAGE_KEYS_MIN if limit > PAGE_KEYS_MIN else 1
                 continue

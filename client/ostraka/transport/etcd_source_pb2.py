@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n#ostraka/transport/etcd_source.proto\x12\x16ostraka.transport.etcd\"\x07\n\x05\x45mpty\"6\n\x0eResponseHeader\x12\x12\n\ncluster_id\x18\x01 \x01(\x04\x12\x10\n\x08revision\x18\x03 \x01(\x03\"u\n\x08KeyValue\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x17\n\x0f\x63reate_revision\x18\x02 \x01(\x03\x12\x14\n\x0cmod_revision\x18\x03 \x01(\x03\x12\x0f\n\x07version\x18\x04 \x01(\x03\x12\r\n\x05value\x18\x05 \x01(\x0c\x12\r\n\x05lease\x18\x06 \x01(\x04\"c\n\x0cRangeRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x11\n\trange_end\x18\x02 \x01(\x0c\x12\r\n\x05limit\x18\x03 \x01(\x03\x12\x10\n\x08revision\x18\x04 \x01(\x03\x12\x12\n\ncount_only\x18\t \x01(\x08\"\x93\x01\n\rRangeResponse\x12\x36\n\x06header\x18\x01 \x01(\x0b\x32&.ostraka.transport.etcd.ResponseHeader\x12-\n\x03kvs\x18\x02 \x03(\x0b\x32 .ostraka.transport.etcd.KeyValue\x12\x0c\n\x04more\x18\x03 \x01(\x08\x12\r\n\x05\x63ount\x18\x04 \x01(\x03\"R\n\x0cWatchRequest\x12\x42\n\x0e\x63reate_request\x18\x01 \x01(\x0b\x32*.ostraka.transport.etcd.WatchCreateRequest\"o\n\x12WatchCreateRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x11\n\trange_end\x18\x02 \x01(\x0c\x12\x16\n\x0estart_revision\x18\x03 \x01(\x03\x12\x0f\n\x07prev_kv\x18\x06 \x01(\x08\x12\x10\n\x08\x66ragment\x18\x08 \x01(\x08\"\xc1\x01\n\x05\x45vent\x12\x35\n\x04type\x18\x01 \x01(\x0e\x32\'.ostraka.transport.etcd.Event.EventType\x12,\n\x02kv\x18\x02 \x01(\x0b\x32 .ostraka.transport.etcd.KeyValue\x12\x31\n\x07prev_kv\x18\x03 \x01(\x0b\x32 .ostraka.transport.etcd.KeyValue\" \n\tEventType\x12\x07\n\x03PUT\x10\x00\x12\n\n\x06\x44\x45LETE\x10\x01\"\xcb\x01\n\rWatchResponse\x12\x36\n\x06header\x18\x01 \x01(\x0b\x32&.ostraka.transport.etcd.ResponseHeader\x12\x10\n\x08\x63\x61nceled\x18\x04 \x01(\x08\x12\x18\n\x10\x63ompact_revision\x18\x05 \x01(\x03\x12\x15\n\rcancel_reason\x18\x06 \x01(\t\x12\x10\n\x08\x66ragment\x18\x07 \x01(\x08\x12-\n\x06\x65vents\x18\x0b \x03(\x0b\x32\x1d.ostraka.transport.etcd.Event\"\x15\n\x07LeaseId\x12\n\n\x02ID\x18\x01 \x01(\x04\"r\n\x17LeaseTimeToLiveResponse\x12\x36\n\x06header\x18\x01 \x01(\x0b\x32&.ostraka.transport.etcd.ResponseHeader\x12\x0b\n\x03TTL\x18\x03 \x01(\x03\x12\x12\n\ngrantedTTL\x18\x04 \x01(\x03\"~\n\x13LeaseLeasesResponse\x12\x36\n\x06header\x18\x01 \x01(\x0b\x32&.ostraka.transport.etcd.ResponseHeader\x12/\n\x06leases\x18\x02 \x03(\x0b\x32\x1f.ostraka.transport.etcd.LeaseId\"5\n\x13\x41uthenticateRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x08password\x18\x02 \x01(\t\"%\n\x14\x41uthenticateResponse\x12\r\n\x05token\x18\x02 \x01(\tb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n#ostraka/transport/etcd_source.proto\x12\x16ostraka.transport.etcd\"\x07\n\x05\x45mpty\"6\n\x0eResponseHeader\x12\x12\n\ncluster_id\x18\x01 \x01(\x04\x12\x10\n\x08revision\x18\x03 \x01(\x03\"u\n\x08KeyValue\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x17\n\x0f\x63reate_revision\x18\x02 \x01(\x03\x12\x14\n\x0cmod_revision\x18\x03 \x01(\x03\x12\x0f\n\x07version\x18\x04 \x01(\x03\x12\r\n\x05value\x18\x05 \x01(\x0c\x12\r\n\x05lease\x18\x06 \x01(\x04\"v\n\x0cRangeRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x11\n\trange_end\x18\x02 \x01(\x0c\x12\r\n\x05limit\x18\x03 \x01(\x03\x12\x10\n\x08revision\x18\x04 \x01(\x03\x12\x11\n\tkeys_only\x18\x08 \x01(\x08\x12\x12\n\ncount_only\x18\t \x01(\x08\"\x93\x01\n\rRangeResponse\x12\x36\n\x06header\x18\x01 \x01(\x0b\x32&.ostraka.transport.etcd.ResponseHeader\x12-\n\x03kvs\x18\x02 \x03(\x0b\x32 .ostraka.transport.etcd.KeyValue\x12\x0c\n\x04more\x18\x03 \x01(\x08\x12\r\n\x05\x63ount\x18\x04 \x01(\x03\"R\n\x0cWatchRequest\x12\x42\n\x0e\x63reate_request\x18\x01 \x01(\x0b\x32*.ostraka.transport.etcd.WatchCreateRequest\"o\n\x12WatchCreateRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x11\n\trange_end\x18\x02 \x01(\x0c\x12\x16\n\x0estart_revision\x18\x03 \x01(\x03\x12\x0f\n\x07prev_kv\x18\x06 \x01(\x08\x12\x10\n\x08\x66ragment\x18\x08 \x01(\x08\"\xc1\x01\n\x05\x45vent\x12\x35\n\x04type\x18\x01 \x01(\x0e\x32\'.ostraka.transport.etcd.Event.EventType\x12,\n\x02kv\x18\x02 \x01(\x0b\x32 .ostraka.transport.etcd.KeyValue\x12\x31\n\x07prev_kv\x18\x03 \x01(\x0b\x32 .ostraka.transport.etcd.KeyValue\" \n\tEventType\x12\x07\n\x03PUT\x10\x00\x12\n\n\x06\x44\x45LETE\x10\x01\"\xcb\x01\n\rWatchResponse\x12\x36\n\x06header\x18\x01 \x01(\x0b\x32&.ostraka.transport.etcd.ResponseHeader\x12\x10\n\x08\x63\x61nceled\x18\x04 \x01(\x08\x12\x18\n\x10\x63ompact_revision\x18\x05 \x01(\x03\x12\x15\n\rcancel_reason\x18\x06 \x01(\t\x12\x10\n\x08\x66ragment\x18\x07 \x01(\x08\x12-\n\x06\x65vents\x18\x0b \x03(\x0b\x32\x1d.ostraka.transport.etcd.Event\"\x15\n\x07LeaseId\x12\n\n\x02ID\x18\x01 \x01(\x04\"r\n\x17LeaseTimeToLiveResponse\x12\x36\n\x06header\x18\x01 \x01(\x0b\x32&.ostraka.transport.etcd.ResponseHeader\x12\x0b\n\x03TTL\x18\x03 \x01(\x03\x12\x12\n\ngrantedTTL\x18\x04 \x01(\x03\"~\n\x13LeaseLeasesResponse\x12\x36\n\x06header\x18\x01 \x01(\x0b\x32&.ostraka.transport.etcd.ResponseHeader\x12/\n\x06leases\x18\x02 \x03(\x0b\x32\x1f.ostraka.transport.etcd.LeaseId\"5\n\x13\x41uthenticateRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x08password\x18\x02 \x01(\t\"%\n\x14\x41uthenticateResponse\x12\r\n\x05token\x18\x02 \x01(\tb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -38,27 +38,27 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_KEYVALUE']._serialized_start=128
   _globals['_KEYVALUE']._serialized_end=245
   _globals['_RANGEREQUEST']._serialized_start=247
-  _globals['_RANGEREQUEST']._serialized_end=346
-  _globals['_RANGERESPONSE']._serialized_start=349
-  _globals['_RANGERESPONSE']._serialized_end=496
-  _globals['_WATCHREQUEST']._serialized_start=498
-  _globals['_WATCHREQUEST']._serialized_end=580
-  _globals['_WATCHCREATEREQUEST']._serialized_start=582
-  _globals['_WATCHCREATEREQUEST']._serialized_end=693
-  _globals['_EVENT']._serialized_start=696
-  _globals['_EVENT']._serialized_end=889
-  _globals['_EVENT_EVENTTYPE']._serialized_start=857
-  _globals['_EVENT_EVENTTYPE']._serialized_end=889
-  _globals['_WATCHRESPONSE']._serialized_start=892
-  _globals['_WATCHRESPONSE']._serialized_end=1095
-  _globals['_LEASEID']._serialized_start=1097
-  _globals['_LEASEID']._serialized_end=1118
-  _globals['_LEASETIMETOLIVERESPONSE']._serialized_start=1120
-  _globals['_LEASETIMETOLIVERESPONSE']._serialized_end=1234
-  _globals['_LEASELEASESRESPONSE']._serialized_start=1236
-  _globals['_LEASELEASESRESPONSE']._serialized_end=1362
-  _globals['_AUTHENTICATEREQUEST']._serialized_start=1364
-  _globals['_AUTHENTICATEREQUEST']._serialized_end=1417
-  _globals['_AUTHENTICATERESPONSE']._serialized_start=1419
-  _globals['_AUTHENTICATERESPONSE']._serialized_end=1456
+  _globals['_RANGEREQUEST']._serialized_end=365
+  _globals['_RANGERESPONSE']._serialized_start=368
+  _globals['_RANGERESPONSE']._serialized_end=515
+  _globals['_WATCHREQUEST']._serialized_start=517
+  _globals['_WATCHREQUEST']._serialized_end=599
+  _globals['_WATCHCREATEREQUEST']._serialized_start=601
+  _globals['_WATCHCREATEREQUEST']._serialized_end=712
+  _globals['_EVENT']._serialized_start=715
+  _globals['_EVENT']._serialized_end=908
+  _globals['_EVENT_EVENTTYPE']._serialized_start=876
+  _globals['_EVENT_EVENTTYPE']._serialized_end=908
+  _globals['_WATCHRESPONSE']._serialized_start=911
+  _globals['_WATCHRESPONSE']._serialized_end=1114
+  _globals['_LEASEID']._serialized_start=1116
+  _globals['_LEASEID']._serialized_end=1137
+  _globals['_LEASETIMETOLIVERESPONSE']._serialized_start=1139
+  _globals['_LEASETIMETOLIVERESPONSE']._serialized_end=1253
+  _globals['_LEASELEASESRESPONSE']._serialized_start=1255
+  _globals['_LEASELEASESRESPONSE']._serialized_end=1381
+  _globals['_AUTHENTICATEREQUEST']._serialized_start=1383
+  _globals['_AUTHENTICATEREQUEST']._serialized_end=1436
+  _globals['_AUTHENTICATERESPONSE']._serialized_start=1438
+  _globals['_AUTHENTICATERESPONSE']._serialized_end=1475
 # @@protoc_insertion_point(module_scope)

@@ -84,7 +84,7 @@ def _retire(
     stored, held, span = list(past), [], ledger.log_span
     stale = Counter[int]()
     for place, row in enumerate(past):
-        if (entry := replaced.get(row[0])) is None or entry[0] != row[MOD]:
+        if (entry := replaced.get(row[0])) is None or entry[0] != row[MOD] or _has_other_value(entry, row):
             if row[1] is STORED:
                 raise DamagedStore(name, f"the row of the deleted key {row[0]!r:.80} is missing")
             if row[END] - row[MOD] > span:
@@ -104,6 +104,11 @@ def _retire(
     ledger.held_sum += sum([1 + number % MODULUS + end % MODULUS for number, end, _ in held])
     ledger.log_span = span
     return stored
+
+
+def _has_other_value(entry: key_index.Entry, row: PastFields) -> bool:
+    """A restore or an import can write a row with the key and the revision of a deleted one."""
+    return row[1] is not STORED and crc32(row[1]) != entry.value_crc
 
 
 def resolved(connection: sqlite3.Connection, row: Sequence[Any], name: str, *, values: bool = True) -> tuple[Any, ...]:
