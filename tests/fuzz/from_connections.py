@@ -3,6 +3,9 @@
 Random bytes would end at the preface, so a case is a script of steps, which `SEPARATOR` divides. A step has an action,
 a stream, a number and a payload. Some actions follow the protocol, and others send any frame or any bytes. Every byte
 string is a valid script, and a mutation of one step leaves the others intact.
+
+Two further targets have a port that is shared with an HTTP server. One runs such scripts, and the other checks the
+detection of the protocol.
 """
 
 from __future__ import annotations
@@ -17,6 +20,8 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from enum import IntEnum
+from functools import partial
+from http import HTTPStatus
 from itertools import cycle
 from logging.handlers import BufferingHandler
 from typing import Any
@@ -25,11 +30,17 @@ from grpc import StatusCode
 from hpack import Decoder as HeaderDecoder
 from hpack import Encoder, HPACKError
 
-from ostraka_server.api.grpc.builtin.connection import INPUT_BYTES_MAX
+from ostraka.clock import interruptible
+from ostraka_server.api.grpc.builtin.connection import INPUT_BYTES_MAX, Connection
+from ostraka_server.api.grpc.builtin.rpc import Rpc
 from ostraka_server.api.grpc.builtin.wire import metadata_of
-from ostraka_server.api.grpc.policy import AHEAD_BYTES_MAX
+from ostraka_server.api.grpc.policy import AHEAD_BYTES_MAX, HANDSHAKE_TIMEOUT_MS
+from ostraka_server.api.http.server import JSON, Exchange, HttpError, HttpServer, Page
+from ostraka_server.api.http.shared_port import SharedHttpServer
 from ostraka_server.api.http2.protocol import OUTPUT_BYTES_MAX
+from ostraka_server.calls.call import NODE, Caller
 from ostraka_server.config import Limits
+from tests.api.etcd.http.client import chunk, request
 from tests.fuzz.decoder import Decoder
 from tests.rigs import http2_client as h2
 from tests.rigs.clocks import VirtualClock, virtual_time
@@ -109,18 +120,89 @@ def step(action: int, stream: int = 0, number: int = 0, payload: bytes = b"") ->
 
 
 def decoders() -> list[Decoder]:
-    return [Decoder(NAME, SITES, run_script, samples(), share=5)]
+    return [
+        Decoder(NAME, SITES, run_script, samples(), share=5),
+        Decoder("shared HTTP/2 connection", (), partial(run_script, is_shared=True), shared_samples(), share=2),
+        Decoder("protocol detection", (), run_detection, detection_samples(), share=1),
+    ]
 
 
-def run_script(script: bytes) -> None:
-    """Run one case. Raises AssertionError if the engine misbehaves."""
-    with _nothing_logged(), _no_garbage_collection():
-        _run(script=script)
+class _Mirror:
+    """An HTTP application that repeats each piece of a request's body, and responds to other methods with the path."""
+
+    setting, headers = "listen_etcd", ()
+
+    def __init__(self, clock: VirtualClock) -> None:
+        self._clock = clock
+
+    def identify(self, exchange: Exchange) -> Caller:
+        return NODE
+
+    def describe(self, error: HttpError) -> Page:
+        return Page(error.status, JSON, b"")
+
+    async def serve(self, exchange: Exchange) -> None:
+        if exchange.method != "POST":
+            return await exchange.respond(Page(HTTPStatus.OK, JSON, exchange.path.encode("latin-1")))
+        try:
+            async with interruptible(self._clock, self._clock.now() + 60):
+                while data := await exchange.read():
+                    await exchange.send_chunk(data)
+        except HttpError:
+            if not exchange.has_responded:
+                raise
+        await exchange.end_chunks()
+
+
+def run_detection(case: bytes) -> None:
+    """Send the bytes of a case after the first, which is the size of the server's reads while it cannot decide."""
+    with _nothing_logged():
+        _detect(read_bytes=int.from_bytes(case[:1]), data=case[1:])
 
 
 @virtual_time
-async def _run(clock: VirtualClock, script: bytes) -> None:
-    port = MemoryPort(clock, LIMITS)
+async def _detect(clock: VirtualClock, read_bytes: int, data: bytes) -> None:
+    """Check that the shared port responds exactly like a port that has only the protocol of the first bytes."""
+
+    async def output_of(socket: MemorySocket, first: list[bytes]) -> tuple[bytes, float]:
+        (reader, writer), began = socket.ends, clock.now()
+        for piece in first:
+            writer.write(piece)
+            await port.settle()
+        writer.write(data[sum(map(len, first)) :])
+        return await reader.read(), clock.now() - began
+
+    guest = SharedHttpServer(_Mirror(clock), LIMITS, clock)
+    port, grpc_only = MemoryPort(clock, LIMITS, guest), MemoryPort(clock, LIMITS)
+    undecided = max(data[:end] for end in range(len(h2.PREFACE)) if h2.PREFACE.startswith(data[:end]))
+    size = read_bytes % len(h2.PREFACE) + 1
+    pieces = [undecided[at : at + size] for at in range(0, len(undecided), size)]
+    output, seconds = await output_of(port.connect(), pieces)
+    if data == undecided:
+        assert not output and round(seconds * 1000) == HANDSHAKE_TIMEOUT_MS, "an incomplete preface must time out"
+    else:
+        is_http2, http_only = data.startswith(h2.PREFACE), HttpServer(_Mirror(clock), LIMITS, clock)
+        expected, _ = await output_of(grpc_only.connect() if is_http2 else MemorySocket(http_only.new_connection()), [])
+        assert output == expected, "the response differs from that of a port with one protocol"
+    await port.close()
+    await grpc_only.close()
+    _check_guest_is_idle(guest)
+
+
+def _check_guest_is_idle(guest: SharedHttpServer) -> None:
+    assert not (guest.connections or guest.quota._open or guest.streams._open), "the HTTP server's totals are not zero"
+
+
+def run_script(script: bytes, *, is_shared: bool = False) -> None:
+    """Run one case. Raises AssertionError if the engine misbehaves."""
+    with _nothing_logged(), _no_garbage_collection():
+        _run(script=script, is_shared=is_shared)
+
+
+@virtual_time
+async def _run(clock: VirtualClock, script: bytes, is_shared: bool) -> None:
+    guest = SharedHttpServer(_Mirror(clock), LIMITS, clock)
+    port = MemoryPort(clock, LIMITS, guest if is_shared else None)
     clients = [_Client(port.connect())]
     for each in script.split(SEPARATOR)[:STEPS_MAX]:
         (action, stream, number), payload = each[:3].ljust(3, b"\0"), each[3:]
@@ -136,6 +218,7 @@ async def _run(clock: VirtualClock, script: bytes) -> None:
         for client in clients:
             client.check_buffers()
     await _check_end(port, clients)
+    _check_guest_is_idle(guest)
 
 
 async def _check_end(port: MemoryPort, clients: list[_Client]) -> None:
@@ -176,6 +259,11 @@ class _Client(Http2Client):
         if greets:
             self.send(h2.PREFACE, h2.settings({}))
 
+    @property
+    def _connection(self) -> Connection | None:
+        """The engine's side of the socket, unless that is closed or belongs to the HTTP server."""
+        return self._socket.connection if isinstance(self._socket.connection, Connection) else None
+
     def act(self, kind: int, stream: int, number: int, payload: bytes) -> None:
         match kind:
             case Action.RAW:
@@ -195,7 +283,7 @@ class _Client(Http2Client):
             case Action.DIVIDE:
                 sizes, unread = cycle(payload or b"\0"), self._socket.unread
                 self._socket.read_size = lambda: min(max(next(sizes) or READ_BYTES, len(unread) // 4), READ_BYTES)
-            case Action.STOP if (connection := self._socket.connection) is not None:
+            case Action.STOP if (connection := self._connection) is not None:
                 (connection.drain, lambda: connection.terminate("stop"), self._socket.abort)[number % 3]()
             case _ if kind < Action.RAW:
                 self._send_step(frame(kind, number, stream, payload))
@@ -231,7 +319,7 @@ class _Client(Http2Client):
     def check_buffers(self) -> None:
         if self.receiving.done():
             self.receiving.result()
-        if (connection := self._socket.connection) is None:
+        if (connection := self._connection) is None:
             return
         http = connection.http
         assert http.input_bytes <= INPUT_BYTES_MAX + READ_BYTES, "too much input is buffered"
@@ -239,7 +327,9 @@ class _Client(Http2Client):
         assert len(http.streams) <= LIMITS.streams_per_connection_max, "too many streams are open"
         assert http.unsent_bytes == sum(len(part) for each in http.streams.values() for part in each.unsent)
         for stream in http.streams.values():
-            rpc = stream.receiver
+            if not isinstance(rpc := stream.receiver, Rpc):
+                assert len(rpc._unread) <= h2.WINDOW_BYTES, "a stream buffers too much"
+                continue
             assert len(rpc._buffer) + stream.window <= rpc.reserved_bytes + AHEAD_BYTES_MAX, "a window is too large"
             assert len(rpc._buffer) <= rpc.reserved_bytes + h2.WINDOW_BYTES, "a stream buffers too much"
 
@@ -247,7 +337,7 @@ class _Client(Http2Client):
         """Behave well from now on, and check that every RPC then ends, unless its handler is sleeping."""
         self.may_read.set()
         await port.settle()
-        if (connection := self._socket.connection) is None or self._unparsed or self._preface_bytes:
+        if (connection := self._connection) is None or self._unparsed or self._preface_bytes:
             return
         self.send(h2.settings({h2.INITIAL_WINDOW_SIZE: 1 << 30}), frame(h2.WINDOW_UPDATE, 0, 0, (1 << 30).to_bytes(4)))
         for number, stream in connection.http.streams.items():
@@ -275,7 +365,8 @@ class _Client(Http2Client):
             if response.blocks:
                 assert number <= min(last_streams, default=number), "a stream after GOAWAY's last one was served"
                 assert next(iter(response.blocks[0])) == ":status" and len(response.blocks) <= 2
-            if response.has_ended and response.reset in (None, h2.NO_ERROR):
+            is_rpc = not response.blocks or response.blocks[0].get("content-type") == "application/grpc"
+            if is_rpc and response.has_ended and response.reset in (None, h2.NO_ERROR):
                 assert response.status not in (None, StatusCode.UNKNOWN.value[0]), response.trailers
                 assert b"".join(map(message, response.messages)) == response.body, "a response is incomplete"
 
@@ -340,6 +431,36 @@ def samples() -> list[bytes]:
     """Return scripts that together use every type of frame, every action and every limit."""
     scripts = [*_requests(), *_frames(), *_flow_control(), *_lifetimes()]
     return [b"".join(each).removesuffix(SEPARATOR) for each in scripts]
+
+
+def shared_samples() -> list[bytes]:
+    """Return scripts in which plain requests and RPCs share a connection."""
+    plain, small_window = EXTRA_HEADERS.index([("content-type", None)]), _setting(h2.INITIAL_WINDOW_SIZE, 3)
+    get = Encoder().encode([(":method", "GET", True), (":path", "/health?a=b", True)], huffman=False)
+    scripts = [
+        [step(h2.HEADERS, 1, 5, get), _open(3), _send(3), _open(5, 0, plain), _send(5, 0), _send(5, LARGER | LAST)],
+        [_open(1, 0, plain, [("content-length", "7"), ("expect", "100-continue")]), _send(1, UNFRAMED | LAST)],
+        [small_window, _open(1, 0, plain), _send(1, LARGE), _grant(1, 9), step(Action.WAIT, 0, 130)],
+        [step(HURRIED | h2.HEADERS, 1, 4, get), step(h2.RST_STREAM, 1, 0, bytes(4)), step(h2.HEADERS, 3, 4, get)],
+        *([_open(1, 0, plain), _send(1, 0), step(Action.STOP, 0, how), _send(1)] for how in range(3)),
+        [step(Action.CONNECT, 0, 1), step(Action.RAW, 0, 0, h2.PREFACE[:9]), step(Action.STOP)],
+        [step(Action.CONNECT, 0, 1), step(Action.RAW, 0, 0, b"P"), step(Action.RAW, 0, 0, request("/a", b"body")[1:])],
+    ]
+    return [b"".join(each).removesuffix(SEPARATOR) for each in scripts]
+
+
+def detection_samples() -> list[bytes]:
+    """Return the first bytes of each protocol, and of none."""
+    starts = [
+        *(h2.PREFACE[:size] for size in (0, 1, 23)),
+        h2.PREFACE + h2.settings({}) + frame(h2.PING, 0, 0, bytes(8)),
+        h2.PREFACE[:-1] + b"x",
+        request("/a", b"body") + request("/b", method="PUT"),
+        request("/a", None) + chunk(b"piece") + chunk(b""),
+        b"GET /version HTTP/1.0\r\n\r\n",
+        b"\x16\x03\x01\x02\x00",
+    ]
+    return [bytes([number]) + each for number, each in enumerate(starts)]
 
 
 def _open(stream: int, method: int = 0, extra: int = 0, headers: Any = ()) -> bytes:

@@ -12,17 +12,40 @@ from ostraka_server.api.grpc.builtin.rpc import Rpc
 from ostraka_server.api.http2 import frames
 from ostraka_server.api.http2.protocol import Http2, Stream
 from tests.fuzz.campaign import Tally, try_one
-from tests.fuzz.from_connections import decoders, run_script, samples
+from tests.fuzz.decoder import Decoder
+from tests.fuzz.from_connections import decoders, run_detection, run_script, samples
 
 pytestmark = pytest.mark.fuzz
 
 
 @pytest.mark.parametrize("seed", range(4))
 def test_mutated_scripts_do_not_break_the_engine(seed: int) -> None:
-    (decoder,), tally = decoders(), Tally()
+    decoder, tally = decoders()[0], Tally()
     for number in range(150):
         try_one(decoder, decoder.case(Random(f"{seed} {number}")), tally)
         assert not tally.failures
+
+
+@pytest.mark.parametrize("decoder", decoders()[1:], ids=lambda decoder: decoder.name)
+def test_mutated_input_does_not_break_a_shared_port(decoder: Decoder) -> None:
+    tally = Tally()
+    for number in range(100):
+        try_one(decoder, decoder.case(Random(number)), tally)
+        assert not tally.failures
+
+
+def _decide_at_once(connection: Connection, guest: Any) -> bool:
+    """Go by the first read, although it may hold only a part of the preface."""
+    connection._offered_to = None
+    if not (is_http2 := connection.http.unprocessed.startswith(b"P")):
+        connection._hand_over(guest.new_connection(), connection.http.unprocessed)
+    return is_http2
+
+
+def test_a_premature_choice_of_the_protocol_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Connection, "_detect_http2", _decide_at_once)
+    with pytest.raises(AssertionError, match="differs from that of a port with one protocol"):
+        run_detection(b"\0POST / HTTP/1.0\r\n\r\n")
 
 
 def _ignore_window(http: Http2, stream: Stream, data: bytes) -> None:

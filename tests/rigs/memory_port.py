@@ -107,7 +107,7 @@ class Service:
 class MemorySocket:
     """The transport of a `Connection`. It delivers the client's bytes with one read per iteration of the event loop."""
 
-    def __init__(self, connection: Connection) -> None:
+    def __init__(self, connection: asyncio.Protocol) -> None:
         self.connection: Any = connection
         """The server's side, or None when the socket is closed."""
         self.unread = bytearray()
