@@ -12,11 +12,12 @@ from http import HTTPStatus
 from typing import Any, Final, Protocol
 
 from ostraka._shared.background import forget_cancellation
-from ostraka.clock import Clock, next_turn, time_limit
+from ostraka.clock import Clock, interruptible, next_turn, time_limit
 from ostraka_server.api.capacity import ConnectionQuota
 from ostraka_server.api.http.server import (
     HEADER_BYTES_MAX,
     JSON,
+    LINGER_S,
     PIECE_BYTES,
     WRITE_TIMEOUT_MS,
     Application,
@@ -108,7 +109,7 @@ class _Http2Exchange(Exchange):
         self._received_bytes = 0
         self._readable, self._writable = asyncio.Event(), asyncio.Event()
         self._expects_continue = "100-continue" in self.header("expect")
-        self._has_started = self._has_responded = self._has_ended = False
+        self._has_started = self._has_responded = self._has_response_ended = self._is_closed = False
         self.task: asyncio.Task[None] | None = asyncio.create_task(self._run())
         """The task, until the stream is closed or the response has ended."""
 
@@ -118,12 +119,14 @@ class _Http2Exchange(Exchange):
         self._unread += data
         self._received_bytes += len(data)
         self._readable.set()
+        self._close_if_complete()
 
     def on_sent(self) -> None:
         self._writable.set()
 
     def on_closed(self) -> None:
-        task, self.task, self._has_ended = self.task, None, True
+        task, self.task, self._is_closed = self.task, None, True
+        self._readable.set()
         self._host.on_stream_closed()
         if task is not None and self._has_started:
             self._server.intake.run(task.cancel)
@@ -187,9 +190,10 @@ class _Http2Exchange(Exchange):
     async def end_chunks(self) -> None:
         await self.send_chunk(b"")
         self._check_open()
-        self.task = None
-        self._host.http.end(self._stream)
+        self.task, self._has_response_ended = None, True
+        self._host.http.end_body(self._stream)
         self._host.flush_soon()
+        self._close_if_complete()
 
     async def _run(self) -> None:
         server = self._server
@@ -200,15 +204,29 @@ class _Http2Exchange(Exchange):
                 await server.serve(self)
             except HttpError as error:
                 await self.respond(server.application.describe(error))
+            if not self._is_closed:
+                await self._linger()
         except Exception:
             log.exception("an HTTP request failed unexpectedly", extra=fields(port=server.application.setting))
         finally:
             self.task = None
             self._reset()
 
+    async def _linger(self) -> None:
+        """Discard the rest of the request for a limited time. curl drops a response if its upload is reset."""
+        clock = self._server.clock
+        async with interruptible(clock, clock.now() + LINGER_S):
+            while await self.read():
+                pass
+
+    def _close_if_complete(self) -> None:
+        if self._has_response_ended and self._stream.has_request_ended:
+            self._host.http.forget(self._stream)
+            self._host.flush_soon()  # This may have been the last stream of a connection that is draining.
+
     def _check_open(self) -> None:
-        if self._has_ended:
-            raise asyncio.CancelledError  # The task is about to be cancelled by `on_closed`.
+        if self._is_closed:
+            raise asyncio.CancelledError  # `on_closed` may not have cancelled the task yet.
 
     def _send_head(self, status: HTTPStatus, headers: Headers) -> None:
         self._check_open()
@@ -227,6 +245,7 @@ class _Http2Exchange(Exchange):
                 await self._writable.wait()
 
     def _reset(self) -> None:
-        if not self._has_ended:
-            self._host.http.reset(self._stream, frames.ErrorCode.CANCEL)
+        if not self._is_closed:
+            code = frames.ErrorCode.NO_ERROR if self._has_response_ended else frames.ErrorCode.CANCEL
+            self._host.http.reset(self._stream, code)
             self._host.flush_soon()

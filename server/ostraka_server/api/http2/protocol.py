@@ -225,19 +225,24 @@ class Http2:
             self.send_data(stream, data)
             self.end(stream, trailers)
 
-    def end(self, stream: Stream, block: bytes = b"") -> None:
-        """End the response on an open stream after its unsent data, with encoded trailers if there are any."""
+    def end(self, stream: Stream, block: bytes) -> None:
+        """End the response on an open stream with encoded trailers, after its unsent data."""
         if stream.unsent:
             stream.trailers = block
             return
-        if block:
-            self.send_headers(stream, block, END_STREAM)
-        else:
-            self._emit(frame(DATA, END_STREAM, stream.id, b""))
+        self.send_headers(stream, block, END_STREAM)
         if stream.has_request_ended:
             self._remove(stream)
         else:
             self.reset(stream, ErrorCode.NO_ERROR)
+
+    def end_body(self, stream: Stream) -> None:
+        """End a response that has no trailers and no unsent data. Its stream stays open until `forget` or `reset`."""
+        self._emit(frame(DATA, END_STREAM, stream.id, b""))
+
+    def forget(self, stream: Stream) -> None:
+        """Close an open stream whose request and response have both ended."""
+        self._remove(stream)
 
     def reset(self, stream: Stream, code: ErrorCode) -> None:
         """Close an open stream immediately, and discard its unsent data."""

@@ -12,7 +12,7 @@ from ostraka.errors import Status
 from ostraka.v1.access_pb2 import ACCESS_ON
 from ostraka_server.api.etcd.http.requests import BODY_TIMEOUT_MS
 from ostraka_server.api.grpc.policy import AHEAD_BYTES_MAX, HANDSHAKE_TIMEOUT_MS
-from ostraka_server.api.http.server import HEADER_TIMEOUT_MS, PIECE_BYTES, WRITE_TIMEOUT_MS
+from ostraka_server.api.http.server import HEADER_TIMEOUT_MS, LINGER_S, PIECE_BYTES, WRITE_TIMEOUT_MS
 from ostraka_server.config import Limits
 from tests.access.guarded_node import token_of
 from tests.api.etcd.http.client import b64, request
@@ -166,6 +166,21 @@ async def test_a_request_that_is_reset_or_never_ends_is_not_executed(clock: Virt
     assert (await client.response(slow)).blocks[0][":status"] == "408"
     assert clock.now() == pytest.approx(BODY_TIMEOUT_MS / 1000)
     assert "kvs" not in (await post(client, "/v3/kv/range", KEY))[1]
+
+
+@virtual_time
+async def test_a_client_that_is_rejected_early_has_some_time_to_finish_its_upload(clock: VirtualClock) -> None:
+    client = await shared_port(clock)[1].client()
+    finishing, stalling = begin(client, "/v2/keys"), begin(client, "/v2/keys")
+    assert (await client.response(finishing)).blocks[0][":status"] == "404" and clock.now() < LINGER_S
+    for _ in range(20):
+        await client.until(lambda: client.send_window(finishing) >= h2.FRAME_BYTES)
+        client.send_data(finishing, bytes(h2.FRAME_BYTES))
+    client.send_data(finishing, b"", h2.END_STREAM)
+    await client.until(lambda: client.responses[stalling].reset is not None)
+    await client.round_trip()
+    assert [client.responses[each].reset for each in (finishing, stalling)] == [None, h2.NO_ERROR]
+    assert clock.now() == pytest.approx(LINGER_S)
 
 
 @virtual_time

@@ -12,6 +12,7 @@ import pytest
 
 from ostraka.clock import BootClock
 from ostraka.v1.access_pb2 import ACCESS_ON
+from ostraka_server.api.grpc.policy import native_policy
 from ostraka_server.api.grpc.server import listen, new_server
 from ostraka_server.config import Address, Limits
 from ostraka_server.tls.certificates import Certificates
@@ -24,6 +25,7 @@ from tests.rigs.http2_client import connect
 from tests.rigs.memory_port import UNARY, Service
 from tests.tls.organization import NODE_NAMES, Organization
 
+HOUR_MS = 3_600_000
 CLOSE = {"Connection": "close"}
 VERSION = request("/version", b"", CLOSE, "GET")
 
@@ -40,7 +42,10 @@ async def serving(
     node = JsonNode(BootClock(), limits)
     guest = node.new_guest(None if certificates is None else certificates.check_client)
     add = Service(node.clock).add_to
-    server = new_server(limits or Limits(), add, engine="builtin", certificates=certificates, guest=guest)
+    policy = native_policy(Limits())._replace(handshake_timeout_ms=HOUR_MS, ping_after_ms=HOUR_MS)
+    server = new_server(
+        limits or Limits(), add, engine="builtin", policy=policy, certificates=certificates, guest=guest
+    )
     address = listen(server, Address("127.0.0.1", 0), certificates=certificates)
     await server.start()
     try:
