@@ -211,6 +211,7 @@ def test_with_the_etcd_component_an_application_reaches_every_pod_through_both_p
             assert values == ["hello\n"] * len(names)
             listed = post(f"https://{domain}:{json_port}/v3/cluster/member/list", "{}")
             request = json.dumps({"key": b64encode(b"/shop/greeting").decode()})
+            assert post(f"https://{domain}:{grpc_port}/v3/kv/range", request)["count"] == "1"
             counts = [post(f"{member['clientURLs'][0]}/v3/kv/range", request)["count"] for member in listed["members"]]
             assert counts == ["1"] * len(names)
 

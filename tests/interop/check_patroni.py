@@ -65,9 +65,10 @@ class Member:
 
 
 def test_patroni_keeps_its_primary_and_fails_over(store: Store, programs: Programs) -> None:
-    first = Member("first", {"hosts": store.http}, programs)
+    # Without `use_proxies`, Patroni follows the member list to `listen_etcd_http`, which `ostraka dev` also opens.
+    first = Member("first", {"hosts": store.grpc, "use_proxies": True}, programs)
     until(lambda: first.has_role("primary"), "the first member is the primary")
-    second = Member("second", {"hosts": store.http}, programs)
+    second = Member("second", {"hosts": store.grpc}, programs)
     until(lambda: second.has_role("replica"), "the second member is a replica")
     first.sql("create table orders as select 1 as id")
     leader_key = store.get(LEADER_KEY)
@@ -102,6 +103,6 @@ def test_patroni_works_as_a_restricted_user_with_a_token(secured: SecuredStore, 
     secured.access.add_user("patroni", roles="patroni")
     login = {"username": "patroni", "password": secured.access.create_token("patroni").token}
     tls = {"protocol": "https", "cacert": ca, "cert": certificate, "key": key}
-    member = Member("only", {"hosts": [secured.http], **tls, **login}, programs)
+    member = Member("only", {"hosts": [secured.grpc], **tls, **login}, programs)
     until(lambda: member.has_role("primary"), "the member is the primary")
     assert "permission denied" not in programs.log("only")

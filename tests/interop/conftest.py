@@ -44,7 +44,7 @@ def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SecuredStore]:
     directory = certificates.create_certs(
         tmp_path_factory.mktemp("secured"), "n1", clients=("admin", "kubernetes", "patroni")
     )
-    ports = ("client", "replica", "http", "etcd", "etcd-http")
+    ports = ("client", "replica", "http", "etcd")
     addresses = {name: f"127.0.0.1:{port}" for name, port in zip(ports, find_free(len(ports)), strict=True)}
     command = [
         *(OSTRAKA, "serve", "--cluster=secured", "--node=n1", "--data-dir=data"),
@@ -61,7 +61,7 @@ def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SecuredStore]:
         admin.access.grant("admins", "admin")
         admin.access.add_user("admin", roles="admins", certificates="admin")
         admin.access.set_mode("on")
-        yield SecuredStore(addresses["client"], addresses["etcd"], addresses["etcd-http"], directory, admin.access)
+        yield SecuredStore(addresses["client"], addresses["etcd"], directory, admin.access)
 
 
 @pytest.fixture

@@ -123,7 +123,7 @@ class SecuredStore:
 
     native: str
     grpc: str
-    http: str
+    """The address of etcd's API, also for JSON."""
     certificates: Path
     access: Any
     """The `access` of an admin's client."""

@@ -54,12 +54,12 @@ class Node:
 
     @property
     def etcd_address(self) -> str | None:
-        """The address of etcd's API over gRPC, or None unless the cluster was created with `etcd=True`."""
+        """The address of etcd's API (gRPC and JSON), or None unless the cluster was created with `etcd=True`."""
         return self._planned.etcd_address
 
     @property
     def etcd_http_address(self) -> str | None:
-        """The address of etcd's API as JSON over HTTP, or None unless the cluster was created with `etcd=True`."""
+        """The address that serves etcd's API only as JSON, or None unless the cluster was created with `etcd=True`."""
         return self._planned.etcd_http_address
 
     @property

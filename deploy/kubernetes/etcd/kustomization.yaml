@@ -1,4 +1,5 @@
 # Opens the ports of etcd's API. To use it, uncomment `components` in ../kustomization.yaml.
+# Port 2379 serves gRPC and JSON. Only clients that are configured with port 2381, and the engine grpcio, need etcd-http.
 # These are JSON patches, because a strategic merge patch would put the new variables before those to which they refer.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component

@@ -144,9 +144,14 @@ class Config:
     advertise_replica: Annotated[Address, _advertise("listen_replica")] = AS_LISTENED
     listen_http: Annotated[Address, _listen("HTTP: /metrics, /healthz, /readyz and the status page")] = HTTP
     advertise_http: Annotated[Address, _advertise("listen_http")] = AS_LISTENED
-    listen_etcd: Annotated[Address | None, _listen("etcd's v3 API over gRPC", is_optional=True)] = None
+    listen_etcd: Annotated[
+        Address | None,
+        _listen("etcd's v3 API: gRPC and, with the built-in RPC engine, also JSON and probes", is_optional=True),
+    ] = None
     advertise_etcd: Annotated[Address | None, _advertise("listen_etcd", is_optional=True)] = None
-    listen_etcd_http: Annotated[Address | None, _listen("etcd's v3 API as JSON over HTTP", is_optional=True)] = None
+    listen_etcd_http: Annotated[
+        Address | None, _listen("only the JSON and the probes of etcd's v3 API", is_optional=True)
+    ] = None
     advertise_etcd_http: Annotated[Address | None, _advertise("listen_etcd_http", is_optional=True)] = None
     listen_channelz: Annotated[
         Address | None,

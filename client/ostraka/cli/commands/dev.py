@@ -67,7 +67,7 @@ START_OPTIONS = ("nodes", "replicas", "zones", "base_port", "split_at", "tls", "
     show_default=True,
     help=(
         "Node i uses this port + i for clients, + 100 + i for replication, and + 2000 + i for HTTP. With --etcd, it "
-        "also uses + 200 + i for etcd's gRPC API and + 300 + i for its JSON API. Use 0 to choose free ports."
+        "also uses + 200 + i for etcd's API and + 300 + i for a JSON-only port of it. Use 0 to choose free ports."
     ),
 )
 @click.option("--split-at", metavar="KEY", multiple=True, help="Start a shard at this key. May be repeated.")
@@ -276,8 +276,8 @@ def banner(endpoints: Sequence[str], data_dir: Path, certs: Path | None = None, 
     if serving := [node for node in nodes if node.etcd_ports]:
         scheme, ca = ("http", "") if certs is None else ("https", f" --cacert {shlex.quote(str(certs / 'ca.crt'))}")
         etcd_addresses = [
-            "etcd API (gRPC): " + ", ".join(f"{node.etcd_address}" for node in serving),
-            "etcd API (JSON): " + ", ".join(f"{scheme}://{node.etcd_http_address}" for node in serving),
+            "etcd API: " + ", ".join(f"{node.etcd_address}" for node in serving),
+            "etcd API (JSON only): " + ", ".join(f"{scheme}://{node.etcd_http_address}" for node in serving),
         ]
         etcd_commands = [f"  etcdctl --endpoints {scheme}://{serving[0].etcd_address}{ca} put greeting hello"]
     return "\n".join(
