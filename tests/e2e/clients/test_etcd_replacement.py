@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from contextlib import closing
+from http.client import HTTPConnection
 from pathlib import Path
 
 import grpc
@@ -30,15 +31,23 @@ def range_error(address: str) -> str:
     return caught.value.details()
 
 
+def metrics(address: str) -> list[str]:
+    with closing(HTTPConnection(address, timeout=TIMEOUT_S)) as connection:
+        connection.request("GET", "/metrics")
+        return connection.getresponse().read().decode().splitlines()
+
+
 def test_clients_avoid_a_pending_node_and_leave_a_removed_one(tmp_path: Path) -> None:
     lingering = environment() | {"OSTRAKA_PLACEMENT_REMOVED_LINGER_MS": "3600000"}
     with in_foreground([OSTRAKA, "dev", "--etcd", "--nodes=1", "--base-port=0"], tmp_path, lingering) as banner:
         output(OSTRAKA, "dev", f"--data-dir={tmp_path / 'data'}", "--add-node", "--pending")
         old, new = (node["etcd_address"] for node in json.loads((tmp_path / "data/cluster.json").read_text())["nodes"])
         wait_for("the pending node", lambda: "ostraka node" in range_error(new))
+        assert "etcd_server_has_leader 0.0" in metrics(new)
         assert RESEND in Etcdctl(new).run("put", "k", "rejected").stderr
         for _ in range(5):  # Each process chooses its first endpoint anew.
             Etcdctl(f"{new},{old}").words("put", "k", "v")
+        assert any(line.startswith("etcd_mvcc_db_total_size_in_bytes ") for line in metrics(old))
 
         with closing(Connection(old)) as connection:
             lease = connection.call("LeaseGrant", etcd.LeaseGrantRequest(TTL=3600)).ID
