@@ -60,6 +60,8 @@ class Echo:
         """The number of responses that `Repeat` has written."""
         self.held, self.cancelled = asyncio.Semaphore(0), asyncio.Semaphore(0)
         """Released when a handler begins to wait for `free`, and when it is cancelled there."""
+        self.held_contexts: list[object] = []
+        """Keeps the contexts of those handlers alive, as a reference cycle does until it is collected."""
         self.free = asyncio.Event()
         timers = dict.fromkeys(("ping_after_ms", "ping_timeout_ms", "handshake_timeout_ms"), NEVER_MS)
         own = native_policy(limits)._replace(**timers | policy)
@@ -70,6 +72,7 @@ class Echo:
         return request
 
     async def _hold(self, request: bytes, context: Any) -> bytes:
+        self.held_contexts.append(context)
         self.held.release()
         try:
             await self.free.wait()

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from ostraka_server.config import Limits
 from tests.api.grpc.echo import (
     CHAT,
     COLLECT,
@@ -158,6 +159,18 @@ async def test_a_reset_cancels_only_its_own_handler(path: str) -> None:
         echo.free.set()
         assert (await client.response(kept)).messages == [b"hold"]
         assert not client.responses[cancelled].body
+
+
+@both_engines
+@on_new_loop
+async def test_a_reset_stream_frees_its_place_before_its_context_is_collected() -> None:
+    async with echo_server(Limits(streams_per_connection_max=16)) as echo, connect(echo.address) as client:
+        for _ in range(40):
+            await client.send_body(stream := client.start(HOLD), message(b""))
+            await echo.held.acquire()
+            client.send(h2.reset(stream))
+            await echo.cancelled.acquire()
+            assert (await client.call(UNARY, b"hello")).messages == [b"hello"]
 
 
 @both_engines

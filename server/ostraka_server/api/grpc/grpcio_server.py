@@ -65,6 +65,8 @@ def _options(limits: Limits, policy: Policy, connections_max: int) -> dict[str, 
         "grpc.max_receive_message_length": policy.request_bytes_max,
         "grpc.max_send_message_length": -1,  # The services limit the size of their responses.
         "grpc.max_concurrent_streams": limits.streams_per_connection_max or _UNLIMITED,  # It cannot change later.
+        # Otherwise a stream that has ended counts toward that limit until the garbage collector frees its context.
+        "grpc.http.overload_protection": 0,
         "grpc.http2.bdp_probe": 0,
         "grpc.http2.lookahead_bytes": AHEAD_BYTES_MAX,
         "grpc.max_metadata_size": METADATA_BYTES_MAX,
