@@ -32,6 +32,7 @@ from bench.raw_clients import WATCHED_KEY, WATCHED_VALUE, Kind, RawClient
 from ostraka._devcluster.plan import ETCD_HTTP_PORTS, ETCD_PORTS, HTTP_PORTS
 from ostraka._devcluster.ports import HOST
 from ostraka.aio import Client
+from ostraka.transport.link import KEEPALIVE_INTERVAL_S, TICK_S
 
 STEP_S_MAX = 180.0
 BALANCING_S = 4.0
@@ -81,6 +82,15 @@ class Fleet:
         self.clients = await asyncio.wait_for(asyncio.gather(*(self._connect() for _ in range(count))), STEP_S_MAX)
         return perf_counter() - began
 
+    async def ping(self, seconds: float) -> None:
+        """Let each client ping as often as an idle SDK client does, evenly spread over time."""
+        rate = len(self.clients) / (KEEPALIVE_INTERVAL_S + TICK_S)
+        began, sent = perf_counter(), 0
+        while (elapsed := perf_counter() - began) < seconds:
+            for number in range(sent, sent := round(rate * elapsed)):
+                self.clients[number % len(self.clients)].ping()
+            await asyncio.sleep(0.001)
+
     def close(self) -> None:
         """Reset all connections."""
         for client in self.clients:
@@ -110,7 +120,7 @@ async def measure(case: Case, cluster: Cluster, count: int, idle_s: float) -> di
         elections, resident = _elections(endpoints, ca), _resident_kb(pid)
         await fleet.reconnect(count)
         used_s = cpu_s(pid)
-        await asyncio.sleep(idle_s)
+        await (fleet.ping(idle_s) if case.kind is raw_clients.SDK else asyncio.sleep(idle_s))
         figures = {"idle CPU %": 100 * (cpu_s(pid) - used_s) / idle_s, "kB": (_resident_kb(pid) - resident) / count}
         if case.kind not in (raw_clients.CONNECTION, raw_clients.SDK):
             began = perf_counter()

@@ -104,6 +104,10 @@ class RawClient(asyncio.Protocol):
             kind, flags, self._input = self._input[3], self._input[4], self._input[end:]
             self._on_frame(kind, flags, payload)
 
+    def ping(self) -> None:
+        """Send a keepalive ping."""
+        self._send(frame(frames.PING, 0, 0, bytes(8)))
+
     def close(self) -> None:
         """Reset the connection."""
         self._transport.abort()
