@@ -366,7 +366,8 @@ def why_not_connected(cause: Exception, tls: Tls | None) -> str | None:
             return plain if is_plain else f"the TLS handshake failed ({reason})"
     elif not isinstance(cause, EOFError | ConnectionResetError | BrokenPipeError):
         return None
-    return f"the node closed the connection, possibly because it {_suspected_demand(tls)}"  # The node sends no reason.
+    # The node sends no reason.
+    return f"the node closed the connection, possibly because it {_suspected_demand(tls)} or has too many connections"
 
 
 def _suspected_demand(tls: Tls | None) -> str:

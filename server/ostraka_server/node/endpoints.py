@@ -137,7 +137,8 @@ class MachinePorts:
             await server.start()
         log.info("listening", extra=fields(**{name: str(address) for name, address in bound.items()}))
         clients = min(config.limits.connections_allowed, self._files.quota.limit)
-        log.info("accepting clients", extra=fields(connections_max=clients, memory_bytes=config.limits.memory_bytes))
+        engine, memory = config.effective_rpc_engine, config.limits.memory_bytes
+        log.info("accepting clients", extra=fields(rpc_engine=engine, connections_max=clients, memory_bytes=memory))
 
     def serve(self, serving: Serving) -> None:
         metric_definitions.show_serving(self._metrics, serving)
