@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import closing
 from typing import Final, NamedTuple, Protocol, TypeVar
@@ -39,6 +40,10 @@ _REMEDIES: Final = {
     "unknown method": "upgrade etcd to 3.4 or later",
 }
 """The remedies for etcd's errors, by a part of their messages."""
+_OTHER_REMEDY: Final = "check that this is a client URL of etcd, and read its log"
+
+_SDK_OPTIONS: Final = re.compile(r" \(set `[^)]*\)")
+"""The transport's advice on TLS, which names the options for Ostraka instead of those for etcd."""
 
 _T = TypeVar("_T")
 
@@ -143,12 +148,12 @@ class Etcd:
             except TransportError as failed:
                 code, message = statuses.original_status(failed.error), statuses.original_message(failed.error)
             if code not in _TRANSIENT and not any(part in message for part in _TRANSIENT_MESSAGES):
-                remedy = next((text for part, text in _REMEDIES.items() if part in message), "check etcd's log")
+                remedy = next((text for part, text in _REMEDIES.items() if part in message), _OTHER_REMEDY)
                 is_too_large = code == Status.RESOURCE_EXHAUSTED
                 raise (ResponseTooLarge if is_too_large else SourceError)(
                     f"a request to etcd at {address} has failed ({message}): {remedy}"
                 )
-            problems[address], self._token = f"{address} ({message})", None
+            problems[address], self._token = f"{address} ({_SDK_OPTIONS.sub('', message)})", None
             self._address = self._addresses[(self._addresses.index(address) + 1) % len(self._addresses)]
             if not await retry.pause() and self._address in problems:
                 raise SourceUnavailable(

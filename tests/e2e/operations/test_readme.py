@@ -60,7 +60,7 @@ INSTALLS = "pip install"
 KILLS_A_NODE = "getting-started.md"
 """This page runs last, because other pages have commands that need every node."""
 README = ROOT / "README.md"
-ETCD_GUIDE = ROOT / "docs" / "etcd.md"
+ETCD_GUIDES = sorted((ROOT / "docs").glob("etcd*.md"))
 NEEDS_PYTEST = "import pytest"
 """A block that contains this text is a test module of a user. tests/testing/test_plugin.py runs it with pytest."""
 _BLOCK = re.compile(r"^(<!-- setup -->\n)?```(\w*)\n(.*?)^```$", flags=re.DOTALL | re.MULTILINE)
@@ -131,7 +131,9 @@ def _examples_of(page: Path) -> list[Example]:
 
 def _pages() -> list[Path]:
     """Return the pages that have examples for the cluster of `make run`, in the order in which they must run."""
-    guides = sorted({*(ROOT / "docs").glob("*.md")} - {ETCD_GUIDE}, key=lambda page: (page.name == KILLS_A_NODE, page))
+    guides = sorted(
+        {*(ROOT / "docs").glob("*.md")} - {*ETCD_GUIDES}, key=lambda page: (page.name == KILLS_A_NODE, page)
+    )
     return [page for page in (README, ROOT / "client" / "README.md", *guides) if _examples_of(page)]
 
 
@@ -163,8 +165,10 @@ class TestWithMakeRun:
 
 @pytest.mark.e2e
 @pytest.mark.long
-def test_every_block_of_the_etcd_guide_runs_as_written(checkout: Path) -> None:
-    start, *others = examples(ETCD_GUIDE.read_text())
+@pytest.mark.parametrize("guide", ETCD_GUIDES, ids=name)
+def test_every_block_of_an_etcd_guide_runs_as_written(guide: Path, checkout: Path) -> None:
+    start, *others = examples(guide.read_text())
+    shutil.rmtree(checkout / "data", ignore_errors=True)
     with (
         private_network() as within,
         in_foreground([*within, *shlex.split(start.code)], checkout, _activated(checkout)),

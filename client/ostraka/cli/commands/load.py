@@ -112,7 +112,7 @@ def load(session: Session, file: BinaryIO, at: datetime | None, cut: int | None,
               (or value_base64).
       etcd    The output of `etcdctl get --prefix "" -w json`. Leases are ignored.
               The keys do not get the prefix of the etcd API; to load keys for
-              etcd's clients, follow docs/etcd.md.
+              etcd's clients, use `ostraka etcd import`.
       consul  The output of `consul kv export`. Flags are ignored.
 
     A backup is always detected automatically, and is verified before anything is written. Its keys get new revisions,

@@ -1,0 +1,60 @@
+"""The options, output and exit codes of `etcd import`. The simulator tests the import itself."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from ostraka._client import base
+from ostraka._migration import connection, importer
+from ostraka.clock import BootClock
+from tests.cli.fakes import Runner
+
+
+@pytest.fixture
+def import_etcd(monkeypatch: pytest.MonkeyPatch) -> AsyncMock:
+    monkeypatch.setattr(base, "core_of", lambda client: SimpleNamespace(clock=BootClock()))
+    monkeypatch.setattr(connection, "Etcd", Mock())
+    monkeypatch.setattr(importer, "import_etcd", mock := AsyncMock(return_value=importer.Imported(2, 1, 7, 1_000_007)))
+    return mock
+
+
+def test_endpoints_and_credentials(ostraka: Runner, import_etcd: AsyncMock, tmp_path: Path) -> None:
+    (file := tmp_path / "password").write_text(" secret \n")
+    outcome = ostraka("etcd", "import", "http://a,b:1", "--etcd-user=root", f"--etcd-password-file={file}", "--json")
+    assert json.loads(outcome.out) == {"keys": 2, "leases": 1, "source_revision": 7, "revision": 1_000_007}
+    assert connection.Etcd.call_args.args[1:3] == (["a:2379", "b:1"], ("root", " secret "))
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    ["", "a --abandon", "a --etcd-user=root", "a --etcd-cert=x", "a --etcd-ca=missing", "http://a --etcd-ca=x"],
+)
+def test_usage_errors(ostraka: Runner, import_etcd: AsyncMock, arguments: str) -> None:
+    assert ostraka("etcd", "import", *arguments.split()).code == 2
+    import_etcd.assert_not_called()
+
+
+@pytest.mark.parametrize(
+    ("error", "code", "advice"),
+    [
+        (connection.SourceUnavailable, 3, b"No data was changed"),
+        (connection.SourceError, 4, b"No data was changed"),
+        (importer.ImportRejected, 4, b"No data was changed"),
+        (importer.ImportIncomplete, 5, b"--abandon"),
+    ],
+)
+def test_exit_codes(ostraka: Runner, import_etcd: AsyncMock, error: type[Exception], code: int, advice: bytes) -> None:
+    import_etcd.side_effect = error("the cause")
+    outcome = ostraka("etcd", "import", "a")
+    assert (outcome.code, outcome.out) == (code, b"") and b"the cause" in outcome.err and advice in outcome.err
+
+
+@pytest.mark.parametrize("abandoned", [False, True])
+def test_abandoning(ostraka: Runner, monkeypatch: pytest.MonkeyPatch, abandoned: bool) -> None:
+    monkeypatch.setattr(importer, "abandon_import", AsyncMock(return_value=abandoned))
+    assert json.loads(ostraka("etcd", "import", "--abandon", "--json").out) == {"abandoned": abandoned}
