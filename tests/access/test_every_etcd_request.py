@@ -69,6 +69,7 @@ PROBES = [
     probe("Maintenance/Alarm", etcd.AlarmRequest(action="ACTIVATE", alarm="NOSPACE"), ADMIN),
     probe("Maintenance/Alarm", etcd.AlarmRequest(action="DEACTIVATE", alarm="NOSPACE"), ADMIN),
     probe("Maintenance/Defragment", etcd.Empty(), ADMIN),
+    probe("Maintenance/Snapshot", etcd.Empty(), ADMIN),
     probe("Maintenance/Hash", etcd.Empty(), ADMIN),
     probe("Maintenance/HashKV", etcd.HashKVRequest(), ADMIN),
     probe("Maintenance/MoveLeader", etcd.MoveLeaderRequest(targetID=1), ADMIN),

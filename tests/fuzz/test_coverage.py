@@ -26,6 +26,9 @@ LOADING = {"json.load", "json.loads", "tomllib.load", "tomllib.loads", "pickle.l
 
 OWN_BYTES = {
     "ostraka._calls.failover:_is_long_poll",
+    "ostraka.transport.relay:Relay.unary",
+    "ostraka.transport.relay:_Stream.send",
+    "ostraka.transport.relay:_read",
     "access.editor:PolicyEditor._refresh",
     "access.source:PolicySource.load",
     "api.etcd.large.parts:Parted.elements",
@@ -37,10 +40,11 @@ OWN_BYTES = {
     "disk.store.layout:read_ledger",
     "disk.store.versions:resolved",
     "calls.lease_responses:_fill_owner",
+    "machine.mvcc.write_order:_index_finder",
     "status.locks:contended_locks",
     "status.node_load:OrcaLoad.report",
 }
-"""Functions that read bytes which the same process wrote, or whose CRC they have checked."""
+"""Functions that read bytes which the same process or its child wrote, or whose CRC they have checked."""
 
 
 def _sites(tree: ast.AST, scope: str = "") -> Iterator[str]:

@@ -20,6 +20,15 @@ MAGIC: Final = b"SQLite format 3\0"
 LOCK_WAIT_S: Final = 1.0
 """The time for which one statement waits for a lock. SQLite cannot be interrupted while it waits."""
 
+ETCD_MAGIC: Final = struct.pack("<QHHII", 0, 4, 0, 0, 0xED0CDAED)
+"""The first bytes of etcd's database, which are the header of a meta page and the magic number of bbolt."""
+
+ETCD_SNAPSHOT: Final = (
+    "a snapshot from etcd, which Ostraka cannot read; restore it with `etcdutl snapshot restore`, start etcd on the "
+    "result, and copy its keys with `ostraka etcd import ENDPOINT`"
+)
+"""Describes such a file, and names the remedy."""
+
 _DECOMPRESSORS: Final = {
     b"\x1f\x8b": "gzip",
     b"\x28\xb5\x2f\xfd": "zstd",
@@ -131,6 +140,8 @@ def not_a_backup(name: str, head: bytes) -> BackupFileError:
         if len(head) < 100 or int.from_bytes(head[68:72]) == schema.APPLICATION_ID:
             return BackupDamaged.because(name, "its header is truncated or corrupted")
         return NotABackup(f"{name} is a SQLite database, but not a backup; use a file from `ostraka backup create`")
+    if head.startswith(ETCD_MAGIC):
+        return NotABackup(f"{name} is {ETCD_SNAPSHOT}")
     for magic, program in _DECOMPRESSORS.items():
         if head.startswith(magic):
             return NotABackup(f"{name} is compressed; decompress it first with `{program} -d`")

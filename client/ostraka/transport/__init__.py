@@ -8,6 +8,7 @@
 - `ostraka.transport.connection` multiplexes many concurrent calls over one stream to each node.
 - `ostraka.transport.identity` is a wrapper that rejects the nodes of other clusters.
 - `ostraka.transport.credentials` is a wrapper that sends an access token.
+- `ostraka.transport.relay` is the transport of a child process of a node.
 - `ostraka.transport.frames_pb2` defines the stream's messages, with their commands and replies left as bytes.
 
 Addresses have the form `host:port`, and are resolved again for each connection. Frames and requests are serialized

@@ -56,8 +56,8 @@ _SERVICES: Mapping[str, Mapping[Audience, str]] = {
     "v3electionpb.Election": {Audience.PER_COMMAND: "Campaign Proclaim Leader Observe Resign"},
     "etcdserverpb.Cluster": {Audience.USERS: "MemberList MemberAdd MemberRemove MemberUpdate MemberPromote"},
     "etcdserverpb.Maintenance": {
-        Audience.USERS: "Status Alarm Snapshot Downgrade",
-        Audience.ADMINS: "Defragment Hash HashKV MoveLeader",
+        Audience.USERS: "Status Alarm Downgrade",
+        Audience.ADMINS: "Defragment Hash HashKV MoveLeader Snapshot",
     },
     "etcdserverpb.Auth": {
         Audience.ANYONE: "Authenticate",

@@ -68,6 +68,7 @@ class EtcdPorts:
     async def open(self) -> dict[str, Address]:
         """Start listening, and return the bound address of each port by its name. Raises PortTaken."""
         config, bound = self._node.config, dict[str, Address]()
+        await self.api.snapshots.open()
         if config.listen_etcd is not None:
             guest = self._new_guest() if _shares_port(config) else None
             self.grpc = etcd_server(
@@ -95,6 +96,7 @@ class EtcdPorts:
             await self.grpc.stop(grace=STOP_GRACE_S)
         for server in self._http:
             await server.close(STOP_GRACE_S)
+        await self.api.snapshots.close()
 
     def _new_guest(self) -> SharedHttpServer:
         """Return the HTTP server for `listen_etcd`."""

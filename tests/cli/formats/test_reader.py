@@ -181,6 +181,7 @@ def test_csv_variants_from_spreadsheets_are_read(changed: str, warnings: list[st
         (b'{"header":{},"kvs":[{"key":"?"}]}', "line 1: 'key': '?' is not base64"),
         (b'[{"key":"a","flags":0,"value":"?"}]', "line 1: 'value': '?' is not base64"),
         (b"\x1f\x8b\x08\x00", "line 1: the file is compressed; use: zcat FILE | ostraka load"),
+        (bytes(8) + b"\4" + bytes(7) + b"\xed\xda\x0c\xed", "line 1: the file is a snapshot from etcd"),
         (b"PK\x03\x04", "line 1: the file is a spreadsheet or an archive"),
         ("{}".encode("utf-16") + b"x", "line 1: "),
     ],

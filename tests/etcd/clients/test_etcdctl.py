@@ -7,7 +7,6 @@ import signal
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -131,9 +130,8 @@ def test_hashkv_agrees_between_nodes_and_follows_the_data(etcdctl: Etcdctl) -> N
     assert before != after
 
 
-def test_unsupported_commands_name_their_alternative(etcdctl: Etcdctl, tmp_path: Path) -> None:
+def test_unsupported_commands_name_their_alternative(etcdctl: Etcdctl) -> None:
     for command, alternative in (
-        (("snapshot", "save", str(tmp_path / "snapshot")), "ostraka backup"),
         (("member", "remove", "1"), "ostraka node"),
         (("user", "add", "name:password"), "ostraka user"),
         (("role", "list"), "ostraka role"),

@@ -20,6 +20,7 @@ RENAMED = {
     "LeaseLeasesRequest": "Empty",
     "StatusRequest": "Empty",
     "HashRequest": "Empty",
+    "SnapshotRequest": "Empty",
     "DefragmentRequest": "Empty",
     "DefragmentResponse": "HeaderResponse",
     "MoveLeaderResponse": "HeaderResponse",

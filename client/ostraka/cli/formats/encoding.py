@@ -8,6 +8,7 @@ import select
 from collections.abc import Callable
 from typing import BinaryIO, TextIO
 
+from ostraka.backup.database import ETCD_MAGIC, ETCD_SNAPSHOT
 from ostraka.cli.formats.records import BadFile
 
 READ_BYTES = 1 << 16
@@ -28,6 +29,7 @@ _BINARY_FORMATS = {
     b"\x04\x22\x4d\x18": "compressed; use: lz4cat FILE | ostraka load",
     b"BZh": "compressed; use: bzcat FILE | ostraka load",
     b"PK\x03\x04": "a spreadsheet or an archive: export the spreadsheet as CSV in UTF-8, or unpack the archive",
+    ETCD_MAGIC: ETCD_SNAPSHOT,
 }
 
 

@@ -17,6 +17,7 @@ from ostraka_server.api.etcd.keyspace import Keyspace
 from ostraka_server.api.etcd.maintenance import MaintenanceService
 from ostraka_server.api.etcd.members import Members
 from ostraka_server.api.etcd.methods import Method, method_table
+from ostraka_server.api.etcd.snapshots import SnapshotService
 from ostraka_server.config import Config
 from ostraka_server.membership.notices import NoticeBoard
 from ostraka_server.status.node_status import NodeStatus
@@ -53,11 +54,14 @@ class EtcdApi:
         self.keyspace = keyspace
         self.members = Members(keyspace, status, board, has_tls=config.tls.cert is not None)
         self.alarms = AlarmService(keyspace, self.members, status, board, admin)
+        self.snapshots = SnapshotService(keyspace, status, admin, config.data_dir)
         maintenance = MaintenanceService(keyspace, self.members, self.alarms, status, admin)
         auth = AuthService(guard, self.members)
         self.methods = [
             replace(method, run=self.alarms.needing_space(method.run)) if method.path in _STORE_DATA else method
-            for method in method_table(keyspace, config.etcd, self.members, maintenance, self.alarms, auth)
+            for method in method_table(
+                keyspace, config.etcd, self.members, maintenance, self.snapshots, self.alarms, auth
+            )
         ]
 
     def check_enabled(self, method: Method) -> None:

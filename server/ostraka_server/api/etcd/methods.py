@@ -23,6 +23,7 @@ from ostraka_server.api.etcd.leases import LeaseService
 from ostraka_server.api.etcd.locks import LockService
 from ostraka_server.api.etcd.maintenance import MaintenanceService
 from ostraka_server.api.etcd.members import Members
+from ostraka_server.api.etcd.snapshots import SnapshotService
 from ostraka_server.api.etcd.waiters import Waiters
 from ostraka_server.api.etcd.watch import WatchService
 from ostraka_server.config import Etcd
@@ -59,6 +60,7 @@ def method_table(
     settings: Etcd,
     members: Members,
     maintenance: MaintenanceService,
+    snapshots: SnapshotService,
     alarms: AlarmService,
     auth: AuthService,
 ) -> list[Method]:
@@ -95,6 +97,7 @@ def method_table(
         _row("Maintenance/Status", "maintenance/status", etcd.Empty, maintenance.status),
         _row("Maintenance/Alarm", "maintenance/alarm", etcd.AlarmRequest, alarms.alarm),
         _row("Maintenance/Defragment", "maintenance/defragment", etcd.Empty, maintenance.defragment),
+        _row("Maintenance/Snapshot", "maintenance/snapshot", etcd.Empty, snapshots.snapshot),
         _row("Maintenance/Hash", "maintenance/hash", etcd.Empty, maintenance.hash),
         _row("Maintenance/HashKV", "maintenance/hashkv", etcd.HashKVRequest, maintenance.hash_kv),
         _row(
@@ -112,7 +115,6 @@ _ALTERNATIVES: Final[Mapping[str, tuple[str, str]]] = {
     "Cluster/MemberRemove": ("cluster/member/remove", "run `ostraka node remove`"),
     "Cluster/MemberUpdate": ("cluster/member/update", "restart the node with `ostraka serve --advertise-replica`"),
     "Cluster/MemberPromote": ("cluster/member/promote", "run `ostraka node add`, which also promotes the node"),
-    "Maintenance/Snapshot": ("maintenance/snapshot", "run `ostraka backup create`"),
     "Maintenance/Downgrade": ("maintenance/downgrade", "see `ostraka upgrade --help`"),
     "Auth/AuthEnable": ("auth/enable", "run `ostraka access on`"),
     "Auth/AuthDisable": ("auth/disable", "run `ostraka access off`"),

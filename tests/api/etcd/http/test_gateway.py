@@ -38,8 +38,8 @@ async def test_one_connection_serves_every_prefix_and_the_pages(clock: VirtualCl
     assert (await client.get("/v2/keys")).status == 404
     wrong = await client.get("/v3/kv/put")
     assert (wrong.status, wrong.headers["allow"]) == (405, "POST")
-    unsupported = await client.post("/v3/maintenance/snapshot")
-    assert unsupported.status == 501 and "ostraka backup" in unsupported.json["error"]
+    unsupported = await client.post("/v3/cluster/member/remove")
+    assert unsupported.status == 501 and "ostraka node" in unsupported.json["error"]
     assert not client.closed.is_set()
 
 

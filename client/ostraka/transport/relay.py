@@ -1,0 +1,132 @@
+"""Carries the calls of a node's child process over a socket pair. The node executes them, whatever their address is.
+
+The child therefore needs no credentials and no route to the other nodes. Each message is a header, a name and a body.
+The name of a request is the path of an RPC, or `EXCHANGE` for one command. A response has the id of its request.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import closing, suppress
+from itertools import count
+from socket import socket
+from struct import Struct
+from typing import Final
+
+from ostraka._shared.background import Background
+from ostraka.clock import Clock, time_limit
+from ostraka.errors import Status, to_wire
+from ostraka.transport import EXCHANGE, Stream, TransportError
+from ostraka.transport.frames_pb2 import Call, ExchangeRequest, ExchangeResponse
+from ostraka.v1.exchange_pb2 import Error, Reply
+
+OUTPUT: Final = "output"
+"""The name of a request with a part of the child's output. Its body starts with the number of bytes that remain."""
+REMAINING_BYTES: Final = 8
+"""The size of that number."""
+
+Handler = Callable[[str, bytes, float], Awaitable[bytes]]
+"""Takes the name, the body and the timeout of a request, and returns the response. It may raise TransportError."""
+
+_HEADER: Final = Struct("<QdHI")
+"""The id, the timeout in seconds, and the sizes of the name and of the body."""
+_FAILED: Final = "error"
+"""The name of a response whose body is an `Error`."""
+
+
+async def serve(connection: socket, handle: Handler) -> None:
+    """Execute the requests of a child process concurrently, until it closes its socket."""
+
+    async def respond(number: int, timeout_s: float, name: str, body: bytes) -> None:
+        try:
+            _write(writer, number, 0.0, "", await handle(name, body, timeout_s))
+        except TransportError as failed:
+            _write(writer, number, 0.0, _FAILED, failed.error.SerializeToString())
+
+    reader, writer = await asyncio.open_connection(sock=connection)
+    with closing(writer):
+        background = Background()
+        try:
+            async for request in _read(reader):
+                background.start(respond(*request))
+        finally:
+            await background.cancel()
+
+
+class Relay:
+    """The child's `Transport`. It works while `run` is running."""
+
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, clock: Clock) -> None:
+        self._reader = reader
+        self._writer = writer
+        self._clock = clock
+        self._ids = count(1)
+        self._waiting: dict[int, asyncio.Future[tuple[str, bytes]]] = {}
+
+    async def run(self) -> None:
+        """Receive the responses, until the node closes its socket."""
+        async for number, _, name, body in _read(self._reader):
+            if (response := self._waiting.get(number)) is not None and not response.done():
+                response.set_result((name, body))
+
+    async def open(self, address: str) -> Stream:
+        return _Stream(self)
+
+    async def unary(self, address: str, method: str, request: bytes, timeout: float) -> bytes:
+        number = next(self._ids)
+        response = self._waiting[number] = asyncio.Future[tuple[str, bytes]]()
+        _write(self._writer, number, timeout, method, request)
+        try:
+            async with time_limit(self._clock, timeout):
+                name, body = await response
+        except TimeoutError:
+            raise TransportError(to_wire(Status.DEADLINE_EXCEEDED, "no response in time")) from None
+        finally:
+            del self._waiting[number]
+        if name == _FAILED:
+            raise TransportError(Error.FromString(body))
+        return body
+
+    async def close(self) -> None:
+        self._writer.close()
+
+
+class _Stream:
+    """Sends each command as a request of its own. One that the client withdraws runs until its timeout."""
+
+    def __init__(self, relay: Relay) -> None:
+        self._relay = relay
+        self._background = Background()
+        self._frames: asyncio.Queue[bytes] = asyncio.Queue()
+
+    async def send(self, frame: bytes) -> None:
+        for call in ExchangeRequest.FromString(frame).calls:
+            self._background.start(self._execute(call))
+
+    async def receive(self) -> bytes:
+        return await self._frames.get()
+
+    def close(self) -> None:
+        """Do nothing, because each command in flight has a timeout."""
+
+    async def _execute(self, call: Call) -> None:
+        try:
+            reply = await self._relay.unary("", EXCHANGE, call.command, call.timeout_ms / 1000)
+        except TransportError as failed:
+            reply = Reply(error=failed.error).SerializeToString()
+        reply += Reply(id=call.id).SerializeToString()  # Parsing two concatenated messages merges them.
+        self._frames.put_nowait(ExchangeResponse(replies=[reply]).SerializeToString())
+
+
+def _write(writer: asyncio.StreamWriter, number: int, timeout_s: float, name: str, body: bytes) -> None:
+    if not writer.is_closing():
+        writer.write(_HEADER.pack(number, timeout_s, len(name), len(body)) + name.encode() + body)
+
+
+async def _read(reader: asyncio.StreamReader) -> AsyncIterator[tuple[int, float, str, bytes]]:
+    with suppress(asyncio.IncompleteReadError, ConnectionError):
+        while True:
+            number, timeout_s, name_bytes, body_bytes = _HEADER.unpack(await reader.readexactly(_HEADER.size))
+            name = await reader.readexactly(name_bytes)
+            yield number, timeout_s, name.decode(), await reader.readexactly(body_bytes)

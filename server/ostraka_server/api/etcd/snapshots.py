@@ -1,0 +1,150 @@
+"""etcd's Snapshot method. A child process creates an ordinary backup, and this node relays its requests and its output.
+
+DESIGN.md has the invariants.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import shutil
+import sys
+from collections.abc import AsyncGenerator
+from functools import partial
+from pathlib import Path
+from socket import socket, socketpair
+from subprocess import DEVNULL, PIPE, Popen
+from typing import Final
+
+from ostraka._shared.background import Background, shielded
+from ostraka.errors import Status
+from ostraka.transport import EXCHANGE, relay
+from ostraka.v1.backup_pb2 import HoldRequest
+from ostraka_server.admin.dispatcher import Dispatcher
+from ostraka_server.api.etcd.errors import EtcdError, from_reply
+from ostraka_server.api.etcd.keyspace import Keyspace, Rpc
+from ostraka_server.calls.call import NODE, await_reply, current_caller
+from ostraka_server.commands.table import HOLD
+from ostraka_server.gateway.unary import timeout_ms
+from ostraka_server.logging_setup import fields
+from ostraka_server.status.node_status import NodeStatus
+from ostraka_server.wire import etcd_pb2 as etcd
+
+DIRECTORY: Final = "backup.tmp"
+"""The directory in the data directory that has the backup until it has been sent."""
+
+COMMAND: Final = (sys.executable, "-P", "-m", "ostraka.backup.streaming")
+
+MARGIN_BYTES: Final = 64 << 20
+"""A backup fails this far above the disk reserve, so that it never makes the node reject writes."""
+
+STOP_S: Final = 5.0
+"""The time that the child process has for releasing its hold, before it is killed."""
+
+_Output = asyncio.Queue[tuple[bytes, asyncio.Event] | EtcdError | None]
+"""The parts of a backup, each with the event that requests the next one, and then an error or None."""
+
+log = logging.getLogger("ostraka.etcd")
+
+
+class SnapshotService:
+    """Implements `etcdserverpb.Maintenance/Snapshot`, between `open` and `close`."""
+
+    def __init__(self, keyspace: Keyspace, status: NodeStatus, admin: Dispatcher, data_dir: Path) -> None:
+        self._keyspace = keyspace
+        self._status = status
+        self._admin = admin
+        self._directory = data_dir / DIRECTORY
+        self._is_open = False
+        self._turn = asyncio.Lock()
+        self._background = Background()
+
+    async def open(self) -> None:
+        """Remove the files that a crash has left behind."""
+        await asyncio.to_thread(shutil.rmtree, self._directory, ignore_errors=True)
+        self._is_open = True
+
+    async def close(self) -> None:
+        """End the child process, if there is one."""
+        self._is_open = False
+        await self._background.cancel()
+
+    async def snapshot(self, request: etcd.Empty, rpc: Rpc) -> AsyncGenerator[etcd.SnapshotResponse]:
+        """Stream a backup of the whole cluster, and then its SHA-256 hash."""
+        caller, output = current_caller(), _Output()
+        saving = self._background.start(self._save(output))
+        try:
+            while isinstance(item := await output.get(), tuple):
+                if (rejection := caller.recheck(HOLD, HoldRequest())) is not None:  # Only admins may place holds.
+                    raise from_reply(rejection)
+                (body, sent), start = item, relay.REMAINING_BYTES
+                yield etcd.SnapshotResponse(remaining_bytes=int.from_bytes(body[:start]), blob=body[start:])
+                sent.set()
+            if item is not None:
+                raise item
+        finally:
+            saving.cancel()
+
+    async def _save(self, output: _Output) -> None:
+        outcome: EtcdError | None = EtcdError(Status.UNAVAILABLE, "the node is starting or stopping: try again")
+        try:
+            async with self._turn:
+                if self._is_open and (serving := self._status.serving()) is not None:
+                    outcome = await self._run_process(output, serving.replicas.reserve.needed_bytes + MARGIN_BYTES)
+        except OSError as error:
+            outcome = _failure(f"its process could not be started ({error}); run `ostraka backup create`")
+        finally:
+            output.put_nowait(outcome)
+
+    async def _run_process(self, output: _Output, free_bytes_min: int) -> EtcdError | None:
+        """Run the child process. Even after a cancellation, this returns only when it and its files are gone."""
+        clock, (process, connection) = self._keyspace.clock, self._start_process(free_bytes_min)
+        relaying = asyncio.create_task(relay.serve(connection, partial(self._execute, output)))
+        ended = asyncio.get_running_loop().run_in_executor(None, self._clean_up_after, process)
+        try:
+            errors = await shielded(ended)
+        finally:
+            process.terminate()
+            deadline = clock.call_at(clock.now() + STOP_S, process.kill)
+            try:
+                await shielded(ended)
+            finally:
+                deadline.cancel()
+                process.kill()
+                relaying.cancel()
+        if not process.returncode:
+            return None
+        log.warning("a snapshot for etcd's API has failed", extra=fields(exit_status=process.returncode, why=errors))
+        return _failure(
+            errors.rpartition("\n")[2] or f"its process has ended with status {process.returncode}; try again"
+        )
+
+    def _start_process(self, free_bytes_min: int) -> tuple[Popen[bytes], socket]:
+        """Return the child process and its socket. Unlike uvloop, Popen does not copy the node's page tables."""
+        directory, (ours, theirs) = str(self._directory), socketpair()
+        command, variables = (*COMMAND, directory, str(free_bytes_min)), os.environ | {"SQLITE_TMPDIR": directory}
+        with ours, theirs:
+            return Popen(command, stdin=theirs.fileno(), stdout=DEVNULL, stderr=PIPE, env=variables), ours.dup()
+
+    def _clean_up_after(self, process: Popen[bytes]) -> str:
+        """Wait for the process, remove its files, and return its standard error."""
+        errors = process.communicate()[1]
+        shutil.rmtree(self._directory, ignore_errors=True)
+        return errors.decode(errors="replace").strip()
+
+    async def _execute(self, output: _Output, name: str, body: bytes, timeout_s: float) -> bytes:
+        """Execute a request of the child process. It runs as the node, so the hold can be released after any denial."""
+        if name == EXCHANGE:
+            submit = partial(self._keyspace.gateway.submit, body, timeout_ms(timeout_s), caller=NODE)
+            return (await await_reply(submit)).SerializeToString()
+        if name != relay.OUTPUT:
+            return await self._admin.serve_peer(name, body, timeout_s)
+        output.put_nowait((body, sent := asyncio.Event()))
+        await sent.wait()
+        return b""
+
+
+def _failure(why: str) -> EtcdError:
+    """Return the error of a failed backup. etcdctl would retry UNAVAILABLE forever, and a backup job must end."""
+    return EtcdError(Status.ABORTED, f"the snapshot has failed: {why}")
