@@ -28,11 +28,7 @@ def etcd_api(node: Node) -> EtcdApi:
     # Only `limits.request_bytes_max` guarantees that a request fits into the proposal window and a log segment.
     request_bytes_max = min(config.etcd.request_bytes_max, config.limits.request_bytes_max)
     limits = EtcdLimits(
-        config.limits.txn_operations_max,
-        request_bytes_max,
-        config.etcd.response_bytes_max,
-        config.limits.memory_bytes,
-        config.limits.watches_max,
+        config.limits.txn_operations_max, request_bytes_max, config.etcd.response_bytes_max, config.limits.memory_bytes
     )
     keyspace = Keyspace(
         node.gateway,

@@ -17,6 +17,7 @@ from ostraka.v1.watch_pb2 import Event
 from ostraka_server.api.etcd import runs, watch
 from ostraka_server.api.etcd.keyspace import Rpc
 from ostraka_server.api.etcd.large import ranges
+from ostraka_server.api.etcd.large.parts import whole
 from ostraka_server.api.v1 import watch_service
 from ostraka_server.config import Limits
 from ostraka_server.coordination import ranges as cross_shard
@@ -98,14 +99,40 @@ async def test_a_large_revision_is_translated_page_by_page(
 
     stream = watch.WatchService(services.keyspace, 600).watch(requests(), Rpc())
     assert (await anext(stream)).created
-    responses = [await anext(stream)]
+    responses = [whole(await anext(stream))]
     while responses[-1].fragment:
-        responses.append(await anext(stream))
+        responses.append(whole(await anext(stream)))
     await stream.aclose()
     assert [event.kv.key for each in responses for event in each.events] == KEYS
     assert {(each.watch_id, each.header.revision) for each in responses} == {(5, revision)}
     assert (len(responses) > 1) == fragment and work.most <= 10
     assert not fragment or all(sum(event.ByteSize() for event in each.events) <= 500 for each in responses)
+
+
+@virtual_time
+async def test_the_watches_of_a_stream_are_restarted_and_ended_in_steps(
+    clock: VirtualClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(watch, "WATCHES_PER_ITERATION", 10)
+    services, restarted, ended, others = filled(clock, 2100), Work(), Work(), asyncio.all_tasks()
+    monkeypatch.setattr(watch._Stream, "_hurry", restarted.counting(watch._Stream._hurry, lambda *_: 1))
+
+    async def requests() -> AsyncIterator[etcd.WatchRequest]:
+        for key in KEYS[:50]:
+            yield etcd.WatchRequest(create_request={"key": key})
+        await clock.sleep(1)
+        await services.put(b"other")
+        yield etcd.WatchRequest(progress_request={})
+
+    stream = watch.WatchService(services.keyspace, 600).watch(requests(), Rpc())
+    assert [whole(await anext(stream)).watch_id for _ in range(51)] == [*range(50), watch.NO_WATCH]
+    await clock.sleep(1)
+    tasks = asyncio.all_tasks() - others
+    for task in tasks:
+        task.add_done_callback(ended.counting(bool, lambda _: 1))
+    await stream.aclose()
+    await asyncio.wait(tasks)
+    assert restarted.most == 10 and 10 <= ended.most <= 10 + 2
 
 
 @virtual_time

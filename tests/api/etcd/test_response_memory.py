@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
+from math import inf
 from typing import Any
 
 import pytest
 
+from ostraka.clock import next_turn
 from ostraka.errors import Status
 from ostraka_server.api.etcd.errors import Known
 from ostraka_server.api.etcd.keyspace import Keyspace, Rpc
 from ostraka_server.api.etcd.large import memory
 from ostraka_server.api.etcd.large.parts import Parted, whole
+from ostraka_server.api.etcd.watch import WatchService
 from ostraka_server.wire import etcd_pb2 as etcd
 from tests.api.etcd.lone_services import ALL, Services, error_of
 from tests.api.etcd.test_large_writes import TOO_LARGE
@@ -91,6 +94,56 @@ async def test_a_cancelled_read_returns_its_memory(clock: VirtualClock, pages: i
     after_each_command(services, lambda: next(left, None) is None and task.cancel())
     await asyncio.wait([task])
     assert task.cancelled() and is_unused(services.keyspace)
+
+
+@pytest.mark.parametrize("end", ["read", "close"])
+@pytest.mark.parametrize("fragment", [False, True])
+@virtual_time
+async def test_a_huge_revision_waits_for_memory_and_keeps_it_until_it_is_sent(
+    clock: VirtualClock, fragment: bool, end: str
+) -> None:
+    services = await filled(clock, memory_bytes=8 * RESPONSE_BYTES)
+    reads, huge = Reads(services), services.keyspace.memory.huge
+    rows = whole(await reads.start()).kvs
+    revision = (await services.delete(**ALL)).header.revision
+
+    async def requests() -> AsyncIterator[etcd.WatchRequest]:
+        options = {"start_revision": revision, "prev_kv": True, "fragment": fragment}
+        yield etcd.WatchRequest(create_request={**ALL, **options})
+
+    stream = WatchService(services.keyspace, 600).watch(requests(), Rpc())
+    assert whole(await anext(stream)).created
+    receiving = asyncio.ensure_future(anext(stream))
+    await clock.sleep(100)
+    assert not receiving.done() and huge.waiting
+    reads.unsent.pop()()
+    assert [event.prev_kv for event in whole(await receiving).events] == list(rows)
+    assert not is_unused(services.keyspace)
+    ending = asyncio.ensure_future(anext(stream) if end == "read" else stream.aclose())
+    await clock.sleep(1)
+    assert is_unused(services.keyspace)
+    ending.cancel()
+
+
+@virtual_time
+async def test_parts_are_freed_in_steps(clock: VirtualClock, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(memory, "FREED_PER_ITERATION", 2)
+    room, freed = memory.Reservation(memory.ResponseMemory(1000, 0, clock), 1, ""), list[int]()
+
+    class Part(bytes):
+        def __del__(self) -> None:
+            freed.append(id(self))
+
+    async def fill() -> None:
+        for _ in range(6):
+            room.add(Part(b"part"))
+
+    await room.build(fill, inf)
+    room.release()
+    for count in 2, 4, 6:
+        assert len(freed) == count
+        await next_turn()
+    assert [max(freed[:2]), min(freed[-2:])] == [max(freed), min(freed)]
 
 
 @virtual_time

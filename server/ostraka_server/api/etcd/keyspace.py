@@ -57,7 +57,6 @@ class EtcdLimits(NamedTuple):
     request_bytes_max: int = 3 << 19
     response_bytes_max: int = 1 << 30
     memory_bytes: int = 0
-    watches_max: int = 50_000
 
 
 def member_id(node: str) -> int:

@@ -6,24 +6,27 @@ DESIGN.md has the invariants.
 from __future__ import annotations
 
 import asyncio
-import heapq
 from collections import deque
-from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Iterable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
+from itertools import repeat
 from math import inf
 from operator import itemgetter
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 from ostraka._shared.background import forget_cancellation
-from ostraka.clock import Timer
+from ostraka.clock import Timer, next_turn
 from ostraka.errors import Status
 from ostraka.v1.common_pb2 import COMPACTED
 from ostraka.v1.watch_pb2 import ChangesRequest, ChangesResponse, Event
 from ostraka_server.api.etcd.changes import LEADERLESS_S, ChangeReader, outage_error
 from ostraka_server.api.etcd.errors import EtcdError, Known, WatchRejection, cancel_reason, from_reply
 from ostraka_server.api.etcd.keyspace import LOWEST_KEY, Keyspace, Rpc
-from ostraka_server.api.etcd.runs import discard, in_parts
+from ostraka_server.api.etcd.large.memory import Reservation
+from ostraka_server.api.etcd.large.parts import Parted
+from ostraka_server.api.etcd.large.sorter import PART_BYTES, Ranked, Sorter
+from ostraka_server.api.etcd.runs import in_parts
 from ostraka_server.calls.call import current_caller
 from ostraka_server.commands.bounds import FROM_KEY_ON
 from ostraka_server.commands.table import CHANGES
@@ -32,7 +35,11 @@ from ostraka_server.wire import etcd_pb2 as etcd
 NO_WATCH: Final = -1
 """The watch id of a rejection, and of a progress response that applies to the whole stream."""
 
-WATCHES_PER_STREAM_MAX: Final = 10_000
+WATCHES_PER_STREAM_MAX: Final = 100_000
+"""This is above the default of `limits.watches_max`, because etcd's Go client puts all its watches on one stream."""
+
+WATCHES_PER_ITERATION: Final = 256
+"""The number of a stream's watches that one iteration of the event loop restarts or ends."""
 
 REQUESTS_AHEAD_MAX: Final = 64
 """The number of a stream's requests that are read before they are handled. They share one read index."""
@@ -48,10 +55,7 @@ FRAGMENT_BYTES_MAX: Final = 3 << 19
 
 LEADER_CHECK_INTERVAL_S: Final = 1.0
 
-_Ranked = tuple[tuple[int, int], Event]
-"""An event after its rank, which is its revision and the index of the write that caused it."""
-
-_RANK: Final = itemgetter(0)
+_Response: TypeAlias = etcd.WatchResponse | Parted[etcd.WatchResponse]
 
 
 class WatchService:
@@ -62,7 +66,7 @@ class WatchService:
         self._progress_interval_s = progress_interval_s
         self._leader_check = _LeaderCheck(keyspace)
 
-    async def watch(self, requests: AsyncIterator[etcd.WatchRequest], rpc: Rpc) -> AsyncGenerator[etcd.WatchResponse]:
+    async def watch(self, requests: AsyncIterator[etcd.WatchRequest], rpc: Rpc) -> AsyncGenerator[_Response]:
         """Serve one stream. It continues after the last request, until it fails or the generator is closed."""
         stream = _Stream(self._keyspace, rpc, self._progress_interval_s)
         try:
@@ -74,6 +78,7 @@ class WatchService:
         finally:
             self._leader_check.discard(stream)
             stream.close()
+            stream.discard_responses()
 
 
 class _LeaderCheck:
@@ -129,19 +134,12 @@ class _Watch:
     """Whether the client has been sent its cancellation."""
 
 
-@dataclass(slots=True)
-class _Part:
-    """A response or a fragment that has only its events so far."""
-
-    response: etcd.WatchResponse
-    size: int = 0
-
-
 class _Outbox:
     """The unsent responses of a stream, in order, each with the watch to which it belongs."""
 
     def __init__(self) -> None:
-        self._queue: deque[tuple[_Watch | None, etcd.WatchResponse, int]] = deque()
+        self._queue: deque[tuple[_Watch | None, _Response, int] | Reservation] = deque()
+        self._is_discarded = False
         self._size_bytes = 0
         self._failures: list[BaseException] = []
         self._filled, self._drained = asyncio.Event(), asyncio.Event()
@@ -150,10 +148,24 @@ class _Outbox:
     def is_full(self) -> bool:
         return self._size_bytes >= QUEUED_BYTES_MAX
 
-    def add(self, watch: _Watch | None, response: etcd.WatchResponse) -> None:
-        self._queue.append((watch, response, size := response.ByteSize() + RESPONSE_OVERHEAD_BYTES))
+    def add(self, watch: _Watch | None, response: _Response) -> None:
+        size = RESPONSE_OVERHEAD_BYTES + (response.size if isinstance(response, Parted) else response.ByteSize())
+        self._queue.append((watch, response, size))
         self._size_bytes += size
         self._filled.set()
+
+    def release_when_sent(self, room: Reservation) -> None:
+        """Release the memory of the last responses when the client has read them, or the stream has ended."""
+        self._queue.append(room)
+        self._filled.set()
+        if self._is_discarded:
+            self.discard()
+
+    def discard(self) -> None:
+        self._is_discarded = True
+        while self._queue:
+            if isinstance(entry := self._queue.pop(), Reservation):
+                entry.release()
 
     def fail(self, failure: BaseException) -> None:
         """Make `take` raise an exception once the queued responses have been taken."""
@@ -165,13 +177,18 @@ class _Outbox:
             self._drained.clear()
             await self._drained.wait()
 
-    async def take(self) -> tuple[_Watch | None, etcd.WatchResponse]:
-        while not self._queue:
-            if self._failures:
-                raise self._failures.pop()  # Its traceback refers to this object.
-            self._filled.clear()
-            await self._filled.wait()
-        watch, response, size = self._queue.popleft()
+    async def take(self) -> tuple[_Watch | None, _Response]:
+        """Return the next response. The previous one must have been sent."""
+        while True:
+            while not self._queue:
+                if self._failures:
+                    raise self._failures.pop()  # Its traceback refers to this object.
+                self._filled.clear()
+                await self._filled.wait()
+            if not isinstance(entry := self._queue.popleft(), Reservation):
+                break
+            entry.release()
+        watch, response, size = entry
         self._size_bytes -= size
         if not self.is_full:
             self._drained.set()
@@ -185,8 +202,11 @@ class _Stream:
         self._keyspace = keyspace
         self._progress_interval_s = progress_interval_s
         self._caller = current_caller()
+        self._copies = rpc.copies
         self._reader = ChangeReader(keyspace, rpc)
         self._tasks: set[asyncio.Task[None]] = set()
+        self._own_tasks: list[asyncio.Task[None]] = []
+        """The tasks that belong to no watch."""
         self._outbox = _Outbox()
         self._requests: asyncio.Queue[etcd.WatchRequest] = asyncio.Queue(REQUESTS_AHEAD_MAX)
         self._watches: dict[int, _Watch] = {}
@@ -204,8 +224,7 @@ class _Stream:
         self._is_notifying = False
 
     def start(self, requests: AsyncIterator[etcd.WatchRequest]) -> None:
-        self._run(self._receive(requests))
-        self._run(self._handle_requests())
+        self._own_tasks += self._run(self._receive(requests)), self._run(self._handle_requests())
 
     def fail(self, failure: BaseException) -> None:
         """End the stream with an error, after the responses that are already queued."""
@@ -213,12 +232,18 @@ class _Stream:
         self.close()
 
     def close(self) -> None:
-        for task in self._tasks:
-            task.cancel()
+        """Cancel the tasks. Those of the watches end last, and in steps."""
+        following = [each.task for each in self._watches.values() if each.task is not None]
         for watch in self._watches.values():
             watch.task = None  # The exception of a failed task refers to its watch.
+        while self._own_tasks:
+            self._own_tasks.pop().cancel()
+        _cancel_in_steps(following)
 
-    async def next_response(self) -> etcd.WatchResponse:
+    def discard_responses(self) -> None:
+        self._outbox.discard()
+
+    async def next_response(self) -> _Response:
         """Wait for the next response that the client may receive now."""
         while True:
             watch, response = await self._outbox.take()
@@ -226,10 +251,10 @@ class _Stream:
                 return response
             if watch.is_closed:
                 continue
-            if response.events and (denial := self._denial(watch.request)):
+            if (isinstance(response, Parted) or response.events) and (denial := self._denial(watch.request)):
                 self._remove(watch)
                 response = self._response(watch.id, canceled=True, cancel_reason=denial)
-            watch.is_closed = response.canceled
+            watch.is_closed = not isinstance(response, Parted) and response.canceled
             return response
 
     def _run(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
@@ -289,7 +314,7 @@ class _Stream:
         key, range_end = self._keyspace.range(options.key or LOWEST_KEY, options.range_end)
         request = ChangesRequest(key=key, range_end=range_end, prev_kv=options.prev_kv, write_order=True)
         request.no_puts = options.NOPUT in options.filters
-        request.no_deletes = options.NODELETE in options.filters and not request.no_puts  # See `_translate`.
+        request.no_deletes = options.NODELETE in options.filters and not request.no_puts  # See `_add_event`.
         if reason := self._denial(request) or self._problem(options):
             return self._outbox.add(None, self._response(NO_WATCH, created=True, canceled=True, cancel_reason=reason))
         start = options.start_revision or revision + 1
@@ -299,7 +324,7 @@ class _Stream:
         watch.task = self._run(self._follow(watch))
         if options.progress_notify and not self._is_notifying:
             self._is_notifying = True
-            self._run(self._notify_periodically())
+            self._own_tasks.append(self._run(self._notify_periodically()))
 
     def _problem(self, options: etcd.WatchCreateRequest) -> str:
         """Return why a watch cannot be created, or ""."""
@@ -345,9 +370,17 @@ class _Stream:
         if not self._lagging:
             return self._lift_barrier()
         self._barrier_lifted.clear()
-        for watch in self._watches.values():
+        async for watch in self._each_watch():
             self._hurry(watch, revision)
         await self._barrier_lifted.wait()
+
+    async def _each_watch(self) -> AsyncIterator[_Watch]:
+        """Yield the watches that exist now and have not ended by their turn. Other tasks run in between."""
+        for index, watch in enumerate(list(self._watches.values())):
+            if index and not index % WATCHES_PER_ITERATION:
+                await next_turn()
+            if self._watches.get(watch.id) is watch:
+                yield watch
 
     def _arrive(self, watch: _Watch) -> None:
         """Record that the barrier need not wait for a watch any longer."""
@@ -373,7 +406,7 @@ class _Stream:
             await self._keyspace.clock.sleep(self._progress_interval_s)
             await self._outbox.wait_for_space()
             self._observe(await self._reader.current_header())
-            for watch in self._watches.values():
+            async for watch in self._each_watch():
                 if watch.options.progress_notify and not watch.had_events:
                     watch.owes_progress = True
                     self._hurry(watch, self._barrier or self._header.revision)
@@ -421,15 +454,14 @@ class _Stream:
         watch.is_polling, watch.request.continuing = False, True
         is_blocked = 0 < self._barrier < response.through or (self._outbox.is_full and bool(response.events))
         if not is_blocked and not response.next_key:
-            events = [each for _, each in _ranked(response)] if response.write_indexes else response.events
-            return self._advance(watch, self._translate(watch, events, []), response.through)
+            return self._advance(watch, self._translate(watch, response), response.through)
         until = response.through + bool(response.next_key)
         del response
         await self._wait_at_barrier(watch)
         async with self._backlog:
             await self._outbox.wait_for_space()
             if (until := min(until, self._barrier or until)) > watch.through:
-                self._advance(watch, *await self._read_whole(watch, until))
+                await self._catch_up(watch, until)
 
     async def _read(self, watch: _Watch, after: int, until: int, from_key: bytes = b"") -> ChangesResponse:
         request = watch.request
@@ -438,33 +470,45 @@ class _Stream:
         self._observe(self._keyspace.header(response.header))
         return response
 
-    async def _read_whole(self, watch: _Watch, until: int) -> tuple[list[_Part], int]:
-        """Return the events of one or more whole revisions up to `until`, and the last of these revisions.
+    async def _catch_up(self, watch: _Watch, until: int) -> None:
+        """Queue the events of one or more whole revisions up to `until`. A revision may have many pages."""
+        unused = [await self._read(watch, watch.through, until)]
+        if not unused[0].next_key:
+            return self._advance(watch, self._translate(watch, unused[0]), unused[0].through)
+        room = Reservation(self._keyspace.memory, self._copies, "watch a smaller range, or do not set prev_kv")
 
-        A revision may have hundreds of thousands of events. Each page is therefore translated when it arrives, or
-        sorted if the transaction has not written its keys in their order.
-        """
-        response, parts, runs = await self._read(watch, watch.through, until), list[_Part](), list[list[_Ranked]]()
-        size, limit = response.ByteSize(), self._keyspace.limits.response_bytes_max
-        while True:
-            if response.write_indexes:
-                runs.append(_ranked(response))
-            else:
-                self._translate(watch, response.events, parts)
-            if not response.next_key:
-                break
-            revision = response.through + 1
-            response = await self._read(watch, revision - 1, revision, response.next_key)
-            if (size := size + response.ByteSize()) > limit:
-                raise EtcdError(
-                    Status.RESOURCE_EXHAUSTED,
-                    f"the events of revision {revision} exceed etcd.response_bytes_max ({limit}): watch a "
-                    "smaller range, or do not set prev_kv",
-                )
-        async for ranked in in_parts(heapq.merge(*runs, key=_RANK)):
-            self._translate(watch, [each for _, each in ranked], parts)
-        await discard(runs)
-        return parts, response.through
+        async def fill() -> tuple[list[_Response], int]:
+            first = unused.pop() if unused else await self._read(watch, watch.through, until)
+            return await self._collect(watch, first, room)
+
+        self._advance(watch, *await room.build(fill, inf, is_stream=True))
+        self._outbox.release_when_sent(room)
+
+    async def _collect(self, watch: _Watch, page: ChangesResponse, room: Reservation) -> tuple[list[_Response], int]:
+        """Read the rest of a page's last revision. Return the responses with all events, and that revision."""
+        sorter = Sorter()
+        try:
+            while True:
+                async for ranked in in_parts(_ranked(page)):
+                    sorter.add(self._encode(watch, ranked))
+                room.expect(sorter.size, sorter.memory)
+                if not page.next_key:
+                    break
+                page = await self._read(watch, page.through, page.through + 1, page.next_key)
+            parts = await sorter.take_parts(FRAGMENT_BYTES_MAX if watch.options.fragment else PART_BYTES)
+        finally:
+            await sorter.clear()
+        groups = [[part] for part in parts] if watch.options.fragment else [parts]
+        return [
+            Parted(etcd.WatchResponse(), "events", [*map(room.add, group)]) for group in groups if group
+        ], page.through
+
+    def _encode(self, watch: _Watch, events: Iterable[tuple[int, Event]]) -> list[Ranked]:
+        encoded = list[Ranked]()
+        for rank, event in events:
+            if self._add_event(response := etcd.WatchResponse(), watch, event):
+                encoded.append((rank, response.SerializeToString()))
+        return encoded
 
     async def _skip_to(self, watch: _Watch, revision: int) -> None:
         """Pass compacted revisions that precede the start of a watch."""
@@ -476,11 +520,13 @@ class _Stream:
         while 0 < self._barrier <= watch.through:
             await self._barrier_lifted.wait()
 
-    def _advance(self, watch: _Watch, parts: Sequence[_Part], through: int) -> None:
-        for part in parts:
-            part.response.MergeFrom(self._response(watch.id, through, fragment=part is not parts[-1]))
+    def _advance(self, watch: _Watch, responses: Sequence[_Response], through: int) -> None:
+        """Queue the fragments of a response, which have only their events so far."""
+        for response in responses:
+            head = response.head if isinstance(response, Parted) else response
+            head.MergeFrom(self._response(watch.id, through, fragment=response is not responses[-1]))
             watch.had_events, watch.owes_progress = True, False
-            self._outbox.add(watch, part.response)
+            self._outbox.add(watch, response)
         if watch.through < watch.start - 1 <= through:
             self._resume_progress()
         watch.through = through
@@ -488,33 +534,44 @@ class _Stream:
         if through >= self._barrier:
             self._arrive(watch)
 
-    def _translate(self, watch: _Watch, events: Iterable[Event], parts: list[_Part]) -> list[_Part]:
-        """Append events to `parts`, and return them. There are several only if the watch allows fragments.
+    def _translate(self, watch: _Watch, page: ChangesResponse) -> list[etcd.WatchResponse]:
+        """Return the responses for a page of whole revisions. There are several only if the watch allows fragments."""
+        if not page.events:
+            return []
+        events = [each for _, each in sorted(_ranked(page), key=itemgetter(0))] if page.write_indexes else page.events
+        responses, size, may_divide = [last := etcd.WatchResponse()], 0, watch.options.fragment
+        for event in events:
+            if (added := self._add_event(last, watch, event)) and may_divide:
+                size += added.ByteSize()
+                if size > FRAGMENT_BYTES_MAX and len(last.events) > 1:
+                    responses.append(etcd.WatchResponse(events=[added]))
+                    del last.events[-1]
+                    last, size = responses[-1], responses[-1].events[0].ByteSize()
+        return responses if last.events else []
+
+    def _add_event(self, to: etcd.WatchResponse, watch: _Watch, event: Event) -> etcd.Event | None:
+        """Append an event to a response and return it, unless the watch does not want it.
 
         This also filters deletes, because a native request cannot exclude both kinds.
         """
-        fill_kv, may_divide = self._keyspace.fill_kv, watch.options.fragment
-        no_deletes = watch.options.NODELETE in watch.options.filters
-        for event in events:
-            is_delete = event.kind == Event.DELETE
-            if event.kv.mod_revision < watch.start or (is_delete and no_deletes):
-                continue
-            if not parts:
-                parts.append(_Part(etcd.WatchResponse()))
-            part = parts[-1]
-            translated = part.response.events.add(type=etcd.Event.DELETE if is_delete else etcd.Event.PUT)
-            fill_kv(translated.kv, event.kv)
-            if event.HasField("prev_kv"):
-                fill_kv(translated.prev_kv, event.prev_kv)
-            if may_divide:
-                part.size += (size := translated.ByteSize())
-                if part.size > FRAGMENT_BYTES_MAX and len(part.response.events) > 1:
-                    parts.append(_Part(etcd.WatchResponse(events=[translated]), size))
-                    del part.response.events[-1]
-        return parts
+        is_delete, options = event.kind == Event.DELETE, watch.options
+        if event.kv.mod_revision < watch.start or (is_delete and options.NODELETE in options.filters):
+            return None
+        added = to.events.add(type=etcd.Event.DELETE if is_delete else etcd.Event.PUT)
+        self._keyspace.fill_kv(added.kv, event.kv)
+        if event.HasField("prev_kv"):
+            self._keyspace.fill_kv(added.prev_kv, event.prev_kv)
+        return added
 
 
-def _ranked(response: ChangesResponse) -> list[_Ranked]:
-    """Return the events of a response that has `write_indexes`, in the order of the writes."""
-    pairs = zip(response.events, response.write_indexes, strict=True)
-    return sorted([((event.kv.mod_revision, index), event) for event, index in pairs], key=_RANK)
+def _ranked(page: ChangesResponse) -> Iterator[tuple[int, Event]]:
+    """Yield each event after its rank, which combines its revision and the index of the write that caused it."""
+    for event, index in zip(page.events, page.write_indexes or repeat(0), strict=False):
+        yield event.kv.mod_revision << 32 | index, event
+
+
+def _cancel_in_steps(tasks: list[asyncio.Task[None]]) -> None:
+    for task in tasks[:WATCHES_PER_ITERATION]:
+        task.cancel()
+    if rest := tasks[WATCHES_PER_ITERATION:]:
+        asyncio.get_running_loop().call_soon(_cancel_in_steps, rest)

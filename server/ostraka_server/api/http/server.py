@@ -11,10 +11,11 @@ import logging
 import socket
 import ssl
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from http import HTTPStatus
+from itertools import chain
 from typing import Any, Final, NamedTuple, Protocol, cast
 from urllib.parse import parse_qs
 
@@ -298,17 +299,25 @@ class Connection(asyncio.Protocol):
 
     async def send(self, *events: h11.Event) -> None:
         """Write parts of a response. If the client does not read them, abort the connection."""
-        data = memoryview(b"".join(self.http.send(event) or b"" for event in events))
+        await self._write((b"".join(self.http.send(event) or b"" for event in events),))
+
+    async def send_data(self, size: int, pieces: Iterable[bytes]) -> None:
+        """Write one chunk of a response, which has `size` bytes. Its pieces are produced as the client reads them."""
+        placeholder: Any = range(size)  # h11 needs only the length.
+        framed = self.http.send_with_data_passthrough(h11.Data(data=placeholder)) or ()
+        await self._write(chain.from_iterable(pieces if each is placeholder else (each,) for each in framed))
+
+    async def _write(self, pieces: Iterable[bytes]) -> None:
         try:
-            for start in range(0, len(data), PIECE_BYTES):
-                if start:
+            for index, piece in enumerate(sliced(pieces)):
+                if index:
                     await next_turn()
                 if not self._writable.is_set():
                     async with time_limit(self._clock, WRITE_TIMEOUT_MS / 1000):
                         await self._writable.wait()
                 if self._transport.is_closing():
                     raise asyncio.CancelledError  # The task is about to be cancelled by `connection_lost`.
-                self._transport.write(data[start : start + PIECE_BYTES])
+                self._transport.write(piece)
         except (TimeoutError, asyncio.CancelledError):
             self.abort()  # Nothing can follow a part that was written incompletely.
             raise asyncio.CancelledError from None
@@ -446,6 +455,10 @@ class Exchange(ABC):
         """Send a part of a JSON response with status 200, as exactly one chunk in HTTP/1.1."""
 
     @abstractmethod
+    async def send_long_chunk(self, size: int, pieces: Iterable[bytes]) -> None:
+        """Like `send_chunk`, for `size` bytes that are not in memory together."""
+
+    @abstractmethod
     async def end_chunks(self) -> None:
         """End a response that consists of any number of chunks."""
 
@@ -499,12 +512,21 @@ class _Http1Exchange(Exchange):
     async def send_chunk(self, data: bytes) -> None:
         await self._stream(h11.Data(data=data))
 
+    async def send_long_chunk(self, size: int, pieces: Iterable[bytes]) -> None:
+        await self._stream()
+        await self._connection.send_data(size, pieces)
+
     async def end_chunks(self) -> None:
         await self._stream(h11.EndOfMessage())
 
-    async def _stream(self, event: h11.Event) -> None:
+    async def _stream(self, *events: h11.Event) -> None:
         head = [] if self.has_responded else [self._connection.head(HTTPStatus.OK, [("Content-Type", JSON)])]
-        await self._connection.send(*head, event)
+        await self._connection.send(*head, *events)
+
+
+def sliced(pieces: Iterable[bytes]) -> Iterator[bytes]:
+    """Divide the pieces that exceed `PIECE_BYTES`, and omit empty ones."""
+    return (piece[start : start + PIECE_BYTES] for piece in pieces for start in range(0, len(piece), PIECE_BYTES))
 
 
 def headers_too_large() -> HttpError:

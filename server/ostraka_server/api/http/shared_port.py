@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from http import HTTPStatus
 from typing import Any, Final, Protocol
 
@@ -18,7 +18,6 @@ from ostraka_server.api.http.server import (
     HEADER_BYTES_MAX,
     JSON,
     LINGER_S,
-    PIECE_BYTES,
     WRITE_TIMEOUT_MS,
     Application,
     Exchange,
@@ -27,6 +26,7 @@ from ostraka_server.api.http.server import (
     HttpServer,
     Page,
     headers_too_large,
+    sliced,
 )
 from ostraka_server.api.http2 import frames
 from ostraka_server.api.http2.protocol import Http2, Stream
@@ -176,13 +176,16 @@ class _Http2Exchange(Exchange):
         await self.end_chunks()
 
     async def send_chunk(self, data: bytes) -> None:
+        await self.send_long_chunk(len(data), (data,))
+
+    async def send_long_chunk(self, size: int, pieces: Iterable[bytes]) -> None:
         if not self._has_responded:
             self._send_head(HTTPStatus.OK, [("Content-Type", JSON)])
         try:
-            for start in range(0, len(data), PIECE_BYTES):
-                if start:
+            for index, piece in enumerate(sliced(pieces)):
+                if index:
                     await next_turn()
-                await self._send_piece(data[start : start + PIECE_BYTES])
+                await self._send_piece(piece)
         except (TimeoutError, asyncio.CancelledError):
             self._reset()  # Nothing can follow a chunk that was sent incompletely.
             raise asyncio.CancelledError from None

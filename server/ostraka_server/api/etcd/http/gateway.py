@@ -24,6 +24,7 @@ from ostraka_server.api.etcd.http.encoding import encode
 from ostraka_server.api.etcd.http.probes import Handler, Probes, Query, json_page
 from ostraka_server.api.etcd.http.requests import Requests
 from ostraka_server.api.etcd.keyspace import Rpc
+from ostraka_server.api.etcd.large.parts import Parted
 from ostraka_server.api.etcd.methods import Method
 from ostraka_server.api.grpc.interceptor import MethodStats, RpcStats
 from ostraka_server.api.http.pages import PROMETHEUS_TEXT
@@ -31,6 +32,9 @@ from ostraka_server.api.http.server import JSON, Exchange, Headers, HttpError, I
 from ostraka_server.config import Limits
 
 PREFIXES: Final = ("/v3/", "/v3beta/", "/v3alpha/")
+
+JOINED_BYTES_MAX: Final = 4 << 20
+"""The size up to which a result of a stream is encoded completely before it is sent."""
 
 _HTTP_STATUSES: Final[Mapping[Status, HTTPStatus]] = {
     Status.CANCELLED: HTTPStatus.REQUEST_TIMEOUT,
@@ -220,7 +224,7 @@ def _timeout_s(exchange: Exchange) -> float:
     return int(found[1]) * _UNITS_S[found[2]] or inf
 
 
-async def _send_response(exchange: Exchange, response: Message) -> None:
+async def _send_response(exchange: Exchange, response: Message | Parted[Any]) -> None:
     """Send the response of a unary call. A large one is encoded only as fast as the client reads it."""
     pieces = encode(response)
     first = next(pieces)
@@ -232,13 +236,16 @@ async def _send_response(exchange: Exchange, response: Message) -> None:
     await exchange.end_chunks()
 
 
-async def _send_result(exchange: Exchange, result: Message) -> None:
-    """Send one response of a stream as one chunk."""
-    parts = [b'{"result":']
+async def _send_result(exchange: Exchange, result: Message | Parted[Any]) -> None:
+    """Send one response of a stream as one chunk. A large one is encoded twice, because its size is sent first."""
+    before, after, size, parts = b'{"result":', b"}\n", 0, list[bytes]()
     for piece in encode(result):
-        parts.append(piece)
+        if (size := size + len(piece)) <= JOINED_BYTES_MAX:
+            parts.append(piece)
         await next_turn()
-    await exchange.send_chunk(b"".join((*parts, b"}\n")))
+    if size <= JOINED_BYTES_MAX:
+        return await exchange.send_chunk(b"".join((before, *parts, after)))
+    await exchange.send_long_chunk(len(before) + size + len(after), chain((before,), encode(result), (after,)))
 
 
 async def _send_error(

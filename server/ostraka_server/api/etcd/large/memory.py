@@ -6,6 +6,8 @@
    rows, waits for twice the memory that it needed, and is built again.
 3. A response that is being built reserves at least `1 / BUILDERS_MAX` of its pool, which bounds the work in one
    iteration of the event loop. A finished one keeps only what it uses.
+4. The parts of a response are freed in steps, and from the highest address down. The allocator would otherwise return
+   them to the system together, which takes 0.2 s for 1 GiB.
 """
 
 from __future__ import annotations
@@ -23,6 +25,7 @@ from ostraka_server.api.etcd.errors import EtcdError, Known
 
 ORDINARY_BYTES: Final = 64 << 20
 BUILDERS_MAX: Final = 4
+FREED_PER_ITERATION: Final = 16
 
 HUGE_POOL_BYTES_MIN: Final = 192 << 20
 HUGE_POOL_BYTES_MAX: Final = 4 << 30
@@ -89,6 +92,7 @@ class Reservation:
         self._advice = advice
         self._pool: _Pool | None = None
         self._reserved = self._needed = 0
+        self._parts: list[bytes] = []
 
     async def build(self, fill: Callable[[], Awaitable[_T]], deadline: float, *, is_stream: bool = False) -> _T:
         """Wait for memory, and call `fill` until it has had enough. Raises EtcdError if the deadline passes first.
@@ -110,10 +114,13 @@ class Reservation:
             self.release()
             raise
 
-    def add(self, size: int) -> None:
-        """Count rows that are added to the response. Only `fill` may call this and `expect`."""
-        self.expect(size, 0)
-        self.size += size
+    def add(self, part: bytes) -> bytes:
+        """Count a part of the response, and return it. Only `fill` may call this and `expect`."""
+        self.expect(len(part), 0)
+        self.size += len(part)
+        if self._copies == 1:  # A transport that copies the parts must be able to free them early.
+            self._parts.append(part)
+        return part
 
     def expect(self, size: int, memory: int) -> None:
         """Make room for rows of this size, which take `memory` until they are added. Raises EtcdError."""
@@ -137,7 +144,8 @@ class Reservation:
 
     def release(self) -> None:
         """Return the memory. This may be called more than once."""
-        self.size = 0
+        parts, self._parts, self.size = sorted(self._parts, key=id), [], 0
+        _free_in_steps(parts)
         self._shrink_to(0)
 
     def _shrink_to(self, size: int) -> None:
@@ -156,3 +164,9 @@ class Reservation:
 
     def _error(self, problem: str) -> EtcdError:
         return EtcdError(Status.RESOURCE_EXHAUSTED, f"the response {problem}: {self._advice}")
+
+
+def _free_in_steps(parts: list[bytes]) -> None:
+    del parts[-FREED_PER_ITERATION:]
+    if parts:
+        asyncio.get_running_loop().call_soon(_free_in_steps, parts)

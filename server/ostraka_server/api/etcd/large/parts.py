@@ -30,6 +30,11 @@ class Parted(Generic[_M]):
     parts: list[bytes | Parted[Any]] = field(default_factory=list)
     """Each part is an encoded message of the type of `head` that has only that field, or one element of the field."""
 
+    @property
+    def size(self) -> int:
+        """The size of the encoded parts."""
+        return sum([part.size if isinstance(part, Parted) else len(part) for part in self.parts])
+
     def elements(self) -> Iterator[Message | Parted[Any]]:
         """Yield the elements of the field. They are decoded one part at a time."""
         for part in self.parts:
@@ -40,7 +45,7 @@ class Parted(Generic[_M]):
                 yield from (value,) if isinstance(value, Message) else value
 
     def take_encoded(self) -> deque[bytes]:
-        """Return the encoded message in parts. This object gives them up, so each is freed once it has been sent."""
+        """Return the encoded message in parts. This object gives them up, so that the caller can free them."""
         encoded, parts, self.parts = deque([self.head.SerializeToString()]), self.parts, []
         tag = _varint(self.head.DESCRIPTOR.fields_by_name[self.name].number << 3 | _LENGTH_DELIMITED)
         for part in parts:

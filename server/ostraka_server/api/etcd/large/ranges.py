@@ -95,12 +95,8 @@ class LargeResponse:
                     continue
                 rows, more = rows + len(page.kvs), page.more
                 async for part in in_parts(page.kvs):
-                    self._add(to, self._encode(to, part))
+                    to.parts.append(self._room.add(self._encode(to, part)))
         return count, more
-
-    def _add(self, to: Parted[Any], part: bytes) -> None:
-        self._room.add(len(part))
-        to.parts.append(part)
 
     def _encode(self, to: Parted[Any], kvs: list[KeyValue]) -> bytes:
         field = getattr(part := type(to.head)(), to.name)
@@ -130,8 +126,7 @@ class LargeResponse:
                     self._room.expect(sorter.size, sorter.memory)
             if 0 < limit < sorter.rows:
                 await sorter.keep_first(limit)
-            for encoded in await sorter.take_parts():
-                self._add(to, encoded)
+            to.parts += map(self._room.add, await sorter.take_parts())
         finally:
             await sorter.clear()
         return count, 0 < limit < rows
