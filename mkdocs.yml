@@ -91,6 +91,7 @@ nav:
           - testing-applications.md
           - other-languages.md
           - etcd.md
+          - etcd-access.md
           - etcd-migration.md
           - Examples: examples/README.md
   - Operate:

@@ -59,6 +59,9 @@ class Level(IntEnum):
     LARGE_DELETES = 11
     """Deletes and leases that are limited by their number of keys instead of the size of their values."""
 
+    ETCD_ACCOUNTS = 11
+    """Users, passwords and roles that are created through etcd's API."""
+
     MANY_SESSIONS = 11
     """A limit on the sessions of a shard that suits 10,000 clients on each of several nodes."""
 

@@ -37,6 +37,10 @@ class _Source:
         self.doubt: Reply | None = None
         self.listeners: list[Any] = []
 
+    async def in_thread(self, work: object, thread: str) -> bytes:
+        """Stand in for the hashing of a password, which no user here has."""
+        return bytes(32)
+
 
 class GuardedNode(SteppedNode):
     """Starts in mode `on` with the users `a` and `b`, who may read, write and lock the prefixes `a/` and `b/`."""

@@ -74,7 +74,16 @@ PROBES = [
     probe("Maintenance/HashKV", etcd.HashKVRequest(), ADMIN),
     probe("Maintenance/MoveLeader", etcd.MoveLeaderRequest(targetID=1), ADMIN),
     probe("Auth/AuthStatus", etcd.Empty()),
+    probe("Auth/UserAdd", etcd.AuthUserAddRequest(name="new", options={"no_password": True}), ADMIN),
+    probe("Auth/UserGet", etcd.AuthName(name="new"), ADMIN),
+    probe("Auth/RoleGet", etcd.AuthRoleName(role="new"), ADMIN),
+    *(probe(f"Auth/User{name}", etcd.Empty(), ADMIN) for name in ("List", "Delete", "ChangePassword")),
+    *(probe(f"Auth/User{name}Role", etcd.Empty(), ADMIN) for name in ("Grant", "Revoke")),
+    *(probe(f"Auth/Role{name}", etcd.Empty(), ADMIN) for name in ("Add", "List", "Delete")),
+    *(probe(f"Auth/Role{name}Permission", etcd.Empty(), ADMIN) for name in ("Grant", "Revoke")),
+    probe("Auth/AuthEnable", etcd.Empty(), ADMIN),
     *(probe(name, etcd.Empty()) for name in _ALTERNATIVES),
+    probe("Auth/AuthDisable", etcd.Empty(), ADMIN),  # It comes last, because nothing is denied afterwards.
 ]
 
 

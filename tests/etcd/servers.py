@@ -61,6 +61,7 @@ def running_etcd(directory: Path) -> Iterator[str]:
             "advertise-client-urls": client,
             "listen-peer-urls": peer,
             "initial-advertise-peer-urls": peer,
+            "bcrypt-cost": 4,
         }
         command = [tool("etcd"), *(f"--{name}={value}" for name, value in settings.items())]
         # etcd 3.4 starts on ARM CPUs only if this variable names the architecture.
@@ -85,10 +86,13 @@ class DevCluster:
 
 
 @contextmanager
-def running_ostraka(directory: Path) -> Iterator[DevCluster]:
+def running_ostraka(directory: Path, **variables: str) -> Iterator[DevCluster]:
     """Run a cluster. Its shard has one replica and does not move, so no election can make a request fail."""
     command = [OSTRAKA, "dev", "--etcd", "--nodes=2", "--replicas=1", "--base-port=0"]
-    with in_foreground(command, directory, environment()) as banner, Client(endpoints(banner), timeout=TIMEOUT_S) as db:
+    with (
+        in_foreground(command, directory, environment() | variables) as banner,
+        Client(endpoints(banner), timeout=TIMEOUT_S) as db,
+    ):
         status = db.etcd_status()
 
         def only_replica() -> str | None:

@@ -14,10 +14,12 @@ from google.protobuf.message_factory import GetMessageClass
 from ostraka.errors import Status
 from ostraka.v1.exchange_pb2 import Error
 from ostraka_server.access.credentials import Credentials
+from ostraka_server.access.etcd_accounts import CHANGE_ACCOUNTS
 from ostraka_server.admin.methods import METHODS
 from ostraka_server.api.v1.services import Services
 from ostraka_server.cluster.etcd import SET_ALARM
 from ostraka_server.wire.membership_pb2 import SetAlarmRequest, SetAlarmResponse
+from ostraka_server.wire.policy_pb2 import ChangeAccountsRequest, ChangeAccountsResponse
 from tests.fuzz.mutation import mutate
 from tests.fuzz.shapes import fill
 from tests.peers.test_unary import responder, send
@@ -38,7 +40,10 @@ RPCS: dict[str, tuple[type[Message], type[Message]]] = {
     for service in file.services_by_name.values()
     for method in service.methods
     if not (method.client_streaming or method.server_streaming)
-} | {SET_ALARM.path: (SetAlarmRequest, SetAlarmResponse)}
+} | {
+    SET_ALARM.path: (SetAlarmRequest, SetAlarmResponse),
+    CHANGE_ACCOUNTS.path: (ChangeAccountsRequest, ChangeAccountsResponse),
+}
 """The types of the request and the response, by the path of the RPC."""
 
 

@@ -136,7 +136,11 @@ class User(_message.Message):
     CERTIFICATES_FIELD_NUMBER: _builtins.int
     TOKENS_FIELD_NUMBER: _builtins.int
     LIMITS_FIELD_NUMBER: _builtins.int
+    FROM_ETCD_FIELD_NUMBER: _builtins.int
+    PASSWORD_FIELD_NUMBER: _builtins.int
     name: _builtins.str
+    from_etcd: _builtins.bool
+    """True if the user was created through etcd's API. It can then have only roles that were created there too."""
     @_builtins.property
     def roles(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The names of the user's roles. The user has the union of their grants."""
@@ -149,6 +153,10 @@ class User(_message.Message):
     def tokens(self) -> _containers.RepeatedCompositeFieldContainer[Global___Token]: ...
     @_builtins.property
     def limits(self) -> Global___UserLimits: ...
+    @_builtins.property
+    def password(self) -> Global___Password:
+        """It is set if the user can log in to etcd's API with a password. In every response, its fields are empty."""
+
     def __init__(
         self,
         *,
@@ -157,14 +165,41 @@ class User(_message.Message):
         certificates: _abc.Iterable[_builtins.str] | None = ...,
         tokens: _abc.Iterable[Global___Token] | None = ...,
         limits: Global___UserLimits | None = ...,
+        from_etcd: _builtins.bool = ...,
+        password: Global___Password | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["limits", b"limits"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["limits", b"limits", "password", b"password"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificates", b"certificates", "limits", b"limits", "name", b"name", "roles", b"roles", "tokens", b"tokens"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificates", b"certificates", "from_etcd", b"from_etcd", "limits", b"limits", "name", b"name", "password", b"password", "roles", b"roles", "tokens", b"tokens"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___User: _TypeAlias = User  # noqa: Y015
+
+@_typing.final
+class Password(_message.Message):
+    """The stored form of a password. The cluster never stores the password itself."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SALT_FIELD_NUMBER: _builtins.int
+    HASH_FIELD_NUMBER: _builtins.int
+    salt: _builtins.bytes
+    hash: _builtins.bytes
+    """The SHA-256 hash of the login token, which scrypt derives from the password and the salt."""
+    def __init__(
+        self,
+        *,
+        salt: _builtins.bytes = ...,
+        hash: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["hash", b"hash", "salt", b"salt"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Password: _TypeAlias = Password  # noqa: Y015
 
 @_typing.final
 class Token(_message.Message):

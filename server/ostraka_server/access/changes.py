@@ -16,6 +16,7 @@ from ostraka_server.access.rights import Grant
 from ostraka_server.access.text import show
 from ostraka_server.calls.conditions import Condition
 from ostraka_server.calls.errors import RequestFailed
+from ostraka_server.wire.policy_pb2 import EtcdRole
 
 NAME_BYTES_MAX: Final = 128
 """The length of the name of a user or a role, in UTF-8."""
@@ -65,6 +66,8 @@ class Draft:
         """The sorted grants of the roles that may have changed. None stands for a removed role."""
         self.grants: dict[str, dict[Grant, bool]] = {}
         """For each of these roles, the grants that may have changed, and whether the role now has them."""
+        self.etcd_roles: dict[str, EtcdRole | None] = {}
+        """The roles of etcd's API that may have changed. None stands for a removed one."""
         self._now_ms = now_ms
         self._tokens = dict(base.token_owners)
         self._certificates = dict(base.certificate_owners)
@@ -87,7 +90,7 @@ class Draft:
                 case "remove_user":
                     self._remove_user(_name("user", change.remove_user))
                 case "grant":
-                    self._grant(change.grant.name, change.grant.grants)
+                    self._grant(self._native_role(change.grant.name), change.grant.grants)
                 case "revoke":
                     self._revoke(change.revoke)
                 case "remove_role":
@@ -105,7 +108,7 @@ class Draft:
             raise ChangeError(f"the mode must be off, audit or on; got {mode}")
         self.mode = mode
 
-    def replace(self, users: Iterable[User], roles: Iterable[pb.Role]) -> None:
+    def replace(self, users: Iterable[User], roles: Iterable[pb.Role], etcd_roles: Iterable[EtcdRole] = ()) -> None:
         """Replace all users and roles. A role may be listed in several parts. Raises ChangeError."""
         for name in self.base.users:
             self._remove_user(name)
@@ -113,13 +116,50 @@ class Draft:
             self._remove_role(name)
         for role in roles:
             self._grant(role.name, role.grants)
+        for etcd_role in etcd_roles:
+            self._require_role(etcd_role.name)
+            self.etcd_roles[etcd_role.name] = etcd_role
         for user in users:
+            if user.from_etcd:
+                self.put_etcd_user(user.name, user.password if user.HasField("password") else None)
             edit = PolicyChange.EditUser(name=user.name, add_roles=user.roles, add_certificates=user.certificates)
             for limit in _LIMITS:
                 setattr(edit, limit, getattr(user.limits, limit))
             self._edit_user(edit)
             for token in user.tokens:
                 self._add_token(user.name, token)
+
+    # The users and roles of etcd's API
+
+    def put_etcd_user(self, name: str, password: pb.Password | None) -> None:
+        """Create a user of etcd's API, or replace its password. Raises ChangeError."""
+        self._edit_user(PolicyChange.EditUser(name=name))
+        user = self._existing_user(name)
+        user.from_etcd = True
+        if password is not None:
+            user.password.CopyFrom(password)
+
+    def put_etcd_role(self, role: EtcdRole, grants: Iterable[pb.AccessGrant]) -> None:
+        """Create or replace a role of etcd's API, given its native grants. Raises ChangeError."""
+        self._splice(_name("role", role.name), slice(None), [])
+        self._grant(role.name, grants)
+        self.etcd_roles[role.name] = role
+
+    @property
+    def has_etcd_accounts(self) -> bool:
+        """Whether any user or role that may have changed belongs to etcd's API."""
+        return any(self.etcd_roles.values()) or any(user and user.from_etcd for user in self.users.values())
+
+    def _is_etcd_role(self, name: str) -> bool:
+        return self.etcd_roles.get(name, self.base.etcd_roles.get(name)) is not None
+
+    def _native_role(self, name: str) -> str:
+        if self._is_etcd_role(name):
+            raise rejected(
+                f"role {show(name)} was created through etcd's API, and is limited to etcd's keys: change it with "
+                "`etcdctl role`, or use another role"
+            )
+        return name
 
     # Users and tokens
 
@@ -146,6 +186,11 @@ class Draft:
         user = self._existing_user(name)
         for role in edit.add_roles:
             self._require_role(role)
+            if user.from_etcd and not self._is_etcd_role(role):
+                raise rejected(
+                    f"user {show(name)} was created through etcd's API, whose root can log in as this user, so it "
+                    f"cannot have the native role {show(role)}: create another user with `ostraka user add`"
+                )
             if self._members is not None:
                 self._members.setdefault(role, set()).add(name)
         if edit.add_roles or edit.remove_roles:
@@ -241,7 +286,7 @@ class Draft:
             self._splice(name, found, [merged])
 
     def _revoke(self, request: pb.Role) -> None:
-        self._require_role(request.name)
+        self._require_role(self._native_role(request.name))
         grants = self._role(request.name)
         for cut in map(_checked, request.grants):
             found, kept = _touching(grants, cut), []
@@ -256,7 +301,7 @@ class Draft:
         if not self._has_role(name):
             return
         self._splice(name, slice(None), [])
-        self.roles[name] = None
+        self.roles[name] = self.etcd_roles[name] = None
         if self._members is None:
             self._members = {}
             for user in filter(None, {**self.base.users, **self.users}.values()):
@@ -290,14 +335,20 @@ def check_lockout(before: Policy, after: Policy, author: ChangeAuthor, now_ms: i
             "turning access control on would lock you out: make this request with the token or the certificate of a "
             "user who has the permission admin, or with the token in access.admin_token_file"
         )
-    for user in after.users.values():
+    if not has_usable_admin(after, now_ms, certificates=certificates):
+        raise rejected(
+            "this change would leave no admin who has a valid token or a certificate name: add another admin first, or "
+            "make the change with the token in access.admin_token_file"
+        )
+
+
+def has_usable_admin(policy: Policy, now_ms: int, *, certificates: bool) -> bool:
+    """Return whether an admin has a valid token or, if the nodes request `certificates`, a certificate name."""
+    for user in policy.users.values():
         is_usable = (certificates and user.certificates) or not all(has_expired(each, now_ms) for each in user.tokens)
-        if is_usable and _has_admin(after, user):
-            return
-    raise rejected(
-        "this change would leave no admin who has a valid token or a certificate name: add another admin first, or "
-        "make the change with the token in access.admin_token_file"
-    )
+        if is_usable and _has_admin(policy, user):
+            return True
+    return False
 
 
 def is_admin(policy: Policy, author: ChangeAuthor, now_ms: int) -> bool:

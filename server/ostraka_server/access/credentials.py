@@ -75,12 +75,17 @@ class AdminToken:
 
     def matches(self, token_hash: bytes) -> bool:
         """Return whether the file holds the token with this hash."""
+        return self.exists and compare_digest(self._hash, token_hash)
+
+    @property
+    def exists(self) -> bool:
+        """Whether the file holds a token."""
         if self._path is None:
             return False
         if (now := self._clock.now()) >= self._read_at + REREAD_S:
             self._read_at = now
             self._read(self._path)
-        return bool(self._hash) and compare_digest(self._hash, token_hash)
+        return bool(self._hash)
 
     def _read(self, path: Path) -> None:
         self._hash, problem = b"", ""

@@ -16,7 +16,8 @@ from ostraka.clock import Clock, WallClock
 from ostraka.v1 import access_pb2 as pb
 from ostraka.v1.access_pb2 import ACCESS_OFF, ACCESS_ON
 from ostraka.v1.common_pb2 import ChangeAuthor, KeyValue
-from ostraka_server.access.changes import ChangeError, Draft, check_lockout, is_admin, rejected
+from ostraka_server.access import etcd_accounts
+from ostraka_server.access.changes import ChangeError, Draft, check_lockout, has_usable_admin, is_admin, rejected
 from ostraka_server.access.lifetimes import Lifetimes
 from ostraka_server.access.pages import HEAD_KEY, PAGES, POLICY_BYTES_MAX, PREFIX, StoredPolicy, page_key
 from ostraka_server.access.policy import Policy
@@ -29,7 +30,7 @@ from ostraka_server.gateway.system_store import SystemStore
 from ostraka_server.hosting.hosted_group import HostedGroup
 from ostraka_server.levels import Level
 from ostraka_server.logging_setup import fields
-from ostraka_server.wire.policy_pb2 import PolicyHead, PolicyPage
+from ostraka_server.wire.policy_pb2 import ChangeAccountsRequest, ChangeAccountsResponse, PolicyHead, PolicyPage
 
 RUN_PREFIX: Final = b"restored settings/"
 """Together with its id, the key in the system group that says that a restore has written its settings."""
@@ -42,8 +43,16 @@ CONFIRM_S_MAX: Final = 5.0
 
 REPAIR_TIMEOUT_S: Final = 5.0
 
+ETCD_BYTES_MAX: Final = POLICY_BYTES_MAX * 7 // 8
+"""The size up to which etcd's API may grow the policy. The rest lets admins create tokens in any case."""
+
+ETCD_ACCOUNTS: Final = "managing users and roles through etcd's API"
+
 Edit = Callable[[Draft], None]
 """Changes a draft, or raises ChangeError. It runs in a worker thread."""
+
+Check = Callable[[Policy, Policy, int], None]
+"""Raises ChangeError if the new policy must not replace the old one. It gets both, and the Unix time in ms."""
 
 log = logging.getLogger("ostraka.access")
 
@@ -92,7 +101,6 @@ class PolicyEditor:
 
     async def change(self, request: pb.ChangePolicyRequest, timeout_s: float) -> pb.ChangePolicyResponse:
         """Apply changes atomically, and wait until the connected nodes have confirmed the result."""
-        deadline = self._clock.now() + TIMEOUT_FRACTION * timeout_s
 
         def edit(draft: Draft) -> None:
             if request.HasField("if_version") and request.if_version != draft.base.version:
@@ -104,10 +112,32 @@ class PolicyEditor:
         def check(before: Policy, after: Policy, now_ms: int) -> None:
             check_lockout(before, after, request.author, now_ms, certificates=self._has_client_ca)
 
+        return await self._change(edit, check, timeout_s, POLICY_BYTES_MAX)
+
+    async def change_accounts(self, request: ChangeAccountsRequest, timeout_s: float) -> ChangeAccountsResponse:
+        """Apply a request of etcd's Auth service like `change`. It cannot affect an admin, except by the mode."""
+
+        def check(before: Policy, after: Policy, now_ms: int) -> None:
+            if before.mode != ACCESS_ON == after.mode and not (
+                request.has_emergency_token or has_usable_admin(after, now_ms, certificates=self._has_client_ca)
+            ):
+                raise rejected(
+                    "turning access control on would lock out the cluster's operators: first create an admin with a "
+                    "token (see `ostraka access --help`), or put a token into access.admin_token_file"
+                )
+
+        try:
+            result = await self._change(partial(etcd_accounts.apply, request), check, timeout_s, ETCD_BYTES_MAX)
+        except etcd_accounts.AccountError as error:
+            return ChangeAccountsResponse(problem=error.problem)
+        return ChangeAccountsResponse(version=result.version, enforced=result.enforced)
+
+    async def _change(self, edit: Edit, check: Check, timeout_s: float, size_max: int) -> pb.ChangePolicyResponse:
+        deadline = self._clock.now() + TIMEOUT_FRACTION * timeout_s
         async with self._writing:
             revision = await self._refresh(deadline)
             before = self._source.policy.version
-            version = await self._commit(edit, check, revision, deadline)
+            version = await self._commit(edit, check, revision, deadline, size_max=size_max)
         missing, enforced = await self._confirmations(version, deadline)
         return pb.ChangePolicyResponse(
             version=version, changed=version != before, unconfirmed_nodes=missing, enforced=enforced
@@ -135,11 +165,11 @@ class PolicyEditor:
                 )
             )
 
-    def check_level(self, what: str) -> None:
+    def check_level(self, what: str, level: Level = Level.ACCESS) -> None:
         """Reject a request before it could be forwarded to a leader whose release does not have its RPC."""
         system = self._system.group
-        if not system.lost and system.machine.level < Level.ACCESS:
-            raise RequestFailed(self._upgrade.rejection(what, Level.ACCESS))
+        if not system.lost and system.machine.level < level:
+            raise RequestFailed(self._upgrade.rejection(what, level))
 
     async def _confirmations(self, version: int, deadline: float) -> tuple[list[str], bool]:
         return await self._source.await_confirmations(version, min(deadline, self._clock.now() + CONFIRM_S_MAX))
@@ -171,31 +201,32 @@ class PolicyEditor:
     async def _commit(
         self,
         edit: Edit,
-        check: Callable[[Policy, Policy, int], None],
+        check: Check,
         revision: int,
         deadline: float,
         others: Mapping[bytes, bytes] | None = None,
         absent: bytes = b"",
+        size_max: int = POLICY_BYTES_MAX,
     ) -> int:
         """Store the edited policy and the rows `others`, and return its version.
 
-        `revision` comes from `_refresh`. `check` gets the old policy, the new one and the time. The key `absent`, if
-        given, must not exist.
+        `revision` comes from `_refresh`. The key `absent`, if given, must not exist. The policy may not grow beyond
+        `size_max`.
         """
         stored, now_ms = self._source.stored, self._wall.unix_ms()
         # A restore may place the same grants in the pages slightly differently, which must not make it fail.
-        size_max = 2 * POLICY_BYTES_MAX if others else max(POLICY_BYTES_MAX, stored.size)
+        allowed = 2 * size_max if others else max(size_max, stored.size)
+        draft = Draft(stored.policy, now_ms)
 
         def prepare() -> tuple[StoredPolicy, dict[int, bytes]]:
-            draft = Draft(stored.policy, now_ms)
             edit(draft)
             pages = stored.changed_pages(draft)
             if not pages and draft.mode == stored.policy.mode:
                 return stored, pages
             new = stored.updated(stored.next_head(draft, stored.policy.version + 1, pages), pages)
-            if new.size > size_max:
+            if new.size > allowed:
                 raise ChangeError(
-                    f"the users, roles and tokens would take {new.size} bytes, and the limit is {POLICY_BYTES_MAX}: "
+                    f"the users, roles and tokens would take {new.size} bytes, and the limit is {size_max}: "
                     "remove unused ones, or grant prefixes instead of single keys",
                     Condition.TOO_LARGE,
                 )
@@ -204,6 +235,8 @@ class PolicyEditor:
 
         new, pages = await self._source.in_thread(prepare)
         self._check_mode(stored.policy.mode, new.policy.mode)
+        if draft.has_etcd_accounts:  # They may come from a backup.
+            self.check_level(ETCD_ACCOUNTS, Level.ETCD_ACCOUNTS)
         if new is not stored or others:
             await self._write(None if new is stored else new.head, pages, revision, deadline, others, absent)
         return new.policy.version
@@ -262,7 +295,11 @@ def _restore(rows: Mapping[bytes, bytes], draft: Draft) -> None:
         pages, head = [], PolicyHead()
     if not head.version or len(rows) != len(pages) + 1:
         raise ChangeError("the access policy in the backup is incomplete or malformed: use another backup")
-    draft.replace([user for page in pages for user in page.users], [role for page in pages for role in page.roles])
+    draft.replace(
+        [user for page in pages for user in page.users],
+        [role for page in pages for role in page.roles],
+        [role for page in pages for role in page.etcd_roles],
+    )
     draft.set_mode(max(head.mode, draft.mode))
 
 

@@ -18,7 +18,8 @@ from ostraka.v1.exchange_pb2 import Actor, Reply
 from ostraka_server.access import denials
 from ostraka_server.access.audit import AuditLog
 from ostraka_server.access.credentials import SCHEME, AdminToken, Credentials
-from ostraka_server.access.permissions import METHODS, NEEDS, Audience, needs_of
+from ostraka_server.access.passwords import Passwords
+from ostraka_server.access.permissions import ETCD_METHODS, METHODS, NEEDS, Audience, needs_of
 from ostraka_server.access.policy import LOCAL_ADMIN, Policy
 from ostraka_server.access.rate_limits import Usage, may_be_upkeep
 from ostraka_server.access.rights import Need, Rights
@@ -29,7 +30,7 @@ from ostraka_server.calls.call import NODE, Call, Caller, acting_as, current_cal
 from ostraka_server.calls.conditions import Condition, is_overloaded
 from ostraka_server.calls.stamping import stamp
 from ostraka_server.commands.spec import CommandSpec
-from ostraka_server.commands.table import CHANGES
+from ostraka_server.commands.table import CHANGES, COMPACT
 
 __all__ = ["LOCAL_ADMIN", "NODE", "Caller", "ClientCaller", "Credentials", "Guard", "acting_as", "client_caller"]
 
@@ -45,12 +46,14 @@ _BEFORE_FORMATION: Final = frozenset(f"/ostraka.v1.Cluster/{name}" for name in (
 _RECOVERY: Final = frozenset({"/ostraka.v1.Recovery/Recover", "/ostraka.v1.Recovery/Inspect"})
 """The RPCs for admins that stay open on a node that may have missed the change to mode `on`. They return no data."""
 
-_AUDITS_ITSELF: Final = "/ostraka.v1.Access/ChangePolicy"
+_AUDIT_THEMSELVES: Final = "/ostraka.v1.Access/ChangePolicy", "/etcdserverpb.Auth/"
+_PRIVILEGED: Final = Audience.ADMINS, Audience.ETCD_ROOTS
 _EXPIRED: Final = (
     "the token has expired: create one with `ostraka token create`. If no admin has a valid token, use the emergency "
     "token in a node's access.admin_token_file"
 )
 _NO_RIGHTS: Final = Rights(())
+_ALL_RIGHTS: Final = Rights([AccessGrant(permission=ADMIN)])
 
 
 class _Identity:
@@ -76,14 +79,17 @@ class Guard:
         wall: WallClock,
         admin_token_file: Path | None = None,
         audiences: Mapping[str, Audience] = METHODS,
+        *,
+        etcd_root_is_admin: bool = False,
     ) -> None:
         """Create the guard. It denies every RPC whose path is not in `audiences`."""
-        self.audiences = audiences
+        self.audiences, self.etcd_root_is_admin = audiences, etcd_root_is_admin
         self.source, self.audit, self.clock, self.wall = source, audit, clock, wall
         self.admin_token = AdminToken(admin_token_file, clock)
+        self.passwords = Passwords(lambda work: source.in_thread(work, "passwords"))
         self._policy = source.policy
-        self._identities: dict[str | None, _Identity] = {}
-        """The users of `_policy` who have called, by name. None stands for the holder of the admin token."""
+        self._identities: dict[tuple[str, bool], _Identity] = {}
+        """The users of `_policy` who have called, by their name and by whether a setting makes them admins."""
         self._usage: dict[str, Usage] = {}
         self._waiting: dict[object, Callable[[], None]] = {}
         """The checks of the requests that wait. They run whenever a caller may have lost a permission."""
@@ -99,19 +105,14 @@ class Guard:
         """Return the caller of one RPC. A function for the credentials is called only if they are needed."""
         return ClientCaller(self, credentials)
 
-    def identity(self, user: User | None) -> _Identity:
-        """Return the identity of a user of the current policy, or that of the admin token's holder for None."""
+    def identity(self, user: User, *, as_admin: bool = False) -> _Identity:
+        """Return the identity of a user of the current policy, or of the holder of the admin token."""
         self._refresh()
-        name, policy = None if user is None else user.name, self._policy
-        if (identity := self._identities.get(name)) is None:
-            if user is None:
-                rights = Rights([AccessGrant(permission=ADMIN)])
-                identity = _Identity(User(name=LOCAL_ADMIN), rights, Usage(LOCAL_ADMIN), policy)
-            else:
-                usage = self._usage.get(user.name) or self._usage.setdefault(user.name, Usage(user.name))
-                usage.set(user.limits, self.clock.now())
-                identity = _Identity(user, policy.rights(user), usage, policy)
-            self._identities[name] = identity
+        if (identity := self._identities.get((user.name, as_admin))) is None:
+            usage = self._usage.get(user.name) or self._usage.setdefault(user.name, Usage(user.name))
+            usage.set(user.limits, self.clock.now())
+            rights = _ALL_RIGHTS if as_admin else self._policy.rights(user)
+            identity = self._identities[user.name, as_admin] = _Identity(user, rights, usage, self._policy)
         return identity
 
     def watch(self, key: object, check: Callable[[], None]) -> None:
@@ -127,6 +128,7 @@ class Guard:
         if (policy := self.source.policy) is not self._policy:
             self._policy, self._identities = policy, {}
             self._usage = {name: usage for name, usage in self._usage.items() if name in policy.users}
+            self.passwords.retain(lambda token_hash: policy.with_login(token_hash) is not None)
 
     def _on_change(self) -> None:
         self._refresh()
@@ -166,6 +168,7 @@ class ClientCaller(Caller):
         "_expires_ms",
         "_guard",
         "_identity",
+        "_is_etcd",
         "_is_limited",
         "_is_local_admin",
         "_owner",
@@ -188,6 +191,8 @@ class ClientCaller(Caller):
         self._why = self._owner = ""
         """Why the caller is not identified, and the user whose expired token it has."""
         self._is_local_admin = self._is_limited = False
+        self._is_etcd = False
+        """Whether the RPC belongs to etcd's API. `open` sets it before the caller is first identified."""
         self._streams = self._watches = 0
         """This caller's share of the counts in its user's `Usage`."""
 
@@ -216,6 +221,16 @@ class ClientCaller(Caller):
         """Whether the caller has the token in this node's `access.admin_token_file`."""
         self._identify()
         return self._is_local_admin
+
+    @property
+    def is_etcd_root(self) -> bool:
+        """Whether the caller uses etcd's API, and has etcd's role `root`."""
+        return self._is_etcd and (user := self.user) is not None and self._source.policy.is_etcd_root(user)
+
+    @property
+    def is_private(self) -> bool:
+        """Whether the connection uses TLS or comes from a loopback address."""
+        return self._read_credentials().is_private
 
     @property
     def problem(self) -> Reply | None:
@@ -250,7 +265,9 @@ class ClientCaller(Caller):
     def with_token(self, token: str) -> ClientCaller:
         """Return the caller that this client would be if it had sent `token` on the same connection."""
         own = self._read_credentials()
-        return ClientCaller(self._guard, Credentials([SCHEME + token], is_private=own.is_private, peer=own.peer))
+        caller = ClientCaller(self._guard, Credentials([SCHEME + token], is_private=own.is_private, peer=own.peer))
+        caller._is_etcd = self._is_etcd
+        return caller
 
     def _read_credentials(self) -> Credentials:
         if not isinstance(self._credentials, Credentials):
@@ -277,33 +294,41 @@ class ClientCaller(Caller):
         elif credentials.token_hash:
             if guard.admin_token.matches(credentials.token_hash):
                 self._is_local_admin, self._expires_ms = True, 1  # The file may change at any time.
-                return guard.identity(None)
+                return guard.identity(User(name=LOCAL_ADMIN), as_admin=True)
+            if self._is_etcd and (user := policy.with_login(credentials.token_hash)) is not None:
+                return self._identity_of(user, policy)
             if (found := policy.with_token(credentials.token_hash)) is None:
                 self._why = "the token is unknown or has been revoked: create one with `ostraka token create`"
             elif 0 < found[1].expires_unix_ms <= guard.wall.unix_ms():
                 self._why, self._owner, self._expires_ms = _EXPIRED, found[0].name, 1  # The clock may be set back.
             else:
                 self._expires_ms = found[1].expires_unix_ms
-                return guard.identity(found[0])
+                return self._identity_of(found[0], policy)
         elif not credentials.certificate_names:
             self._why = (
                 "the request has no credentials: send a token, for example by setting OSTRAKA_TOKEN_FILE, or use a "
                 "client certificate"
             )
+        elif self._is_etcd and (user := policy.named_in(credentials.certificate_names)) is not None:
+            return self._identity_of(user, policy)
         elif (user := policy.with_certificate(credentials.certificate_names)) is None:
             self._why = (
                 "the names in the client certificate identify no user, or several: assign the certificate to one user "
                 "(see `ostraka user --help`), or send a token"
             )
         else:
-            return guard.identity(user)
+            return self._identity_of(user, policy)
         return None
+
+    def _identity_of(self, user: User, policy: Policy) -> _Identity:
+        as_admin = self._is_etcd and self._guard.etcd_root_is_admin and policy.is_etcd_root(user)
+        return self._guard.identity(user, as_admin=as_admin)
 
     # RPCs
 
     def open(self, method: str, *, is_stream: bool = False) -> Reply | None:
         """Admit an RPC like `check_rpc`, and count it if it is a stream. Call `close` when it has ended."""
-        source = self._source
+        source, self._is_etcd = self._source, method in ETCD_METHODS
         if not source.policy.mode and source.rejection is None and source.doubt is None:
             self._streams = is_stream
             return None
@@ -329,7 +354,7 @@ class ClientCaller(Caller):
         """Return the error that rejects the RPC with this path, or None if the caller may start it."""
         source, audience = self._source, self._guard.audiences.get(method)
         mode, staleness = source.policy.mode, source.rejection
-        if audience is Audience.ADMINS and method not in _RECOVERY and (doubt := self._in_doubt([Need(ADMIN)])):
+        if audience in _PRIVILEGED and method not in _RECOVERY and (doubt := self._in_doubt([Need(ADMIN)])):
             return doubt
         if audience is Audience.ANYONE or (not mode and staleness is None):
             return None
@@ -351,9 +376,10 @@ class ClientCaller(Caller):
             return rejection
         if audience is None:
             return self._deny(identity, method, None)
-        if (need := NEEDS.get(audience)) is not None and not identity.rights.allows(need):
+        is_root = audience is Audience.ETCD_ROOTS and self.is_etcd_root
+        if (need := NEEDS.get(audience)) is not None and not (is_root or identity.rights.allows(need)):
             return self._deny(identity, method, need)
-        if audience is Audience.ADMINS and method != _AUDITS_ITSELF:
+        if audience in _PRIVILEGED and not method.startswith(_AUDIT_THEMSELVES):
             self._guard.audit.admin(identity.name, self.peer, method)
         return None
 
@@ -366,6 +392,13 @@ class ClientCaller(Caller):
         if not identity.rights.is_admin:
             return self._deny(identity, method, Need(ADMIN))
         self._guard.audit.admin(identity.name, self.peer, method)
+        return None
+
+    def check_etcd_root(self, method: str) -> Reply | None:
+        """Do as `check_admin`, but also accept a user with etcd's role `root`."""
+        if not (self._source.policy.mode and self.is_etcd_root):
+            return self.check_admin(method)
+        self._guard.audit.admin(self.name, self.peer, method)
         return None
 
     # Commands. `Caller` describes these methods.
@@ -474,7 +507,8 @@ class ClientCaller(Caller):
             return None
         needs_admin = False
         for need in needs_of(spec, request):
-            if need is None or not identity.rights.allows(need):
+            # etcd's API compacts only the shard of its prefix.
+            if need is None or not (identity.rights.allows(need) or (spec is COMPACT and self.is_etcd_root)):
                 return self._deny(identity, spec.name, need, is_batch=operations > 1)
             needs_admin |= need.permission == ADMIN
         if needs_admin:

@@ -16,7 +16,7 @@ from ostraka.v1.access_pb2 import User
 from ostraka_server.access.changes import Draft
 from ostraka_server.access.policy import Policy, Role
 from ostraka_server.access.rights import Grant
-from ostraka_server.wire.policy_pb2 import PolicyHead, PolicyPage
+from ostraka_server.wire.policy_pb2 import EtcdRole, PolicyHead, PolicyPage
 
 PREFIX: Final = b"settings/access/"
 HEAD_KEY: Final = PREFIX + b"head"
@@ -39,22 +39,28 @@ def page_key(number: int) -> bytes:
 class _Page:
     users: dict[str, User] = field(default_factory=dict)
     roles: dict[str, set[Grant]] = field(default_factory=dict)
+    etcd_roles: dict[str, EtcdRole] = field(default_factory=dict)
     data: bytes = b""
 
     @classmethod
     def decode(cls, data: bytes) -> _Page:
         message = PolicyPage.FromString(data)
         roles = {role.name: {Grant(g.permission, g.start, g.end) for g in role.grants} for role in message.roles}
-        # A user who stayed part of the message would keep all of it in memory.
-        return cls({user.name: User.FromString(user.SerializeToString()) for user in message.users}, roles, data)
+        # A user or a role that stayed part of the message would keep all of it in memory.
+        users = {user.name: User.FromString(user.SerializeToString()) for user in message.users}
+        etcd_roles = {role.name: EtcdRole.FromString(role.SerializeToString()) for role in message.etcd_roles}
+        return cls(users, roles, etcd_roles, data)
 
     def copy(self) -> _Page:
-        return _Page(dict(self.users), {name: set(grants) for name, grants in self.roles.items()})
+        return _Page(
+            dict(self.users), {name: set(grants) for name, grants in self.roles.items()}, dict(self.etcd_roles)
+        )
 
     def encode(self) -> bytes:
         message = PolicyPage(users=[self.users[name] for name in sorted(self.users)])
         for name, grants in sorted(self.roles.items()):
             message.roles.add(name=name, grants=[each.to_message() for each in sorted(grants)])
+        message.etcd_roles.extend(self.etcd_roles[name] for name in sorted(self.etcd_roles))
         return message.SerializeToString()
 
 
@@ -102,6 +108,11 @@ class StoredPolicy:
                 page(_home(name)).users.pop(name, None)
             else:
                 page(_home(name)).users[name] = user
+        for name, role in draft.etcd_roles.items():
+            if role is None:
+                page(_home(name)).etcd_roles.pop(name, None)
+            else:
+                page(_home(name)).etcd_roles[name] = role
         for name, grants in draft.roles.items():
             home = page(_home(name))
             at_home = home.roles.setdefault(name, set())
@@ -125,6 +136,7 @@ class StoredPolicy:
         """Return the version with this head, given the values of the pages that differ from this version's."""
         pages = list(self._pages)
         users: dict[str, User | None] = {}
+        etcd_roles: dict[str, EtcdRole | None] = {}
         removed: dict[str, set[Grant]] = {}
         added: dict[str, set[Grant]] = {}
         for number, data in values.items():
@@ -133,6 +145,7 @@ class StoredPolicy:
             for name in old.users | new.users:
                 if old.users.get(name) != new.users.get(name):
                     users[name] = new.users.get(name)
+            etcd_roles |= dict.fromkeys(old.etcd_roles) | new.etcd_roles
             for name in old.roles | new.roles:
                 if old.roles.get(name) != new.roles.get(name):
                     before, after = old.roles.get(name, set()), new.roles.get(name, set())
@@ -142,7 +155,7 @@ class StoredPolicy:
             name: self._role(name, removed[name], added[name]) if name in pages[_home(name)].roles else None
             for name in added
         }
-        return StoredPolicy(head, self.policy.successor(head.version, head.mode, users, roles), pages)
+        return StoredPolicy(head, self.policy.successor(head.version, head.mode, users, roles, etcd_roles), pages)
 
     def _role(self, name: str, removed: set[Grant], added: set[Grant]) -> Role:
         grants = list(self.policy.roles[name].grants) if name in self.policy.roles else []

@@ -30,9 +30,15 @@ class Audience(Enum):
     """Any authenticated user may call it, and each command that it submits is checked."""
     MONITORS = auto()
     ADMINS = auto()
+    ETCD_ROOTS = auto()
+    """Admins and the users with etcd's role `root` may call it. It affects nothing outside etcd's prefix."""
 
 
-NEEDS: Mapping[Audience, Need] = {Audience.MONITORS: Need(MONITOR), Audience.ADMINS: Need(ADMIN)}
+NEEDS: Mapping[Audience, Need] = {
+    Audience.MONITORS: Need(MONITOR),
+    Audience.ADMINS: Need(ADMIN),
+    Audience.ETCD_ROOTS: Need(ADMIN),
+}
 """The permissions on the cluster that the audiences stand for."""
 
 _SERVICES: Mapping[str, Mapping[Audience, str]] = {
@@ -57,12 +63,15 @@ _SERVICES: Mapping[str, Mapping[Audience, str]] = {
     "etcdserverpb.Cluster": {Audience.USERS: "MemberList MemberAdd MemberRemove MemberUpdate MemberPromote"},
     "etcdserverpb.Maintenance": {
         Audience.USERS: "Status Alarm Downgrade",
-        Audience.ADMINS: "Defragment Hash HashKV MoveLeader Snapshot",
+        Audience.ETCD_ROOTS: "Defragment Hash HashKV MoveLeader",
+        Audience.ADMINS: "Snapshot",
     },
     "etcdserverpb.Auth": {
         Audience.ANYONE: "Authenticate",
-        Audience.USERS: "AuthStatus AuthEnable AuthDisable UserAdd UserGet UserList UserDelete UserChangePassword "
-        "UserGrantRole UserRevokeRole RoleAdd RoleGet RoleList RoleDelete RoleGrantPermission RoleRevokePermission",
+        Audience.USERS: "AuthStatus UserGet RoleGet",  # Only a root may read other users and their roles.
+        Audience.ETCD_ROOTS: "UserAdd UserList UserDelete UserChangePassword UserGrantRole UserRevokeRole RoleAdd "
+        "RoleList RoleDelete RoleGrantPermission RoleRevokePermission AuthEnable",  # Only an admin changes the mode.
+        Audience.ADMINS: "AuthDisable",
     },
 }
 
@@ -73,6 +82,9 @@ METHODS: Mapping[str, Audience] = {
     for method in methods.split()
 }
 """The audience of every RPC that is not administrative, by its path."""
+
+ETCD_METHODS = frozenset(path for path in METHODS if path.startswith(("/etcdserverpb.", "/v3")))
+"""The RPCs of etcd's API. Only they accept login tokens, and give a meaning to etcd's role `root`."""
 
 Rule = Callable[[CommandSpec[Any], Any], Iterable[Need | None]]
 """Yields what a request needs. None stands for something that no client may do."""

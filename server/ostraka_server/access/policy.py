@@ -11,9 +11,13 @@ from typing import Final, NamedTuple, TypeVar
 from ostraka._shared.tokens import ID_BYTES
 from ostraka.v1.access_pb2 import ACCESS_OFF, AccessMode, Token, User
 from ostraka_server.access.rights import Grant, Rights
+from ostraka_server.wire.policy_pb2 import EtcdRole
 
 LOCAL_ADMIN: Final = "(admin token file)"
 """The name under which the holder of a node's `access.admin_token_file` appears. No user may have it."""
+
+ETCD_ROOT: Final = "root"
+"""The name of the user and of the role that have a special meaning in etcd."""
 
 Key = TypeVar("Key")
 Value = TypeVar("Value")
@@ -34,6 +38,8 @@ class Policy:
     mode: AccessMode.ValueType = ACCESS_OFF
     users: Mapping[str, User] = field(default_factory=dict)
     roles: Mapping[str, Role] = field(default_factory=dict)
+    etcd_roles: Mapping[str, EtcdRole] = field(default_factory=dict)
+    """The roles that were created through etcd's API. Each is also in `roles`."""
     _rights: dict[tuple[str, ...], Rights] = field(default_factory=dict, init=False, repr=False)
 
     def rights(self, user: User) -> Rights:
@@ -59,6 +65,24 @@ class Policy:
         found = {owner for name in names if (owner := self.certificate_owners.get(name)) is not None}
         return self.users[found.pop()] if len(found) == 1 else None
 
+    def with_login(self, token_hash: bytes) -> User | None:
+        """Return the user from whose password the login token with this hash is derived."""
+        user = self._password_owners.get(token_hash[:ID_BYTES])
+        return user if user is not None and compare_digest(user.password.hash, token_hash) else None
+
+    def named_in(self, names: Sequence[str]) -> User | None:
+        """Return the only user of etcd's API whose name is in a certificate, unless a user has one of those names."""
+        found = {name for name in names if name in self.users and self.users[name].from_etcd}
+        return self.users[found.pop()] if len(found) == 1 and self.certificate_owners.keys().isdisjoint(names) else None
+
+    def is_etcd_root(self, user: User) -> bool:
+        """Return whether a user has etcd's role `root`. A native role of that name has no special meaning."""
+        return ETCD_ROOT in self.etcd_roles and ETCD_ROOT in user.roles
+
+    @cached_property
+    def _password_owners(self) -> dict[bytes, User]:
+        return {user.password.hash[:ID_BYTES]: user for user in self.users.values() if user.password.hash}
+
     @cached_property
     def token_owners(self) -> dict[bytes, str]:
         """The name of each token's user, by the token's id."""
@@ -75,12 +99,19 @@ class Policy:
         mode: AccessMode.ValueType,
         users: Mapping[str, User | None],
         roles: Mapping[str, Role | None],
+        etcd_roles: Mapping[str, EtcdRole | None],
     ) -> Policy:
         """Return a policy in which these users and roles are replaced, or removed if they are None.
 
         The indexes and the rights that the change does not affect are copied instead of being computed again.
         """
-        new = Policy(version, mode, _replaced(self.users, users), _replaced(self.roles, roles))
+        new = Policy(
+            version,
+            mode,
+            _replaced(self.users, users),
+            _replaced(self.roles, roles),
+            _replaced(self.etcd_roles, etcd_roles),
+        )
         before = [self.users[name] for name in users if name in self.users]
         after = [user for user in users.values() if user is not None]
         vars(new).update(

@@ -74,7 +74,7 @@ class PolicySource:
             log.warning("access.json is damaged, so this node waits for the other nodes before it serves clients")
         self._freshness = Freshness(self._saved, config.access.stale_ms_max / 1000)
         self._system: HostedGroup | None = None
-        self._runner: Runner | None = None
+        self._runners: dict[str, Runner] = {}
         self._exposures: dict[NodeId, str] = {}
         self._confirmed = self._slot = 0
         """The version that would survive a restart, and a slot of the system group that includes `policy`."""
@@ -117,16 +117,17 @@ class PolicySource:
             await within(self._clock, self._clock.now() + (CHECK_INTERVAL_S if is_done else retry_s), self._news.wait())
 
     def close(self) -> None:
-        """Stop the timer and the worker thread."""
+        """Stop the timer and the worker threads."""
         if self._timer is not None:
             self._timer.cancel()
-        if self._runner is not None:
-            self._runner.close()
+        for runner in self._runners.values():
+            runner.close()
 
-    async def in_thread(self, work: Callable[[], Result]) -> Result:
+    async def in_thread(self, work: Callable[[], Result], thread: str = "access") -> Result:
         """Run work that may take long outside the event loop. The thread is started on first use."""
-        self._runner = self._runner or self._storage.runner("access")
-        return await self._runner.run(work)
+        if thread not in self._runners:
+            self._runners[thread] = self._storage.runner(thread)
+        return await self._runners[thread].run(work)
 
     async def load(self) -> None:
         """Enforce the version in the local replica if it is newer. The enforced version never decreases."""

@@ -18,7 +18,7 @@ from ostraka.v1.cluster_pb2 import EnableEtcdRequest
 from ostraka.v1.common_pb2 import ChangeAuthor
 from ostraka.v1.restore_pb2 import RestoreSettingsRequest, RestoreSettingsResponse
 from ostraka_server.access import denials
-from ostraka_server.access.editor import PolicyEditor
+from ostraka_server.access.editor import ETCD_ACCOUNTS, PolicyEditor
 from ostraka_server.access.explain import explain
 from ostraka_server.access.guard import client_caller
 from ostraka_server.access.policy import Policy
@@ -31,6 +31,8 @@ from ostraka_server.calls.conditions import Condition
 from ostraka_server.calls.errors import RequestFailed
 from ostraka_server.cluster.backups import SETTINGS_PREFIX
 from ostraka_server.gateway.routing import SYSTEM_GROUP
+from ostraka_server.levels import Level
+from ostraka_server.wire.policy_pb2 import ChangeAccountsRequest
 
 EXPLAIN_OTHER = "Explain for another user"
 
@@ -89,6 +91,12 @@ async def change_policy(rpc: Rpc[pb.ChangePolicyRequest]) -> pb.ChangePolicyResp
     return await rpc.running.editor.change(rpc.request, rpc.timeout_s)
 
 
+def route_accounts(rpc: Rpc[ChangeAccountsRequest]) -> int:
+    """Reject a request of etcd's Auth service while the leader may be of a release that does not know it."""
+    _editor(rpc).check_level(ETCD_ACCOUNTS, Level.ETCD_ACCOUNTS)
+    return SYSTEM_GROUP
+
+
 def route_settings(rpc: Rpc[RestoreSettingsRequest]) -> int:
     """Validate a backup's settings, and record who restores them."""
     editor, request = _editor(rpc), rpc.request
@@ -141,11 +149,13 @@ def _set_author(request: pb.ChangePolicyRequest | RestoreSettingsRequest) -> Non
 
 
 def _public(user: pb.User) -> pb.User:
-    """Return a copy of a user that has the ids of its tokens instead of their hashes."""
+    """Return a copy of a user that has the ids of its tokens instead of their hashes, and an empty password."""
     copy = pb.User()
     copy.CopyFrom(user)
     for token in copy.tokens:
         token.hash = token.hash[:ID_BYTES]
+    if copy.HasField("password"):
+        copy.password.Clear()
     return copy
 
 

@@ -11,12 +11,14 @@ from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
 from ostraka_server.access import permissions
+from ostraka_server.access.etcd_accounts import CHANGE_ACCOUNTS
 from ostraka_server.access.permissions import Audience
 from ostraka_server.admin import access, status
 from ostraka_server.admin.rpc import Rpc
 from ostraka_server.cluster.etcd import SET_ALARM
 from ostraka_server.gateway.routing import SYSTEM_GROUP
 from ostraka_server.wire.membership_pb2 import SetAlarmRequest, SetAlarmResponse
+from ostraka_server.wire.policy_pb2 import ChangeAccountsRequest, ChangeAccountsResponse
 
 Handler = Callable[[Rpc[Any]], Any]
 """Returns the response without a header, or an awaitable of it. Raises RequestFailed."""
@@ -143,6 +145,14 @@ _ROWS: Final = (
     _row("Access/Explain", _USERS, access.explain_request),
     _row("Access/GetPolicy", _ADMINS, access.get_policy),
     _row("Access/ChangePolicy", _ADMINS, access.change_policy, at=access.route_change),
+    Method(
+        CHANGE_ACCOUNTS.path,
+        ChangeAccountsRequest,
+        ChangeAccountsResponse,
+        audience=None,
+        handler=lambda rpc: rpc.running.editor.change_accounts(rpc.request, rpc.timeout_s),
+        at=access.route_accounts,
+    ),
     Method(
         SET_ALARM.path,
         SetAlarmRequest,

@@ -509,3 +509,10 @@ class Etcd:
     progress_notify_ms: Annotated[
         int, About("Interval between the progress notifications of an idle etcd watch that asks for them.", low=100)
     ] = 600_000
+    root_is_admin: Annotated[
+        bool,
+        About(
+            "Give etcd's role root the permission admin on this node's etcd ports, and let any client of these ports "
+            "turn access control on. Set it only if the cluster serves nothing but etcd's clients."
+        ),
+    ] = False

@@ -142,7 +142,7 @@ class Node:
         )
         self.load = NodeLoad(self.gateway, clock, surroundings.cpu_seconds, lambda: self.serving)
         self.audit = AuditLog(clock)
-        self.guard = Guard(self.access, self.audit, clock, self.clocks, config.access.admin_token_file, AUDIENCES)
+        self.guard = self._guard()
         self.admin = self._dispatcher()
         self.services = Services(self.gateway, self.admin, self.load, config.limits, clock, surroundings.random)
         self.rpcs: PeerTransport = self._peer_transport()
@@ -152,6 +152,17 @@ class Node:
     def etcd_prefix(self) -> bytes | None:
         """The key prefix of etcd's API, which may be empty, or None until the API is enabled."""
         return self.etcd_setting.get()
+
+    def _guard(self) -> Guard:
+        return Guard(
+            self.access,
+            self.audit,
+            self.surroundings.clock,
+            self.clocks,
+            self.config.access.admin_token_file,
+            AUDIENCES,
+            etcd_root_is_admin=self.config.etcd.root_is_admin,
+        )
 
     def _gateway(self) -> Gateway:
         return Gateway(

@@ -7,6 +7,7 @@ from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from ostraka.v1 import access_pb2 as _access_pb2
 import builtins as _builtins
 import sys
@@ -64,20 +65,222 @@ class PolicyPage(_message.Message):
 
     USERS_FIELD_NUMBER: _builtins.int
     ROLES_FIELD_NUMBER: _builtins.int
+    ETCD_ROLES_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def users(self) -> _containers.RepeatedCompositeFieldContainer[_access_pb2.User]: ...
     @_builtins.property
     def roles(self) -> _containers.RepeatedCompositeFieldContainer[_access_pb2.Role]: ...
+    @_builtins.property
+    def etcd_roles(self) -> _containers.RepeatedCompositeFieldContainer[Global___EtcdRole]: ...
     def __init__(
         self,
         *,
         users: _abc.Iterable[_access_pb2.User] | None = ...,
         roles: _abc.Iterable[_access_pb2.Role] | None = ...,
+        etcd_roles: _abc.Iterable[Global___EtcdRole] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["roles", b"roles", "users", b"users"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["etcd_roles", b"etcd_roles", "roles", b"roles", "users", b"users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___PolicyPage: _TypeAlias = PolicyPage  # noqa: Y015
+
+@_typing.final
+class EtcdRole(_message.Message):
+    """A role that was created through etcd's API. The native role of the same name has the union of these grants."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    GRANTS_FIELD_NUMBER: _builtins.int
+    IS_IMPLICIT_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    is_implicit: _builtins.bool
+    """True for a role `root` that has been granted without being added. etcd does not list it."""
+    @_builtins.property
+    def grants(self) -> _containers.RepeatedCompositeFieldContainer[Global___EtcdGrant]:
+        """They are ordered by key, and may overlap."""
+
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        grants: _abc.Iterable[Global___EtcdGrant] | None = ...,
+        is_implicit: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["grants", b"grants", "is_implicit", b"is_implicit", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___EtcdRole: _TypeAlias = EtcdRole  # noqa: Y015
+
+@_typing.final
+class EtcdGrant(_message.Message):
+    """A permission as etcd's clients name it, without the prefix."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEY_FIELD_NUMBER: _builtins.int
+    RANGE_END_FIELD_NUMBER: _builtins.int
+    READS_FIELD_NUMBER: _builtins.int
+    WRITES_FIELD_NUMBER: _builtins.int
+    key: _builtins.bytes
+    range_end: _builtins.bytes
+    reads: _builtins.bool
+    writes: _builtins.bool
+    def __init__(
+        self,
+        *,
+        key: _builtins.bytes = ...,
+        range_end: _builtins.bytes = ...,
+        reads: _builtins.bool = ...,
+        writes: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "range_end", b"range_end", "reads", b"reads", "writes", b"writes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___EtcdGrant: _TypeAlias = EtcdGrant  # noqa: Y015
+
+@_typing.final
+class ChangeAccountsRequest(_message.Message):
+    """A request of etcd's Auth service, which the called node has authorized and sends to the leader of the system group."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    class _Action:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _ActionEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[ChangeAccountsRequest._Action.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        ACTION_UNSPECIFIED: ChangeAccountsRequest._Action.ValueType  # 0
+        ADD_USER: ChangeAccountsRequest._Action.ValueType  # 1
+        DELETE_USER: ChangeAccountsRequest._Action.ValueType  # 2
+        CHANGE_PASSWORD: ChangeAccountsRequest._Action.ValueType  # 3
+        GRANT_ROLE: ChangeAccountsRequest._Action.ValueType  # 4
+        REVOKE_ROLE: ChangeAccountsRequest._Action.ValueType  # 5
+        ADD_ROLE: ChangeAccountsRequest._Action.ValueType  # 6
+        DELETE_ROLE: ChangeAccountsRequest._Action.ValueType  # 7
+        GRANT_PERMISSION: ChangeAccountsRequest._Action.ValueType  # 8
+        REVOKE_PERMISSION: ChangeAccountsRequest._Action.ValueType  # 9
+        ENABLE: ChangeAccountsRequest._Action.ValueType  # 10
+        DISABLE: ChangeAccountsRequest._Action.ValueType  # 11
+
+    class Action(_Action, metaclass=_ActionEnumTypeWrapper): ...
+    ACTION_UNSPECIFIED: ChangeAccountsRequest.Action.ValueType  # 0
+    ADD_USER: ChangeAccountsRequest.Action.ValueType  # 1
+    DELETE_USER: ChangeAccountsRequest.Action.ValueType  # 2
+    CHANGE_PASSWORD: ChangeAccountsRequest.Action.ValueType  # 3
+    GRANT_ROLE: ChangeAccountsRequest.Action.ValueType  # 4
+    REVOKE_ROLE: ChangeAccountsRequest.Action.ValueType  # 5
+    ADD_ROLE: ChangeAccountsRequest.Action.ValueType  # 6
+    DELETE_ROLE: ChangeAccountsRequest.Action.ValueType  # 7
+    GRANT_PERMISSION: ChangeAccountsRequest.Action.ValueType  # 8
+    REVOKE_PERMISSION: ChangeAccountsRequest.Action.ValueType  # 9
+    ENABLE: ChangeAccountsRequest.Action.ValueType  # 10
+    DISABLE: ChangeAccountsRequest.Action.ValueType  # 11
+
+    FORWARDED_FIELD_NUMBER: _builtins.int
+    ACTION_FIELD_NUMBER: _builtins.int
+    PREFIX_FIELD_NUMBER: _builtins.int
+    USER_FIELD_NUMBER: _builtins.int
+    ROLE_FIELD_NUMBER: _builtins.int
+    PASSWORD_FIELD_NUMBER: _builtins.int
+    GRANT_FIELD_NUMBER: _builtins.int
+    HAS_EMERGENCY_TOKEN_FIELD_NUMBER: _builtins.int
+    forwarded: _builtins.bool
+    action: Global___ChangeAccountsRequest.Action.ValueType
+    prefix: _builtins.bytes
+    """The prefix of etcd's keys."""
+    user: _builtins.str
+    role: _builtins.str
+    has_emergency_token: _builtins.bool
+    """True if the called node has a token in `access.admin_token_file`, so that ENABLE cannot lock its operators out."""
+    @_builtins.property
+    def password(self) -> _access_pb2.Password: ...
+    @_builtins.property
+    def grant(self) -> Global___EtcdGrant: ...
+    def __init__(
+        self,
+        *,
+        forwarded: _builtins.bool = ...,
+        action: Global___ChangeAccountsRequest.Action.ValueType = ...,
+        prefix: _builtins.bytes = ...,
+        user: _builtins.str = ...,
+        role: _builtins.str = ...,
+        password: _access_pb2.Password | None = ...,
+        grant: Global___EtcdGrant | None = ...,
+        has_emergency_token: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["grant", b"grant", "password", b"password"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "forwarded", b"forwarded", "grant", b"grant", "has_emergency_token", b"has_emergency_token", "password", b"password", "prefix", b"prefix", "role", b"role", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ChangeAccountsRequest: _TypeAlias = ChangeAccountsRequest  # noqa: Y015
+
+@_typing.final
+class ChangeAccountsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    class _Problem:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _ProblemEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[ChangeAccountsResponse._Problem.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        NO_PROBLEM: ChangeAccountsResponse._Problem.ValueType  # 0
+        USER_EXISTS: ChangeAccountsResponse._Problem.ValueType  # 1
+        USER_NOT_FOUND: ChangeAccountsResponse._Problem.ValueType  # 2
+        ROLE_EXISTS: ChangeAccountsResponse._Problem.ValueType  # 3
+        ROLE_NOT_FOUND: ChangeAccountsResponse._Problem.ValueType  # 4
+        ROLE_NOT_GRANTED: ChangeAccountsResponse._Problem.ValueType  # 5
+        PERMISSION_NOT_GRANTED: ChangeAccountsResponse._Problem.ValueType  # 6
+        INVALID_MANAGEMENT: ChangeAccountsResponse._Problem.ValueType  # 7
+        NO_ROOT_USER: ChangeAccountsResponse._Problem.ValueType  # 8
+        NO_ROOT_ROLE: ChangeAccountsResponse._Problem.ValueType  # 9
+
+    class Problem(_Problem, metaclass=_ProblemEnumTypeWrapper):
+        """Each of these has a member of the same name in `Known` of api/etcd/errors.py."""
+
+    NO_PROBLEM: ChangeAccountsResponse.Problem.ValueType  # 0
+    USER_EXISTS: ChangeAccountsResponse.Problem.ValueType  # 1
+    USER_NOT_FOUND: ChangeAccountsResponse.Problem.ValueType  # 2
+    ROLE_EXISTS: ChangeAccountsResponse.Problem.ValueType  # 3
+    ROLE_NOT_FOUND: ChangeAccountsResponse.Problem.ValueType  # 4
+    ROLE_NOT_GRANTED: ChangeAccountsResponse.Problem.ValueType  # 5
+    PERMISSION_NOT_GRANTED: ChangeAccountsResponse.Problem.ValueType  # 6
+    INVALID_MANAGEMENT: ChangeAccountsResponse.Problem.ValueType  # 7
+    NO_ROOT_USER: ChangeAccountsResponse.Problem.ValueType  # 8
+    NO_ROOT_ROLE: ChangeAccountsResponse.Problem.ValueType  # 9
+
+    PROBLEM_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    ENFORCED_FIELD_NUMBER: _builtins.int
+    problem: Global___ChangeAccountsResponse.Problem.ValueType
+    """If it is set, nothing was changed."""
+    version: _builtins.int
+    """These fields are those of `ChangePolicyResponse`."""
+    enforced: _builtins.bool
+    def __init__(
+        self,
+        *,
+        problem: Global___ChangeAccountsResponse.Problem.ValueType = ...,
+        version: _builtins.int = ...,
+        enforced: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["enforced", b"enforced", "problem", b"problem", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ChangeAccountsResponse: _TypeAlias = ChangeAccountsResponse  # noqa: Y015

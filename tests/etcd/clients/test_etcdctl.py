@@ -131,11 +131,6 @@ def test_hashkv_agrees_between_nodes_and_follows_the_data(etcdctl: Etcdctl) -> N
 
 
 def test_unsupported_commands_name_their_alternative(etcdctl: Etcdctl) -> None:
-    for command, alternative in (
-        (("member", "remove", "1"), "ostraka node"),
-        (("user", "add", "name:password"), "ostraka user"),
-        (("role", "list"), "ostraka role"),
-        (("auth", "enable"), "ostraka access"),
-    ):
+    for command, alternative in ((("member", "remove", "1"), "ostraka node"),):
         result = etcdctl.run(*command)
         assert result.returncode != 0 and "Unimplemented" in result.stderr and alternative in result.stderr, command

@@ -24,7 +24,10 @@ RENAMED = {
     "DefragmentRequest": "Empty",
     "DefragmentResponse": "HeaderResponse",
     "MoveLeaderResponse": "HeaderResponse",
-    "AuthStatusRequest": "Empty",
+    **{f"Auth{name}Request": "Empty" for name in ("Status", "Enable", "Disable", "UserList", "RoleList")},
+    **{f"Auth{name}Request": "AuthName" for name in ("UserGet", "UserDelete", "RoleAdd")},
+    **{f"Auth{name}Request": "AuthRoleName" for name in ("RoleGet", "RoleDelete")},
+    **{f"Auth{name}Response": "AuthRolesResponse" for name in ("UserGet", "RoleList")},
 }
 """Ostraka uses one message for those of etcd that have the same fields."""
 

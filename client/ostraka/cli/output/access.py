@@ -83,11 +83,13 @@ def limits_of(user: pb.User) -> str:
 
 def user_lines(user: pb.User, grants: Iterable[pb.AccessGrant]) -> list[str]:
     """Describe a user and its permissions."""
+    with_password = "with" if user.HasField("password") else "without"
     return [
         f"user: {bare(user.name)}",
         f"roles: {listed(user.roles)}",
         f"certificates: {listed(user.certificates)}",
         f"tokens: {listed(map(token_id, user.tokens))}",
+        *([f"created through etcd's API, {with_password} a password"] if user.from_etcd else []),
         f"limits on each node: {limits_of(user)}",
         *permission_lines(grants),
     ]
@@ -107,6 +109,7 @@ def user_json(user: pb.User) -> dict[str, object]:
         "certificates": list(user.certificates),
         "tokens": [token_json(token) for token in user.tokens],
         "limits": as_json(user.limits),
+        **({"from_etcd": True, "has_password": user.HasField("password")} if user.from_etcd else {}),
     }
 
 

@@ -48,12 +48,12 @@ class AlarmService:
         """The revision of the system group and the version of the node directory from which `_raised` was read."""
 
     async def alarm(self, request: etcd.AlarmRequest, rpc: Rpc) -> etcd.AlarmResponse:
-        """List the alarms, or raise or clear one and return it. Only an admin may make changes."""
+        """List the alarms, or raise or clear one and return it. Only an admin or etcd's root may make changes."""
         if request.action == etcd.AlarmRequest.GET:
             alarms = [each for each in self._active() if request.alarm in (etcd.NONE, each.alarm)]
         elif request.action not in (etcd.AlarmRequest.ACTIVATE, etcd.AlarmRequest.DEACTIVATE):
             raise EtcdError(Status.INVALID_ARGUMENT, "unknown alarm action: use GET, ACTIVATE or DEACTIVATE")
-        elif (caller := client_caller()) is not None and (rejection := caller.check_admin(ALARM)) is not None:
+        elif (caller := client_caller()) is not None and (rejection := caller.check_etcd_root(ALARM)) is not None:
             raise from_reply(rejection)
         else:
             change = self._activate if request.action == etcd.AlarmRequest.ACTIVATE else self._deactivate

@@ -1,4 +1,4 @@
-"""etcd's Auth service, and the ways in which etcd's clients present a token."""
+"""The methods of etcd's Auth service that log a client in, and the ways in which etcd's clients present a token."""
 
 from __future__ import annotations
 
@@ -7,7 +7,8 @@ from typing import Final
 
 from ostraka.v1.access_pb2 import ACCESS_ON
 from ostraka_server.access.credentials import SCHEME
-from ostraka_server.access.guard import Guard, client_caller
+from ostraka_server.access.guard import ClientCaller, Guard, client_caller
+from ostraka_server.api.etcd.accounts import translated_errors
 from ostraka_server.api.etcd.errors import Known, from_reply
 from ostraka_server.api.etcd.keyspace import Rpc
 from ostraka_server.api.etcd.members import Members
@@ -37,24 +38,35 @@ class AuthService:
         self._members = members
 
     async def authenticate(self, request: etcd.AuthenticateRequest, rpc: Rpc) -> etcd.AuthenticateResponse:
-        """Check that the password is a token of the named user, and return it as the token for further requests.
+        """Exchange a password for a login token. A password that is a token of the named user is returned as it is.
 
-        There is no session, so the result works on every node until the token expires or is revoked.
+        There is no session, so the result works on every node until the password or the token is no longer valid.
         """
         source, client = self._guard.source, client_caller()
         if client is None or not (source.policy.mode or source.rejection):
             raise Known.AUTHENTICATION_OFF.error()
-        caller = client.with_token(request.password)
+        token, caller = request.password, client.with_token(request.password)
+        if caller.user is None and (login_token := await self._log_in(request, client)) is not None:
+            token, caller = login_token, client.with_token(login_token)  # The password may have changed meanwhile.
         if source.rejection is not None and not caller.is_local_admin:
             raise from_reply(source.rejection)
-        problem = caller.problem
-        if problem is None and (caller.is_local_admin or caller.name == request.name):
-            return etcd.AuthenticateResponse(header=self._members.header(), token=request.password)
-        # The name is not logged, because the client may have swapped it with the token.
-        why = "the token belongs to another user than the named one" if problem is None else problem.error.message
+        if caller.is_local_admin or (caller.user is not None and caller.name == request.name):
+            return etcd.AuthenticateResponse(header=self._members.header(), token=token)
         is_enforced = source.policy.mode == ACCESS_ON
-        self._guard.audit.unauthenticated(caller.peer, AUTHENTICATE, why, enforced=is_enforced, user=caller.name)
+        # An unknown name is not logged, because the client may have swapped it with the password.
+        user = caller.name or (request.name if request.name in source.policy.users else "")
+        self._guard.audit.unauthenticated(caller.peer, AUTHENTICATE, _why(caller), enforced=is_enforced, user=user)
         raise (Known.AUTHENTICATION_FAILED if is_enforced else Known.AUTHENTICATION_OFF).error()
+
+    async def _log_in(self, request: etcd.AuthenticateRequest, client: ClientCaller) -> str | None:
+        """Return the login token if the password is that of the named user."""
+        source = self._guard.source
+        if source.rejection is not None or not client.is_private:
+            return None
+        user = source.policy.users.get(request.name)
+        with translated_errors():
+            stored = user.password if user is not None and user.HasField("password") else None
+            return await self._guard.passwords.log_in(request.password, stored)
 
     async def status(self, request: etcd.Empty, rpc: Rpc) -> etcd.AuthStatusResponse:
         """Report whether access control is enforced, and the version of the policy."""
@@ -62,3 +74,14 @@ class AuthService:
         return etcd.AuthStatusResponse(
             header=self._members.header(), enabled=policy.mode == ACCESS_ON, authRevision=policy.version
         )
+
+
+def _why(caller: ClientCaller) -> str:
+    """Describe a failed login for the audit log, given the caller whose token is the password."""
+    if not caller.is_private:
+        return "the password was sent over the network without TLS: connect with TLS, and replace the password"
+    if (problem := caller.problem) is None:
+        return "the token belongs to another user than the named one"
+    return (
+        f"the password is wrong, or {problem.error.message}" if caller.token_hash else "the name or password is wrong"
+    )

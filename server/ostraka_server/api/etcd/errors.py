@@ -56,6 +56,18 @@ class Known(Enum):
     INVALID_TOKEN = Status.UNAUTHENTICATED, "invalid auth token"
     PERMISSION_DENIED = Status.PERMISSION_DENIED, "permission denied"
 
+    USER_EXISTS = Status.FAILED_PRECONDITION, "user name already exists"
+    USER_NOT_FOUND = Status.FAILED_PRECONDITION, "user name not found"
+    ROLE_EMPTY = Status.INVALID_ARGUMENT, "role name is empty"
+    ROLE_EXISTS = Status.FAILED_PRECONDITION, "role name already exists"
+    ROLE_NOT_FOUND = Status.FAILED_PRECONDITION, "role name not found"
+    ROLE_NOT_GRANTED = Status.FAILED_PRECONDITION, "role is not granted to the user"
+    PERMISSION_NOT_GIVEN = Status.INVALID_ARGUMENT, "permission not given"
+    PERMISSION_NOT_GRANTED = Status.FAILED_PRECONDITION, "permission is not granted to the role"
+    INVALID_MANAGEMENT = Status.INVALID_ARGUMENT, "invalid auth management"
+    NO_ROOT_USER = Status.FAILED_PRECONDITION, "root user does not exist"
+    NO_ROOT_ROLE = Status.FAILED_PRECONDITION, "root user does not have root role"
+
     MEMBER_NOT_FOUND = Status.NOT_FOUND, "member not found"
     BAD_TRANSFEREE = Status.FAILED_PRECONDITION, "bad leader transferee"
     NOT_LEADER = Status.FAILED_PRECONDITION, "not leader"
@@ -152,6 +164,15 @@ def resend_elsewhere() -> EtcdError:
     It may be returned only for a request that this node has not begun to execute.
     """
     return EtcdError(Status.UNAVAILABLE, "there is no connection available")
+
+
+def needs_admin(remedy: str) -> EtcdError:
+    """Build the error for a request that etcd would allow, but that affects more than etcd's prefix."""
+    return EtcdError(
+        Status.PERMISSION_DENIED,
+        f"{Known.PERMISSION_DENIED.message}: this request affects the whole cluster, so it needs Ostraka's permission "
+        f"admin: {remedy}, or set etcd.root_is_admin on the nodes",
+    )
 
 
 def cancel_reason(error: EtcdError) -> str:

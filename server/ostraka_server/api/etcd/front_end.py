@@ -10,9 +10,10 @@ from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.access.guard import Guard, client_caller
 from ostraka_server.admin.dispatcher import Dispatcher
+from ostraka_server.api.etcd.accounts import AccountService
 from ostraka_server.api.etcd.alarms import AlarmService
 from ostraka_server.api.etcd.auth import AuthService
-from ostraka_server.api.etcd.errors import EtcdError, Known, from_reply, resend_elsewhere
+from ostraka_server.api.etcd.errors import EtcdError, Known, from_reply, needs_admin, resend_elsewhere
 from ostraka_server.api.etcd.keyspace import Keyspace
 from ostraka_server.api.etcd.maintenance import MaintenanceService
 from ostraka_server.api.etcd.members import Members
@@ -56,11 +57,11 @@ class EtcdApi:
         self.alarms = AlarmService(keyspace, self.members, status, board, admin)
         self.snapshots = SnapshotService(keyspace, status, admin, config.data_dir)
         maintenance = MaintenanceService(keyspace, self.members, self.alarms, status, admin)
-        auth = AuthService(guard, self.members)
+        auth, accounts = AuthService(guard, self.members), AccountService(keyspace, self.members, guard, admin)
         self.methods = [
             replace(method, run=self.alarms.needing_space(method.run)) if method.path in _STORE_DATA else method
             for method in method_table(
-                keyspace, config.etcd, self.members, maintenance, self.snapshots, self.alarms, auth
+                keyspace, config.etcd, self.members, maintenance, self.snapshots, self.alarms, auth, accounts
             )
         ]
 
@@ -83,4 +84,10 @@ def admission_error(rejection: Reply) -> EtcdError:
     """Translate the error with which a port rejects an RPC of the current caller before running it."""
     if rejection.error.detail.reason == Reason.UNAUTHENTICATED and (caller := client_caller()) and caller.is_anonymous:
         return Known.USER_EMPTY.error(rejection)  # This error makes a client log in for the first time.
+    if (
+        rejection.error.detail.reason == Reason.PERMISSION_DENIED
+        and (caller := client_caller())
+        and caller.is_etcd_root
+    ):
+        return needs_admin("log in as an admin, with its token as the password")
     return from_reply(rejection)

@@ -13,6 +13,7 @@ from typing import Any, Final, NoReturn
 from google.protobuf.message import Message
 
 from ostraka.errors import Status
+from ostraka_server.api.etcd.accounts import AccountService
 from ostraka_server.api.etcd.alarms import AlarmService
 from ostraka_server.api.etcd.auth import AuthService
 from ostraka_server.api.etcd.elections import ElectionService
@@ -63,6 +64,7 @@ def method_table(
     snapshots: SnapshotService,
     alarms: AlarmService,
     auth: AuthService,
+    accounts: AccountService,
 ) -> list[Method]:
     """Return all methods of etcd 3.4 to 3.7. The services that need only the key space are constructed here."""
     kv, leases = KvService(keyspace), LeaseService(keyspace)
@@ -103,9 +105,45 @@ def method_table(
         _row(
             "Maintenance/MoveLeader", "maintenance/transfer-leadership", etcd.MoveLeaderRequest, maintenance.move_leader
         ),
+        *_auth_methods(auth, accounts),
+        *_unsupported(),
+    ]
+
+
+def _auth_methods(auth: AuthService, accounts: AccountService) -> list[Method]:
+    return [
         _row("Auth/Authenticate", "auth/authenticate", etcd.AuthenticateRequest, auth.authenticate),
         _row("Auth/AuthStatus", "auth/status", etcd.Empty, auth.status),
-        *_unsupported(),
+        _row("Auth/AuthEnable", "auth/enable", etcd.Empty, accounts.enable),
+        _row("Auth/AuthDisable", "auth/disable", etcd.Empty, accounts.disable),
+        _row("Auth/UserAdd", "auth/user/add", etcd.AuthUserAddRequest, accounts.add_user),
+        _row("Auth/UserGet", "auth/user/get", etcd.AuthName, accounts.get_user),
+        _row("Auth/UserList", "auth/user/list", etcd.Empty, accounts.list_users),
+        _row("Auth/UserDelete", "auth/user/delete", etcd.AuthName, accounts.delete_user),
+        _row(
+            "Auth/UserChangePassword",
+            "auth/user/changepw",
+            etcd.AuthUserChangePasswordRequest,
+            accounts.change_password,
+        ),
+        _row("Auth/UserGrantRole", "auth/user/grant", etcd.AuthUserGrantRoleRequest, accounts.grant_role),
+        _row("Auth/UserRevokeRole", "auth/user/revoke", etcd.AuthUserRevokeRoleRequest, accounts.revoke_role),
+        _row("Auth/RoleAdd", "auth/role/add", etcd.AuthName, accounts.add_role),
+        _row("Auth/RoleGet", "auth/role/get", etcd.AuthRoleName, accounts.get_role),
+        _row("Auth/RoleList", "auth/role/list", etcd.Empty, accounts.list_roles),
+        _row("Auth/RoleDelete", "auth/role/delete", etcd.AuthRoleName, accounts.delete_role),
+        _row(
+            "Auth/RoleGrantPermission",
+            "auth/role/grant",
+            etcd.AuthRoleGrantPermissionRequest,
+            accounts.grant_permission,
+        ),
+        _row(
+            "Auth/RoleRevokePermission",
+            "auth/role/revoke",
+            etcd.AuthRoleRevokePermissionRequest,
+            accounts.revoke_permission,
+        ),
     ]
 
 
@@ -116,21 +154,6 @@ _ALTERNATIVES: Final[Mapping[str, tuple[str, str]]] = {
     "Cluster/MemberUpdate": ("cluster/member/update", "restart the node with `ostraka serve --advertise-replica`"),
     "Cluster/MemberPromote": ("cluster/member/promote", "run `ostraka node add`, which also promotes the node"),
     "Maintenance/Downgrade": ("maintenance/downgrade", "see `ostraka upgrade --help`"),
-    "Auth/AuthEnable": ("auth/enable", "run `ostraka access on`"),
-    "Auth/AuthDisable": ("auth/disable", "run `ostraka access off`"),
-    "Auth/UserAdd": ("auth/user/add", "run `ostraka user add`"),
-    "Auth/UserGet": ("auth/user/get", "run `ostraka user show`"),
-    "Auth/UserList": ("auth/user/list", "run `ostraka user list`"),
-    "Auth/UserDelete": ("auth/user/delete", "run `ostraka user remove`"),
-    "Auth/UserChangePassword": ("auth/user/changepw", "run `ostraka token create`, and use the token as the password"),
-    "Auth/UserGrantRole": ("auth/user/grant", "run `ostraka user edit`"),
-    "Auth/UserRevokeRole": ("auth/user/revoke", "run `ostraka user edit`"),
-    "Auth/RoleAdd": ("auth/role/add", "run `ostraka role grant`, which also creates the role"),
-    "Auth/RoleGet": ("auth/role/get", "run `ostraka role show`"),
-    "Auth/RoleList": ("auth/role/list", "run `ostraka role list`"),
-    "Auth/RoleDelete": ("auth/role/delete", "run `ostraka role remove`"),
-    "Auth/RoleGrantPermission": ("auth/role/grant", "run `ostraka role grant`"),
-    "Auth/RoleRevokePermission": ("auth/role/revoke", "run `ostraka role revoke`"),
 }
 """The JSON path of each method that is not served, and what to do instead."""
 

@@ -1,0 +1,208 @@
+"""The methods of etcd's Auth service that manage users and roles, and turn access control on or off.
+
+The leader of the system group makes each change (`access/etcd_accounts.py`). Reads use this node's policy.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import Final
+
+from ostraka._shared.waiting import until
+from ostraka.errors import Status
+from ostraka.v1.access_pb2 import ACCESS_ON, Password
+from ostraka.v1.exchange_pb2 import Reply
+from ostraka_server.access.etcd_accounts import ALL_KEYS, CHANGE_ACCOUNTS, AccountError, etcd_role, etcd_user
+from ostraka_server.access.guard import ClientCaller, Guard, client_caller
+from ostraka_server.access.policy import ETCD_ROOT
+from ostraka_server.access.text import show
+from ostraka_server.admin.dispatcher import Dispatcher
+from ostraka_server.api.etcd.errors import EtcdError, Known, from_reply, needs_admin
+from ostraka_server.api.etcd.keyspace import Keyspace, Rpc
+from ostraka_server.api.etcd.members import Members
+from ostraka_server.calls.errors import RequestFailed, as_reply
+from ostraka_server.wire import etcd_pb2 as etcd
+from ostraka_server.wire.policy_pb2 import ChangeAccountsRequest as Change
+from ostraka_server.wire.policy_pb2 import ChangeAccountsResponse, EtcdGrant
+
+USER_GET: Final = "/etcdserverpb.Auth/UserGet"
+ROLE_GET: Final = "/etcdserverpb.Auth/RoleGet"
+
+POLL_S: Final = 0.02
+
+_KINDS: Final = {
+    etcd.Permission.READ: (True, False),
+    etcd.Permission.WRITE: (False, True),
+    etcd.Permission.READWRITE: (True, True),
+}
+"""Whether each kind of permission allows reads, and whether it allows writes."""
+
+
+class AccountService:
+    """Implements `etcdserverpb.Auth`, except for the methods in `auth.py`."""
+
+    def __init__(self, keyspace: Keyspace, members: Members, guard: Guard, admin: Dispatcher) -> None:
+        self._keyspace = keyspace
+        self._members = members
+        self._guard = guard
+        self._admin = admin
+
+    # The mode
+
+    async def enable(self, request: etcd.Empty, rpc: Rpc) -> etcd.HeaderResponse:
+        """Set the mode `on`. Until then, etcd's clients do not log in, so `etcd.root_is_admin` lets anyone do it."""
+        guard, caller = self._guard, _caller()
+        if not (caller.is_admin or guard.etcd_root_is_admin):
+            if guard.source.policy.mode == ACCESS_ON:
+                return etcd.HeaderResponse(header=self._members.header())
+            raise needs_admin("run `ostraka access on` as an admin (see `ostraka access --help`)")
+        return await self._change(Change(action=Change.ENABLE, has_emergency_token=guard.admin_token.exists), rpc)
+
+    async def disable(self, request: etcd.Empty, rpc: Rpc) -> etcd.HeaderResponse:
+        """Set the mode `off` if it is `on`."""
+        if self._guard.source.policy.mode != ACCESS_ON:  # The caller is unchecked, and the leader's mode may be `on`.
+            return etcd.HeaderResponse(header=self._members.header())
+        if not _caller().is_admin:  # The mode may have changed since the RPC was admitted.
+            raise Known.PERMISSION_DENIED.error()
+        return await self._change(Change(action=Change.DISABLE), rpc)
+
+    # Users
+
+    async def add_user(self, request: etcd.AuthUserAddRequest, rpc: Rpc) -> etcd.HeaderResponse:
+        """Create a user. One without a password is identified only by its certificate."""
+        if not request.name:
+            raise Known.USER_EMPTY.error()
+        password = None if request.options.no_password else await self._hash(request)
+        return await self._change(Change(action=Change.ADD_USER, user=request.name, password=password), rpc)
+
+    async def change_password(self, request: etcd.AuthUserChangePasswordRequest, rpc: Rpc) -> etcd.HeaderResponse:
+        """Replace a password, which ends the user's login token even if the new password is the same."""
+        password = await self._hash(request)
+        return await self._change(Change(action=Change.CHANGE_PASSWORD, user=request.name, password=password), rpc)
+
+    async def delete_user(self, request: etcd.AuthName, rpc: Rpc) -> etcd.HeaderResponse:
+        return await self._change(Change(action=Change.DELETE_USER, user=request.name), rpc)
+
+    async def grant_role(self, request: etcd.AuthUserGrantRoleRequest, rpc: Rpc) -> etcd.HeaderResponse:
+        return await self._change(Change(action=Change.GRANT_ROLE, user=request.user, role=request.role), rpc)
+
+    async def revoke_role(self, request: etcd.AuthUserRevokeRoleRequest, rpc: Rpc) -> etcd.HeaderResponse:
+        return await self._change(Change(action=Change.REVOKE_ROLE, user=request.name, role=request.role), rpc)
+
+    async def get_user(self, request: etcd.AuthName, rpc: Rpc) -> etcd.AuthRolesResponse:
+        """Return the roles of a user. Every user may read its own."""
+        if request.name != _caller().name:
+            _require_root(USER_GET)
+        with translated_errors():
+            user = etcd_user(self._guard.source.policy, request.name)
+        return etcd.AuthRolesResponse(header=self._members.header(), roles=user.roles)
+
+    async def list_users(self, request: etcd.Empty, rpc: Rpc) -> etcd.AuthUserListResponse:
+        """List the users that were created through this API."""
+        names = (user.name for user in self._guard.source.policy.users.values() if user.from_etcd)
+        return etcd.AuthUserListResponse(header=self._members.header(), users=sorted(names))
+
+    # Roles
+
+    async def add_role(self, request: etcd.AuthName, rpc: Rpc) -> etcd.HeaderResponse:
+        if not request.name:
+            raise Known.ROLE_EMPTY.error()
+        return await self._change(Change(action=Change.ADD_ROLE, role=request.name), rpc)
+
+    async def delete_role(self, request: etcd.AuthRoleName, rpc: Rpc) -> etcd.HeaderResponse:
+        return await self._change(Change(action=Change.DELETE_ROLE, role=request.role), rpc)
+
+    async def grant_permission(self, request: etcd.AuthRoleGrantPermissionRequest, rpc: Rpc) -> etcd.HeaderResponse:
+        if not request.HasField("perm"):
+            raise Known.PERMISSION_NOT_GIVEN.error()
+        perm, (reads, writes) = request.perm, _KINDS.get(request.perm.permType, (False, False))
+        grant = EtcdGrant(key=perm.key, range_end=perm.range_end, reads=reads, writes=writes)
+        return await self._change(Change(action=Change.GRANT_PERMISSION, role=request.name, grant=grant), rpc)
+
+    async def revoke_permission(self, request: etcd.AuthRoleRevokePermissionRequest, rpc: Rpc) -> etcd.HeaderResponse:
+        grant = EtcdGrant(key=request.key, range_end=request.range_end)
+        return await self._change(Change(action=Change.REVOKE_PERMISSION, role=request.role, grant=grant), rpc)
+
+    async def get_role(self, request: etcd.AuthRoleName, rpc: Rpc) -> etcd.AuthRoleGetResponse:
+        """Return the permissions of a role as they were granted. Every user may read those of its own roles."""
+        if (user := _caller().user) is None or request.role not in user.roles:
+            _require_root(ROLE_GET)
+        with translated_errors():
+            role = etcd_role(self._guard.source.policy, request.role)
+        grants = [ALL_KEYS] if role.name == ETCD_ROOT else role.grants
+        return etcd.AuthRoleGetResponse(header=self._members.header(), perm=map(_permission, grants))
+
+    async def list_roles(self, request: etcd.Empty, rpc: Rpc) -> etcd.AuthRolesResponse:
+        """List the roles that were created through this API."""
+        names = (role.name for role in self._guard.source.policy.etcd_roles.values() if not role.is_implicit)
+        return etcd.AuthRolesResponse(header=self._members.header(), roles=sorted(names))
+
+    # Changes
+
+    async def _hash(self, request: etcd.AuthUserAddRequest | etcd.AuthUserChangePasswordRequest) -> Password:
+        if request.hashedPassword or not request.password:
+            why = "the password must be given as plain text, and must not be empty: for no password, use --no-password"
+            raise EtcdError(Status.INVALID_ARGUMENT, why)
+        if not _caller().is_private:
+            why = "the password was sent over the network without TLS: connect with TLS, and choose another password"
+            raise EtcdError(Status.FAILED_PRECONDITION, why)
+        with translated_errors():
+            return await self._guard.passwords.hash(request.password)
+
+    async def _change(self, change: Change, rpc: Rpc) -> etcd.HeaderResponse:
+        """Make a change, and wait until it is enforced, also by this node. It is not idempotent."""
+        keyspace, source, caller = self._keyspace, self._guard.source, _caller()
+        change.prefix, deadline = keyspace.prefix, keyspace.deadline(rpc)
+        self._guard.audit.admin(caller.name, caller.peer, "ChangePolicy", _summary(change))
+        result = await keyspace.retry(partial(self._send, change), rpc, idempotent=False)
+        if result.problem:
+            raise _known(result.problem)
+        if not result.enforced or not await until(
+            keyspace.clock, lambda: source.policy.version >= result.version, deadline, poll_s=POLL_S
+        ):
+            raise Known.TIMED_OUT.error()
+        return etcd.HeaderResponse(header=self._members.header())
+
+    async def _send(self, change: Change, timeout_s: float) -> ChangeAccountsResponse | Reply:
+        return await as_reply(self._admin.call(CHANGE_ACCOUNTS.path, change, timeout_s))
+
+
+@contextmanager
+def translated_errors() -> Iterator[None]:
+    """Raise the errors of the package `access` as EtcdError."""
+    try:
+        yield
+    except AccountError as error:
+        raise _known(error.problem) from None
+    except RequestFailed as failed:
+        raise from_reply(failed.reply) from None
+
+
+def _known(problem: ChangeAccountsResponse.Problem.ValueType) -> EtcdError:
+    return Known[ChangeAccountsResponse.Problem.Name(problem)].error()
+
+
+def _caller() -> ClientCaller:
+    caller = client_caller()
+    assert caller is not None, "only clients call etcd's API"
+    return caller
+
+
+def _require_root(method: str) -> None:
+    if (rejection := _caller().check_etcd_root(method)) is not None:
+        raise from_reply(rejection)
+
+
+def _permission(grant: EtcdGrant) -> etcd.Permission:
+    kind = next(kind for kind, rights in _KINDS.items() if rights == (grant.reads, grant.writes))
+    return etcd.Permission(permType=kind, key=grant.key, range_end=grant.range_end)
+
+
+def _summary(change: Change) -> str:
+    """Describe a change for the audit log, without its password."""
+    grant = change.grant
+    named = ("user", change.user), ("role", change.role), ("key", grant.key), ("range_end", grant.range_end)
+    words = ["etcd", Change.Action.Name(change.action).lower(), "read" * grant.reads + "write" * grant.writes]
+    return " ".join([*filter(None, words), *(f"{name} {show(value)}" for name, value in named if value)])

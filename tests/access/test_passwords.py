@@ -1,0 +1,97 @@
+"""Passwords are exchanged for login tokens, and the work of hashing them is bounded."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+import pytest
+
+from ostraka._shared import tokens
+from ostraka.v1.access_pb2 import Password
+from ostraka_server.access.passwords import PASSWORD_BYTES_MAX, WAITING_MAX, Passwords
+from ostraka_server.calls.conditions import is_overloaded
+from ostraka_server.calls.errors import RequestFailed
+from tests.rigs.clocks import VirtualClock, virtual_time
+
+HASH_S = 0.05
+
+
+class Node:
+    """Hashes one password at a time, cheaply, and counts the hashes."""
+
+    def __init__(self, clock: VirtualClock) -> None:
+        self.passwords, self.hashes = Passwords(self._in_thread), 0
+        self._clock, self._thread = clock, asyncio.Lock()
+
+    async def _in_thread(self, work: Callable[[], bytes]) -> bytes:
+        self.hashes += 1
+        async with self._thread:
+            await self._clock.sleep(HASH_S)
+        return work(n=2)  # type: ignore[call-arg]
+
+    def start(self, password: str, stored: Password | None) -> asyncio.Task[tokens.Secret | None]:
+        return asyncio.create_task(self.passwords.log_in(password, stored))
+
+
+def test_a_stored_password_keeps_its_token() -> None:
+    """Data directories and backups hold such hashes, so neither the function nor its parameters may change."""
+
+    async def directly(work: Callable[[], bytes]) -> bytes:
+        return work()
+
+    token = "ostraka_GEDJYvr1TTZZVHi5iklTNhA_nLp9g5KhNbwch1iOI78"
+    stored = Password(salt=b"0123456789abcdef", hash=tokens.hash_of(token))
+    assert asyncio.run(Passwords(directly).log_in("pässword", stored)) == token
+
+
+@virtual_time
+async def test_every_node_derives_the_same_token_until_the_password_is_set_again(clock: VirtualClock) -> None:
+    one, other = Node(clock).passwords, Node(clock).passwords
+    stored = await one.hash("secret")
+    token = await one.log_in("secret", stored)
+    assert token is not None and token == await other.log_in("secret", stored)
+    for wrong in ("Secret", "", token, stored.hash.hex(), "x" * (PASSWORD_BYTES_MAX + 1)):
+        assert await one.log_in(wrong, stored) is None
+    assert await one.log_in("secret", await one.hash("secret")) not in (None, token)
+    with pytest.raises(RequestFailed):
+        await one.hash("x" * (PASSWORD_BYTES_MAX + 1))
+
+
+@virtual_time
+async def test_many_logins_of_one_user_cost_one_hash(clock: VirtualClock) -> None:
+    node, stored = Node(clock), await Node(clock).passwords.hash("secret")
+    assert all(await asyncio.gather(*(node.start("secret", stored) for _ in range(WAITING_MAX))))
+    assert node.hashes == 1
+    node.passwords.retain(lambda token_hash: token_hash == stored.hash)
+    assert await node.start("secret", stored) and node.hashes == 1
+    node.passwords.retain(lambda token_hash: False)
+    assert await node.start("secret", stored) and node.hashes == 2
+
+
+@virtual_time
+async def test_a_wrong_password_takes_a_hash_even_if_it_is_cancelled_or_has_no_user(clock: VirtualClock) -> None:
+    node = Node(clock)
+    stored = await node.passwords.hash("secret")
+    await node.start("secret", stored)
+    started_at, guess = clock.now(), node.start("guess", stored)
+    await clock.sleep(HASH_S / 10)
+    guess.cancel()
+    assert await node.start("secret", stored) and clock.now() - started_at == pytest.approx(HASH_S)
+    assert await node.start("guess", None) is None and clock.now() - started_at == pytest.approx(2 * HASH_S)
+
+
+@virtual_time
+async def test_a_flood_of_logins_is_bounded_and_delays_another_user_by_one_hash(clock: VirtualClock) -> None:
+    node, stored = Node(clock), await Node(clock).passwords.hash("secret")
+    flood = [node.start("guess", None) for _ in range(WAITING_MAX + 2)]
+    with pytest.raises(RequestFailed) as rejected:
+        await flood.pop()
+    assert is_overloaded(rejected.value.reply) and not any(each.done() for each in flood)
+    started_at = clock.now()
+    assert await node.start("secret", stored) and clock.now() - started_at == pytest.approx(2 * HASH_S)
+    for each in flood:
+        each.cancel()
+    await asyncio.wait(flood)
+    assert await asyncio.gather(node.start("guess", None), node.start("guess", None)) == [None, None]
+    assert node.hashes < 10
