@@ -6,9 +6,11 @@ import asyncio
 import json
 import os
 import signal
+import ssl
 import subprocess
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
+from http.client import HTTPSConnection
 from pathlib import Path
 from typing import Any
 
@@ -120,6 +122,12 @@ def test_nodes_are_replaced_while_the_cluster_runs_and_it_restarts_with_them(tmp
 def test_etcd_is_served_with_tls_by_added_nodes_and_after_a_restart(tmp_path: Path) -> None:
     directory, options = tmp_path / "data", ("--nodes=1", "--etcd", "--tls", "--split-at=m")
 
+    def metrics_on_etcd_port(node: dict[str, Any]) -> bytes:
+        context = ssl.create_default_context(cafile=directory / "certs" / "ca.crt")
+        with closing(HTTPSConnection(node["etcd_address"], context=context, timeout=60)) as http:
+            http.request("GET", "/metrics")
+            return http.getresponse().read()
+
     async def call(node: dict[str, Any], method: str, request: Any) -> Any:
         credentials = grpc.ssl_channel_credentials((directory / "certs" / "ca.crt").read_bytes())
         async with grpc.aio.secure_channel(node["etcd_address"], credentials) as channel:
@@ -129,6 +137,7 @@ def test_etcd_is_served_with_tls_by_added_nodes_and_after_a_restart(tmp_path: Pa
         async with _dev(directory, *options) as process:
             (first,) = _nodes(directory)
             await call(first, "KV/Put", etcd.PutRequest(key=b"key", value=b"value"))
+            assert b"etcd_server_has_leader" in await asyncio.to_thread(metrics_on_etcd_port, first)
             printed = directory.with_suffix(".log").read_text()
             assert first["etcd_address"] in printed and f"https://{first['etcd_http_address']}" in printed
             adding = await asyncio.create_subprocess_exec(

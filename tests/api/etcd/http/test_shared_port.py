@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -13,7 +14,8 @@ from ostraka.v1.access_pb2 import ACCESS_ON
 from ostraka_server.api.etcd.http.requests import BODY_TIMEOUT_MS
 from ostraka_server.api.grpc.policy import AHEAD_BYTES_MAX, HANDSHAKE_TIMEOUT_MS
 from ostraka_server.api.http.server import HEADER_TIMEOUT_MS, LINGER_S, PIECE_BYTES, WRITE_TIMEOUT_MS
-from ostraka_server.config import Limits
+from ostraka_server.config import Address, Limits
+from ostraka_server.node import etcd_ports
 from tests.access.guarded_node import token_of
 from tests.api.etcd.http.client import b64, request
 from tests.api.etcd.http.json_node import METRICS, JsonNode
@@ -50,6 +52,16 @@ async def watch(client: Http2Client) -> int:
     await client.send_body(stream := begin(client, "/v3/watch"), json.dumps({"create_request": KEY}).encode())
     await client.until(lambda: client.responses[stream].body)
     return stream
+
+
+@pytest.mark.parametrize(
+    ("engine", "separate", "expected"),
+    [("builtin", None, 2379), ("builtin", 2381, 2381), ("grpcio", None, None), ("grpcio", 2381, 2381)],
+)
+def test_a_node_advertises_a_port_that_serves_json(engine: str, separate: int | None, expected: int | None) -> None:
+    config: Any = SimpleNamespace(effective_rpc_engine=engine)
+    addresses = etcd_ports._addresses(config, Address("n1", 2379), separate and Address("n1", separate))
+    assert addresses == (Address("n1", 2379), expected and Address("n1", expected))
 
 
 # Detecting the protocol
