@@ -19,6 +19,8 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
+import pytest
+
 from bench import clusters
 from bench.cost import cpu_s
 from tests.interop.kubernetes import START_SECONDS_MAX, ApiServer, RequestFailed
@@ -34,6 +36,9 @@ WRITERS, WRITES = 8, 2000
 CORE, APPS = "/api/v1/namespaces/default", "/apis/apps/v1/namespaces/default"
 CRDS = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions"
 LOAD = "/api/v1/namespaces/kube-public/configmaps"
+
+TRANSIENT = r"code = (Unavailable|DeadlineExceeded)|etcdserver: (request timed out|leader changed|no leader)"
+"""The texts of UNAVAILABLE and of timeouts. etcd's client removes the status code from the errors that it knows."""
 
 Objects = Iterable[tuple[str, dict[str, Any]]]
 """The paths and the contents of objects."""
@@ -200,10 +205,7 @@ def write_during(server: ApiServer, change: Callable[[], None]) -> None:
     assert [each for each in failures if each.status != 504 and not re.search(TRANSIENT, str(each))] == []
 
 
-TRANSIENT = r"code = (Unavailable|DeadlineExceeded)|etcdserver: (request timed out|leader changed|no leader)"
-"""The texts of UNAVAILABLE and of timeouts. etcd's client removes the status code from the errors that it knows."""
-
-
+@pytest.mark.timeout(3600)
 def test_kubernetes_moves_from_etcd_and_survives_the_replacement_of_a_node(programs: Programs, tmp_path: Path) -> None:
     with running_store(tmp_path) as store:
         with clusters.running(clusters.etcd(), tmp_path / "etcd") as etcd:
