@@ -64,7 +64,8 @@ async def test_many_logins_of_one_user_cost_one_hash(clock: VirtualClock) -> Non
     assert all(await asyncio.gather(*(node.start("secret", stored) for _ in range(WAITING_MAX))))
     assert node.hashes == 1
     node.passwords.retain(lambda token_hash: token_hash == stored.hash)
-    assert await node.start("secret", stored) and node.hashes == 1
+    assert all(await asyncio.gather(*(node.start("secret", stored) for _ in range(3 * WAITING_MAX))))
+    assert node.hashes == 1
     node.passwords.retain(lambda token_hash: False)
     assert await node.start("secret", stored) and node.hashes == 2
 
