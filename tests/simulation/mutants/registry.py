@@ -81,8 +81,11 @@ def _spreading(bug: Callable[[], Patches]) -> Mutant:
 
 
 def _committing(number: int | None, bug: Callable[[], Patches], *faults: Fault) -> Mutant:
-    """A bug that makes cross-shard transactions non-atomic, appear non-atomic, or never finish."""
-    return Mutant(frozenset(("C2", "C10", "T5", "P6", "P14")), bug, frozenset(faults), number, "txns")
+    """A bug that makes cross-shard transactions non-atomic, appear non-atomic, or never finish.
+
+    The workload also increments counters in such transactions, and checks them (C14) before the rest of its history.
+    """
+    return Mutant(frozenset(("C2", "C10", "C14", "T5", "P6", "P14")), bug, frozenset(faults), number, "txns")
 
 
 def _counting(bug: Callable[[], Patches]) -> Mutant:
