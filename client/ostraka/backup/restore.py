@@ -137,6 +137,8 @@ class _Restore:
         if not closed and not all(shard.empty for shard in shards):
             return await self._confirm_finished(shards)
         if other := next((shard.backup for shard in closed if shard.backup != self._name), None):
+            if other.startswith(etcd_prefix.IMPORT_NAME):
+                raise RestoreRejected("an import from etcd is unfinished: run `ostraka etcd import --abandon` first")
             raise RestoreRejected(
                 f"the cluster is being restored from {other}, and not from {self._name}: resume that restore with its "
                 "file and --cut, or restore into a new cluster"

@@ -18,7 +18,7 @@ from ostraka._migration.importer import Imported, ImportIncomplete, ImportReject
 from ostraka._shared.tokens import Secret
 from ostraka.backup import restore_import, restore_steps
 from ostraka.backup.restore_steps import Steps
-from ostraka.errors import Compacted, NodeNotReady, Status
+from ostraka.errors import Compacted, NodeNotReady, RestoreRejected, Status
 from ostraka.v1.access_pb2 import READ, WRITE, AccessGrant
 from ostraka.v1.exchange_pb2 import Command
 from ostraka_server.api.etcd.errors import EtcdError
@@ -26,7 +26,7 @@ from ostraka_server.machine import restore
 from ostraka_server.wire import etcd_pb2 as pb
 from tests.migration.fake_etcd import MEMBERS, FakeEtcd
 from tests.simulation.stack.helpers.access_setup import new_user, token_of, turn_on
-from tests.simulation.stack.helpers.backups import before_each_step, create, create_stale
+from tests.simulation.stack.helpers.backups import before_each_step, create, create_stale, restore_into, write_backup
 from tests.simulation.stack.helpers.etcd_streams import Port, Stream, WatchStream, enabled
 from tests.simulation.stack.simulator.cluster import Cluster, run
 
@@ -265,6 +265,16 @@ def test_an_unfinished_import_is_not_backed_up_and_other_keys_stay_available(etc
             await create(cluster.client(timeout=2), tmp_path / "backup.db")
         cut = (await create_stale(client, [cluster.nodes[0].address], tmp_path / "stale.db")).cut
         assert (cut.keys, cut.missing) == (2, ((b"e/", b"e0"),))
+
+    run(scenario, size=1, etcd=True)
+
+
+def test_a_restore_during_an_unfinished_import_names_the_remedy(etcd: FakeEtcd, tmp_path: Path) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await enabled(cluster)
+        await interrupt(cluster, etcd)
+        with pytest.raises(RestoreRejected, match="ostraka etcd import --abandon"):
+            await restore_into(cluster, write_backup(tmp_path / "backup.db"))
 
     run(scenario, size=1, etcd=True)
 
