@@ -8,10 +8,11 @@ from collections.abc import Callable
 import pytest
 
 from ostraka._shared import tokens
-from ostraka.v1.access_pb2 import Password
+from ostraka.v1.access_pb2 import ACCESS_ON, Password
 from ostraka_server.access.passwords import PASSWORD_BYTES_MAX, WAITING_MAX, Passwords
 from ostraka_server.calls.conditions import is_overloaded
 from ostraka_server.calls.errors import RequestFailed
+from tests.api.etcd.http.json_node import JsonNode
 from tests.rigs.clocks import VirtualClock, virtual_time
 
 HASH_S = 0.05
@@ -96,3 +97,15 @@ async def test_a_flood_of_logins_is_bounded_and_delays_another_user_by_one_hash(
     await asyncio.wait(flood)
     assert await asyncio.gather(node.start("guess", None), node.start("guess", None)) == [None, None]
     assert node.hashes < 10
+
+
+@virtual_time
+async def test_a_password_from_the_network_needs_tls(clock: VirtualClock, caplog: pytest.LogCaptureFixture) -> None:
+    node, user = JsonNode(clock), {"name": "a", "password": "secret"}
+    for path in ("user/add", "user/changepw"):
+        assert "without TLS" in (await node.connect("192.0.2.1").post(f"/v3/auth/{path}", user)).json["message"]
+    node.set_mode(ACCESS_ON)
+    node.source.in_thread = None  # The password must not even be hashed.
+    login = await node.connect("192.0.2.1").post("/v3/auth/authenticate", user)
+    assert "authentication failed" in login.json["message"]
+    assert "without TLS" in str([vars(record) for record in caplog.records])
