@@ -77,7 +77,7 @@ def decoders(directory: Path) -> list[Decoder]:
     return [
         Decoder(
             "log record", ("disk.log.format:unpack_header", "disk.log.format:unpack_headers"), _record,
-            [_logged()], (Unreadable,),
+            [_logged(), 2 * _logged()], (Unreadable,),  # Damage to the next record must not affect the first.
         ),
         Decoder(
             "log manifest", ("disk.log.format:Manifest.groups", "disk.log.format:unpack_manifest"), _manifest,
