@@ -18,6 +18,7 @@ from ostraka_server.api.etcd import runs, watch
 from ostraka_server.api.etcd.keyspace import Rpc
 from ostraka_server.api.etcd.large import ranges
 from ostraka_server.api.etcd.large.parts import whole
+from ostraka_server.api.etcd.large.sorter import Sorter
 from ostraka_server.api.v1 import watch_service
 from ostraka_server.config import Limits
 from ostraka_server.coordination import ranges as cross_shard
@@ -78,10 +79,24 @@ async def test_a_range_is_translated_in_parts(
 @virtual_time
 async def test_runs_are_merged_and_freed_in_parts(clock: VirtualClock, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(runs, "ROWS_PER_ITERATION", 10)
-    work, unmerged = Work(), [list(range(first, 200, 20)) for first in range(20)]
-    parts, count = await iterations_of(runs.merged(unmerged, work.counting(int, lambda _: 1), limit=95))
-    assert [each for part in parts for each in part] == list(range(95))
-    assert work.most <= 20 + 10 and not unmerged and count >= 9 + 20
+    unmerged = [list(range(first, 200, 20)) for first in range(20)]
+    parts, count = await iterations_of(runs.merged(unmerged))
+    assert [each for part in parts for each in part] == list(range(200))
+    assert not unmerged and count >= 20 + 20
+
+
+@pytest.mark.parametrize(("rows", "size", "rows_per_part"), [(10, 1000, 10), (1000, 12, 4)])
+@virtual_time
+async def test_rows_are_sorted_in_steps_of_limited_number_and_size(
+    clock: VirtualClock, monkeypatch: pytest.MonkeyPatch, rows: int, size: int, rows_per_part: int
+) -> None:
+    monkeypatch.setattr(runs, "ROWS_PER_ITERATION", rows)
+    sorter = Sorter()
+    for first in range(20):
+        sorter.add([(int(key), key) for key in KEYS[first::20]])
+    parts, count = await iterations_of(sorter.take_parts(size))
+    assert b"".join(parts) == b"".join(KEYS)
+    assert count >= len(parts) == len(KEYS) // rows_per_part
 
 
 @pytest.mark.parametrize("fragment", [False, True])

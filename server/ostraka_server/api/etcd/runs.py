@@ -24,12 +24,9 @@ async def in_parts(rows: Iterable[_T]) -> AsyncIterator[list[_T]]:
             await next_turn()
 
 
-async def merged(runs: list[list[_T]], key: Any = None, *, reverse: bool = False, limit: int = 0) -> list[list[_T]]:
-    """Merge sorted runs up to `limit` rows, and return the result in parts. This empties `runs`.
-
-    Ties keep the order of the runs, and the parts can be runs of another merge.
-    """
-    parts = [part async for part in in_parts(islice(heapq.merge(*runs, key=key, reverse=reverse), limit or None))]
+async def merged(runs: list[list[Any]]) -> list[list[Any]]:
+    """Merge sorted runs, and return the result in parts. This empties `runs`."""
+    parts = [part async for part in in_parts(heapq.merge(*runs))]
     await discard(runs)
     return parts
 
