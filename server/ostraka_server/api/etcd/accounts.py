@@ -52,12 +52,12 @@ class AccountService:
     # The mode
 
     async def enable(self, request: etcd.Empty, rpc: Rpc) -> etcd.HeaderResponse:
-        """Set the mode `on`. Until then, etcd's clients do not log in, so `etcd.root_is_admin` lets anyone do it."""
+        """Set the mode `on`. Until then, only admins can log in, so `etcd.root_is_admin` lets anyone do it."""
         guard, caller = self._guard, _caller()
         if not (caller.is_admin or guard.etcd_root_is_admin):
             if guard.source.policy.mode == ACCESS_ON:
                 return etcd.HeaderResponse(header=self._members.header())
-            raise needs_admin("run `ostraka access on` as an admin (see `ostraka access --help`)")
+            raise needs_admin("log in as an admin with its token as the password, run `ostraka access on`")
         return await self._change(Change(action=Change.ENABLE, has_emergency_token=guard.admin_token.exists), rpc)
 
     async def disable(self, request: etcd.Empty, rpc: Rpc) -> etcd.HeaderResponse:

@@ -43,9 +43,11 @@ class AuthService:
         There is no session, so the result works on every node until the password or the token is no longer valid.
         """
         source, client = self._guard.source, client_caller()
-        if client is None or not (source.policy.mode or source.rejection):
+        if client is None:
             raise Known.AUTHENTICATION_OFF.error()
         token, caller = request.password, client.with_token(request.password)
+        if not (source.policy.mode or source.rejection or caller.is_admin):  # An admin logs in to call AuthEnable.
+            raise Known.AUTHENTICATION_OFF.error()
         if caller.user is None and (login_token := await self._log_in(request, client)) is not None:
             token, caller = login_token, client.with_token(login_token)  # The password may have changed meanwhile.
         if source.rejection is not None and not caller.is_local_admin:

@@ -242,6 +242,19 @@ def test_only_an_admin_changes_the_mode() -> None:
     run(scenario, size=1, etcd=True)
 
 
+def test_an_admin_can_log_in_to_enable_access_control() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        host, _ = await secured(cluster)
+        ok(await auth(host, "AuthDisable", ADA))
+        for name, password in (("root", "root's secret"), ("root", token_of("ada")), ("ada", "wrong")):
+            result = await auth(host, "Authenticate", name=name, password=password)
+            assert fails(result, Status.FAILED_PRECONDITION, "authentication is not enabled")
+        ok(await auth(host, "AuthEnable", await log_in(host, "ada", token_of("ada"))))
+        assert mode_of(host) == ACCESS_ON
+
+    run(scenario, size=1, etcd=True)
+
+
 def test_with_root_as_an_admin_a_script_runs_unchanged_unless_it_locks_the_operators_out() -> None:
     async def scenario(cluster: Cluster) -> None:
         await enable(cluster)
