@@ -91,7 +91,7 @@ test-long: tools $(DEV) ## Run all other tests, and install the programs that th
 
 interop: $(DEV) ## Run independent gRPC clients, proxies, Kubernetes and other programs; select with ONLY=patroni
 	@tests/interop/install >/dev/null
-	$(BIN)/python -m pytest -v -o python_files='check_*.py' tests/interop $(if $(ONLY),-k '$(ONLY)')
+	$(BIN)/python -m pytest -v -o python_files='check_*.py' -o faulthandler_timeout=0 tests/interop $(if $(ONLY),-k '$(ONLY)')
 
 soak: $(DEV) ## Run the fault campaigns at full size (hours); select with PARTS="kill-leader fuzz"
 	$(BIN)/python -m scripts.soak $(PARTS)
