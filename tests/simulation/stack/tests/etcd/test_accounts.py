@@ -32,7 +32,14 @@ from ostraka_server.gateway.routing import SYSTEM_GROUP
 from ostraka_server.levels import Level
 from ostraka_server.machine import Machine
 from ostraka_server.wire import etcd_pb2 as etcd
-from tests.simulation.stack.helpers.access_setup import CHANGE_POLICY, GET_POLICY, as_user, is_denial, new_user, token_of
+from tests.simulation.stack.helpers.access_setup import (
+    CHANGE_POLICY,
+    GET_POLICY,
+    as_user,
+    is_denial,
+    new_user,
+    token_of,
+)
 from tests.simulation.stack.helpers.backups import create, restore_into
 from tests.simulation.stack.helpers.etcd_rpcs import ANONYMOUS, enable, etcd_call, is_error
 from tests.simulation.stack.helpers.rpcs import Rpc, call
