@@ -75,7 +75,7 @@ class Probes:
         return "" if error is None else error.message
 
     async def _local_read(self) -> str:
-        """Read from this node's replica. A restart would not help a node that has none to read, or is overloaded."""
+        """Read from this node's replica. It passes if a restart would not help, as in a restore or an overload."""
         gateway = self._keyspace.gateway
         if gateway.backend is None or gateway.rejection is not None:
             return ""
@@ -83,7 +83,9 @@ class Probes:
             replica = gateway.backend.shards.local.groups.get(self._keyspace.shard)
         except EtcdError:  # The API is not enabled.
             return ""
-        if replica is None or not replica.accepts_reads or (error := await self._read(serializable=True)) is None:
+        if replica is None or not replica.accepts_reads or replica.machine.restore.is_closed:
+            return ""
+        if (error := await self._read(serializable=True)) is None or replica.machine.restore.is_closed:
             return ""
         return "" if error.reply is not None and is_overloaded(error.reply) else error.message
 

@@ -22,7 +22,9 @@ from ostraka.errors import Compacted, NodeNotReady, RestoreRejected, Status
 from ostraka.v1.access_pb2 import READ, WRITE, AccessGrant
 from ostraka.v1.exchange_pb2 import Command
 from ostraka_server.api.etcd.errors import EtcdError
+from ostraka_server.api.etcd.http.probes import Probes
 from ostraka_server.machine import restore
+from ostraka_server.node.etcd_ports import etcd_api
 from ostraka_server.wire import etcd_pb2 as pb
 from tests.migration.fake_etcd import MEMBERS, FakeEtcd
 from tests.simulation.stack.helpers.access_setup import new_user, token_of, turn_on
@@ -265,6 +267,17 @@ def test_an_unfinished_import_is_not_backed_up_and_other_keys_stay_available(etc
             await create(cluster.client(timeout=2), tmp_path / "backup.db")
         cut = (await create_stale(client, [cluster.nodes[0].address], tmp_path / "stale.db")).cut
         assert (cut.keys, cut.missing) == (2, ((b"e/", b"e0"),))
+
+    run(scenario, size=1, etcd=True)
+
+
+def test_a_node_is_alive_but_not_ready_during_an_import(etcd: FakeEtcd) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await enabled(cluster)
+        await interrupt(cluster, etcd)
+        (host,) = cluster.nodes
+        pages = Probes(host.process.call(etcd_api, host.up.node), host.up.node.guard).pages
+        assert [(await pages[path]({})).status for path in ("/livez", "/readyz")] == [200, 503]
 
     run(scenario, size=1, etcd=True)
 
