@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 @click.group()
 def etcd() -> None:
-    """Enable etcd's v3 API, show its state, or import from etcd.
+    """Enable or inspect etcd's v3 API, or import from etcd.
 
     Nodes serve the API on the addresses in the settings listen_etcd and listen_etcd_http.
 
