@@ -225,10 +225,12 @@ DIFFERENCES = {
 async def outcome(address: Address, request: Request) -> str:
     async with connect(address) as client:
         try:
-            status = (await send(client, request)).status
+            response = await send(client, request)
         except ConnectionError:
             return "closed"
-    return next((code.name for code in StatusCode if code.value[0] == status), "reset")
+    if response.status is None and response.blocks:
+        return f"HTTP {response.blocks[0][':status']}"
+    return next((code.name for code in StatusCode if code.value[0] == response.status), "reset")
 
 
 @pytest.mark.long
@@ -239,4 +241,5 @@ async def test_the_engines_differ_as_listed(api: str, tmp_path: Path) -> None:
         for name, each in DIFFERENCES.items():
             request = Request(PUT[api], each.body, [*each.headers, *bearer("root")])
             found = {engine: await outcome(address, request) for engine, address in addresses.items()}
-            assert found == {"builtin": each.builtin, "grpcio": each.grpcio}, name
+            is_plain_http = api == "etcd" and "content-type" in dict(each.headers)  # That port also serves JSON.
+            assert found == {"builtin": "HTTP 404" if is_plain_http else each.builtin, "grpcio": each.grpcio}, name
