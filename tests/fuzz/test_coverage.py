@@ -40,6 +40,7 @@ OWN_BYTES = {
     "disk.store.layout:read_ledger",
     "disk.store.versions:resolved",
     "calls.lease_responses:_fill_owner",
+    "cluster.etcd_addresses:EtcdAddressStore.current",
     "machine.mvcc.write_order:_index_finder",
     "status.locks:contended_locks",
     "status.node_load:OrcaLoad.report",
