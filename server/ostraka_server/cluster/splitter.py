@@ -145,6 +145,8 @@ class Splitter:
         if group.lost:
             raise RequestFailed(errors.no_leader(group.shard))
         if group.machine.level < Level.SHARDS:
+            if group.may_soon_have(Level.SHARDS):
+                raise RequestFailed(errors.no_leader(group.shard))
             raise RequestFailed(errors.needs_upgrade("a split", Level.SHARDS))
         if at is not None and not group.machine.key_range.has(at):
             raise RequestFailed(errors.wrong_shard(f"shard {group.shard} no longer contains the key {at!r}: try again"))
