@@ -83,6 +83,10 @@ class Known(Enum):
         """Return the exception to raise. `reply` is the native error that caused it."""
         return EtcdError(self.code, self.message, reply=reply)
 
+    def describes(self, error: EtcdError) -> bool:
+        """Return whether `error` is this error. Like etcd's clients, it compares the status code and the message."""
+        return (error.code, error.message) == (self.code, self.message)
+
 
 class RecipeFailure(StrEnum):
     """The errors of the lock and election services. Clients have only their text, because the code is UNKNOWN."""

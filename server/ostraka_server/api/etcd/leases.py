@@ -94,7 +94,7 @@ class LeaseService:
                 reply: Reply = await keyspace.retry(attempt, rpc, idempotent=True)
                 result = reply.renew
         except EtcdError as error:
-            if error.message == Known.NO_LEADER.message:
+            if Known.NO_LEADER.describes(error):
                 raise self._leaderless(began) from None
             if error.reason != PERMISSION_DENIED:
                 raise

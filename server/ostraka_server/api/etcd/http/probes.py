@@ -61,9 +61,10 @@ class Probes:
     async def _health(self, query: Query) -> Page:
         if alarms := [name for name in self._alarms.affecting_this_node() if name not in query.get("exclude", ())]:
             reason = f"ALARM {alarms[0]}"
+        elif (error := await self._read(serializable=query.get("serializable", [""])[0] == "true")) is None:
+            reason = ""
         else:
-            problem = await self._read_problem(serializable=query.get("serializable", [""])[0] == "true")
-            reason = "RAFT NO LEADER" if problem == Known.NO_LEADER.message else problem and f"RANGE ERROR:{problem}"
+            reason = "RAFT NO LEADER" if Known.NO_LEADER.describes(error) else f"RANGE ERROR:{error.message}"
         status = HTTPStatus.SERVICE_UNAVAILABLE if reason else HTTPStatus.OK
         return json_page(status, {"health": "false" if reason else "true", "reason": reason})
 
