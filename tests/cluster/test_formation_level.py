@@ -8,15 +8,19 @@ import pytest
 from google.protobuf.message import Message
 
 from ostraka.transport import (
+    COMPARE_RANGE,
     CONFIGURE_PLACEMENT,
     DESCRIBE_CLUSTER,
+    HASH_RANGE,
     RECORD_BACKUP,
+    SPLIT,
     WRITE_SETTINGS,
     Method,
     TransportError,
 )
 from ostraka.v1.backup_pb2 import DescribeClusterRequest, RecordBackupRequest
-from ostraka.v1.cluster_pb2 import ConfigurePlacementRequest
+from ostraka.v1.check_pb2 import CompareRangeRequest, HashRangeRequest
+from ostraka.v1.cluster_pb2 import ConfigurePlacementRequest, SplitRequest
 from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.restore_pb2 import RestoreSettingsRequest
 from ostraka_server.cluster.upgrade import Upgrade
@@ -26,9 +30,12 @@ from tests.simulation.stack.simulator.cluster import Cluster, run
 pytestmark = pytest.mark.simulation
 
 REQUESTS: dict[Method[Any], Message] = {
+    COMPARE_RANGE: CompareRangeRequest(shard=1),
     CONFIGURE_PLACEMENT: ConfigurePlacementRequest(paused=True),
     DESCRIBE_CLUSTER: DescribeClusterRequest(),
+    HASH_RANGE: HashRangeRequest(shard=1),
     RECORD_BACKUP: RecordBackupRequest(),
+    SPLIT: SplitRequest(key=b"m"),
     WRITE_SETTINGS: RestoreSettingsRequest(run=1),
 }
 
@@ -54,6 +61,7 @@ def test_a_request_may_be_retried_while_the_level_is_being_raised(
         assert await reasons(cluster, method) == {"NOT_READY"}
         cluster.after(3.0, monkeypatch.undo)
         await cluster.client().configure_placement(paused=True, timeout=10.0)
+        await cluster.until(lambda: all(group.machine.level == HIGHEST for group in cluster.groups(1)), 5.0)
         await method.call(cluster.client().wire, cluster.nodes[0].address, REQUESTS[method], 1.0)
 
     monkeypatch.setattr(Upgrade, "_raise_if_due", lambda self, group: None)

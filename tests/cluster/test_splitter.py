@@ -204,13 +204,6 @@ async def test_no_shard_is_split_below_the_feature_level_for_shards(clock: Virtu
 
 
 @virtual_time
-async def test_a_split_can_be_retried_while_the_feature_level_is_being_raised(clock: VirtualClock) -> None:
-    splitting = Splitting(clock, level=Level.FIRST)
-    with patch.object(splitting.node.groups[1].proposer, "is_raising_to", return_value=True):
-        assert (await splitting.rejected(1, b"m"))[0] == Reason.NO_LEADER
-
-
-@virtual_time
 async def test_shard_count_is_limited_to_the_capacity_of_the_log(clock: VirtualClock) -> None:
     """The limit includes the shards of which this node has no replica."""
     splitting = Splitting(clock)

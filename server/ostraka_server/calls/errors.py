@@ -6,7 +6,7 @@ An error says that the request was definitely not applied, unless its function s
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import TypeVar
 
 from ostraka._shared.releases import RELEASES, release_of_level
@@ -142,6 +142,10 @@ def cancelled() -> Reply:
 
 
 # Feature levels
+
+
+LevelRejection = Callable[[str, int], Reply]
+"""Builds the error for a feature whose level a group lacks. Unlike `needs_upgrade`, it knows if the level is coming."""
 
 
 def needs_upgrade(what: str, level: int) -> Reply:

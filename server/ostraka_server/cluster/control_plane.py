@@ -57,8 +57,16 @@ class ControlPlane:
         """Returns this node's current view of all nodes and groups."""
         self.store = store = DirectoryStore(system, roster, clock)
         publisher = LayoutPublisher(system, replicas.local.table, clock)
+        self.upgrade = Upgrade(config, replicas.groups, levels, peers, clock, roster=roster, board=board)
+        replicas.driver.for_each_group(self.upgrade.follow)
         self.splitter = Splitter(
-            config, replicas.hosted, replicas.local.table, publisher.next_number, clock, etcd_prefix
+            config,
+            replicas.hosted,
+            replicas.local.table,
+            publisher.next_number,
+            clock,
+            etcd_prefix,
+            self.upgrade.rejection,
         )
         self.balancer = LeaderBalancer(
             replicas,
@@ -68,8 +76,6 @@ class ControlPlane:
             clock,
             config.paxos.election_timeout_ms / 1000,
         )
-        self.upgrade = Upgrade(config, replicas.groups, levels, peers, clock, roster=roster, board=board)
-        replicas.driver.for_each_group(self.upgrade.follow)
         changes = NodeChanges(store, roster, self.view, self.upgrade, client_ports, clock)
         self.admin = Admin(
             replicas.local,

@@ -55,6 +55,7 @@ class Splitter:
         next_number: Callable[[int], int],
         clock: Clock,
         etcd_prefix: Callable[[], bytes | None] = lambda: None,
+        rejection: errors.LevelRejection = errors.needs_upgrade,
     ) -> None:
         """Create the component that decides when to split a shard.
 
@@ -67,6 +68,7 @@ class Splitter:
         self._next_number = next_number
         self._clock = clock
         self._etcd_prefix = etcd_prefix
+        self._rejection = rejection
         self._logged: dict[int, str] = {}
         """The reason why each group's last automatic split failed, so that it is logged only once."""
         self._splitting: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
@@ -145,9 +147,7 @@ class Splitter:
         if group.lost:
             raise RequestFailed(errors.no_leader(group.shard))
         if group.machine.level < Level.SHARDS:
-            if group.may_soon_have(Level.SHARDS):
-                raise RequestFailed(errors.no_leader(group.shard))
-            raise RequestFailed(errors.needs_upgrade("a split", Level.SHARDS))
+            raise RequestFailed(self._rejection("a split", Level.SHARDS))
         if at is not None and not group.machine.key_range.has(at):
             raise RequestFailed(errors.wrong_shard(f"shard {group.shard} no longer contains the key {at!r}: try again"))
         prefix = self._etcd_prefix()

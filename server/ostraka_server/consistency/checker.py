@@ -11,8 +11,7 @@ from ostraka.transport import Transport
 from ostraka.transport.identity import OneCluster
 from ostraka.v1.check_pb2 import CompareRangeRequest, CompareRangeResponse
 from ostraka.v1.exchange_pb2 import Reply
-from ostraka_server.calls import errors
-from ostraka_server.calls.errors import RequestFailed
+from ostraka_server.calls.errors import LevelRejection, RequestFailed
 from ostraka_server.config import Config
 from ostraka_server.consistency import saved
 from ostraka_server.consistency.comparison import Comparer
@@ -60,6 +59,7 @@ class Checker:
         clients: Transport,
         clock: Clock,
         wall: WallClock,
+        rejection: LevelRejection,
     ) -> None:
         """Create the checker, and load its saved state. `clients` carries RPCs to the other nodes."""
         self._hosted = replicas.hosted
@@ -68,7 +68,8 @@ class Checker:
         self._storage = storage
         self._runner = storage.runner("checks")
         self._clock = clock
-        hasher = RangeHasher(replicas.hosted, config.limits.bite_rows, clock)
+        self._rejection = rejection
+        hasher = RangeHasher(replicas.hosted, config.limits.bite_rows, clock, rejection)
         self.nodes = Nodes(
             hasher, replicas.groups, replicas.local.table, roster, board, OneCluster(clients, replicas.cluster)
         )
@@ -94,7 +95,7 @@ class Checker:
         if (hosted := self._hosted.get(request.shard)) is None:
             raise unavailable(f"the node has no replica of {shard_name(request.shard)}")
         if not hosted.group.lost and hosted.group.machine.level < Level.ROW_HASHES:
-            raise RequestFailed(errors.needs_upgrade("comparing the rows of replicas", Level.ROW_HASHES))
+            raise RequestFailed(self._rejection("comparing the rows of replicas", Level.ROW_HASHES))
         result = await self._comparer.compare(hosted, request.start)
         if isinstance(result, Reply):
             raise RequestFailed(result)

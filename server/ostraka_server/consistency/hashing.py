@@ -10,7 +10,7 @@ from ostraka.clock import Clock
 from ostraka.v1.check_pb2 import HashRangeRequest, HashRangeResponse
 from ostraka_server.calls import errors
 from ostraka_server.calls.conditions import Condition
-from ostraka_server.calls.errors import RequestFailed
+from ostraka_server.calls.errors import LevelRejection, RequestFailed
 from ostraka_server.commands.results import Rejected
 from ostraka_server.disk.store import DamagedStore
 from ostraka_server.epochs import FIRST_EPOCH
@@ -34,11 +34,14 @@ POLL_S = 0.02
 class RangeHasher:
     """Serves `HashRange` for the replicas of one node. Concurrent requests take turns, one step at a time."""
 
-    def __init__(self, hosted: Mapping[int, HostedGroup], step_rows: int, clock: Clock) -> None:
+    def __init__(
+        self, hosted: Mapping[int, HostedGroup], step_rows: int, clock: Clock, rejection: LevelRejection
+    ) -> None:
         """Create the hasher. `hosted` is a live mapping by group number."""
         self._hosted = hosted
         self._step_rows = step_rows
         self._clock = clock
+        self._rejection = rejection
         self._turn = asyncio.Lock()
 
     async def hash(self, request: HashRangeRequest, timeout_s: float) -> HashRangeResponse:
@@ -49,7 +52,7 @@ class RangeHasher:
             raise unavailable(f"the node has no replica of {shard_name(request.shard)}")
         await self._catch_up(hosted, request, deadline)
         if hosted.group.machine.level < Level.ROW_HASHES:
-            raise RequestFailed(errors.needs_upgrade("hashing the rows of a replica", Level.ROW_HASHES))
+            raise RequestFailed(self._rejection("hashing the rows of a replica", Level.ROW_HASHES))
         try:
             return await self._hash(hosted, request, deadline)
         except DamagedStore as damage:

@@ -285,6 +285,7 @@ class Node:
             clients=self.rpcs,
             clock=self.surroundings.clock,
             wall=self.surroundings.wall,
+            rejection=serving.control.upgrade.rejection,
         )
         serving.reporter.contributors.append(checker.add_to)
         self.peers.report_listeners.append(checker.receive)
