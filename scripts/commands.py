@@ -14,6 +14,9 @@ from scripts.documents import table
 
 SETTINGS = "serve"
 """The command whose options are the node settings. They are documented in separate tables."""
+HEAD = ("option", "meaning")
+Option = tuple[str, str]
+"""The syntax of an option, and its help text."""
 
 
 def commands() -> str:
@@ -21,23 +24,24 @@ def commands() -> str:
     # Pass the group's settings, because click caches the help option that it creates for a command's first context.
     root = click.Context(group, info_name="ostraka", **group.context_settings)
     global_options: set[str | None] = {parameter.name for parameter in group.params}
-    sections = [f"## Options of every command\n\n{_options(root, set())}"]
+    sections = [f"## Options of every command\n\n{table(HEAD, _options(root, set()))}"]
+    described: dict[Option, str] = {}
     for name in COMMANDS:
         command = group.get_command(root, name)
         assert command is not None
-        sections += _sections(click.Context(command, info_name=name, parent=root), global_options)
+        sections += _sections(click.Context(command, info_name=name, parent=root), global_options, described)
     return "\n\n".join(sections)
 
 
-def _sections(context: click.Context, global_options: set[str | None]) -> Iterator[str]:
+def _sections(context: click.Context, global_options: set[str | None], described: dict[Option, str]) -> Iterator[str]:
     """Yield the section of the context's command, followed by those of its subcommands."""
     command, title = context.command, context.command_path.removeprefix("ostraka ")
     usage = " ".join([context.command_path, *command.collect_usage_pieces(context)])
-    options = "" if title == SETTINGS else _options(context, global_options)
-    parts = (f"{'#' * (2 + title.count(' '))} {title}", f"`{usage}`", *_paragraphs(command.help or ""), options)
-    yield "\n\n".join(filter(None, parts))
+    options = [] if title == SETTINGS else _options(context, global_options)
+    parts = (f"{'#' * (2 + title.count(' '))} {title}", f"`{usage}`", *_paragraphs(command.help or ""))
+    yield "\n\n".join(filter(None, (*parts, *_describe_once(options, title, described))))
     for name, subcommand in command.commands.items() if isinstance(command, click.Group) else ():
-        yield from _sections(click.Context(subcommand, info_name=name, parent=context), global_options)
+        yield from _sections(click.Context(subcommand, info_name=name, parent=context), global_options, described)
 
 
 def _paragraphs(help_text: str) -> Iterator[str]:
@@ -52,7 +56,7 @@ def _paragraphs(help_text: str) -> Iterator[str]:
         yield f"{title.strip()}\n\n```text\n" + "\n".join(line[indent:] for line in block) + "\n```"
 
 
-def _options(context: click.Context, excluded: set[str | None]) -> str:
+def _options(context: click.Context, excluded: set[str | None]) -> list[Option]:
     rows = []
     for option in context.command.params:
         if not isinstance(option, click.Option) or option.hidden or option.name in excluded or option.name == "version":
@@ -60,4 +64,19 @@ def _options(context: click.Context, excluded: set[str | None]) -> str:
         value = "" if option.is_flag else f" {option.make_metavar(context)}"
         default = f" Default: {option.default}." if option.show_default and option.default is not None else ""
         rows.append((f"`{', '.join(option.opts)}{value}`", f"{option.help or ''}{default}"))
-    return table(("option", "meaning"), rows) if rows else ""
+    return rows
+
+
+def _describe_once(options: list[Option], title: str, described: dict[Option, str]) -> Iterator[str]:
+    """Yield a table of the options that are new, and links to the commands that have described the others.
+
+    `described` maps each option to the first command that has it. The new options are added to it.
+    """
+    by_command: dict[str, list[Option]] = {}
+    for option in options:
+        by_command.setdefault(described.setdefault(option, title), []).append(option)
+    if new := by_command.pop(title, None):
+        yield table(HEAD, new)
+    for command, shared in by_command.items():
+        names = ", ".join(syntax for syntax, _ in shared)
+        yield f"Options shared with [{command}](#{command.replace(' ', '-')}): {names}."
