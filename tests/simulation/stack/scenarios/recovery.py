@@ -2,9 +2,9 @@
 
 A recovery decides entries that no quorum has chosen, so the checkers of agreement do not apply. These take their place:
 
-Q1  Replicas that have gone through the same recoveries have the same state at each slot.
-Q2  A shard number never starts at two different keys, and a directory version never has two different contents.
-Q3  Afterwards, the shards cover every key once, and every key can be written.
+N1  Replicas that have gone through the same recoveries have the same state at each slot.
+N2  A shard number never starts at two different keys, and a directory version never has two different contents.
+N3  Afterwards, the shards cover every key once, and every key can be written.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ LETTERS = "abcdefghijklmnopqrstuvwxyz"
 
 
 class RecoveryWatch:
-    """Takes the place of `watch.Watch` and of its `membership`, and checks Q1 and Q2."""
+    """Takes the place of `watch.Watch` and of its `membership`, and checks N1 and N2."""
 
     def __init__(self, trace: Trace) -> None:
         self.membership = self
@@ -83,7 +83,7 @@ class RecoveryWatch:
     def _adopted(self, roster: Roster) -> None:
         directory = roster.directory
         if directory.version and self._directories.setdefault(directory.version, directory) != directory:
-            raise Violation("Q2", f"version {directory.version} of the directory has two contents")
+            raise Violation("N2", f"version {directory.version} of the directory has two contents")
         self.directory = max(directory, self.directory, key=lambda each: each.version)
 
     def _follow(self, group: Group) -> None:
@@ -94,11 +94,11 @@ class RecoveryWatch:
         apply(entry)
         machine, configuration = group.machine, group.replica.configuration
         if self._digests.setdefault((group.id, entry.slot, *machine._history.gaps), machine.digest) != machine.digest:
-            raise Violation("Q1", f"the replicas of group {group.id} have two states at slot {entry.slot}")
+            raise Violation("N1", f"the replicas of group {group.id} have two states at slot {entry.slot}")
         for child in machine.key_range.children:
             if self._starts.setdefault(child.group, child.start) != child.start:
                 raise Violation(
-                    "Q2", f"shard {child.group} starts at {self._starts[child.group]!r} and {child.start!r}"
+                    "N2", f"shard {child.group} starts at {self._starts[child.group]!r} and {child.start!r}"
                 )
         if configuration.epoch >= self._configurations.get(group.id, configuration).epoch:
             self._configurations[group.id] = configuration
@@ -124,7 +124,7 @@ async def request(client: SimulatedClient, lost: Iterable[Host], **fields: Any) 
 
 
 async def recover(cluster: Cluster, lost: Iterable[Host], **fields: Any) -> RecoveryPlan:
-    """Request a plan, confirm it, and retry after errors. Return the plan once it is finished, and check Q3."""
+    """Request a plan, confirm it, and retry after errors. Return the plan once it is finished, and check N3."""
     lost, end, confirm = list(lost), cluster.now + WITHIN_S, ""
     client = cluster.client(*(host.address for host in cluster.nodes if host not in lost))
     while True:
