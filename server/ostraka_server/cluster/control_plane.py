@@ -51,31 +51,19 @@ class ControlPlane:
 
         `clients` carries RPCs to the other nodes. `client_ports` connects to their client ports, to check new nodes.
         """
-        system = replicas.groups[SYSTEM_GROUP]
+        system, table = replicas.groups[SYSTEM_GROUP], replicas.local.table
         survey = Survey(config.placement, replicas, levels, peers.is_reachable, clock, roster=roster, board=board)
         self.view = survey.view
         """Returns this node's current view of all nodes and groups."""
         self.store = store = DirectoryStore(system, roster, clock)
-        publisher = LayoutPublisher(system, replicas.local.table, clock)
+        publisher = LayoutPublisher(system, table, clock)
         self.upgrade = Upgrade(config, replicas.groups, levels, peers, clock, roster=roster, board=board)
         replicas.driver.for_each_group(self.upgrade.follow)
         self.splitter = Splitter(
-            config,
-            replicas.hosted,
-            replicas.local.table,
-            publisher.next_number,
-            clock,
-            etcd_prefix,
-            self.upgrade.rejection,
+            config, replicas.hosted, table, publisher.next_number, clock, etcd_prefix, self.upgrade.rejection
         )
-        self.balancer = LeaderBalancer(
-            replicas,
-            OneCluster(clients, replicas.cluster),
-            roster,
-            board,
-            clock,
-            config.paxos.election_timeout_ms / 1000,
-        )
+        own_nodes, election_timeout_s = OneCluster(clients, replicas.cluster), config.paxos.election_timeout_ms / 1000
+        self.balancer = LeaderBalancer(replicas, own_nodes, roster, board, clock, election_timeout_s)
         changes = NodeChanges(store, roster, self.view, self.upgrade, client_ports, clock)
         self.admin = Admin(
             replicas.local,
