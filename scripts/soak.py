@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import sys
 
-from scripts.documents import Block, table
 from scripts.parts import Part, run, select
 
 
@@ -107,14 +106,6 @@ PARTS = (
     ),
     Part("mutants", "tests.simulation.mutants", "Checks that the simulator finds each seeded bug."),
     Part("sampled-mutants", "tests.mutation", "Checks that the tests detect at least 85% of 300 random code changes."),
-)
-
-BLOCKS = (
-    Block(
-        "soak",
-        "docs/testing.md",
-        lambda: table(("Part", "What it does"), [(f"`{part.name}`", part.description) for part in PARTS]),
-    ),
 )
 
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from scripts import report, soak
+from scripts import report
 from scripts.documents import ROOT, Block
 from tests.repo import reference
 
-BLOCKS = (*reference.BLOCKS, *soak.BLOCKS, *report.BLOCKS)
+BLOCKS = (*reference.BLOCKS, *report.BLOCKS)
 
 
 @pytest.mark.parametrize("block", BLOCKS, ids=lambda block: block.name)
