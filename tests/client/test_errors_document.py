@@ -32,9 +32,9 @@ def described() -> Iterator[str]:
     for branch in BRANCHES:
         leaves = branch.__subclasses__()
         yield f"\n## {branch.__name__}\n\n{inspect.getdoc(branch)}"
-        yield "\n\n| Exception | Meaning | What to do |\n|---|---|---|\n" if leaves else f" {branch.remedy}\n"
+        yield "\n\n| Exception | Meaning |\n|---|---|\n" if leaves else f" {branch.remedy}\n"
         for kind in leaves:
-            yield f"| `{kind.__name__}` | {kind.__doc__} | {kind.remedy} |\n"
+            yield f"| `{kind.__name__}` | {kind.__doc__} |\n"
     yield TABLE_HEAD
     for reason, status, kind in TABLE:
         unknown = kind if kind.refusal or kind is AnswerLost else OutcomeUnknown
