@@ -106,6 +106,7 @@ nav:
           - operations.md
           - nodes.md
           - scaling.md
+          - quotas.md
           - upgrading.md
       - Recover:
           - backup.md

@@ -21,6 +21,7 @@ from ostraka._client.admin import AdminMethods
 from ostraka._client.core import Core, Options, ReadRouting
 from ostraka._client.keys import KeyMethods
 from ostraka._client.leases import LeaseMethods
+from ostraka._client.quotas import QuotaMethods
 from ostraka._client.transactional import decorate
 from ostraka._client.watches import WatchMethods
 from ostraka._codec import Duration, Fence, seconds_of
@@ -82,7 +83,7 @@ Parameters = ParamSpec("Parameters")
 Owner = TypeVar("Owner")
 
 
-class Client(KeyMethods, WatchMethods, LeaseMethods, AdminMethods, RecipeFactories, ClientFactories):
+class Client(KeyMethods, WatchMethods, LeaseMethods, AdminMethods, QuotaMethods, RecipeFactories, ClientFactories):
     """A client of one cluster. One endpoint is enough, because the client discovers the other nodes.
 
     Every call ends within its `timeout`, even if no node responds. Until then it is retried. A retried write is

@@ -47,6 +47,7 @@ __all__ = [
     "Permanent",
     "PermissionDenied",
     "QueueEmpty",
+    "QuotaExceeded",
     "RestoreIncomplete",
     "RestoreRejected",
     "Retryable",
@@ -320,6 +321,13 @@ class TooLarge(Permanent):
     remedy = "Send or request less at a time. docs/limits.md says which limits can be configured."
 
 
+class QuotaExceeded(Permanent):
+    """The write would add data to a prefix that has reached its storage quota. The message names the prefix."""
+
+    what = "quota exceeded"
+    remedy = "Delete keys with that prefix, or ask an admin to raise the quota with `ostraka quota set`."
+
+
 class Compacted(Permanent):
     """The requested revision is older than the history that the cluster keeps."""
 
@@ -501,6 +509,7 @@ class ClientClosed(Permanent):
 TABLE: Final[tuple[tuple[pb.Reason.ValueType | None, Status | None, type[OstrakaError]], ...]] = (
     (pb.INVALID, Status.INVALID_ARGUMENT, InvalidRequest),
     (pb.TOO_LARGE, None, TooLarge),
+    (pb.QUOTA_EXCEEDED, None, QuotaExceeded),
     (pb.NOT_LEADER, None, NoLeader),
     (pb.NO_LEADER, None, NoLeader),
     (pb.OVERLOADED, Status.RESOURCE_EXHAUSTED, Overloaded),

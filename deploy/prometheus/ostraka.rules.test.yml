@@ -372,6 +372,23 @@ tests:
           - {labels: '{alertname="OstrakaMajorityInOneZone"}', value: 1}
           - {labels: '{alertname="OstrakaCertificateExpiring"}', value: 1}
 
+  - name: quotas that are half used, nearly reached and reached
+    interval: 1m
+    input_series:
+      - {series: 'up{job="ostraka", instance="n1"}', values: "1x30"}
+      - {series: 'ostraka_problem{job="ostraka", instance="n1", kind="quota_exceeded"}', values: "0x9 1x20"}
+      - {series: 'ostraka_quota_limit_bytes{job="ostraka", instance="n1", prefix="a/"}', values: "100x30"}
+      - {series: 'ostraka_quota_limit_bytes{job="ostraka", instance="n1", prefix="b/"}', values: "100x30"}
+      - {series: 'ostraka_quota_used_bytes{job="ostraka", instance="n1", prefix="a/"}', values: "50x9 95x20"}
+      - {series: 'ostraka_quota_used_bytes{job="ostraka", instance="n1", prefix="b/"}', values: "50x9 100x20"}
+    promql_expr_test:
+      - {eval_time: 9m, expr: 'count by (alertname) (ALERTS{alertstate="firing"})'}
+      - expr: 'count by (alertname, prefix) (ALERTS{alertstate="firing"})'
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="OstrakaQuotaNearlyReached", prefix="a/"}', value: 1}
+          - {labels: '{alertname="OstrakaQuotaExceeded", prefix="b/"}', value: 1}
+
   - name: a replica without its store, and one that lags
     interval: 15s
     input_series:

@@ -364,6 +364,29 @@ groups:
           description: "`ostraka health` names the limit. Raise it, or spread the clients over more nodes."
           runbook: "docs/runbook.md#ostrakalimitreached"
 
+      - alert: OstrakaQuotaNearlyReached
+        expr: >-
+          max by (job, prefix) (ostraka_quota_used_bytes / (ostraka_quota_limit_bytes > 0)) > 0.9 < 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The prefix {{ $labels.prefix }} uses {{ $value | humanizePercentage }} of its quota"
+          description: "Writes that add data will be rejected at 100 %. Delete keys, or raise the quota with `ostraka quota set`."
+          runbook: "docs/runbook.md#ostrakaquotanearlyreached"
+
+      - alert: OstrakaQuotaExceeded
+        expr: >-
+          max by (job, prefix) (ostraka_quota_used_bytes >= ostraka_quota_limit_bytes)
+          or on (job) max by (job) (ostraka_problem{kind="quota_exceeded"}) == 1
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The prefix {{ $labels.prefix }} has reached its quota"
+          description: "Writes that add data to it are rejected. Delete keys, or raise the quota with `ostraka quota set`."
+          runbook: "docs/runbook.md#ostrakaquotaexceeded"
+
       - alert: OstrakaClockOffset
         expr: ostraka_problem{kind="clock_offset"} == 1
         for: 5m

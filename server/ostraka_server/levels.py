@@ -74,6 +74,9 @@ class Level(IntEnum):
     INDEXED_STORE = 11
     """The store layout with a narrow key index. A store is converted in the background once it has this level."""
 
+    QUOTAS = 11
+    """Storage quotas, and the meters with which each shard counts their usage."""
+
 
 SUPPORTED: Final = frozenset(Level)
 HIGHEST: Final = max(Level)

@@ -20,6 +20,7 @@ from ostraka.v1 import cluster_pb2 as cluster
 from ostraka.v1 import kv_pb2 as kv
 from ostraka.v1 import lease_pb2 as lease
 from ostraka.v1 import lock_pb2 as lock
+from ostraka.v1 import quota_pb2 as quota
 from ostraka.v1 import recovery_pb2 as recovery
 from ostraka.v1 import restore_pb2 as restore
 from ostraka.v1 import session_pb2 as session
@@ -166,6 +167,9 @@ CASES = (
     Case(kv.CompactRequest(shard=1, revision=1), ADMIN),
     Case(lock.TokenFloorRequest(name=KEY), ADMIN),
     Case(PinRequest(key=KEY), ADMIN),
+    Case(quota.SetQuotaRequest(prefix=KEY), ADMIN),
+    Case(quota.RemoveQuotaRequest(prefix=KEY), ADMIN),
+    Case(quota.ListQuotasRequest(), MONITOR),
     Case(backup.HoldRequest(key=KEY), ADMIN),
     Case(backup.DescribeShardRequest(key=KEY), ADMIN),
     Case(backup.ExportLeasesRequest(key=KEY), ADMIN),

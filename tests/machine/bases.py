@@ -118,6 +118,9 @@ class DictBase:
     def find(self, keys: Sequence[bytes], leases: LeaseIds) -> Sequence[Row]:
         return with_leases((self.rows[key]._replace(value=b"") for key in keys if key in self.rows), leases)
 
+    def value_sizes(self, keys: Sequence[bytes]) -> dict[bytes, int]:
+        return {key: len(self.rows[key].value) for key in keys}
+
     def missing(self, key: bytes) -> Exception:
         return KeyError(key)
 

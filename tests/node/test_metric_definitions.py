@@ -13,6 +13,7 @@ from prometheus_client.core import CounterMetricFamily
 
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import GetRequest, PutRequest
+from ostraka.v1.quota_pb2 import Quota
 from ostraka_server.disk.log import FaultySlot, RecoveredGroup
 from ostraka_server.disk.store import DamagedStore
 from ostraka_server.metrics.registry import Metric
@@ -252,6 +253,7 @@ def exposed() -> str:
     node.execute(PUT, NO_KEY)
     node.group.replica.ignored["late promise"] += 1
     node.rpcs.handled[0] += 1
+    node.serving.quotas.describe = lambda: [Quota(prefix=prefix) for prefix in (b"", b'""', b"\xff", b"\\xff")]
     text = node.metrics.exposition().decode()
     assert [declared.name for declared in DECLARED if f"\n# TYPE {declared.name} " not in f"\n{text}"] == []
     return text

@@ -23,6 +23,7 @@ from ostraka_server.machine.mvcc import deleting
 from ostraka_server.machine.txn import evaluation as transaction
 from ostraka_server.peers.admission import applicants
 from ostraka_server.placement import moves
+from ostraka_server.quotas import stored
 from ostraka_server.shard import proposals
 from ostraka_server.shard.checkpoint import holds
 from tests.repo import sources
@@ -44,6 +45,8 @@ FIXED_LIMITS = {
     "WAITERS_MAX": locks.WAITERS_MAX,
     "FENCES_MAX": validation.FENCES_MAX,
     "LOCK_VALUE_BYTES_MAX": validation.LOCK_VALUE_BYTES_MAX,
+    "QUOTAS_MAX": stored.QUOTAS_MAX,
+    "QUOTA_PREFIX_BYTES_MAX": stored.QUOTA_PREFIX_BYTES_MAX,
     "HOLDS_MAX": holds.HOLDS_MAX,
     "SESSIONS_MAX": sessions.SESSIONS_MAX,
     "SESSIONS_BYTES_MAX": sessions.SESSIONS_BYTES_MAX,

@@ -263,7 +263,12 @@ LEVEL_10_CALLS = {
 }
 """Calls that releases before 0.3 reject. They come last, because the revisions of the two clusters then differ."""
 
-LEVEL_11_CALLS = {"init_cluster": lambda client: done(client.init_cluster())}
+LEVEL_11_CALLS = {
+    "set_quota": lambda client: done(client.set_quota("unused/", 1)),
+    "quotas": lambda client: done(client.quotas()),
+    "remove_quota": lambda client: done(client.remove_quota("unused/")),
+    "init_cluster": lambda client: done(client.init_cluster()),
+}
 """Calls that releases before 0.4 reject."""
 
 BACKUP_CALLS = {

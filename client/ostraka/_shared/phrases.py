@@ -24,3 +24,11 @@ def duration(whole_seconds: int) -> str:
         if whole_seconds >= 2 * length:
             return f"{whole_seconds // length} {unit}"
     return f"{whole_seconds} s"
+
+
+def exact_size(count: int) -> str:
+    """Format a number of bytes without rounding, such as "1.5 GiB" or "1,000,000 bytes"."""
+    for unit, shift in (("TiB", 40), ("GiB", 30), ("MiB", 20), ("KiB", 10)):
+        if count >> shift and not 4 * count % (1 << shift):
+            return f"{count / (1 << shift):,.2f}".rstrip("0").rstrip(".") + f" {unit}"
+    return counted(count, "byte")

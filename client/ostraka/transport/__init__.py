@@ -40,6 +40,7 @@ from ostraka.v1.cluster_pb2 import (
     TransferLeaderResponse,
 )
 from ostraka.v1.exchange_pb2 import Error
+from ostraka.v1.quota_pb2 import ListQuotasResponse, RemoveQuotaResponse, SetQuotaResponse
 from ostraka.v1.restore_pb2 import RestoreSettingsResponse
 
 DETAIL_KEY: Final = "ostraka-error-bin"
@@ -149,6 +150,9 @@ MOVE_REPLICA: Final = Method("/ostraka.v1.Cluster/MoveReplica", ChangeResponse)
 CONFIGURE_PLACEMENT: Final = Method("/ostraka.v1.Cluster/ConfigurePlacement", ChangeResponse)
 ENABLE_ETCD: Final = Method("/ostraka.v1.Cluster/EnableEtcd", EtcdStatusResponse)
 ETCD_STATUS: Final = Method("/ostraka.v1.Cluster/EtcdStatus", EtcdStatusResponse)
+SET_QUOTA: Final = Method("/ostraka.v1.Quotas/SetQuota", SetQuotaResponse)
+REMOVE_QUOTA: Final = Method("/ostraka.v1.Quotas/RemoveQuota", RemoveQuotaResponse)
+LIST_QUOTAS: Final = Method("/ostraka.v1.Quotas/ListQuotas", ListQuotasResponse)
 HASH_RANGE: Final = Method("/ostraka.v1.Check/HashRange", HashRangeResponse)
 COMPARE_RANGE: Final = Method("/ostraka.v1.Check/CompareRange", CompareRangeResponse)
 DESCRIBE_CLUSTER: Final = Method("/ostraka.v1.Backup/Describe", DescribeClusterResponse)

@@ -168,7 +168,8 @@ class Problem(_message.Message):
     WARNING_FIELD_NUMBER: _builtins.int
     MESSAGE_FIELD_NUMBER: _builtins.int
     kind: _builtins.str
-    """"disk_full", "disk_hung", "clock_offset", "majority_in_one_zone", "certificate_expiring" or "limit_reached".
+    """"disk_full", "disk_hung", "clock_offset", "majority_in_one_zone", "certificate_expiring", "limit_reached" or
+    "quota_exceeded".
     Later releases may add kinds.
     """
     warning: _builtins.bool

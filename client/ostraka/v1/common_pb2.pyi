@@ -106,6 +106,8 @@ class _ReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Reason.ValueTy
     """An update with `must_exist` did not find its key. Nothing was changed."""
     LEASE_EXISTS: _Reason.ValueType  # 26
     """A `create_lease` command named an id that is in use. Nothing was changed."""
+    QUOTA_EXCEEDED: _Reason.ValueType  # 27
+    """The write would add data to a prefix that has reached its quota, which the message names. Do not retry. Since 0.4."""
 
 class Reason(_Reason, metaclass=_ReasonEnumTypeWrapper):
     """The cause of an error."""
@@ -163,6 +165,8 @@ NO_SUCH_KEY: Reason.ValueType  # 25
 """An update with `must_exist` did not find its key. Nothing was changed."""
 LEASE_EXISTS: Reason.ValueType  # 26
 """A `create_lease` command named an id that is in use. Nothing was changed."""
+QUOTA_EXCEEDED: Reason.ValueType  # 27
+"""The write would add data to a prefix that has reached its quota, which the message names. Do not retry. Since 0.4."""
 Global___Reason: _TypeAlias = Reason  # noqa: Y015
 
 @_typing.final

@@ -69,6 +69,12 @@ def _etcd_leader(rpc: Rpc[Any]) -> int:
     return SYSTEM_GROUP
 
 
+def _quotas_leader(rpc: Rpc[Any]) -> int:
+    rpc.check_member()
+    _ = rpc.running
+    return rpc.serving.quotas.route()
+
+
 def _row(
     name: str, audience: Audience, handler: Handler, *, at: Route = _this_node, timeout_s: float = TIMEOUT_S
 ) -> Method:
@@ -113,6 +119,14 @@ _ROWS: Final = (
     _row(
         "Cluster/EnableEtcd", _ADMINS, lambda rpc: rpc.running.etcd.enable(rpc.request, rpc.timeout_s), at=_etcd_leader
     ),
+    _row("Quotas/SetQuota", _ADMINS, lambda rpc: rpc.serving.quotas.set(rpc.request, rpc.timeout_s), at=_quotas_leader),
+    _row(
+        "Quotas/RemoveQuota",
+        _ADMINS,
+        lambda rpc: rpc.serving.quotas.remove(rpc.request, rpc.timeout_s),
+        at=_quotas_leader,
+    ),
+    _row("Quotas/ListQuotas", _MONITORS, lambda rpc: rpc.serving.quotas.list_all(rpc.timeout_s), at=_quotas_leader),
     _row("Recovery/Recover", _ADMINS, lambda rpc: rpc.running.recovery.recover(rpc.request, rpc.timeout_s)),
     _row("Recovery/Inspect", _ADMINS, lambda rpc: rpc.running.recovery.survivor.inspect()),
     _row("Recovery/ReadLog", _ADMINS, lambda rpc: rpc.running.recovery.read_log(rpc.request)),

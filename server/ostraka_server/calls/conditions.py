@@ -41,6 +41,9 @@ class Condition(Enum):
     BATCH_DENIED = Status.INVALID_ARGUMENT, Reason.INVALID
     RATE_LIMITED = Status.RESOURCE_EXHAUSTED, Reason.OVERLOADED, 200
 
+    # Quotas. An SDK that lacks the reason goes by the status, and would retry RESOURCE_EXHAUSTED until its deadline.
+    QUOTA_EXCEEDED = Status.INVALID_ARGUMENT, Reason.QUOTA_EXCEEDED
+
     # Feature levels
     LEVEL_TOO_LOW = Status.FAILED_PRECONDITION, Reason.NOT_UPGRADED
     RELEASE_TOO_OLD = Status.FAILED_PRECONDITION, Reason.NOT_UPGRADED

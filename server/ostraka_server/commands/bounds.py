@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import NamedTuple
+from bisect import bisect_right
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Generic, NamedTuple, TypeVar
+
+T = TypeVar("T")
 
 FROM_KEY_ON = b"\0"
 """The `range_end` that selects every key from the start key on."""
@@ -36,3 +39,26 @@ def enclosing(ranges: Iterable[tuple[bytes, bytes | None]]) -> Bounds | None:
         return None
     starts, ends = columns
     return Bounds(min(starts), None if None in ends else max(ends))
+
+
+def prefix_within(prefix: bytes, start: bytes, end: bytes | None) -> Bounds | None:
+    """Return the keys of `[start, end)` that have this prefix, or None if there can be none."""
+    start, end = max(start, prefix), min(filter(None, (end, after_prefix(prefix))), default=None)
+    return Bounds(start, end) if end is None or start < end else None
+
+
+class PrefixMap(Generic[T]):
+    """Finds the values of all prefixes that a key has, with one binary search."""
+
+    def __init__(self, values: Mapping[bytes, T]) -> None:
+        self._edges = [b""]
+        self._values: list[Sequence[T]] = [()]  # Each belongs to the keys from one edge up to the next.
+        enclosing: list[bytes] = []
+        for edge in sorted({*values, *filter(None, map(after_prefix, values))}):
+            enclosing = [prefix for prefix in enclosing if edge.startswith(prefix)] + [edge] * (edge in values)
+            self._edges.append(edge)
+            self._values.append([values[prefix] for prefix in reversed(enclosing)])
+
+    def covering(self, key: bytes) -> Sequence[T]:
+        """Return the values of the key's prefixes, starting with the longest."""
+        return self._values[bisect_right(self._edges, key) - 1]

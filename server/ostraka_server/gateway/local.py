@@ -53,6 +53,8 @@ class LocalReplicas:
         self.groups = groups
         self.check_stamped: Callable[[Group, Call], Reply | None] = lambda group, call: None
         """Returns the error for a write that is stamped with a user and must not be proposed, or None."""
+        self.check_quotas: Callable[[Group, Call], Reply | None] | None = None
+        """Returns the error for a write that a quota forbids. It is set only while a quota has been reached."""
         self._shortage = shortage
         self._watched: dict[int, Group] = {}
         self._reported: dict[int, ShardDescriptor] = {}
@@ -125,6 +127,8 @@ class LocalReplicas:
         return self._check_space(group, call) if call.spec is STAGE else None
 
     def _check_space(self, group: Group, call: Call) -> Reply | None:
+        if self.check_quotas is not None and (rejection := self.check_quotas(group, call)) is not None:
+            return rejection
         shortage = self._shortage(group)
         return None if shortage is None else shortage.check(call)
 

@@ -9,6 +9,7 @@ from google.protobuf.message import DecodeError
 
 from ostraka_server.levels import SUPPORTED, Level, UnknownLevel
 from ostraka_server.wire.entry_pb2 import Entry, Split
+from ostraka_server.wire.quota_pb2 import Metering
 
 
 class UnknownEntry(UnknownLevel):
@@ -26,7 +27,7 @@ class DecodedEntry(NamedTuple):
 
     It holds the feature level (format version), the proposal time by the leader's wall clock and by the clock for
     leases, the serialized commands in order, an optional shard split, the ballot under which it was proposed, the two
-    fields that a recovery sets, and whether its time is recorded even if it creates no revision.
+    fields that a recovery sets, whether its time is recorded even if it creates no revision, and its work for quotas.
     """
 
     level: int
@@ -38,6 +39,7 @@ class DecodedEntry(NamedTuple):
     skip_to_revision: int = 0
     follows_loss: bool = False
     marks_time: bool = False
+    metering: Metering | None = None
 
 
 _NO_OP = DecodedEntry(Level.FIRST, 0, 0, ())
@@ -65,4 +67,5 @@ def decode_entry(slot: int, payload: bytes) -> DecodedEntry:
         entry.skip_to_revision,
         entry.follows_loss,
         entry.marks_time,
+        entry.metering if entry.format >= Level.QUOTAS and entry.HasField("metering") else None,
     )

@@ -65,6 +65,7 @@ from ostraka_server.machine.state_digest import StateDigest
 from ostraka_server.machine.txn.participant import CLAIMED, Participant
 from ostraka_server.machine.txn.staging import Staging
 from ostraka_server.machine.updates import evaluate
+from ostraka_server.machine.usage import Usage
 from ostraka_server.values import Delta, MachineState, Row
 from ostraka_server.wire.entry_pb2 import Split
 
@@ -109,7 +110,8 @@ class Machine:
         self._configuration = StoredConfiguration()
         self.restore = Restore(self._layers, self.key_range, self.lessor, self.staging, self._discard_history)
         """The state of the latest restore from a backup. Callers must not modify it."""
-        parts = self.key_range, self._history, self._times, self._sessions, leases, locks, self.staging
+        self.usage = Usage(self._layers, self.key_range)
+        parts = self.key_range, self._history, self._times, self._sessions, leases, locks, self.staging, self.usage
         self._records = Records(records or base.records(), (*parts, self._configuration, self.restore))
         self._configuration.begin_after(self.key_range.began, self.key_range.first_configuration)
         self._applied_slot, self._revision, self._digest, self._level = state
@@ -263,7 +265,7 @@ class Machine:
     def advance(self, slot: int, payload: bytes) -> bool:
         """Take one short step of executing the next entry, and return whether more remain. `apply` must follow.
 
-        Only large deletes, long reads and the entry after a split have several steps. It raises like `apply`.
+        Only large deletes, long reads, metering and the entry after a split take steps. It raises like `apply`.
         """
         if self._executed is None:
             steps, self._steps, self.is_applying = self._steps or self._execute_entry(slot, payload), None, False
@@ -275,7 +277,7 @@ class Machine:
     def _execute_entry(self, slot: int, payload: bytes) -> Steps[None]:
         assert slot == self._applied_slot + 1, f"slot {slot} cannot be applied after slot {self._applied_slot}"
         entry = decode_entry(slot, payload)
-        level, wall_ms, group_ms, commands, split, ballot, skip_to_revision, follows_loss, marks_time = entry
+        level, wall_ms, group_ms, commands, split, ballot, skip_to_revision, follows_loss, marks_time, metering = entry
         digest = StateDigest(self._digest, slot)
         if level > self._level:
             previous, self._level = self._level, level
@@ -308,6 +310,8 @@ class Machine:
             if type(result) is Rejected:
                 digest.reject(result.reason)
         self.large_span = (yield from self._deleter.changed_span(before)) if self._deleter.has_removed_large else None
+        if self.usage.meters or metering is not None:
+            yield from self.usage.end_entry(before, metering)
         if split is not None and self._level >= Level.SHARDS:
             self._split(slot, split, digest)
         if payload.startswith(SEAL_TAG):
@@ -412,9 +416,7 @@ class Machine:
         return [*claims_in(spec.spans(request)), *(() if ended is None else self.lessor.claims_of(ended))]
 
     def _perform_fenced(self, request: FencedRequest, digest: StateDigest) -> Outcome:
-        """Execute a fenced write, or return an error unless each lock that it names is held with the given fencing
-        token.
-        """
+        """Execute a fenced write, or return an error unless each lock that it names is held with the given token."""
         if (rejected := self.lessor.check_fences(request)) is not None:
             return rejected
         return self._perform(*table.request_in(request), digest)
@@ -629,9 +631,7 @@ class Machine:
         return self._flushed_range
 
     def has_result(self, client: int, sequence: int) -> bool:
-        """Return whether a client's session has saved a result, successful or not, for the write with this sequence
-        number.
-        """
+        """Return whether a client's session has saved a result or an error for the write with this sequence number."""
         return self._sessions.has_result(client, sequence)
 
     @property

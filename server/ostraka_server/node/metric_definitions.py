@@ -1,8 +1,8 @@
 """Defines the type, name, description and source of every metric. docs/metrics.md explains how to interpret them.
 
-Names include the unit. Counters end in `_total` and start at 0 with the process. Label values are constants, node names
-and group numbers, never data from clients. The `grpc_server_*` metrics match those of Go's gRPC servers, so that
-existing dashboards work.
+Names include the unit. Counters end in `_total` and start at 0 with the process. Label values are constants, node
+names, group numbers and the prefixes of quotas, never data from clients. The `grpc_server_*` metrics match those of
+Go's gRPC servers, so that existing dashboards work.
 
 To add a metric, keep a plain counter or a `Histogram` in the object that it describes, add a line to that object's
 table below, and add a row to docs/metrics.md. A new table must also be passed to `Metrics.show` at the end.
@@ -22,6 +22,7 @@ from ostraka.clock import WallClock
 from ostraka.v1.access_pb2 import AccessMode
 from ostraka.v1.cluster_pb2 import Node, NodesResponse
 from ostraka.v1.common_pb2 import Reason
+from ostraka.v1.quota_pb2 import Quota
 from ostraka_server.access.audit import AuditLog, Kind
 from ostraka_server.access.source import PolicySource
 from ostraka_server.api.grpc.context import code_name
@@ -76,6 +77,11 @@ def last_backup(replicas: Replicas) -> Mapping[Labels, float]:
     """Return the time of the last backup, or nothing while this node cannot read it."""
     seconds = last_backup_s(replicas.groups[SYSTEM_GROUP])
     return {} if seconds is None else {(): seconds}
+
+
+def escaped(prefix: bytes) -> str:
+    """Return a label value that no other prefix has. Prometheus would drop an empty one, so that is `""`."""
+    return prefix.decode("latin-1").encode("unicode_escape").decode().replace('"', "\\x22") or '""'
 
 
 def ignored(group: Group) -> Labelled:
@@ -556,6 +562,10 @@ OF_VOTERS: tuple[Metric[VoterCount], ...] = (
 OF_LAST_BACKUP: tuple[Metric[float], ...] = (
     Metric(G, "ostraka_last_backup_timestamp_seconds", "Time of the last backup, as a Unix timestamp, or 0.", float),
 )
+OF_QUOTA: tuple[Metric[Quota], ...] = (
+    Metric(G, "ostraka_quota_limit_bytes", "Storage quota of the prefix.", lambda q: q.limit_bytes),
+    Metric(G, "ostraka_quota_used_bytes", "Size of the prefix's keys and values.", lambda q: q.used_bytes),
+)
 OF_CERTIFICATES: tuple[Metric[Certificates], ...] = (
     Metric(
         G,
@@ -674,6 +684,7 @@ def show_serving(metrics: Metrics, serving: Serving) -> None:
     metrics.show(OF_ROUTING, replicas.local.table)
     metrics.show(OF_DISK, replicas.reserve)
     metrics.show_each(OF_LAST_BACKUP, (), lambda: last_backup(replicas))
+    metrics.show_each(OF_QUOTA, ("prefix",), lambda: {(escaped(q.prefix),): q for q in serving.quotas.describe()})
     metrics.show(OF_TRANSACTIONS, serving.transactions)
     metrics.show_each(OF_GROUP, BY_GROUP, lambda: by_group(replicas.groups))
     metrics.show_each(OF_DIGEST_CHECK, BY_GROUP, lambda: by_group(replicas.digest_checks))

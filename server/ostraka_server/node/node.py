@@ -52,12 +52,13 @@ from ostraka_server.peers.founding import Founding
 from ostraka_server.peers.legacy import LegacyAdapter
 from ostraka_server.peers.links import Links
 from ostraka_server.peers.unary import PeerTransport
+from ostraka_server.quotas.keeper import QuotaKeeper
 from ostraka_server.recovery.recovery import Recovery
 from ostraka_server.shard.group import Group
 from ostraka_server.status.call_samples import CallSamples
 from ostraka_server.status.node_load import NodeLoad
 from ostraka_server.status.node_status import NodeStatus
-from ostraka_server.status.problems import ProblemMonitor, of_clock, of_disk, of_zones
+from ostraka_server.status.problems import ProblemMonitor, of_clock, of_disk, of_quotas, of_zones
 from ostraka_server.status.reporter import Reporter
 from ostraka_server.status.serving import Serving
 
@@ -221,23 +222,24 @@ class Node:
         config, roster, board = self.config, self.roster, self.board
         addresses, levels = roster.client_addresses, self.handshake.levels
         replicas.local.check_stamped = LeaseScreen(replicas.groups, self.access, self.gateway, self.audit, clock).check
+        control = ControlPlane(
+            config,
+            replicas,
+            self.peers,
+            levels,
+            self.rpcs,
+            clock,
+            client_ports=clients,
+            roster=roster,
+            board=board,
+            etcd_prefix=self.etcd_setting.get,
+        )
         return Serving(
             replicas=replicas,
             transactions=open_gateway(
                 self.gateway, replicas.local, config, self.remote, self.links.relays, addresses, clock
             ),
-            control=ControlPlane(
-                config,
-                replicas,
-                self.peers,
-                levels,
-                self.rpcs,
-                clock,
-                client_ports=clients,
-                roster=roster,
-                board=board,
-                etcd_prefix=self.etcd_setting.get,
-            ),
+            control=control,
             reporter=Reporter(
                 self.peers,
                 self.links,
@@ -248,6 +250,7 @@ class Node:
                 board=board,
                 is_stalled=lambda: replicas.disk.is_stalled,
             ),
+            quotas=QuotaKeeper(replicas.local, control.upgrade, roster, clock, self.surroundings.random),
             since=clock.now(),
         )
 
@@ -258,6 +261,7 @@ class Node:
             partial(of_disk, name, replicas),
             partial(of_clock, name, self.clocks),
             partial(of_zones, replicas.local.table, self.roster),
+            partial(of_quotas, serving.quotas),
         )
         monitor.watch_limit("streams_max", "streams", lambda: self.services.exchange.streams_rejected)
         monitor.watch_limit("watches_max", "watches", lambda: self.gateway.watches_rejected)
@@ -376,6 +380,8 @@ class Node:
         serving = self.serving = self._assemble(replicas)
         log.info("serving", extra=fields(cluster=f"{replicas.cluster:016x}", groups=len(replicas.groups)))
         ports.serve(serving)
+        serving.reporter.contributors.append(serving.quotas.add_to)
+        self.peers.report_listeners.append(serving.quotas.receive)
         upgrade, clock = serving.control.upgrade, self.surroundings.clock
         running = self._running = Running(
             recovery=self._recovery_for(serving),
@@ -389,6 +395,7 @@ class Node:
             serving.transactions.run,
             self.handshake.run,
             serving.reporter.run,
+            serving.quotas.run,
             running.recovery.run,
             running.checker.run,
             self._monitor_for(serving).run,

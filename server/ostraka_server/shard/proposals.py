@@ -29,6 +29,7 @@ from ostraka_server.shard.applier import Applier
 from ostraka_server.values import NO_BALLOT, Entry
 from ostraka_server.wire.entry_pb2 import Entry as EntryPayload
 from ostraka_server.wire.entry_pb2 import Split
+from ostraka_server.wire.quota_pb2 import Metering
 
 ENTRY_BYTES_MAX = 1 << 20
 """The command bytes in one entry. A larger command gets an entry of its own."""
@@ -189,6 +190,7 @@ class Proposer:
         self._wake = wake
         self._sequence = 0
         self._raised = NO_BALLOT, 0
+        self._metering: Metering | None = None
 
     @property
     def deadline(self) -> float:
@@ -212,6 +214,9 @@ class Proposer:
 
         `stamp` returns the group time (the clock for leases) to store in an entry.
         """
+        if self._metering is not None and self._replica.has_room:
+            self._propose(now, metering=self._metering)
+            self._metering = None
         # A second large delete would wait for the flush of the first, and with it all later entries.
         self.writes.defer_range_deletes(self._applier.must_flush_delete)
         while now >= self.writes.due and self._replica.has_room and (calls := self.writes.next_batch()):
@@ -273,6 +278,12 @@ class Proposer:
             self._propose(self._clock.now(), marks_time=marks_time)
         self._wake()
 
+    def meter(self, metering: Metering) -> None:
+        """Propose an entry for the meters of quotas before the next writes. A list of meters replaces a waiting one."""
+        if self._metering is None or metering.HasField("meters"):
+            self._metering = metering
+            self._wake()
+
     def _propose(
         self,
         now: float,
@@ -284,6 +295,7 @@ class Proposer:
         split: Split | None = None,
         seal: bytes = b"",
         marks_time: bool = False,
+        metering: Metering | None = None,
     ) -> int:
         self._sequence += 1
         entry = EntryPayload(
@@ -296,6 +308,7 @@ class Proposer:
             commands=commands,
             split=split,
             marks_time=marks_time,
+            metering=metering,
         )
         payload = seal + entry.SerializeToString()
         slot = self._replica.propose(payload, now)

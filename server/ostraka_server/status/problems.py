@@ -21,6 +21,7 @@ from ostraka_server.hosting.replicas import Replicas
 from ostraka_server.logging_setup import fields
 from ostraka_server.membership.roster import Roster
 from ostraka_server.peers.clock_offsets import ClockOffsets
+from ostraka_server.quotas.keeper import QuotaKeeper
 from ostraka_server.tls.certificates import Certificates
 
 CHECK_INTERVAL_S = 1.0
@@ -30,6 +31,8 @@ LIMIT_REPORTED_S = 60.0
 
 EXPIRY_WARNING_S, EXPIRY_WARNING_SHARE = 7 * 86_400, 0.25
 """A certificate is near its expiry once less than this time and less than this share of its lifetime remain."""
+
+QUOTAS_NAMED_MAX = 10
 
 log = logging.getLogger("ostraka.node")
 
@@ -45,6 +48,7 @@ class Kind(StrEnum):
     MAJORITY_IN_ONE_ZONE = auto()
     CERTIFICATE_EXPIRING = auto()
     LIMIT_REACHED = auto()
+    QUOTA_EXCEEDED = auto()
 
     def problem(self, message: str) -> Problem:
         """Build a problem of this kind. Only those of the disk make the cluster degraded."""
@@ -70,8 +74,8 @@ class ProblemMonitor:
         while True:
             problems = self.current()
             for each in problems:
-                is_new_limit = each.kind == Kind.LIMIT_REACHED and each.message not in self._messages
-                if each.kind not in self._logged or is_new_limit:
+                is_limit = each.kind in (Kind.LIMIT_REACHED, Kind.QUOTA_EXCEEDED)
+                if each.kind not in self._logged or (is_limit and each.message not in self._messages):
                     level = logging.WARNING if each.warning else logging.ERROR
                     log.log(level, "problem found", extra=fields(kind=each.kind, why=each.message))
             kinds = {each.kind for each in problems}
@@ -143,6 +147,17 @@ def of_zones(table: RoutingTable, roster: Roster) -> Iterator[Problem]:
             f"The loss of zone {zone} would leave {groups_named(groups)} without a majority. Run nodes in at least "
             "three zones; `ostraka placement` then shows the moves that spread the replicas."
         )
+
+
+def of_quotas(quotas: QuotaKeeper) -> Iterator[Problem]:
+    """Yield a problem for each of the first quotas that have been reached, and one for all others."""
+    for each in quotas.exceeded[:QUOTAS_NAMED_MAX]:
+        yield Kind.QUOTA_EXCEEDED.problem(
+            f"Writes that add data are rejected, because {each}. Delete keys with that prefix, or raise the quota with "
+            "`ostraka quota set`."
+        )
+    if len(quotas.exceeded) > QUOTAS_NAMED_MAX:
+        yield Kind.QUOTA_EXCEEDED.problem("More prefixes have reached their quotas. `ostraka quota list` shows them.")
 
 
 def of_certificate(node: str, certificates: Certificates, wall: WallClock) -> Iterator[Problem]:

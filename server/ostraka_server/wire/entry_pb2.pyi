@@ -7,6 +7,7 @@ from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
+from ostraka_server.wire import quota_pb2 as _quota_pb2
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -36,6 +37,7 @@ class Entry(_message.Message):
     SKIP_TO_REVISION_FIELD_NUMBER: _builtins.int
     FOLLOWS_LOSS_FIELD_NUMBER: _builtins.int
     MARKS_TIME_FIELD_NUMBER: _builtins.int
+    METERING_FIELD_NUMBER: _builtins.int
     format: _builtins.int
     """The feature level at which the entry was proposed."""
     proposer: _builtins.int
@@ -70,6 +72,10 @@ class Entry(_message.Message):
     def seal(self) -> Global___Seal:
         """It requires feature level 10, and must be the first field in the payload (see epochs.py)."""
 
+    @_builtins.property
+    def metering(self) -> _quota_pb2.Metering:
+        """Changes or advances the meters of storage quotas. It requires feature level 11."""
+
     def __init__(
         self,
         *,
@@ -85,10 +91,11 @@ class Entry(_message.Message):
         skip_to_revision: _builtins.int = ...,
         follows_loss: _builtins.bool = ...,
         marks_time: _builtins.bool = ...,
+        metering: _quota_pb2.Metering | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["seal", b"seal", "split", b"split"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["metering", b"metering", "seal", b"seal", "split", b"split"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["commands", b"commands", "follows_loss", b"follows_loss", "format", b"format", "group_ms", b"group_ms", "marks_time", b"marks_time", "number", b"number", "proposer", b"proposer", "round", b"round", "seal", b"seal", "skip_to_revision", b"skip_to_revision", "split", b"split", "wall_ms", b"wall_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["commands", b"commands", "follows_loss", b"follows_loss", "format", b"format", "group_ms", b"group_ms", "marks_time", b"marks_time", "metering", b"metering", "number", b"number", "proposer", b"proposer", "round", b"round", "seal", b"seal", "skip_to_revision", b"skip_to_revision", "split", b"split", "wall_ms", b"wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

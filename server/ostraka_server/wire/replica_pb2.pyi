@@ -9,6 +9,7 @@ from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from ostraka_server.wire import membership_pb2 as _membership_pb2
+from ostraka_server.wire import quota_pb2 as _quota_pb2
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -1010,6 +1011,7 @@ class Report(_message.Message):
     ACCESS_FIELD_NUMBER: _builtins.int
     SENT_UNIX_MS_FIELD_NUMBER: _builtins.int
     CLOCK_LEADS_FIELD_NUMBER: _builtins.int
+    USAGE_FIELD_NUMBER: _builtins.int
     incarnation: _builtins.int
     """Identifies the sender's process."""
     has_joined: _builtins.bool
@@ -1040,6 +1042,10 @@ class Report(_message.Message):
     def access(self) -> Global___AccessState: ...
     @_builtins.property
     def clock_leads(self) -> _containers.RepeatedCompositeFieldContainer[Global___ClockLead]: ...
+    @_builtins.property
+    def usage(self) -> _containers.RepeatedCompositeFieldContainer[_quota_pb2.ShardUsage]:
+        """The meters of the shards that the sender leads, and of those without a leader. It is empty without quotas."""
+
     def __init__(
         self,
         *,
@@ -1053,10 +1059,11 @@ class Report(_message.Message):
         access: Global___AccessState | None = ...,
         sent_unix_ms: _builtins.int = ...,
         clock_leads: _abc.Iterable[Global___ClockLead] | None = ...,
+        usage: _abc.Iterable[_quota_pb2.ShardUsage] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "notices", b"notices"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "checks", b"checks", "clock_leads", b"clock_leads", "digest_requests", b"digest_requests", "digests", b"digests", "has_joined", b"has_joined", "incarnation", b"incarnation", "notices", b"notices", "peers", b"peers", "sent_unix_ms", b"sent_unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "checks", b"checks", "clock_leads", b"clock_leads", "digest_requests", b"digest_requests", "digests", b"digests", "has_joined", b"has_joined", "incarnation", b"incarnation", "notices", b"notices", "peers", b"peers", "sent_unix_ms", b"sent_unix_ms", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

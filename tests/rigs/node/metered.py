@@ -28,6 +28,7 @@ from ostraka_server.peers.clock_offsets import ClockOffsets
 from ostraka_server.peers.connection import Handler
 from ostraka_server.peers.connections import Peers
 from ostraka_server.peers.links import Links
+from ostraka_server.quotas.keeper import QuotaKeeper
 from ostraka_server.status.node_status import NodeStatus
 from ostraka_server.status.reporter import Reporter
 from ostraka_server.status.serving import Serving
@@ -128,20 +129,21 @@ class MeteredNode(HostedNode):
 
     def serve(self) -> None:
         """Start serving, and wait until the node has elected itself leader."""
+        control = ControlPlane(
+            CONFIG,
+            self.replicas,
+            self.peers,
+            self._levels,
+            Wire(),
+            self.clock,
+            client_ports=Wire(),
+            roster=self.roster,
+            board=self.board,
+        )
         self.serving = Serving(
             self.replicas,
             self.open_gateway(self.replicas.local),
-            ControlPlane(
-                CONFIG,
-                self.replicas,
-                self.peers,
-                self._levels,
-                Wire(),
-                self.clock,
-                client_ports=Wire(),
-                roster=self.roster,
-                board=self.board,
-            ),
+            control,
             Reporter(
                 self.peers,
                 self._links,
@@ -151,6 +153,7 @@ class MeteredNode(HostedNode):
                 roster=self.roster,
                 board=self.board,
             ),
+            QuotaKeeper(self.replicas.local, control.upgrade, self.roster, self.clock, Random(0)),
         )
         metric_definitions.show_serving(self.metrics, self.serving)
         clocks = ClockOffsets(CONFIG.node, self.clock, SimpleNamespace(unix_ms=lambda: 1000))

@@ -131,6 +131,8 @@ def from_reply(reply: Reply) -> EtcdError:
         return (Known.TIMED_OUT if reason == Reason.DEADLINE else Known.LEADER_FAILED).error(reply)
     if is_overloaded(reply) and error.detail.retry_after_ms == Condition.DISK_LOW.retry_after_ms:
         return Known.NO_SPACE.error(reply)
+    if reason == Reason.QUOTA_EXCEEDED:
+        return EtcdError(Known.NO_SPACE.code, f"{Known.NO_SPACE.message}: {error.message}", reply=reply)
     if (known := _BY_REASON.get(reason)) is not None:
         return known.error(reply)
     return EtcdError(Status(error.code), error.message, reply=reply)

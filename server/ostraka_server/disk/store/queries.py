@@ -58,6 +58,15 @@ def rows(tables: Tables, where: str, *, values: bool, descending: bool) -> str:
 
 
 @cache
+def value_sizes(tables: Tables, where: str) -> str:
+    """Select the keys that match `where` and the lengths of their values. A hidden row precedes the current one."""
+    return " UNION ALL ".join(
+        f"SELECT key, {'length(value)' if each == 'kv' else 'size'} FROM {each} WHERE {where}"
+        for each in reversed(tables)
+    )
+
+
+@cache
 def count(tables: Tables, keys: str, revisions: str = "TRUE") -> str:
     """Return an expression that counts the rows which match a condition on their keys and one on their revisions."""
     total = " + ".join(f"(SELECT count(*) FROM {each} WHERE {keys} AND {revisions})" for each in tables)

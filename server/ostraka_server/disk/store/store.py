@@ -174,6 +174,17 @@ class Store:
                 found += chain.from_iterable(batches)
         return found
 
+    def value_sizes(self, keys: Sequence[bytes]) -> Mapping[bytes, int]:
+        """Return the length of the current value of each key, without reading the values. The keys must exist."""
+        sizes: dict[bytes, int] = {}
+        for first in range(0, len(keys), _FOUND_TOGETHER):
+            bounds = dict(zip(_KEY_NAMES, cycle(keys[first : first + _FOUND_TOGETHER])))
+            with translating_errors(self._name), self._choosing_tables:
+                sizes.update(self._reader.execute(queries.value_sizes(self._tables, _IS_AMONG_KEYS), bounds).fetchall())
+        if (lost := next((key for key in keys if not isinstance(sizes.get(key), int)), None)) is not None:
+            raise self.missing(lost)
+        return sizes
+
     def missing(self, key: bytes) -> DamagedStore:
         """Return the error for a version of `key` that the store should have, but that a read has not found."""
         return DamagedStore(self._name, f"a version of the key {key!r:.80} is missing")

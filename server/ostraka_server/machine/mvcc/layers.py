@@ -88,6 +88,13 @@ class Layers:
         rows.update({row[0]: row for row in self._base.find([key for key in keys if key not in rows], self.leases)})
         return [row for row in map(rows.get, keys) if row is not None]
 
+    def value_bytes(self, keys: Sequence[bytes]) -> int:
+        """Return the total length of the current values of existing keys, without reading them from the checkpoint."""
+        sizes: dict[bytes, int] = {}
+        for overlay in reversed(self.overlays()):
+            sizes.update({key: len(row[1]) for key in keys if (row := overlay.rows.get(key)) is not None})
+        return sum(sizes.values()) + sum(self._base.value_sizes([key for key in keys if key not in sizes]).values())
+
     def value_of(self, version: PastFields) -> bytes:
         """Return the value of an overlay's old version that is not compacted, from the checkpoint if it is `STORED`."""
         if version[1] is not STORED:

@@ -157,6 +157,9 @@ class Base(Protocol):
     def find(self, keys: Sequence[bytes], leases: LeaseIds) -> Sequence[Row]:
         """Return the rows of those `keys` that exist, without their values and with the lease ids in `leases`."""
 
+    def value_sizes(self, keys: Sequence[bytes]) -> Mapping[bytes, int]:
+        """Return the length of the value of each key, without reading the values. The keys must exist."""
+
     def missing(self, key: bytes) -> Exception:
         """Return the exception that reports the loss of a version of `key`, which the checkpoint must have."""
 

@@ -1,0 +1,129 @@
+"""Counts the bytes of the keys and values under the prefixes that have a quota. No result depends on these counts.
+
+Rule 1. A meter covers the keys of its prefix below its `next_key`. Each entry's changes to those keys adjust it.
+Rule 2. An entry with `metering` either replaces the list of meters, or measures the next `STEP_KEYS` keys.
+Rule 3. A list that is older than the current one is ignored. After a recovery, all meters start again.
+Rule 4. After a split, the parent keeps its sizes and the child starts at 0. Only the sum over all shards is meaningful.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+
+from ostraka_server.commands.bounds import Bounds, PrefixMap, prefix_within
+from ostraka_server.machine.key_range import KeyRange
+from ostraka_server.machine.mvcc.budget import ScanBudget
+from ostraka_server.machine.mvcc.layers import Layers
+from ostraka_server.machine.mvcc.stepwise import Steps, in_parts
+from ostraka_server.machine.mvcc.walk import Walk
+from ostraka_server.machine.records import decoded
+from ostraka_server.values import ORDER_KEY, STORED, PastFields, Row
+from ostraka_server.wire.quota_pb2 import Metering, Meters
+
+STEP_KEYS = 1024
+"""The number of keys that one entry measures. It is part of the entry format, like `PREFIX_COST_KEYS`."""
+
+PREFIX_COST_KEYS = 16
+"""Starting to read a prefix counts as this many keys, which bounds an entry that measures many empty prefixes."""
+
+_CHANGES_PER_STEP = 2048
+_NAME = b"meters"
+
+
+@dataclass(slots=True)
+class Meter:
+    """The size of one quota's prefix in one shard. `wire/quota.proto` describes the fields."""
+
+    prefix: bytes
+    id: int
+    size_bytes: int = 0
+    next_key: bytes | None = b""
+
+
+class Usage:
+    """The meters of one shard. They are saved in checkpoints."""
+
+    def __init__(self, layers: Layers, key_range: KeyRange) -> None:
+        self._layers = layers
+        self._key_range = key_range
+        self.meters: Sequence[Meter] = ()
+        self.version = 0, 0
+        """The number of recoveries, and the revision of the quotas from which the meters were derived."""
+        self._by_prefix = PrefixMap[Meter]({})
+        self._is_changed = False
+
+    def load(self, records: Mapping[bytes, bytes]) -> None:
+        record = decoded(Meters, records.get(_NAME, b""))
+        is_own = record.group == self._key_range.group
+        self.version = record.recoveries, record.revision
+        self._use(
+            Meter(m.prefix, m.id, m.size_bytes if is_own else 0, m.next_key if m.HasField("next_key") else None)
+            for m in record.meters
+        )
+
+    def changed(self) -> Mapping[bytes, bytes | None]:
+        if not self._is_changed:
+            return {}
+        self._is_changed = False
+        record = Meters(recoveries=self.version[0], revision=self.version[1], group=self._key_range.group)
+        for each in self.meters:
+            record.meters.add(prefix=each.prefix, id=each.id, size_bytes=each.size_bytes, next_key=each.next_key)
+        return {_NAME: record.SerializeToString()}
+
+    def bounds_of(self, prefix: bytes) -> Bounds | None:
+        """Return the part of a prefix that is in this shard, or None."""
+        return prefix_within(prefix, self._key_range.start, self._key_range.end or None)
+
+    def end_entry(self, revision_before: int, metering: Metering | None) -> Steps[None]:
+        """Count the changes of the entry that is being applied, and then execute its `metering`."""
+        if self.meters:
+            yield from in_parts(self._layers.written, _CHANGES_PER_STEP, partial(self._count, 1))
+            yield from in_parts(self._layers.ended_after(revision_before), _CHANGES_PER_STEP, partial(self._count, -1))
+        if metering is not None:
+            self._is_changed = True
+            if metering.HasField("meters"):
+                self._replace(metering.meters)
+            else:
+                yield from self._measure()
+
+    def _use(self, meters: Iterable[Meter]) -> None:
+        by_prefix = {each.prefix: each for each in meters}
+        self.meters, self._by_prefix = tuple(by_prefix.values()), PrefixMap(by_prefix)
+
+    def _replace(self, wanted: Meters) -> None:
+        if (version := (wanted.recoveries, wanted.revision)) >= self.version:
+            kept = {(each.prefix, each.id): each for each in self.meters if wanted.recoveries == self.version[0]}
+            self._use(kept.get((each.prefix, each.id)) or Meter(each.prefix, each.id) for each in wanted.meters)
+            self.version = version
+
+    def _count(self, sign: int, rows: Sequence[Row | PastFields]) -> None:
+        covering = self._by_prefix.covering
+        counted = [(row[0], row[1], meters) for row in rows if (meters := covering(row[0])) and row[0] != ORDER_KEY]
+        unread = self._layers.base.value_sizes([key for key, value, _ in counted if value is STORED])
+        for key, value, meters in counted:
+            size = sign * (len(key) + (unread[key] if value is STORED else len(value)))
+            for meter in meters:
+                if meter.next_key is None or key < meter.next_key:
+                    meter.size_bytes += size
+                    self._is_changed = True
+
+    def _measure(self) -> Steps[None]:
+        left = STEP_KEYS
+        for meter in self.meters:
+            if meter.next_key is not None and left > 0:
+                keys = yield from self._first_keys(meter.prefix, meter.next_key, left + 1)
+                meter.next_key = keys.pop() if len(keys) > left else None
+                meter.size_bytes += sum(map(len, keys)) + self._layers.value_bytes(keys)
+                left -= len(keys) + PREFIX_COST_KEYS
+
+    def _first_keys(self, prefix: bytes, start: bytes, count: int) -> Steps[list[bytes]]:
+        """Return the shard's first `count` keys that have the prefix and are not below `start`."""
+        bounds = prefix_within(prefix, max(start, self._key_range.start), self._key_range.end or None)
+        walk, keys = Walk(bounds, keys=count), list[bytes]()
+        while walk.rest is not None and len(keys) < count:
+            yield
+            walk.expect(count - len(keys))
+            keys += [row[0] for row in walk.read(self._layers, ScanBudget(count))]
+        return keys[:count]

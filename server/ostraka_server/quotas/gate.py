@@ -1,0 +1,135 @@
+"""Decides which writes a shard's leader rejects because their prefix has reached its quota."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any, NamedTuple
+
+from ostraka._shared.phrases import exact_size
+from ostraka.v1.exchange_pb2 import Reply
+from ostraka.v1.kv_pb2 import Operation
+from ostraka_server.access.text import show
+from ostraka_server.calls.call import Call
+from ostraka_server.calls.conditions import Condition
+from ostraka_server.commands import table
+from ostraka_server.commands.bounds import PrefixMap
+from ostraka_server.commands.growth import MARKER_BYTES_MAX
+from ostraka_server.disk.store import DamagedStore
+from ostraka_server.shard.group import Group
+
+LOCK_KEYS_FACTOR = 2
+"""The keys with which clients join a lock are accepted until the usage is this multiple of the quota."""
+
+_QUEUES = b"_recipes/queue/"
+_is_job = re.compile(_QUEUES + rb"[^/]+/(jobs|later|failed)/.*(?<!/claim)", re.DOTALL).fullmatch
+"""Matches the key of a job in the SDK's queue (`ostraka/recipes/QUEUE.md`)."""
+
+
+class Exceeded(NamedTuple):
+    """A quota that has been reached."""
+
+    prefix: bytes
+    limit_bytes: int
+    used_bytes: int
+
+    def __str__(self) -> str:
+        return f"the prefix {show(self.prefix)} has reached its quota of {exact_size(self.limit_bytes)}"
+
+
+class _Write(NamedTuple):
+    key: bytes
+    value_bytes: int
+    """The length of the new value. An increment has 0, because it keeps an existing value short."""
+    may_be_lock_key: bool = False
+    is_new_job: bool = False
+
+
+class Gate:
+    """Checks writes against a fixed set of quotas that have been reached."""
+
+    def __init__(self, exceeded: Iterable[Exceeded]) -> None:
+        self._exceeded = PrefixMap({each.prefix: each for each in exceeded})
+
+    def check(self, group: Group, call: Call) -> Reply | None:
+        """Return the error for a write, or None. A batch whose members would fare differently must be divided."""
+        if group.lost or group.machine.has_result(call.parsed.client, call.parsed.sequence):
+            return None
+        verdicts = dict.fromkeys(self._violated(group, writes) for writes in _members(call))
+        if (quota := next(filter(None, verdicts), None)) is None:
+            return None
+        if len(verdicts) > 1:
+            return Condition.BATCH_BLOCKED.reply(
+                f"{quota}, which affects a part of this batch: send each request alone"
+            )
+        return Condition.QUOTA_EXCEEDED.reply(f"{quota}, so it accepts no more data")
+
+    def _violated(self, group: Group, writes: Iterable[_Write]) -> Exceeded | None:
+        for write in writes:
+            for quota in self._exceeded.covering(write.key):
+                is_tolerated = write.may_be_lock_key and quota.used_bytes < LOCK_KEYS_FACTOR * quota.limit_bytes
+                if write.is_new_job or (not is_tolerated and _adds_data(group, write)):
+                    return quota
+        return None
+
+
+def _adds_data(group: Group, write: _Write) -> bool:
+    """Return whether a write creates a key or lengthens its value. Another shard's keys are checked by that shard."""
+    start, end = group.machine.key_range.range
+    if write.key < start or (end and write.key >= end):
+        return False
+    try:
+        row = group.machine.get(write.key)
+    except DamagedStore:  # The damage is reported when the write is applied.
+        return False
+    return row is None or write.value_bytes > len(row.value)
+
+
+def _members(call: Call) -> Iterable[Iterable[_Write]]:
+    """Return the writes of each request that a client may have added to the call separately."""
+    command = call.parsed
+    if call.spec is table.PUTS:
+        return ([_Write(key, len(value))] for key, value in zip(command.puts.keys, command.puts.values, strict=True))
+    if call.spec is table.TXNS:
+        return (_writes("txn", each) for each in command.txns.txns)
+    return (_writes(spec.name, request) for spec, request in call.requests)
+
+
+def _writes(kind: str | None, request: Any, *, in_txn: bool = False) -> Iterator[_Write]:
+    """Yield the puts of a command or an operation that may add data. `kind` is the name of its field."""
+    match kind:
+        case "put":
+            yield _Write(request.key, len(request.value))
+        case "leased_put":
+            size = len(request.put.value)
+            yield _Write(request.put.key, size, in_txn and not request.ttl_ms and size <= MARKER_BYTES_MAX)
+        case "update" if request.WhichOneof("change") is not None:
+            yield _Write(request.key, len(request.value))
+        case "fenced" if (inner := request.WhichOneof("request")) is not None:
+            yield from _writes(inner, getattr(request, inner))
+        case "txn":
+            yield from _transaction_writes([*_flattened((*request.then, *request.otherwise))], is_whole=True)
+        case "stage":
+            yield from _transaction_writes([*_flattened(request.part.operations)], is_whole=False)
+
+
+def _transaction_writes(operations: Sequence[tuple[str, Any]], *, is_whole: bool) -> Iterator[_Write]:
+    """Yield the puts of a transaction, or of one shard's part of it.
+
+    Workers drain a queue by claiming and moving its jobs, possibly between shards. The keys of queues therefore count
+    only if the whole transaction puts more jobs than it deletes.
+    """
+    writes = [write for kind, request in operations for write in _writes(kind, request, in_txn=True)]
+    yield from (write for write in writes if not write.key.startswith(_QUEUES))
+    jobs = [write._replace(is_new_job=True) for write in writes if is_whole and _is_job(write.key)]
+    if jobs and len(jobs) > sum(kind == "delete" and bool(_is_job(each.key)) for kind, each in operations):
+        yield from jobs
+
+
+def _flattened(operations: Iterable[Operation]) -> Iterator[tuple[str, Any]]:
+    """Yield the kind and the request of each operation, in all branches of nested transactions."""
+    for each in operations:
+        if (kind := each.WhichOneof("request")) == "txn":
+            yield from _flattened((*each.txn.then, *each.txn.otherwise))
+        elif kind is not None:
+            yield kind, getattr(each, kind)

@@ -1,0 +1,167 @@
+"""A node's work for quotas: it serves their RPCs, directs the meters of the shards that it leads, and sets the gate."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator, Mapping
+from random import Random
+
+from ostraka.clock import Clock
+from ostraka.v1 import quota_pb2 as pb
+from ostraka_server.calls.errors import RequestFailed
+from ostraka_server.cluster.admin import TIMEOUT_FRACTION
+from ostraka_server.cluster.upgrade import Upgrade
+from ostraka_server.gateway.local import LocalReplicas
+from ostraka_server.gateway.routing import SYSTEM_GROUP
+from ostraka_server.gateway.system_store import SystemStore
+from ostraka_server.levels import Level
+from ostraka_server.membership.directory import LINEAGE_SHIFT, NodeRecord
+from ostraka_server.membership.roster import Roster
+from ostraka_server.quotas import stored
+from ostraka_server.quotas.gate import Exceeded, Gate
+from ostraka_server.quotas.ledger import Ledger
+from ostraka_server.shard.group import Group
+from ostraka_server.wire.quota_pb2 import Metering, Meters
+from ostraka_server.wire.replica_pb2 import Report
+
+REFRESH_INTERVAL_S = 0.1
+"""How often a node compares the usage with the quotas, if there are any."""
+
+STEPS_PER_REFRESH = 4
+"""The number of entries with which a node measures existing keys in that time, in all shards that it leads."""
+
+
+class QuotaKeeper:
+    """Keeps this node's view of the quotas and their usage, and enforces them in the shards that it leads."""
+
+    def __init__(self, local: LocalReplicas, upgrade: Upgrade, roster: Roster, clock: Clock, random: Random) -> None:
+        self.exceeded: list[Exceeded] = []
+        """The quotas that have been reached, in the order of their prefixes."""
+        self._local, self._upgrade, self._roster, self._clock, self._random = local, upgrade, roster, clock, random
+        self._system = local.groups[SYSTEM_GROUP]
+        self._store = SystemStore(self._system)
+        self._limits: Mapping[bytes, stored.Limit] = {}
+        self._recoveries = self._revision = 0
+        self._ledger = Ledger()
+        self._compared: object = None
+        """The inputs from which `exceeded` was computed."""
+        self._directed: dict[int, object] = {}
+        """For each shard, the inputs with which this node has last checked its list of meters."""
+        self._turn = 0
+        self._has_work = asyncio.Event()
+        self._changing = asyncio.Lock()  # Concurrent changes would conflict, and each retry writes the whole list.
+
+    # RPCs
+
+    def route(self) -> int:
+        """Return the group whose leader serves the RPCs. Raises RequestFailed if that leader may not know them."""
+        if not self._system.lost and self._system.machine.level < Level.QUOTAS:
+            raise RequestFailed(self._upgrade.rejection("a storage quota", Level.QUOTAS))
+        return SYSTEM_GROUP
+
+    async def set(self, request: pb.SetQuotaRequest, timeout_s: float) -> pb.SetQuotaResponse:
+        """Create or change a quota. Raises RequestFailed."""
+        await self._change(request.prefix, request.limit_bytes, timeout_s)
+        return pb.SetQuotaResponse()
+
+    async def remove(self, request: pb.RemoveQuotaRequest, timeout_s: float) -> pb.RemoveQuotaResponse:
+        """Remove a quota. Raises RequestFailed."""
+        return pb.RemoveQuotaResponse(removed=await self._change(request.prefix, None, timeout_s))
+
+    async def list_all(self, timeout_s: float) -> pb.ListQuotasResponse:
+        """Return the current quotas. Raises RequestFailed."""
+        await self._store.read(stored.QUOTAS_KEY, self._clock.now() + TIMEOUT_FRACTION * timeout_s)
+        self._refresh()
+        return pb.ListQuotasResponse(quotas=self.describe())
+
+    def describe(self) -> list[pb.Quota]:
+        """Return the quotas and their usage, as far as this node knows them."""
+        return self._ledger.describe(self._limits, self._recoveries, self._local.table.layout)
+
+    async def _change(self, prefix: bytes, limit_bytes: int | None, timeout_s: float) -> bool:
+        deadline = self._clock.now() + TIMEOUT_FRACTION * timeout_s
+        async with self._changing:
+            is_changed = await stored.change(self._store, prefix, limit_bytes, self._random, deadline)
+        self._refresh()
+        return is_changed
+
+    # Reports
+
+    def add_to(self, report: Report) -> None:
+        """Add the meters of the shards that this node leads or that have no leader. This also notices a first quota."""
+        self._refresh()
+        if self._limits:
+            leader_of, own = self._local.table.leader_of, self._roster.own.name
+            report.usage.extend(each for n, each in self._ledger.shards.items() if leader_of(n) in (own, None))
+
+    def receive(self, peer: NodeRecord, report: Report) -> None:
+        """Use the meters in another node's report."""
+        for usage in report.usage:
+            self._ledger.add(usage)
+
+    # Enforcing and measuring
+
+    async def run(self) -> None:
+        """Enforce the quotas until cancelled. Without quotas, this sets no timer."""
+        while True:
+            await self._has_work.wait()
+            self._has_work.clear()
+            for group in filter(_is_directed_here, self._shards()):
+                self._direct(group)
+            measuring = [group for group in self._shards() if _is_directed_here(group) and _is_measuring(group)]
+            steps = STEPS_PER_REFRESH if measuring else 1
+            for _ in range(steps):
+                if measuring:
+                    self._turn += 1
+                    measuring[self._turn % len(measuring)].proposer.meter(Metering())
+                await self._clock.sleep(REFRESH_INTERVAL_S / steps)
+            self._refresh()
+
+    def _shards(self) -> Iterator[Group]:
+        return (group for group in self._local.groups.values() if group.id != SYSTEM_GROUP and not group.lost)
+
+    def _refresh(self) -> None:
+        """Read the quotas and the meters of the local replicas, and update the gate."""
+        row = self._store.get(stored.QUOTAS_KEY)
+        if row is not None and row.mod_revision != self._revision and self._system.machine.level >= Level.QUOTAS:
+            self._limits, self._revision = stored.decode(row.value), row.mod_revision
+        elif not self._revision:
+            return
+        self._recoveries = self._roster.directory.version >> LINEAGE_SHIFT
+        if self._limits or any(group.leads and group.machine.usage.meters for group in self._shards()):
+            self._has_work.set()
+            for group in self._shards():
+                self._ledger.add_replica(group.id, group.machine)
+        if (inputs := (self._recoveries, self._revision, self._ledger.changes)) != self._compared:
+            self._compared, sizes = inputs, self._ledger.sizes(self._recoveries)
+            self.exceeded = [
+                Exceeded(prefix, limit_bytes, used)
+                for prefix, (quota, limit_bytes) in self._limits.items()
+                if (used := max(0, sizes[quota])) >= limit_bytes
+            ]
+            self._local.check_quotas = Gate(self.exceeded).check if self.exceeded else None
+
+    def _direct(self, group: Group) -> None:
+        """Propose the meters that a shard should have, unless it has them or newer ones."""
+        usage, version = group.machine.usage, (self._recoveries, self._revision)
+        inputs = group.replica.ballot, version, usage.version
+        if self._directed.get(group.id) == inputs or version < usage.version:
+            return
+        self._directed[group.id] = inputs
+        # After a split, a meter can hold a size although its prefix is now in another shard.
+        holding = {each.id for each in usage.meters if each.size_bytes}
+        wanted = {(p, each.id) for p, each in self._limits.items() if each.id in holding or usage.bounds_of(p)}
+        is_recovered = usage.meters and usage.version[0] != self._recoveries
+        if is_recovered or wanted != {(each.prefix, each.id) for each in usage.meters}:
+            meters = Meters(recoveries=self._recoveries, revision=self._revision)
+            for prefix, quota in sorted(wanted):
+                meters.meters.add(prefix=prefix, id=quota)
+            group.proposer.meter(Metering(meters=meters))
+
+
+def _is_directed_here(group: Group) -> bool:
+    return group.replica.serving and group.machine.level >= Level.QUOTAS
+
+
+def _is_measuring(group: Group) -> bool:
+    return any(each.next_key is not None for each in group.machine.usage.meters)

@@ -1,0 +1,68 @@
+"""Adds up the meters of all shards."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+
+from ostraka.v1.quota_pb2 import Quota
+from ostraka_server.commands.bounds import after_prefix
+from ostraka_server.gateway.routing import Layout
+from ostraka_server.machine import Machine
+from ostraka_server.quotas.stored import Limit
+from ostraka_server.wire.quota_pb2 import ShardUsage
+
+
+class Ledger:
+    """The latest meters of each shard that this node has heard of. They never expire."""
+
+    def __init__(self) -> None:
+        self.shards: dict[int, ShardUsage] = {}
+        self.changes = 0
+        """Increases whenever a total may have changed."""
+
+    def add(self, usage: ShardUsage) -> None:
+        """Use a shard's meters, unless later ones are known."""
+        if self._is_news(usage.group, usage.recoveries, usage.slot):
+            known, self.shards[usage.group] = self.shards.get(usage.group), usage
+            self.changes += known is None or _content(known) != _content(usage)
+
+    def add_replica(self, group: int, machine: Machine) -> None:
+        """Use the meters of a replica on this node, unless later ones are known."""
+        meters, recoveries = machine.usage.meters, machine.usage.version[0]
+        if not machine.is_applying and self._is_news(group, recoveries, machine.applied_slot):
+            usage = ShardUsage(group=group, recoveries=recoveries, slot=machine.applied_slot)
+            usage.ids.extend([each.id for each in meters])
+            usage.sizes.extend([each.size_bytes for each in meters])
+            usage.measuring.extend([each.id for each in meters if each.next_key is not None])
+            self.add(usage)
+
+    def sizes(self, recoveries: int) -> Counter[int]:
+        """Return the usage of each quota, by its id."""
+        sizes = Counter[int]()
+        for usage in self.shards.values():
+            if usage.recoveries == recoveries:
+                for quota, size in zip(usage.ids, usage.sizes, strict=False):
+                    sizes[quota] += size
+        return sizes
+
+    def describe(self, limits: Mapping[bytes, Limit], recoveries: int, layout: Layout) -> list[Quota]:
+        """Return the quotas with their usage."""
+        sizes, quotas = self.sizes(recoveries), []
+        measured = {
+            n: {*each.ids} - {*each.measuring} for n, each in self.shards.items() if each.recoveries == recoveries
+        }
+        for prefix, (quota, limit_bytes) in limits.items():
+            used, shards = max(0, sizes[quota]), layout.within(prefix, after_prefix(prefix))
+            each = Quota(prefix=prefix, limit_bytes=limit_bytes, used_bytes=used, exceeded=used >= limit_bytes)
+            each.measuring = any(quota not in measured.get(shard.group, ()) for shard in shards)
+            quotas.append(each)
+        return quotas
+
+    def _is_news(self, group: int, recoveries: int, slot: int) -> bool:
+        known = self.shards.get(group)
+        return known is None or (recoveries, slot) > (known.recoveries, known.slot)
+
+
+def _content(usage: ShardUsage) -> tuple[object, ...]:
+    return usage.recoveries, usage.ids, usage.sizes
