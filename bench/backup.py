@@ -1,50 +1,31 @@
-"""Measures backups and restores, and checks that each restored cluster has the same contents as the source.
+"""Measures `ostraka backup create` and `ostraka restore`, and checks that the restored cluster has the same contents.
 
-The source has three nodes and four shards. It is restored into clusters of one, three and five nodes, in which every
-node stores every shard. The times are those of the whole commands, including their startup. For the latencies, an open
-loop of puts and gets runs first alone, and then while backups run back to back.
+Both clusters have three nodes and one shard. The times are those of the whole commands, including their startup.
 """
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import hashlib
-import json
 import subprocess
 import sys
-import tempfile
-from collections.abc import Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from collections.abc import Iterator
 from dataclasses import dataclass
-from itertools import islice, takewhile
 from pathlib import Path
 from random import Random
 from time import perf_counter
 
-from bench import machine, processes
-from bench.interval import summarize
-from bench.placed_cluster import RunningNode, endpoints, key, placed
-from bench.workload import Workload
+from bench import clusters, comparison
+from bench.clusters import Cluster
+from bench.comparison import RATE, Rounds, Sample
+from bench.options import count
 from ostraka.aio import Client
 
-OSTRAKA = str(Path(sys.executable).with_name("ostraka"))
-SHARDS = 4
-TARGET_SIZES = (1, 3, 5)
+COMMAND = str(Path(sys.executable).with_name("ostraka"))
+PREFIXES = 4
 VALUE_BYTES = 128
 TTL_S = 86_400
 TIMEOUT_S = 60
-LOAD_RATE_PER_S = 200
-LOAD_S_MAX = 3600
-
-_MEASURE = """
-import resource, subprocess, sys
-subprocess.run(sys.argv[1:], stdout=subprocess.DEVNULL, check=True)
-usage = resource.getrusage(resource.RUSAGE_CHILDREN)
-print(usage.ru_utime + usage.ru_stime, usage.ru_maxrss)
-"""
-"""A process inherits its parent's peak memory, so each command is started by this small program."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,11 +40,12 @@ class Contents:
 
 
 async def fill(client: Client, keys: int) -> None:
-    """Write keys with random values. 1 % are written twice, 1 % have a TTL, and ten share a lease across shards."""
+    """Write keys with random values. 1 % are written twice, 1 % have a TTL, and ten share one lease."""
     random = Random(keys)
 
     def items(numbers: range) -> Iterator[tuple[str, bytes]]:
-        return ((key(number, SHARDS), random.randbytes(VALUE_BYTES)) for number in numbers)
+        for number in numbers:
+            yield f"{number % PREFIXES:03}/{number // PREFIXES:08}", random.randbytes(VALUE_BYTES)
 
     await client.put_many(items(range(keys)))
     await client.put_many(items(range(0, keys, 101)))
@@ -83,90 +65,43 @@ async def contents(client: Client) -> Contents:
     return Contents(keys, digest.hexdigest(), leases)
 
 
-def measure(keys: int, latency_s: int, file: Path) -> dict[str, float]:
-    """Back up a cluster with this many keys, and restore it into each size of cluster. Return the figures."""
-
-    async def read(nodes: Sequence[RunningNode], *, filling: bool = False) -> Contents:
-        async with Client(endpoints(nodes), timeout=TIMEOUT_S) as client:
-            if filling:
-                await fill(client, keys)
-            return await contents(client)
-
-    with placed(3, SHARDS) as source:
-        expected = asyncio.run(read(source, filling=True))
-        figures = _cost("backup", keys, source, "backup", "create", str(file))
-        figures["file MiB"] = round(file.stat().st_size / 2**20)
-        figures |= _cost("verify", keys, (), "backup", "verify", str(file))
-        figures |= _latencies(source, latency_s, file.with_name("under-load.db"))
-    for size in TARGET_SIZES:
-        with placed(size, 1, replicas=size) as target:
-            figures |= _cost(f"restore {size}", keys, target, "restore", str(file))
-            if asyncio.run(read(target)) != expected:
-                raise SystemExit(f"the keys or leases that were restored into {size} nodes differ from the source")
-    return figures
+async def _replace_keys(cluster: Cluster, keys: int) -> None:
+    """Delete what the check of the cluster's readiness has put, and write this many keys."""
+    async with Client(cluster.endpoints, timeout=TIMEOUT_S) as client:
+        await client.delete(prefix="")
+        if keys:
+            await fill(client, keys)
 
 
-def _run(nodes: Sequence[RunningNode], *arguments: str) -> tuple[float, float]:
-    """Run `ostraka`, and return its CPU time in seconds and its peak memory in MiB."""
-    command = [OSTRAKA, *([f"--endpoints={','.join(endpoints(nodes))}"] if nodes else []), *arguments]
-    cpu_s, peak_kib = subprocess.check_output([sys.executable, "-S", "-c", _MEASURE, *command]).split()
-    return float(cpu_s), int(peak_kib) / 1024
+async def _read(cluster: Cluster) -> Contents:
+    async with Client(cluster.endpoints, timeout=TIMEOUT_S) as client:
+        return await contents(client)
 
 
-def _cost(label: str, keys: int, nodes: Sequence[RunningNode], *arguments: str) -> dict[str, float]:
-    def nodes_cpu_s() -> float:
-        return sum(node.metrics("process_cpu_seconds_total")[0] for node in nodes)
-
-    cpu_before_s, began = nodes_cpu_s(), perf_counter()
-    cpu_s, peak_mib = _run(nodes, *arguments)
+def _timed(cluster: Cluster, keys: int, *arguments: str) -> Sample:
+    began = perf_counter()
+    subprocess.run([COMMAND, f"--endpoints={cluster.endpoints}", *arguments], stdout=sys.stderr, check=True)
     took_s = perf_counter() - began
-    return {
-        f"{label}, took s": round(took_s, 1),
-        f"{label}, keys/s": round(keys / took_s),
-        f"{label}, client CPU s": round(cpu_s, 1),
-        f"{label}, nodes CPU s": round(nodes_cpu_s() - cpu_before_s, 1),
-        f"{label}, peak MiB": round(peak_mib),
-    }
-
-
-def _latencies(nodes: Sequence[RunningNode], seconds: int, file: Path) -> dict[str, float]:
-    """Measure another client's latency for at least `seconds` without backups, and then with them."""
-
-    def back_up_repeatedly() -> None:
-        began = perf_counter()
-        while perf_counter() - began < seconds:
-            _run(nodes, "backup", "create", str(file))
-
-    workload = Workload(mix={"put": 1, "get": 1}, keys=1000, rate_per_s=LOAD_RATE_PER_S, seconds=LOAD_S_MAX)
-    with closing(processes.run(endpoints(nodes), workload, filling=True)) as intervals, ThreadPoolExecutor() as pool:
-        before = summarize(islice(intervals, seconds))
-        backups = pool.submit(back_up_repeatedly)
-        during = summarize(takewhile(lambda _: not backups.done(), intervals))
-        backups.result()
-    return {
-        "p99 before ms": round(before.p99_ms, 1),
-        "p99 during ms": round(during.p99_ms, 1),
-        "p99 ratio": round(during.p99_ms / before.p99_ms, 1),
-        "errors": during.errors,
-    }
+    return {"s": took_s, RATE: keys / took_s}
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="python -m bench.backup", description=__doc__)
-    parser.add_argument(
-        "--keys", type=int, nargs="+", default=[100_000, 1_000_000], help="numbers of keys (default: %(default)s)"
-    )
-    parser.add_argument("--seconds", type=int, default=20, help="length of each latency run (default: %(default)s)")
+    parser = comparison.parser("backup", __doc__, rounds=3)
+    parser.add_argument("--keys", type=count, default=100_000, help="number of keys (default: %(default)s)")
     options = parser.parse_args()
-    print(machine.describe(), file=sys.stderr)
-    by_size: dict[str, list[float]] = {"keys": options.keys}
-    for keys in options.keys:
-        with tempfile.TemporaryDirectory(prefix="ostraka-backup-") as directory:
-            figures = measure(keys, options.seconds, Path(directory) / "backup.db")
-        print(f"{keys:,} keys: {figures}", file=sys.stderr)
-        for name, value in figures.items():
-            by_size.setdefault(name, []).append(value)
-    print(json.dumps({"requests/s": LOAD_RATE_PER_S, **by_size}))
+    rounds: Rounds = {}
+    with clusters.temporary() as source:
+        asyncio.run(_replace_keys(source, options.keys))
+        expected = asyncio.run(_read(source))
+        for number in range(options.rounds):
+            file = str(source.data.with_name(f"backup-{number}.db"))
+            comparison.record(rounds, "backup create", _timed(source, expected.keys, "backup", "create", file))
+            with clusters.temporary() as target:
+                asyncio.run(_replace_keys(target, 0))
+                comparison.record(rounds, "restore", _timed(target, expected.keys, "restore", file))
+                if asyncio.run(_read(target)) != expected:
+                    sys.exit("the restored keys or leases differ from those of the source")
+    comparison.publish(options, {"Backup": rounds})
 
 
 if __name__ == "__main__":

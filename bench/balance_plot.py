@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import json
 import os
 import signal
 from collections.abc import Mapping
@@ -17,14 +16,12 @@ from pathlib import Path
 from matplotlib.figure import Figure
 
 from bench import clusters, machine
-from bench.balance_compare import follower
-from bench.slowing import throttled
+from bench.balance import BALANCERS, throttled
 from ostraka._routing.policies import Name
 from ostraka.aio import Client
 from ostraka.clock import BootClock
 from ostraka.errors import OstrakaError
 
-BALANCERS: tuple[Name, ...] = ("round_robin", "weighted", "least_loaded")
 SLOW_S, RECOVERED_S, KILLED_S, RESTARTED_S, END_S = 5, 17, 30, 40, 55
 READS_PER_S = 150
 STEP_S = 0.5
@@ -33,9 +30,9 @@ COLOURS = ("#4477aa", "#dd7733", "#228833")
 
 async def shares(cluster: clusters.Cluster, balancer: Name) -> Mapping[str, list[float]]:
     """Return each node's share of the reads in each time step. The faulty node comes last."""
-    slow, clock = await follower(cluster.endpoints), BootClock()
-    pid = cluster.pids[slow]
-    supervisor = json.loads((cluster.data / "cluster.json").read_text())["supervisor_pid"]
+    _, follower = await asyncio.to_thread(cluster.leader_and_follower)
+    slow, clock = cluster.endpoints.split(",").index(follower), BootClock()
+    pid, supervisor = cluster.pids[slow], cluster.supervisor_pid
     found: dict[str, list[float]] = {}
     async with Client(cluster.endpoints, balancer=balancer) as client:
         reading = asyncio.create_task(_read(client))

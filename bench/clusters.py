@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import signal
 import subprocess
 import sys
 import tempfile
@@ -13,7 +14,9 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 from time import perf_counter
+from typing import Any
 
+from bench import machine
 from bench.figures import Figures
 from bench.trial import Trial
 from ostraka import Client
@@ -22,6 +25,8 @@ from ostraka._devcluster.plan import ETCD_PORTS, port_offsets
 from ostraka._devcluster.ports import HOST, reserve
 
 ROOT = Path(__file__).parent.parent
+BUILD = ROOT / "build"
+"""Holds the data of temporary clusters. /tmp is often in memory, where a sync costs nothing."""
 NODES = 3
 START_SECONDS_MAX = 60
 STOP_SECONDS_MAX = 20
@@ -47,10 +52,16 @@ class System:
 
 
 def etcd() -> System:
-    """Return etcd, after installing it with bench/etcd/prepare if it is missing."""
-    scripts = ROOT / "bench" / "etcd"
-    prepared = subprocess.run([scripts / "prepare"], stdout=subprocess.PIPE, text=True, check=True).stdout.strip()
-    return System("etcd", lambda data, port: [str(scripts / "start"), str(data), str(port)], [f"{prepared}/load"])
+    """Return the etcd server that BENCH_ETCD names, or else the distribution's, with the Go load generator."""
+    programs = _prepared()
+    server = os.environ.get("BENCH_ETCD", f"{programs}/etcd")
+    start = [sys.executable, str(ROOT / "bench" / "etcd" / "start.py"), server]
+    return System("etcd", lambda data, port: [*start, str(data), str(port)], [f"{programs}/load"])
+
+
+def _prepared() -> str:
+    """Return the directory with the distribution's etcd and the Go load generator. Installs them if needed."""
+    return subprocess.check_output([ROOT / "bench" / "etcd" / "prepare"], text=True).strip()
 
 
 def ostraka(root: Path = ROOT) -> System:
@@ -65,9 +76,22 @@ def ostraka(root: Path = ROOT) -> System:
     )
 
 
-def with_grpcio(system: System) -> System:
-    """Return Ostraka with the RPC engine grpcio."""
-    return replace(system, serve=lambda data, port: ["env", "OSTRAKA_RPC_ENGINE=grpcio", *system.serve(data, port)])
+def called_from_go() -> System:
+    """Return Ostraka with the Go load generator, which sends one RPC per request."""
+    return replace(ostraka(), load=[f"{_prepared()}/load", "--system=ostraka"])
+
+
+def with_variable(system: System, setting: str) -> System:
+    """Return a system whose nodes have an environment variable, given as NAME=VALUE."""
+    return replace(system, serve=lambda data, port: ["env", setting, *system.serve(data, port)])
+
+
+def flushing_often(system: System) -> System:
+    """Return Ostraka with a short flush interval, for benchmarks with short runs.
+
+    With the default of 10 s, most runs would not pay for flushing their writes, and the other side's runs would.
+    """
+    return with_variable(system, "OSTRAKA_STORE_FLUSH_INTERVAL_MS=250")
 
 
 def with_tls(system: System, directory: Path) -> System:
@@ -97,7 +121,22 @@ class Cluster:
     @property
     def pids(self) -> list[int]:
         """The process ID of each node, in the order of `endpoints`."""
-        return [node["pid"] for node in json.loads((self.data / "cluster.json").read_text())["nodes"]]
+        return [node["pid"] for node in self._description()["nodes"]]
+
+    @property
+    def supervisor_pid(self) -> int:
+        """The ID of the process that restarts the nodes."""
+        return int(self._description()["supervisor_pid"])
+
+    def _description(self) -> Any:
+        return json.loads((self.data / "cluster.json").read_text())
+
+    def pid_of(self, endpoint: str) -> int:
+        return self.pids[self.endpoints.split(",").index(endpoint)]
+
+    def cpu_s(self) -> float:
+        """Return the CPU time that all nodes together have used."""
+        return sum(map(machine.cpu_s, self.pids))
 
     def leader(self) -> str:
         """Return the endpoint of the current leader. For Ostraka, that is the leader of the first shard."""
@@ -106,6 +145,11 @@ class Cluster:
             return leader
         with Client(self.endpoints.split(",")) as client:
             return client.shards().shards[0].leader_address
+
+    def leader_and_follower(self) -> tuple[str, str]:
+        """Return the endpoints of the current leader and of one follower."""
+        leader = self.leader()
+        return leader, next(endpoint for endpoint in self.endpoints.split(",") if endpoint != leader)
 
     def etcd_version(self) -> str:
         """Return the version that an etcd cluster reports."""
@@ -123,11 +167,6 @@ class Cluster:
     def load_command(self, *options: str) -> list[str]:
         """Return the command line of a load generator for this cluster."""
         return [*self.system.load, f"--endpoints={self.endpoints}", *options]
-
-    def fill(self, keys: int) -> None:
-        """Put each key of a load once."""
-        load = ("--mix=get", f"--keys={keys}", "--callers=500", "--processes=2", "--seconds=0.1", "--json")
-        subprocess.run(self.load_command(*load), cwd=self.system.root, stdout=subprocess.DEVNULL, check=True)
 
     def run(self, trial: Trial, *options: str) -> Figures:
         """Run a load, with extra `options` for the generator. Raises CalledProcessError if no request succeeded."""
@@ -158,15 +197,26 @@ def running(system: System, directory: Path) -> Iterator[Cluster]:
 
 
 @contextlib.contextmanager
-def temporary(system: System | None = None, parent: Path | None = None) -> Iterator[Cluster]:
+def temporary(system: System | None = None, parent: Path = BUILD) -> Iterator[Cluster]:
     """Like `running`, in a temporary directory below `parent`. The default system is this checkout's Ostraka."""
-    if parent is not None:
-        parent.mkdir(parents=True, exist_ok=True)
+    parent.mkdir(parents=True, exist_ok=True)
     with (
         tempfile.TemporaryDirectory(dir=parent, prefix="ostraka-bench-") as directory,
         running(system or ostraka(), Path(directory)) as cluster,
     ):
         yield cluster
+
+
+@contextlib.contextmanager
+def frozen(*pids: int) -> Iterator[None]:
+    """Suspend processes until the end of the block."""
+    try:
+        for pid in pids:
+            os.kill(pid, signal.SIGSTOP)
+        yield
+    finally:
+        for pid in pids:
+            os.kill(pid, signal.SIGCONT)
 
 
 def _is_etcd_leader(endpoint: str) -> bool:

@@ -1,121 +1,86 @@
-"""Measures how long puts and cross-shard transactions pause when a leader is killed with `kill -9`.
+"""Measures how long writes pause when the leader of Ostraka or of etcd is killed, or freezes.
 
-A three-node cluster has two shards. In each round of two seconds, the leader of one of them is killed and restarted.
-First, one caller puts a key of that shard. Then six callers transfer amounts between eight keys, always from one shard
-to the other. The pause of a round is its longest time without a completed call.
+Both clusters have three nodes and default settings. The same client sends a put to a follower every 10 ms, without
+waiting for earlier ones, so its timeouts and retries do not affect the result. The pause is the longest time between
+two acknowledgements. The old leader returns only after the pause has ended.
 """
 
 from __future__ import annotations
 
 import asyncio
-import json
 import os
+import random
 import signal
-import statistics
-import sys
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from functools import partial
 from itertools import pairwise
-from random import Random
+from time import perf_counter
 
-from bench import clusters, comparison, machine
+from bench import clusters, comparison, probe
 from bench.clusters import Cluster
-from ostraka.aio import Client, Transaction
-from ostraka.clock import BootClock
-from ostraka.errors import OstrakaError
+from bench.comparison import ETCD, OSTRAKA, Sample
 
-ACCOUNTS = "abcd", "wxyz"
-"""The keys of each shard."""
-BALANCE = 1000
-TRANSFER_CALLERS = 6
-BEFORE_KILL_S = 0.25
-now = BootClock().now
+PAUSE = "pause s"
+INTERVAL_S = 0.01
+BEFORE_FAULT_S = (0.7, 1.0)
+"""The bounds of a random delay, so that the faults fall on all phases of the heartbeat."""
+PUTS_AFTER_FAULT = 20
+PAUSE_S_MAX = 60
 
-Call = Callable[[int], Awaitable[object]]
-"""Makes one call. The argument is the index of the shard whose leader is killed."""
+Fault = Callable[[Cluster, int], AbstractContextManager[None]]
+"""Takes the process with this ID out of a cluster until the end of a `with` block."""
 
 
-async def kill_leader(cluster: Cluster, client: Client, shard: int) -> None:
-    """Kill the leader of a shard while calls are in flight."""
-    leader = (await client.shards()).shards[shard].leader_address
-    pid = cluster.pids[cluster.endpoints.split(",").index(leader)]
-    await asyncio.sleep(BEFORE_KILL_S)
-    os.kill(pid, signal.SIGKILL)
+@contextmanager
+def _killed(cluster: Cluster, pid: int) -> Iterator[None]:
+    with clusters.frozen(cluster.supervisor_pid):  # It would restart the node immediately.
+        os.kill(pid, signal.SIGKILL)
+        yield
 
 
-async def until_restarted(cluster: Cluster, client: Client) -> None:
-    """Wait until every node serves again. On a slow machine, the next kill would otherwise leave no majority."""
-    for endpoint in cluster.endpoints.split(","):
-        while not await is_ready(client, endpoint):
-            await asyncio.sleep(0.05)
+FAULTS: dict[str, Fault] = {"Leader is killed": _killed, "Leader freezes": lambda _, pid: clusters.frozen(pid)}
 
 
-async def is_ready(client: Client, endpoint: str) -> bool:
-    """Return whether a node reports that it is ready."""
-    try:
-        return (await client.status(endpoint, timeout=1.0)).ready
-    except OstrakaError:
-        return False
+async def pause_s(cluster: Cluster, fault: Fault) -> float:
+    """Inject a fault into the leader, and return the longest time without an acknowledged put."""
+    leader, follower = cluster.leader_and_follower()
+    acknowledged: list[tuple[float, float]] = []  # When each put was sent, and when its response arrived.
+
+    async def put() -> None:
+        sent = perf_counter()
+        if await probe.succeeds(cluster, channel, "put"):
+            acknowledged.append((sent, perf_counter()))
+
+    async def put_until(is_done: Callable[[], bool]) -> None:
+        while not is_done():
+            puts.append(tasks.create_task(put()))
+            await asyncio.sleep(INTERVAL_S)
+
+    async with asyncio.timeout(PAUSE_S_MAX), probe.connect(follower) as channel, asyncio.TaskGroup() as tasks:
+        puts, due = list[asyncio.Task[None]](), perf_counter() + random.uniform(*BEFORE_FAULT_S)
+        await put_until(lambda: bool(acknowledged) and perf_counter() > due)
+        with fault(cluster, cluster.pid_of(leader)):
+            first, failed = len(acknowledged) - 1, perf_counter()
+            await put_until(lambda: sum(sent > failed for sent, _ in acknowledged) >= PUTS_AFTER_FAULT)
+            for task in puts:
+                task.cancel()
+    await probe.until_all_serve(cluster)
+    return max(later - earlier for (_, earlier), (_, later) in pairwise(acknowledged[first:]))
 
 
-async def one_round(call: Call, shard: int, callers: int, seconds: float) -> list[float]:
-    """Repeat a call for `seconds`, and return the start time followed by the times at which the calls completed."""
-    times = [now()]
-
-    async def caller() -> None:
-        while now() < times[0] + seconds:
-            await call(shard)
-            times.append(now())
-
-    await asyncio.gather(*(caller() for _ in range(callers)))
-    return times
-
-
-async def measure(cluster: Cluster, rounds: int, seconds: float) -> dict[str, object]:
-    """Split a cluster that has one shard, run both loads, and return their figures."""
-    random, figures = Random(0), dict[str, object](rounds=rounds)
-
-    async def transfer(tx: Transaction) -> None:
-        for key, amount in zip(map(random.choice, ACCOUNTS), random.sample((-1, 1), 2), strict=True):
-            tx.put(key, str(await balance(tx, key) + amount))
-
-    async with Client(cluster.endpoints, timeout=30.0) as client:
-        await client.split("m")
-        for key in "".join(ACCOUNTS):
-            await client.put(key, str(BALANCE))
-        loads: dict[str, tuple[Call, int]] = {
-            "puts": (lambda shard: client.put(ACCOUNTS[shard][0], str(BALANCE)), 1),
-            "transfers": (lambda _: client.transact(transfer), TRANSFER_CALLERS),
-        }
-        for name, (call, callers) in loads.items():
-            pauses, completed = [], 0
-            for number in range(rounds):
-                await until_restarted(cluster, client)
-                shard = number % len(ACCOUNTS)
-                calling = one_round(call, shard, callers, seconds)
-                times, _ = await asyncio.gather(calling, kill_leader(cluster, client, shard))
-                pauses.append(max(later - earlier for earlier, later in pairwise(times)))
-                completed += len(times) - 1
-                print(f"{name}: {len(times) - 1} completed, pause {pauses[-1]:.3f} s", file=sys.stderr, flush=True)
-            figures[f"{name}, median pause s"] = round(statistics.median(pauses), 3)
-            figures[f"{name}, longest pause s"] = round(max(pauses), 3)
-            figures[f"{name} completed"] = completed
-        total = sum([await balance(client, key) for key in "".join(ACCOUNTS)])
-        assert total == BALANCE * len("".join(ACCOUNTS)), "a transfer was applied partially"
-    return figures
-
-
-async def balance(reader: Client | Transaction, key: str) -> int:
-    """Return the amount in an account."""
-    found = await reader.get(key)
-    assert found is not None
-    return int(found.value)
+def _measure(fault: Fault, cluster: Cluster) -> Sample:
+    return {PAUSE: asyncio.run(pause_s(cluster, fault))}
 
 
 def main() -> None:
-    options = comparison.parser("failover", __doc__, rounds=12, seconds=2.0).parse_args()
-    print(machine.describe(), file=sys.stderr)
-    with clusters.temporary() as cluster:
-        print(json.dumps(asyncio.run(measure(cluster, options.rounds, options.seconds))))
+    options = comparison.parser("failover", __doc__, rounds=6).parse_args()
+    with clusters.temporary() as ostraka, clusters.temporary(clusters.etcd()) as etcd:
+        loads = {
+            name: comparison.alternate(name, {OSTRAKA: ostraka, ETCD: etcd}, partial(_measure, fault), options.rounds)
+            for name, fault in FAULTS.items()
+        }
+        comparison.publish(options, loads, {ETCD: etcd.etcd_version()})
 
 
 if __name__ == "__main__":

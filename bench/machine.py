@@ -1,4 +1,4 @@
-"""Describes the machine, which must accompany every published figure."""
+"""Describes the machine, which must accompany every published figure, and measures its processes. Needs Linux."""
 
 from __future__ import annotations
 
@@ -23,11 +23,6 @@ def file_system(path: Path) -> str:
     return answer.stdout.strip()
 
 
-def stolen_cpu_s() -> float:
-    """Return the CPU time that a hypervisor has withheld from all cores since boot: `steal` in proc(5)."""
-    return int(Path("/proc/stat").read_text().split()[8]) / os.sysconf("SC_CLK_TCK")
-
-
 def _processor() -> str:
     for line in Path("/proc/cpuinfo").read_text().splitlines():
         if line.startswith("model name"):
@@ -35,6 +30,18 @@ def _processor() -> str:
     return platform.machine()
 
 
-def peak_mib(pid: int) -> int:
-    """Return the most memory that a process has had resident. This needs Linux."""
-    return int(Path(f"/proc/{pid}/status").read_text().partition("VmHWM:")[2].split()[0]) >> 10
+def cpu_s(pid: int) -> float:
+    """Return the user and system CPU time of a process: fields 14 and 15 of its `stat` file, see proc(5)."""
+    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+
+
+def memory_bytes(pid: int, field: str) -> int:
+    """Return a size from the `status` file of a process, such as VmRSS."""
+    return int(Path(f"/proc/{pid}/status").read_text().partition(f"{field}:")[2].split()[0]) << 10
+
+
+def disk_bytes(directory: Path) -> int:
+    """Return the disk space that a directory uses."""
+    usage = subprocess.run(["du", "-sk", directory], capture_output=True, check=False)  # Files may vanish meanwhile.
+    return int(usage.stdout.split()[0]) << 10

@@ -25,9 +25,10 @@ from time import perf_counter
 
 import uvloop
 
-from bench import clusters, machine, raw_clients
+from bench import clusters, comparison, machine, raw_clients
 from bench.clusters import Cluster
-from bench.cost import cpu_s
+from bench.comparison import OSTRAKA, Rounds, Sample
+from bench.machine import cpu_s
 from bench.raw_clients import WATCHED_KEY, WATCHED_VALUE, Kind, RawClient
 from ostraka._devcluster.plan import ETCD_HTTP_PORTS, ETCD_PORTS, HTTP_PORTS
 from ostraka._devcluster.ports import HOST
@@ -108,13 +109,13 @@ class Fleet:
             await asyncio.sleep(self._random.random())
 
 
-async def measure(case: Case, cluster: Cluster, count: int, idle_s: float) -> dict[str, float]:
+async def measure(case: Case, cluster: Cluster, count: int, idle_s: float) -> Sample:
     """Return the figures of one case. Raises RuntimeError if a client loses its connection or a stream."""
     endpoints, ca = cluster.endpoints.split(","), cluster.data / "certs" / "ca.crt" if case.has_tls else None
     async with Client(endpoints, ca=ca, timeout=STEP_S_MAX) as client:
         await _until_balanced(endpoints, ca)
         leader = (await client.shards()).shards[0].leader_address
-        pid, port = cluster.pids[endpoints.index(leader)], _port(leader)
+        pid, port = cluster.pid_of(leader), _port(leader)
         fleet = Fleet(case, port, _context("h2") if case.has_tls else None)
         await fleet.reconnect(1)  # The first client loads code, which must not count as the memory of the clients.
         elections, resident = _elections(endpoints, ca), _resident_kb(pid)
@@ -135,7 +136,7 @@ async def measure(case: Case, cluster: Cluster, count: int, idle_s: float) -> di
         figures |= {"reconnect s": await fleet.reconnect(count), "retries": fleet.retries}
         figures["elections"] = _elections(endpoints, ca) - elections
         fleet.close()
-    return {name: round(value, 1) for name, value in figures.items()}
+    return figures
 
 
 async def _until_balanced(endpoints: list[str], ca: Path | None) -> None:
@@ -158,7 +159,7 @@ def _context(protocol: str) -> ssl.SSLContext:
 
 
 def _resident_kb(pid: int) -> float:
-    return 1.024 * int(Path(f"/proc/{pid}/status").read_text().partition("VmRSS:")[2].split()[0])
+    return machine.memory_bytes(pid, "VmRSS") / 1000
 
 
 def _elections(endpoints: list[str], ca: Path | None) -> int:
@@ -182,12 +183,11 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m bench.many_clients", description=__doc__)
     parser.add_argument("--case", action="append", choices=CASES, help="run only this case (may be repeated)")
     parser.add_argument("--clients", type=int, default=10_000, help="number of clients (default: %(default)s)")
-    parser.add_argument("--idle-seconds", type=float, default=30.0, help="idle time (default: %(default)s)")
+    parser.add_argument("--idle-seconds", type=float, default=10.0, help="idle time (default: %(default)s)")
     options = parser.parse_args()
-    print(machine.describe(), file=sys.stderr)
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     gc.set_threshold(1_000_000)
-    figures: dict[str, float] = {"clients": options.clients}
+    loads: dict[str, Rounds] = {}
     for name in options.case or CASES:
         case = CASES[name]
         with tempfile.TemporaryDirectory(prefix="ostraka-clients-") as directory:
@@ -199,8 +199,8 @@ def main() -> None:
             with clusters.running(system, Path(directory)) as cluster:
                 measured = uvloop.run(measure(case, cluster, options.clients, options.idle_seconds))
         print(name, measured, file=sys.stderr)
-        figures |= {f"{name}, {figure}": value for figure, value in measured.items()}
-    print(json.dumps(figures))
+        comparison.record(loads.setdefault(name, {}), OSTRAKA, measured)
+    comparison.publish(options, loads)
 
 
 if __name__ == "__main__":

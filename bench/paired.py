@@ -11,14 +11,15 @@ from __future__ import annotations
 
 import argparse
 import itertools
-import statistics
+import resource
 import sys
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
 from bench import clusters, comparison, machine
 from bench.clusters import Cluster
-from bench.cost import measure
+from bench.comparison import RATE, Sample
 from bench.trial import Trial
 
 
@@ -26,27 +27,36 @@ def main() -> None:
     options = _options()
     print(machine.describe(), file=sys.stderr)
     with clusters.temporary() as here, clusters.temporary(clusters.ostraka(options.other)) as there:
-        unit = "requests/s" if options.rates else "CPU microseconds per request, client and nodes"
-        print(f"{'':14}{'here':>10}{'there':>10}{'ratio':>8}  ({unit}; lowest and highest ratio)")
+        figure, measure = (RATE, _rate) if options.rates else ("us", cost)
         for operation, callers in itertools.product(options.operations, options.callers):
-            figure = partial(_rate if options.rates else _cost, Trial(operation, callers, options.seconds))
-            pairs = comparison.alternate(here, there, figure, options.rounds)
-            ratios = sorted(one / other for one, other in pairs)
-            ours, theirs = (statistics.median(each) for each in zip(*pairs, strict=True))
-            name = f"{operation} x {callers}"
-            print(
-                f"{name:14}{ours:10.1f}{theirs:10.1f}{statistics.median(ratios):8.3f}"
-                f"  {ratios[0]:.3f} to {ratios[-1]:.3f}",
-                flush=True,
-            )
+            name, trial = f"{operation} x {callers}", Trial(operation, callers, options.seconds)
+            rounds = comparison.alternate(name, {"here": here, "there": there}, partial(measure, trial), options.rounds)
+            ratios = comparison.ratios(rounds, "here", "there", figure)
+            print(f"{name}, here divided by there: {comparison.spread(ratios)}", flush=True)
 
 
-def _cost(trial: Trial, cluster: Cluster) -> float:
-    return sum(measure(cluster, trial.operation, trial.seconds, trial.callers))
+def cost(trial: Trial, cluster: Cluster) -> Sample:
+    """Return the CPU time per request in microseconds: of the client and the nodes, and of the nodes alone."""
+    _, startup_s = _run(cluster, Trial(trial.operation, 1, 0.1, warm_up_seconds=0.0))
+    before_s = cluster.cpu_s()
+    requests, client_s = _run(cluster, replace(trial, warm_up_seconds=0.0))
+    nodes_s = cluster.cpu_s() - before_s
+    return {"us": 1e6 * (client_s - startup_s + nodes_s) / requests, "nodes us": 1e6 * nodes_s / requests}
 
 
-def _rate(trial: Trial, cluster: Cluster) -> float:
-    return cluster.run(trial).operations_per_s
+def _run(cluster: Cluster, trial: Trial) -> tuple[float, float]:
+    """Return the number of successful requests, and the load generator's CPU time in seconds."""
+    before_s = _children_s()
+    return cluster.run(trial, "--no-fill").operations_per_s * trial.seconds, _children_s() - before_s
+
+
+def _children_s() -> float:
+    usage = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return usage.ru_utime + usage.ru_stime
+
+
+def _rate(trial: Trial, cluster: Cluster) -> Sample:
+    return {RATE: cluster.run(trial).operations_per_s}
 
 
 def _options() -> argparse.Namespace:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import dataclasses
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -20,16 +19,6 @@ class Trial:
     keys: int = 10_000  # Keys are chosen uniformly.
 
     def options(self) -> Iterator[str]:
-        """Yield the command-line options of a load generator. `add_options` and `of` parse them."""
+        """Yield the command-line options of a load generator."""
         for name, value in dataclasses.asdict(self).items():
             yield f"--{name.replace('_', '-')}={value}"
-
-    @classmethod
-    def add_options(cls, parser: argparse.ArgumentParser) -> None:
-        for field in dataclasses.fields(cls):
-            option, choices = f"--{field.name.replace('_', '-')}", ("put", "get") if field.name == "operation" else None
-            parser.add_argument(option, type=type(field.default), default=field.default, choices=choices)
-
-    @classmethod
-    def of(cls, arguments: argparse.Namespace) -> Trial:
-        return cls(**{field.name: getattr(arguments, field.name) for field in dataclasses.fields(cls)})

@@ -21,19 +21,19 @@ class Part:
     description: str
 
 
-def select(parts: Sequence[Part], module: str, description: str) -> list[Part]:
-    """Return the parts that are named on the command line of `module`, or all parts if none is named."""
+def parser(parts: Sequence[Part], module: str, description: str) -> argparse.ArgumentParser:
+    """Return the command line of `module`, which names some of its parts."""
+    result = argparse.ArgumentParser(prog=f"python -m {module}", description=description)
+    result.add_argument("parts", nargs="*", metavar="PART", help=", ".join(part.name for part in parts))
+    return result
+
+
+def select(parts: Sequence[Part], command_line: argparse.ArgumentParser) -> list[Part]:
+    """Return the parts that are named on the command line, or all parts if none is named."""
     known = [part.name for part in parts]
-    parser = argparse.ArgumentParser(
-        prog=f"python -m {module}",
-        description=description,
-        epilog="\n".join(["parts:", *(f"  {part.name:<22}{part.description}" for part in parts)]),
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-    )
-    parser.add_argument("parts", nargs="*", metavar="PART", help="a part to run")
-    names = parser.parse_args().parts or known
+    names = command_line.parse_args().parts or known
     if unknown := [name for name in names if name not in known]:
-        parser.error(f"no such part: {', '.join(unknown)}. Choose from: {', '.join(known)}")
+        command_line.error(f"no such part: {', '.join(unknown)}. Choose from: {', '.join(known)}")
     return [part for part in parts if part.name in names]
 
 

@@ -1,91 +1,85 @@
-"""Runs the benchmarks, all or the named ones, and updates the figures in docs/performance.md and the README.
+"""Runs the benchmarks, all or the named ones, and updates the tables and plots in docs/performance.md and the README.
 
-A benchmark prints a JSON object of figures as its last line. The figures are stored in bench/results/ with the commit,
-date and machine of the run. A benchmark has no threshold to pass. If it fails to run, its previous figures are kept.
+A benchmark prints its result as one line of JSON, which is stored in bench/results/ before anything is rendered. A
+benchmark has no threshold to pass. If it fails, its previous result is kept, and the other benchmarks still run.
+The peer is the etcd server that BENCH_ETCD names, or else that of Debian's testing suite, which is downloaded once.
 """
 
 from __future__ import annotations
 
 import datetime
 import json
+import os
 import subprocess
 import sys
+import time
+from collections.abc import Sequence
+from functools import partial
 
 from bench import machine
-from scripts import soak
+from scripts import parts, performance_plots, performance_tables
 from scripts.documents import ROOT, Block
-from scripts.parts import Part, run, select
-from scripts.performance_tables import TABLES, headlines
+from scripts.parts import Part
 from scripts.results import Result
 
 RESULTS = ROOT / "bench" / "results"
-
-_SHOWN = {row[0] for measurements in TABLES.values() for row in measurements.rows}
+PAGE = "docs/performance.md"
 
 PARTS = (
     Part("python-clients", "bench.python_clients --json", "Compares the SDK with etcd's Python clients."),
-    *(
-        Part(
-            f"etcd-{operation}-{callers}",
-            f"bench.etcd_compare --operation={operation} --callers={callers} --json",
-            f"Compares {operation}s by {callers} callers with etcd.",
-        )
-        for callers in (100, 500)
-        for operation in ("put", "get")
-    ),
-    Part("unary", "bench.unary", "Compares one RPC per request with etcd, and the two RPC engines with each other."),
-    Part("failover", "bench.failover", "Measures the pause after a leader is killed."),
-    Part("cost", "bench.cost", "Measures the CPU time per request."),
-    Part("shards", "bench.shards_compare", "Compares the throughput of four shards with that of one."),
-    Part("scale-out", "bench.scale_out --plot=docs/scale-out.svg", "Measures the work per node on 3, 6 and 9 nodes."),
-    Part("split-pause", "bench.split_pause", "Measures how long a split pauses writes."),
-    Part("replace-node", "bench.replace_node", "Measures the replacement of a node that holds 1,000,000 keys."),
-    Part(
-        "ten-million-keys",
-        "bench.large_data --previous-keys=2000000 --etcd-keys=700000 --plot=docs/ten-million-keys.svg",
-        "Measures a shard with 10,000,000 small keys, and compares its load with release 0.3 and etcd.",
-    ),
-    Part(
-        "three-gigabytes",
-        "bench.large_data --keys=300000 --value-bytes=10000 --previous-keys=100000 --etcd-keys=100000 "
-        "--plot=docs/three-gigabytes.svg",
-        "Does the same with 300,000 values of 10 kB.",
-    ),
-    Part("backup", "bench.backup", "Measures backups and restores of 100,000 and 1,000,000 keys, and checks them."),
-    Part("txns-speed", "bench.txns_compare", "Compares cross-shard with single-shard transactions."),
-    Part("locks", "bench.locks_compare --json", "Compares locks with those of redis-py."),
-    Part("leases", "bench.leases --json", "Measures the cost of 100,000 leases."),
-    Part("queues", "bench.queues", "Measures the work queue, and increments of one key."),
-    Part("watches", "bench.watches", "Compares watches with those of etcd, and measures their cost and a replay."),
-    Part("many-clients", "bench.many_clients", "Measures the cost of 10,000 idle clients, and their reconnection."),
-    Part("balance", "bench.balance_compare", "Compares the balancers while one follower is slow."),
-    Part("reads", "bench.reads_compare", "Compares reads from all replicas with reads from the leader alone."),
-    Part("tls", "bench.tls_compare", "Compares throughput with and without TLS."),
-    Part("access", "bench.access", "Measures the cost of access control, and the effect of a rate limit."),
-    # Some fault campaigns also measure something that the tables show, such as the pause after a crash.
-    *(part for part in soak.PARTS if part.name in _SHOWN),
+    Part("unary", "bench.unary", "Compares one RPC per request with etcd."),
+    Part("failover", "bench.failover", "Compares the pause after a leader fails with etcd's."),
+    Part("data-size", "bench.data_size", "Compares the put rate, memory and restart time with etcd's as data grows."),
+    Part("transactions", "bench.transactions", "Compares cross-shard with single-shard transactions."),
+    Part("locks", "bench.locks", "Compares locks with those of redis-py."),
+    Part("queues", "bench.queues", "Measures the work queue."),
+    Part("watches", "bench.watches", "Compares watches with those of etcd."),
+    Part("balance", "bench.balance", "Compares the balancers while one follower is slow."),
+    Part("many-clients", "bench.many_clients --case=sdk --case=watch", "Measures the cost of 10,000 idle clients."),
+    Part("backup", "bench.backup", "Measures backups and restores."),
 )
 
 
-def _table_block(name: str) -> Block:
-    return Block(name, "docs/performance.md", lambda: TABLES[name].render(Result.read_all(RESULTS)))
+def _render_block(name: str) -> str:
+    return performance_tables.BLOCKS[name].render(Result.read_all(RESULTS))
 
 
-BLOCKS = (*map(_table_block, TABLES), Block("headlines", "README.md", lambda: headlines(Result.read_all(RESULTS))))
+BLOCKS = tuple(
+    Block(name, "README.md" if name == "headlines" else PAGE, partial(_render_block, name))
+    for name in performance_tables.BLOCKS
+)
 
 
 def main() -> None:
-    commit, failed = _commit(), []
-    for part in select(PARTS, "scripts.report", __doc__):
-        if (figures := run(part)) is None:
-            failed.append(part.name)
-            continue
-        date = datetime.datetime.now(datetime.UTC).date().isoformat()
-        Result(part.name, commit, date, machine.describe(), json.loads(figures)).write(RESULTS)
-        for block in BLOCKS:
-            block.write()
+    parser = parts.parser(PARTS, "scripts.report", __doc__)
+    parser.add_argument("--render", action="store_true", help="run nothing, and only render the stored results")
+    failed = [] if parser.parse_args().render else _measure(parts.select(PARTS, parser))
+    _render()
     if failed:
-        sys.exit(f"These parts failed to run, so their previous figures were kept: {', '.join(failed)}")
+        sys.exit(f"These parts failed to run, so their previous results were kept: {', '.join(failed)}")
+
+
+def _measure(selected: Sequence[Part]) -> list[str]:
+    """Run the parts and store their results. Return the names of those that failed."""
+    if "BENCH_ETCD" not in os.environ:
+        fetch = [str(ROOT / "bench" / "etcd" / "fetch"), "testing"]
+        os.environ["BENCH_ETCD"] = subprocess.check_output(fetch, text=True).strip()
+    run = _commit(), datetime.datetime.now(datetime.UTC).date().isoformat(), machine.describe()
+    failed = []
+    for part in selected:
+        began = time.perf_counter()
+        if (output := parts.run(part)) is None:
+            failed.append(part.name)
+        else:
+            Result(part.name, *run, **json.loads(output)).write(RESULTS)
+        print(f"== {part.name} took {time.perf_counter() - began:.0f} s", flush=True)
+    return failed
+
+
+def _render() -> None:
+    for block in BLOCKS:
+        block.write()
+    performance_plots.write_all(Result.read_all(RESULTS), (ROOT / PAGE).parent)
 
 
 def _commit() -> str:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import sys
 
-from scripts.parts import Part, run, select
+from scripts.parts import Part, parser, run, select
 
 
 def _scenario(name: str, description: str) -> Part:
@@ -110,7 +110,7 @@ PARTS = (
 
 
 def main() -> None:
-    failed = [part.name for part in select(PARTS, "scripts.soak", __doc__) if run(part) is None]
+    failed = [part.name for part in select(PARTS, parser(PARTS, "scripts.soak", __doc__)) if run(part) is None]
     if failed:
         sys.exit(f"Failed: {', '.join(failed)}")
     print("All parts passed.")

@@ -33,7 +33,11 @@ var (
 	keys        = flag.Int("keys", 10000, "chosen uniformly")
 	seed        = flag.Int64("seed", 0, "of the random choice of keys")
 	noFill      = flag.Bool("no-fill", false, "do not put every key before the gets")
+	requests    = flag.Int64("requests", 0, "stop after this many requests, and report their rate; 0 for no limit")
+	batch       = flag.Int("batch", 1, "for etcd: puts in each request, which is a transaction if there are several")
 )
+
+var started int64 // The number of requests that have begun.
 
 // One caller's measurements.
 type tally struct {
@@ -56,6 +60,17 @@ func (c etcd) get(ctx context.Context, key string) error {
 
 func (c etcd) put(ctx context.Context, key, value string) error {
 	_, err := c.client.Put(ctx, key, value)
+	return err
+}
+
+func (c etcd) putBatch(random *rand.Rand) error {
+	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
+	defer cancel()
+	puts := make([]clientv3.Op, *batch)
+	for i := range puts {
+		puts[i] = clientv3.OpPut(keyName(random.Intn(*keys)), strings.Repeat("x", *valueBytes))
+	}
+	_, err := c.client.Txn(ctx).Then(puts...).Commit()
 	return err
 }
 
@@ -97,10 +112,12 @@ func (asBytes) Unmarshal(data []byte, message interface{}) error {
 func (asBytes) Name() string   { return "proto" }
 func (asBytes) String() string { return "proto" }
 
+func keyName(key int) string { return fmt.Sprintf("key%08d", key) }
+
 func perform(client caller, operation string, key int) error {
 	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
 	defer cancel()
-	name := fmt.Sprintf("key%08d", key)
+	name := keyName(key)
 	if operation == "get" {
 		return client.get(ctx, name)
 	}
@@ -110,10 +127,15 @@ func perform(client caller, operation string, key int) error {
 func call(client caller, random *rand.Rand, start, end time.Time) (seen tally) {
 	for {
 		began := time.Now()
-		if !began.Before(end) {
+		if !began.Before(end) || (*requests > 0 && atomic.AddInt64(&started, 1) > *requests) {
 			return
 		}
-		err := perform(client, *operation, random.Intn(*keys))
+		var err error
+		if *batch > 1 {
+			err = client.(etcd).putBatch(random)
+		} else {
+			err = perform(client, *operation, random.Intn(*keys))
+		}
 		switch {
 		case began.Before(start):
 		case err != nil:
@@ -188,6 +210,9 @@ func main() {
 		tallies[caller] = call(clients[caller%len(clients)], rand.New(rand.NewSource(*seed+int64(caller))), start, end)
 	})
 
+	if *requests > 0 {
+		*seconds = time.Since(start).Seconds()
+	}
 	var all tally
 	for _, seen := range tallies {
 		all.latenciesMs = append(all.latenciesMs, seen.latenciesMs...)

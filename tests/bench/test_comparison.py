@@ -1,25 +1,35 @@
 from __future__ import annotations
 
-from typing import Any
+import pytest
 
-from bench.comparison import compare
-from bench.figures import Figures
-from bench.trial import Trial
+from bench.comparison import RATE, Sample, alternate, number, ratios, spread, verdict
 
 
-class _Cluster:
-    """Returns the next of the given rates for each load."""
+def test_the_order_of_the_sides_reverses_and_ratios_are_taken_within_a_round() -> None:
+    rates, order = {"a": iter([2000, 2000, 4000]), "b": iter([1000, 4000, 5000])}, []
 
-    def __init__(self, *rates: float) -> None:
-        self._rates = iter(rates)
+    def measure(side: str) -> Sample:
+        order.append(side)
+        return {RATE: next(rates[side])}
 
-    def run(self, trial: Trial) -> Figures:
-        return Figures(next(self._rates), 0, 1.0, 2.0, 3.0, 4.0)
+    rounds = alternate("load", {"first": "a", "second": "b"}, measure, rounds=3)
+    assert "".join(order) == "abbaab"
+    assert ratios(rounds, "first", "second") == [2.0, 0.5, 0.8]
 
 
-def test_the_ratio_is_taken_within_a_round() -> None:
-    one: Any = _Cluster(1000, 4000, 5000)
-    several: Any = _Cluster(2000, 2000, 4000)
-    rates = compare(one, several, Trial(), rounds=3)
-    assert rates.ratios == [2.0, 0.5, 0.8]
-    assert (rates.ratio, rates.medians) == (0.8, [4000, 2000])
+@pytest.mark.parametrize(
+    ("value", "text"), [(0, "0"), (0.123, "0.12"), (1.234, "1.23"), (12.34, "12.3"), (123.4, "123"), (12_345, "12,300")]
+)
+def test_a_measurement_has_at_most_three_significant_digits(value: float, text: str) -> None:
+    assert number(value) == text
+
+
+def test_a_range_is_shown_only_for_several_rounds() -> None:
+    assert spread([500, 900, 100]) == "500 (100\N{EN DASH}900)"
+    assert spread([500]) == "500"
+
+
+def test_a_ratio_has_no_median_if_the_rounds_disagree() -> None:
+    assert verdict([1.1, 1.5, 1.2]) == "1.20 (1.10\N{EN DASH}1.50)"
+    assert verdict([0.5, 0.9, 0.7]) == "0.70 (0.50\N{EN DASH}0.90)"
+    assert verdict([0.9, 1.5, 1.4]) == "unclear (0.90\N{EN DASH}1.50)"

@@ -1,10 +1,7 @@
 from __future__ import annotations
 
-import argparse
 import re
 from pathlib import Path
-
-import pytest
 
 from bench import options
 from bench.trial import Trial
@@ -12,19 +9,6 @@ from bench.workload import Workload
 
 GO_DRIVER = Path(__file__).parent.parent.parent / "bench" / "etcd" / "load.go"
 TRIAL = Trial(operation="get", callers=7, seconds=0.5, warm_up_seconds=0.0, value_bytes=1, keys=3)
-
-
-def test_a_trial_survives_the_command_line() -> None:
-    parser = argparse.ArgumentParser()
-    Trial.add_options(parser)
-    assert Trial.of(parser.parse_args(list(TRIAL.options()))) == TRIAL
-
-
-def test_only_puts_and_gets_can_be_compared() -> None:
-    parser = argparse.ArgumentParser()
-    Trial.add_options(parser)
-    with pytest.raises(SystemExit):
-        parser.parse_args(["--operation=delete"])
 
 
 def test_load_process_gets_the_workload_of_the_trial() -> None:

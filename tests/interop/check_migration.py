@@ -22,7 +22,7 @@ from typing import Any
 import pytest
 
 from bench import clusters
-from bench.cost import cpu_s
+from bench.machine import cpu_s
 from tests.interop.kubernetes import START_SECONDS_MAX, ApiServer, RequestFailed
 from tests.interop.programs import SECONDS_MAX, Programs, kill, until
 from tests.interop.store import running_store

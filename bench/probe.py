@@ -1,0 +1,48 @@
+"""Single requests that are the same for Ostraka and etcd: one unary RPC to one node, without retries."""
+
+from __future__ import annotations
+
+import asyncio
+
+import grpc
+
+from bench.clusters import Cluster
+from ostraka_server.wire import etcd_pb2
+
+RECOVERY_S_MAX = 300
+_REQUEST_S_MAX = 1.0
+_POLL_S = 0.05
+
+_METHODS = {
+    "ostraka": {"put": "/ostraka.v1.KV/Put", "get": "/ostraka.v1.KV/Get"},
+    "etcd": {"put": "/etcdserverpb.KV/Put", "get": "/etcdserverpb.KV/Range"},
+}
+_REQUEST = etcd_pb2.PutRequest(key=b"probe").SerializeToString()
+"""The key is the first field of all four requests."""
+
+
+def connect(endpoint: str) -> grpc.aio.Channel:
+    """Return a channel that does not inherit the reconnection backoff of earlier channels."""
+    return grpc.aio.insecure_channel(endpoint, [("grpc.use_local_subchannel_pool", 1)])
+
+
+async def succeeds(cluster: Cluster, channel: grpc.aio.Channel, operation: str) -> bool:
+    """Send a `put` or a linearizable `get`, and return whether it succeeded within a second."""
+    method: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes]
+    method = channel.unary_unary(_METHODS[cluster.system.name][operation])
+    try:
+        await method(_REQUEST, timeout=_REQUEST_S_MAX)
+    except grpc.aio.AioRpcError:
+        return False
+    return True
+
+
+async def until_all_serve(cluster: Cluster) -> None:
+    """Wait until each node has served a linearizable get. Raises TimeoutError after RECOVERY_S_MAX."""
+    async with asyncio.timeout(RECOVERY_S_MAX):
+        for endpoint in cluster.endpoints.split(","):
+            while True:
+                async with connect(endpoint) as channel:
+                    if await succeeds(cluster, channel, "get"):
+                        break
+                await asyncio.sleep(_POLL_S)
