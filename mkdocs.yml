@@ -104,6 +104,7 @@ nav:
           - capacity.md
       - Run:
           - operations.md
+          - events.md
           - nodes.md
           - scaling.md
           - quotas.md

@@ -19,6 +19,7 @@ from ostraka._calls.scan import Scan
 from ostraka._calls.tracing import span_of
 from ostraka._client.admin import AdminMethods
 from ostraka._client.core import Core, Options, ReadRouting
+from ostraka._client.events import EventMethods
 from ostraka._client.keys import KeyMethods
 from ostraka._client.leases import LeaseMethods
 from ostraka._client.quotas import QuotaMethods
@@ -83,7 +84,9 @@ Parameters = ParamSpec("Parameters")
 Owner = TypeVar("Owner")
 
 
-class Client(KeyMethods, WatchMethods, LeaseMethods, AdminMethods, QuotaMethods, RecipeFactories, ClientFactories):
+class Client(
+    KeyMethods, WatchMethods, LeaseMethods, AdminMethods, EventMethods, QuotaMethods, RecipeFactories, ClientFactories
+):
     """A client of one cluster. One endpoint is enough, because the client discovers the other nodes.
 
     Every call ends within its `timeout`, even if no node responds. Until then it is retried. A retried write is

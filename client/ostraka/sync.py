@@ -373,6 +373,7 @@ class Client(Wrapper[aio.Client], ClientFactories):
     init_cluster = blocking_method(aio.Client.init_cluster)
     finish_upgrade = blocking_method(aio.Client.finish_upgrade)
     nodes = blocking_method(aio.Client.nodes)
+    events = blocking_method(aio.Client.events)
     add_node = _changing(aio.Client.add_node)
     replace_node = _changing(aio.Client.replace_node)
     remove_nodes = _changing(aio.Client.remove_nodes)

@@ -71,6 +71,9 @@ class Level(IntEnum):
     ETCD_IMPORT = 11
     """Discarding the rows of an unfinished restore, so that an import from etcd can be repeated or abandoned."""
 
+    EVENTS = 11
+    """The event log in the system group."""
+
     INDEXED_STORE = 11
     """The store layout with a narrow key index. A store is converted in the background once it has this level."""
 

@@ -24,6 +24,7 @@ from ostraka.v1 import quota_pb2 as quota
 from ostraka.v1 import recovery_pb2 as recovery
 from ostraka.v1 import restore_pb2 as restore
 from ostraka.v1 import session_pb2 as session
+from ostraka.v1.events_pb2 import EventsRequest
 from ostraka.v1.exchange_pb2 import BatchRequest, Call, Command, ExchangeRequest, PinRequest, TxnsRequest
 from ostraka.v1.watch_pb2 import ChangesRequest, WatchRequest
 from ostraka_server.commands.table import request_in
@@ -164,6 +165,7 @@ CASES = (
     Case(access.ExplainRequest(user="root", method="/ostraka.v1.Cluster/Split"), ADMIN),
     Case(cluster.StatusRequest(), MONITOR),
     Case(cluster.NodesRequest(), MONITOR),
+    Case(EventsRequest(), MONITOR),
     Case(kv.CompactRequest(shard=1, revision=1), ADMIN),
     Case(lock.TokenFloorRequest(name=KEY), ADMIN),
     Case(PinRequest(key=KEY), ADMIN),

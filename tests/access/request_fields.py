@@ -139,6 +139,7 @@ _OSTRAKA_RESTRICTED: Mapping[str, str] = {
     "FinishUpgradeRequest": "without",
     "AddNodeRequest": "node dry_run forwarded",
     "ReplaceNodeRequest": "old_node new_node dry_run forwarded",
+    "EventsRequest": "after",
     "RemoveNodesRequest": "nodes cancel dry_run forwarded",
     "DrainNodeRequest": "node duration_ms cancel dry_run forwarded",
     "MoveReplicaRequest": "shard from_node to_node dry_run forwarded",

@@ -267,6 +267,7 @@ LEVEL_11_CALLS = {
     "set_quota": lambda client: done(client.set_quota("unused/", 1)),
     "quotas": lambda client: done(client.quotas()),
     "remove_quota": lambda client: done(client.remove_quota("unused/")),
+    "events": lambda client: done(client.events()),
     "init_cluster": lambda client: done(client.init_cluster()),
 }
 """Calls that releases before 0.4 reject."""

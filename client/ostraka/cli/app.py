@@ -56,6 +56,7 @@ TOPICS = {
         "ping": "operations.status:ping",
         "status": "operations.status:status",
         "health": "operations.status:health",
+        "events": "operations.events:events",
         "check": "operations.check:check",
         "members": "operations.cluster:members",
         "shards": "operations.cluster:shards",

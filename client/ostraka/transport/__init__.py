@@ -39,6 +39,7 @@ from ostraka.v1.cluster_pb2 import (
     StatusResponse,
     TransferLeaderResponse,
 )
+from ostraka.v1.events_pb2 import EventsResponse
 from ostraka.v1.exchange_pb2 import Error
 from ostraka.v1.quota_pb2 import ListQuotasResponse, RemoveQuotaResponse, SetQuotaResponse
 from ostraka.v1.restore_pb2 import RestoreSettingsResponse
@@ -142,6 +143,7 @@ TRANSFER_LEADER: Final = Method("/ostraka.v1.Cluster/TransferLeader", TransferLe
 SPLIT: Final = Method("/ostraka.v1.Cluster/Split", SplitResponse)
 FINISH_UPGRADE: Final = Method("/ostraka.v1.Cluster/FinishUpgrade", FinishUpgradeResponse)
 NODES: Final = Method("/ostraka.v1.Cluster/Nodes", NodesResponse)
+EVENTS: Final = Method("/ostraka.v1.Cluster/Events", EventsResponse)
 ADD_NODE: Final = Method("/ostraka.v1.Cluster/AddNode", ChangeResponse)
 REPLACE_NODE: Final = Method("/ostraka.v1.Cluster/ReplaceNode", ChangeResponse)
 REMOVE_NODES: Final = Method("/ostraka.v1.Cluster/RemoveNodes", ChangeResponse)

@@ -101,6 +101,7 @@ class StatusResponse(_message.Message):
     LOCKS_FIELD_NUMBER: _builtins.int
     TRUSTS_ANY_NAME_FIELD_NUMBER: _builtins.int
     PROBLEMS_FIELD_NUMBER: _builtins.int
+    CERTIFICATE_EXPIRES_MS_FIELD_NUMBER: _builtins.int
     version: _builtins.str
     """The version of the node's software."""
     uptime_ms: _builtins.int
@@ -114,6 +115,8 @@ class StatusResponse(_message.Message):
     """
     trusts_any_name: _builtins.bool
     """True if the node uses TLS without the setting `tls.node_names`, so that any certificate of its CA counts as a node."""
+    certificate_expires_ms: _builtins.int
+    """When the node's certificate expires, in milliseconds since the Unix epoch, or 0 without TLS. Available since 0.4."""
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     @_builtins.property
@@ -149,10 +152,11 @@ class StatusResponse(_message.Message):
         locks: _abc.Iterable[Global___ContendedLock] | None = ...,
         trusts_any_name: _builtins.bool = ...,
         problems: _abc.Iterable[Global___Problem] | None = ...,
+        certificate_expires_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["declines_shards", b"declines_shards", "feature_level", b"feature_level", "header", b"header", "locks", b"locks", "problems", b"problems", "ready", b"ready", "replicas", b"replicas", "samples", b"samples", "transactions", b"transactions", "trusts_any_name", b"trusts_any_name", "uptime_ms", b"uptime_ms", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate_expires_ms", b"certificate_expires_ms", "declines_shards", b"declines_shards", "feature_level", b"feature_level", "header", b"header", "locks", b"locks", "problems", b"problems", "ready", b"ready", "replicas", b"replicas", "samples", b"samples", "transactions", b"transactions", "trusts_any_name", b"trusts_any_name", "uptime_ms", b"uptime_ms", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -341,6 +345,7 @@ class ReplicaStatus(_message.Message):
     RESTORING_FIELD_NUMBER: _builtins.int
     UNCONVERTED_KEYS_FIELD_NUMBER: _builtins.int
     CONVERSION_WAITS_FOR_FIELD_NUMBER: _builtins.int
+    RECOUNTING_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     """The Paxos group that the replica belongs to."""
     shard: _builtins.int
@@ -384,6 +389,8 @@ class ReplicaStatus(_message.Message):
     """The number of keys that the store has yet to convert to a new layout after an upgrade. Since 0.4."""
     conversion_waits_for: _builtins.str
     """The reason why that conversion makes no progress, or empty if it does. Since 0.4."""
+    recounting: _builtins.bool
+    """True while `keys` is wrong, because the store is being divided after a split. Since 0.4."""
     @_builtins.property
     def upgrade_waits_for(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The reasons, as this node sees them, why the group is not yet at the highest feature level that any node supports."""
@@ -420,10 +427,11 @@ class ReplicaStatus(_message.Message):
         restoring: _builtins.str = ...,
         unconverted_keys: _builtins.int = ...,
         conversion_waits_for: _builtins.str = ...,
+        recounting: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_slot", b"applied_slot", "ballot_round", b"ballot_round", "bytes", b"bytes", "checkpoint_slot", b"checkpoint_slot", "conversion_waits_for", b"conversion_waits_for", "decided_through", b"decided_through", "epoch", b"epoch", "feature_level", b"feature_level", "group", b"group", "keys", b"keys", "leader_node", b"leader_node", "lock_waiters", b"lock_waiters", "locks_held", b"locks_held", "mismatches", b"mismatches", "reads_per_s", b"reads_per_s", "replica", b"replica", "restoring", b"restoring", "revision", b"revision", "role", b"role", "shard", b"shard", "state_digest", b"state_digest", "unconverted_keys", b"unconverted_keys", "upgrade_waits_for", b"upgrade_waits_for", "verified_slot", b"verified_slot", "writes_per_s", b"writes_per_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_slot", b"applied_slot", "ballot_round", b"ballot_round", "bytes", b"bytes", "checkpoint_slot", b"checkpoint_slot", "conversion_waits_for", b"conversion_waits_for", "decided_through", b"decided_through", "epoch", b"epoch", "feature_level", b"feature_level", "group", b"group", "keys", b"keys", "leader_node", b"leader_node", "lock_waiters", b"lock_waiters", "locks_held", b"locks_held", "mismatches", b"mismatches", "reads_per_s", b"reads_per_s", "recounting", b"recounting", "replica", b"replica", "restoring", b"restoring", "revision", b"revision", "role", b"role", "shard", b"shard", "state_digest", b"state_digest", "unconverted_keys", b"unconverted_keys", "upgrade_waits_for", b"upgrade_waits_for", "verified_slot", b"verified_slot", "writes_per_s", b"writes_per_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

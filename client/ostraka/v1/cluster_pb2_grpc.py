@@ -4,6 +4,7 @@ import grpc
 import warnings
 
 from ostraka.v1 import cluster_pb2 as ostraka_dot_v1_dot_cluster__pb2
+from ostraka.v1 import events_pb2 as ostraka_dot_v1_dot_events__pb2
 
 GRPC_GENERATED_VERSION = '1.76.0'
 GRPC_VERSION = grpc.__version__
@@ -74,6 +75,11 @@ class ClusterStub(object):
                 '/ostraka.v1.Cluster/Nodes',
                 request_serializer=ostraka_dot_v1_dot_cluster__pb2.NodesRequest.SerializeToString,
                 response_deserializer=ostraka_dot_v1_dot_cluster__pb2.NodesResponse.FromString,
+                _registered_method=True)
+        self.Events = channel.unary_unary(
+                '/ostraka.v1.Cluster/Events',
+                request_serializer=ostraka_dot_v1_dot_events__pb2.EventsRequest.SerializeToString,
+                response_deserializer=ostraka_dot_v1_dot_events__pb2.EventsResponse.FromString,
                 _registered_method=True)
         self.AddNode = channel.unary_unary(
                 '/ostraka.v1.Cluster/AddNode',
@@ -183,6 +189,13 @@ class ClusterServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Events(self, request, context):
+        """Returns a page of the cluster's event log, from the node's own replica. It needs no quorum. Available since 0.4.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def AddNode(self, request, context):
         """The remaining RPCs need feature level 10. Each records a change and returns, and the cluster then carries it out.
         Follow it with Nodes. Repeating a request changes nothing.
@@ -286,6 +299,11 @@ def add_ClusterServicer_to_server(servicer, server):
                     servicer.Nodes,
                     request_deserializer=ostraka_dot_v1_dot_cluster__pb2.NodesRequest.FromString,
                     response_serializer=ostraka_dot_v1_dot_cluster__pb2.NodesResponse.SerializeToString,
+            ),
+            'Events': grpc.unary_unary_rpc_method_handler(
+                    servicer.Events,
+                    request_deserializer=ostraka_dot_v1_dot_events__pb2.EventsRequest.FromString,
+                    response_serializer=ostraka_dot_v1_dot_events__pb2.EventsResponse.SerializeToString,
             ),
             'AddNode': grpc.unary_unary_rpc_method_handler(
                     servicer.AddNode,
@@ -545,6 +563,33 @@ class Cluster(object):
             '/ostraka.v1.Cluster/Nodes',
             ostraka_dot_v1_dot_cluster__pb2.NodesRequest.SerializeToString,
             ostraka_dot_v1_dot_cluster__pb2.NodesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Events(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/ostraka.v1.Cluster/Events',
+            ostraka_dot_v1_dot_events__pb2.EventsRequest.SerializeToString,
+            ostraka_dot_v1_dot_events__pb2.EventsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -6,6 +6,7 @@ isort:skip_file
 from collections import abc as _abc
 from grpc import aio as _aio
 from ostraka.v1 import cluster_pb2 as _cluster_pb2
+from ostraka.v1 import events_pb2 as _events_pb2
 import abc as _abc_1
 import grpc as _grpc
 import sys
@@ -59,6 +60,8 @@ class ClusterStub:
     """Returns every node with its state, including the nodes that wait to be admitted, the voters of every shard, and the
     moves that are running or planned.
     """
+    Events: _grpc.UnaryUnaryMultiCallable[_events_pb2.EventsRequest, _events_pb2.EventsResponse]
+    """Returns a page of the cluster's event log, from the node's own replica. It needs no quorum. Available since 0.4."""
     AddNode: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.AddNodeRequest, _cluster_pb2.ChangeResponse]
     """The remaining RPCs need feature level 10. Each records a change and returns, and the cluster then carries it out.
     Follow it with Nodes. Repeating a request changes nothing.
@@ -114,6 +117,8 @@ class ClusterAsyncStub(ClusterStub):
     """Returns every node with its state, including the nodes that wait to be admitted, the voters of every shard, and the
     moves that are running or planned.
     """
+    Events: _aio.UnaryUnaryMultiCallable[_events_pb2.EventsRequest, _events_pb2.EventsResponse]  # type: ignore[assignment]
+    """Returns a page of the cluster's event log, from the node's own replica. It needs no quorum. Available since 0.4."""
     AddNode: _aio.UnaryUnaryMultiCallable[_cluster_pb2.AddNodeRequest, _cluster_pb2.ChangeResponse]  # type: ignore[assignment]
     """The remaining RPCs need feature level 10. Each records a change and returns, and the cluster then carries it out.
     Follow it with Nodes. Repeating a request changes nothing.
@@ -214,6 +219,14 @@ class ClusterServicer(metaclass=_abc_1.ABCMeta):
         """Returns every node with its state, including the nodes that wait to be admitted, the voters of every shard, and the
         moves that are running or planned.
         """
+
+    @_abc_1.abstractmethod
+    def Events(
+        self,
+        request: _events_pb2.EventsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_events_pb2.EventsResponse, _abc.Awaitable[_events_pb2.EventsResponse]]:
+        """Returns a page of the cluster's event log, from the node's own replica. It needs no quorum. Available since 0.4."""
 
     @_abc_1.abstractmethod
     def AddNode(

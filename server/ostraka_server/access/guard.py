@@ -217,6 +217,11 @@ class ClientCaller(Caller):
         return self.rights.is_admin
 
     @property
+    def may_see_users(self) -> bool:
+        """Whether a report may name other users and their permissions. With access control, that needs an admin."""
+        return (not self._source.policy.mode and self._source.doubt is None) or self.is_admin
+
+    @property
     def is_local_admin(self) -> bool:
         """Whether the caller has the token in this node's `access.admin_token_file`."""
         self._identify()

@@ -81,7 +81,7 @@ def route_change(rpc: Rpc[pb.ChangePolicyRequest]) -> int:
     _set_author(rpc.request)
     # The record comes first, because the change may remove its author, and is committed even if the RPC ends early.
     if (caller := client_caller()) is not None:
-        rpc.node.audit.admin(caller.name, caller.peer, "ChangePolicy", _summary(rpc.request.changes))
+        rpc.node.audit.admin(caller.name, caller.peer, "ChangePolicy", summary(rpc.request.changes))
     editor.check_level("access control")
     return SYSTEM_GROUP
 
@@ -167,8 +167,8 @@ def _describe(policy: Policy) -> pb.GetPolicyResponse:
     return response
 
 
-def _summary(changes: Sequence[pb.PolicyChange]) -> str:
-    """Describe changes for the audit log, without the hashes of tokens."""
+def summary(changes: Sequence[pb.PolicyChange]) -> str:
+    """Describe changes for the audit log and the event log, without the hashes of tokens."""
     others = Counter(change.WhichOneof("change") for change in changes[LOGGED_CHANGES_MAX:])
     return "; ".join([*map(_one_change, changes[:LOGGED_CHANGES_MAX]), *(f"{n} more {k}" for k, n in others.items())])
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from inspect import isawaitable
 from typing import Any
 
@@ -9,7 +10,10 @@ from google.protobuf.message import DecodeError, Message
 
 from ostraka.errors import Status, to_wire
 from ostraka.transport import TransportError
-from ostraka_server.admin.methods import METHODS
+from ostraka.v1.cluster_pb2 import SplitRequest, TransferLeaderRequest
+from ostraka_server.access.guard import client_caller
+from ostraka_server.admin import events
+from ostraka_server.admin.methods import METHODS, Method
 from ostraka_server.admin.rpc import Parts, Rpc
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import NODE, acting_as
@@ -19,7 +23,8 @@ from ostraka_server.calls.errors import RequestFailed
 class Dispatcher:
     """Runs the handler of an administrative RPC, or forwards the RPC to the node that must run it.
 
-    It checks no permissions. The port on which a client's RPC arrives has done that.
+    It checks no permissions. The port on which a client's RPC arrives has done that. A client's request that changes
+    the cluster is recorded in the event log here, because only this node knows its user.
     """
 
     def __init__(self, node: Parts) -> None:
@@ -28,8 +33,29 @@ class Dispatcher:
     async def call(self, path: str, request: Message, timeout_s: float) -> Any:
         """Execute an RPC as the current caller, and return its response. Raises RequestFailed."""
         method, rpc = METHODS[path], Rpc(request, timeout_s, self._node, self.call)
-        if (group := method.at(rpc)) is not None and not (forwarder := rpc.serving.control.forwarder).leads(group):
-            response = await forwarder.forward(path, method.response_type, group, request, timeout_s)
+        group, caller = method.at(rpc), client_caller()
+        is_fulfilled = group is None and isinstance(request, SplitRequest | TransferLeaderRequest)
+        if caller is None or is_fulfilled or (running := self._node.running()) is None:
+            return await self._execute(method, rpc, group)
+        user, began = caller.name, self._node.clock.now()  # The request may remove its own user.
+
+        def record(response: Message | None) -> None:
+            if (event := events.describe(request, response)) is not None:
+                event.user, age_s = user, self._node.clock.now() - began
+                running.events.record(event, age_s=age_s, states=events.identity(request, response))
+
+        try:
+            response = await self._execute(method, rpc, group)
+        except (RequestFailed, asyncio.CancelledError) as failed:
+            if not (isinstance(failed, RequestFailed) and failed.reply.error.detail.surely_not_done):
+                record(None)
+            raise
+        record(response)
+        return response
+
+    async def _execute(self, method: Method, rpc: Rpc[Any], group: int | None) -> Any:
+        if group is not None and not (forwarder := rpc.serving.control.forwarder).leads(group):
+            response = await forwarder.forward(method.path, method.response_type, group, rpc.request, rpc.timeout_s)
         elif isawaitable(response := method.handler(rpc)):
             response = await response
         # The response to a forwarded request keeps the header of the node that has executed it.

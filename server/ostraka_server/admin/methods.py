@@ -13,7 +13,7 @@ from google.protobuf.message_factory import GetMessageClass
 from ostraka_server.access import permissions
 from ostraka_server.access.etcd_accounts import CHANGE_ACCOUNTS
 from ostraka_server.access.permissions import Audience
-from ostraka_server.admin import access, status
+from ostraka_server.admin import access, events, status
 from ostraka_server.admin.rpc import Rpc
 from ostraka_server.cluster.etcd import SET_ALARM
 from ostraka_server.gateway.routing import SYSTEM_GROUP
@@ -92,6 +92,7 @@ _ROWS: Final = (
     _row("Cluster/Members", _USERS, status.members),
     _row("Cluster/Shards", _USERS, status.shards),
     _row("Cluster/Nodes", _MONITORS, status.nodes),
+    _row("Cluster/Events", _MONITORS, events.list_events),
     _row("Cluster/EtcdStatus", _USERS, status.etcd_status),
     _row(
         "Cluster/TransferLeader",

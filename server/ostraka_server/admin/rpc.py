@@ -18,6 +18,7 @@ from ostraka_server.cluster.backups import Backups
 from ostraka_server.cluster.control_plane import ControlPlane
 from ostraka_server.cluster.etcd import EtcdPin
 from ostraka_server.consistency.checker import Checker
+from ostraka_server.events.recorder import Recorder
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.peers.founding import Founding
 from ostraka_server.recovery.recovery import Recovery
@@ -36,6 +37,7 @@ class Running:
     checker: Checker
     editor: PolicyEditor
     etcd: EtcdPin
+    events: Recorder
 
 
 @dataclass(frozen=True, slots=True)

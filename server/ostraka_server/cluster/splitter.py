@@ -69,6 +69,8 @@ class Splitter:
         self._clock = clock
         self._etcd_prefix = etcd_prefix
         self._rejection = rejection
+        self.listeners: list[Callable[[int, str, float], object]] = []
+        """Called after each automatic split with the parent shard, the reason, and the duration of the split."""
         self._logged: dict[int, str] = {}
         """The reason why each group's last automatic split failed, so that it is logged only once."""
         self._splitting: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
@@ -126,8 +128,14 @@ class Splitter:
         is_busy = 0 < limits.above_operations < load.writes_per_s + load.reads_per_s
         if (wanted or is_large or is_busy) and hosted.group.machine.level >= Level.SHARDS:
             at = wanted[len(wanted) // 2] if wanted else None
-            result = await as_reply(self.split(number, at, self._clock.now() + CHECK_INTERVAL_S))
+            began = self._clock.now()
+            result = await as_reply(self.split(number, at, began + CHECK_INTERVAL_S))
             if not isinstance(result, Reply):
+                limit = f"it exceeds split.above_{'bytes' if is_large else 'operations'}"
+                for listener in self.listeners:
+                    listener(
+                        number, "it contains a configured boundary" if wanted else limit, self._clock.now() - began
+                    )
                 return True
             if self._logged.get(number) != (why := result.error.message):
                 self._logged[number] = why

@@ -75,13 +75,16 @@ class MachinePorts:
         )
         self._certificates = certificates
         if certificates is not None:
+            node.status.certificate_expiry = certificates.expiry
             monitor.checks.append(partial(of_certificate, config.node, certificates, node.surroundings.wall))
             metric_definitions.show_certificates(self._metrics, certificates)
         self._overview = Overview(node.status, node.rpcs, clock)
         problems = partial(node_problems, node.gateway, node.status.problems)
         handlers: dict[str, Handler | Restricted] = {**pages(self._metrics.exposition, problems)}
         if config.status_page:
-            handlers |= status_page(self._overview.document, node.guard, lambda: node.status.header.cluster != 0)
+            handlers |= status_page(
+                self._overview.document, node.guard, lambda: node.status.header.cluster != 0, lambda: node.events
+            )
         self._http = PageServer(handlers, clock)
         self._aging: StreamAging | None = None
         self._etcd: EtcdPorts | None = None

@@ -34,6 +34,7 @@ from ostraka_server.consistency.checker import Checker
 from ostraka_server.coordination.merges import MERGES
 from ostraka_server.coordination.scatter import ScatterGather
 from ostraka_server.coordination.txn.coordinator import Coordinator
+from ostraka_server.events.recorder import Recorder
 from ostraka_server.gateway.gateway import Backend, Gateway
 from ostraka_server.gateway.local import LocalReplicas
 from ostraka_server.gateway.routing import SYSTEM_GROUP
@@ -153,6 +154,11 @@ class Node:
     def etcd_prefix(self) -> bytes | None:
         """The key prefix of etcd's API, which may be empty, or None until the API is enabled."""
         return self.etcd_setting.get()
+
+    @property
+    def events(self) -> Recorder | None:
+        """The node's part of the event log, while its replicas are running."""
+        return None if self._running is None else self._running.events
 
     def _guard(self) -> Guard:
         return Guard(
@@ -315,6 +321,18 @@ class Node:
             clock=self.surroundings.clock,
         )
 
+    def _recorder_for(self, serving: Serving) -> Recorder:
+        return Recorder(
+            self.status,
+            serving,
+            peers=self.peers,
+            links=self.links,
+            board=self.board,
+            storage=self.surroundings.storage,
+            clock=self.surroundings.clock,
+            wall=self.clocks,
+        )
+
     def stop(self) -> None:
         """Begin a graceful shutdown. `run` returns when it is complete."""
         self._stop.set()
@@ -389,6 +407,7 @@ class Node:
             checker=self._checker_for(serving),
             editor=self._editor_for(serving),
             etcd=self._etcd_pin_for(serving),
+            events=self._recorder_for(serving),
         )
         runs = (
             replicas.run,
@@ -402,12 +421,14 @@ class Node:
             self.access.run,
             running.editor.run,
             running.etcd.run,
+            running.events.run,
             RestoreFinisher(replicas.groups, self.gateway, clock).run,
         )
         tasks: list[asyncio.Task[object]] = [asyncio.create_task(run()) for run in (*runs, *serving.control.tasks)]
         try:
             await self._until_stopped(asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED))
             if not any(task.done() for task in tasks) and self._failure is None:
+                running.events.record_stop()
                 ports.retire()
                 tasks += asyncio.create_task(self._retire(replicas, ports)), asyncio.create_task(self._failed.wait())
                 await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -416,9 +437,11 @@ class Node:
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
-        for task in tasks:
-            if not task.cancelled() and (error := task.exception()) is not None:
-                raise error
+        errors = [error for task in tasks if not task.cancelled() and (error := task.exception()) is not None]
+        running.events.record_stop(errors[0] if errors else self._failure)
+        await running.events.close()
+        if errors:
+            raise errors[0]
 
     async def _retire(self, replicas: Replicas, ports: Ports) -> None:
         """Finish the requests in flight. A removed node then lingers, so that its clients can find the other nodes."""

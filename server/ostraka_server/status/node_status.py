@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable, Mapping
 from importlib.metadata import version
 from math import inf
 
+from ostraka._health.reports import groups_named
 from ostraka.clock import Clock
 from ostraka.v1 import cluster_pb2 as pb
 from ostraka.v1.common_pb2 import ResponseHeader
@@ -67,6 +68,8 @@ class NodeStatus:
         self.serving = serving
         self.roster = roster
         self.monitor = ProblemMonitor(config.node, clock)
+        self.certificate_expiry: Callable[[], float] = float
+        """Returns the Unix time at which the node's certificate expires. The default always returns 0."""
         self._access = access
         self._config = config
         self._peers = peers
@@ -151,6 +154,20 @@ class NodeStatus:
             return False
         linked = sum(peer.is_linked for peer in self._links.report().peers)
         return bool(self._links.relays(None)) or 2 * (1 + linked) <= len(self.roster.directory.occupants)
+
+    def conditions(self) -> list[pb.Problem]:
+        """Return what the event log tracks: the recent problems, and the lasting reasons why the node cannot serve."""
+        found = list(self.monitor.latest)
+        if self._is_cut_off() and self._links.report().has_joined:
+            message = f"{self.name} is cut off from nodes that it needs: {'; '.join(self._links.problems())}."
+            found.append(pb.Problem(kind="cut_off", message=message))
+        if self._access.rejection is not None:
+            message = f"{self.name} rejects clients, because its access policy may be outdated."
+            found.append(pb.Problem(kind="access_policy_stale", message=message))
+        if outvoted := [number for number, group in self.groups.items() if group.is_outvoted]:
+            message = f"The data of {groups_named(outvoted)} on {self.name} has diverged from the majority."
+            found.append(pb.Problem(kind="replica_diverged", message=message))
+        return found
 
     def votes_in(self, group: int) -> bool:
         """Return whether this node votes in the latest epoch of a group that it knows."""
@@ -276,6 +293,7 @@ class NodeStatus:
             feature_level=HIGHEST,
             samples=self._samples if with_samples else (),
             problems=self.monitor.current(),
+            certificate_expires_ms=max(0, int(1000 * self.certificate_expiry())),
             trusts_any_name=self._config.tls.cert is not None and not self._config.tls.node_names,
         )
         if (serving := self.serving()) is not None:
@@ -315,6 +333,7 @@ def _replica_status(serving: Serving, group: Group, votes: bool) -> pb.ReplicaSt
         feature_level=machine.level,
         upgrade_waits_for=serving.control.upgrade.waits_for(group),
         keys=hosted.flusher.store.rows,
+        recounting=not group.lost and (group.applier.borrows_store or hosted.reclaimer.has_foreign_keys),
         bytes=hosted.store_bytes,
         writes_per_s=round(hosted.load.writes_per_s),
         reads_per_s=round(hosted.load.reads_per_s),

@@ -16,6 +16,7 @@ from typing import Any, Final
 from ostraka._health import reports
 from ostraka._health.verdict import Health, Survey, Verdict
 from ostraka._shared.background import Background
+from ostraka._shared.releases import release_of_node
 from ostraka.clock import Clock
 from ostraka.errors import ConnectionLost
 from ostraka.transport import STATUS, Transport, TransportError
@@ -30,6 +31,8 @@ from ostraka.v1.cluster_pb2 import (
     StatusRequest,
     StatusResponse,
 )
+from ostraka_server.cluster.backups import last_backup_s
+from ostraka_server.gateway.routing import SYSTEM_GROUP
 from ostraka_server.status.locks import contended_locks, most_contended
 from ostraka_server.status.node_status import NodeStatus
 from ostraka_server.status.shard_map import describe_move, describe_placement
@@ -83,6 +86,7 @@ class Overview:
             "moves": [describe_move(move) for move in report.moves],
             "placement": describe_placement(report, statuses),
             "shards": shards,
+            "last_backup_ms": self._last_backup_ms(),
             "locks": self._locks(statuses.values(), numbers),
             "transactions": _transactions(statuses.values(), numbers),
         }
@@ -90,6 +94,12 @@ class Overview:
     async def close(self) -> None:
         """Cancel the polls that are in flight."""
         await self._background.cancel()
+
+    def _last_backup_ms(self) -> int | None:
+        """Return the Unix time of the last backup, 0 if there was none, or None if it is unknown."""
+        system = self._status.groups.get(SYSTEM_GROUP)
+        unix_s = None if system is None else last_backup_s(system)
+        return None if unix_s is None else round(1000 * unix_s)
 
     async def _poll_others(self) -> Statuses:
         others = [member for member in self._status.members if member.node != self._status.name and member.reachable]
@@ -141,7 +151,8 @@ class Overview:
                 "end": printable(shard.end),
                 "leader": leader,
                 "voters": list(shard.replica_nodes),
-                "keys": None if leading is None else leading.keys,
+                "keys": None if leading is None or leading.recounting else leading.keys,
+                "recounting": leading is not None and leading.recounting,
                 "bytes": None if leading is None else leading.bytes,
                 "writes_per_s": None if leading is None else leading.writes_per_s,
                 "reads_per_s": sum(replica.reads_per_s for replica in replicas.values()),
@@ -189,7 +200,8 @@ def _node(status: StatusResponse) -> dict[str, object]:
     shards = [replica for replica in status.replicas if replica.shard and replica.role != "learner"]
     return {
         "state": "serving" if status.ready else "starting",
-        "version": status.version,
+        "version": release_of_node(status.version, status.feature_level),
+        "certificate_expires_ms": status.certificate_expires_ms or None,
         "uptime_s": status.uptime_ms // 1000,
         "shards": len(shards),
         "leads": sum(replica.role == "leader" for replica in shards),

@@ -55,11 +55,17 @@ class Kind(StrEnum):
         return Problem(kind=self, warning=self not in (Kind.DISK_FULL, Kind.DISK_HUNG), message=message)
 
 
+OF_THE_CLUSTER = frozenset({Kind.MAJORITY_IN_ONE_ZONE, Kind.QUOTA_EXCEEDED})
+"""The kinds that every node reports alike. The event log records them once, not for each node."""
+
+
 class ProblemMonitor:
     """Runs the checks of one node, and logs when a kind of problem begins or ends."""
 
     def __init__(self, node: str, clock: Clock) -> None:
         self.checks: list[Check] = []
+        self.latest: list[Problem] = []
+        """The problems that `run` has last found."""
         self._node = node
         self._clock = clock
         self._logged: set[str] = set()
@@ -72,7 +78,7 @@ class ProblemMonitor:
     async def run(self) -> None:
         """Log the changes until cancelled."""
         while True:
-            problems = self.current()
+            problems = self.latest = self.current()
             for each in problems:
                 is_limit = each.kind in (Kind.LIMIT_REACHED, Kind.QUOTA_EXCEEDED)
                 if each.kind not in self._logged or (is_limit and each.message not in self._messages):

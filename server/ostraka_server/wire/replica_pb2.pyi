@@ -8,6 +8,7 @@ from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from ostraka_server.wire import events_pb2 as _events_pb2
 from ostraka_server.wire import membership_pb2 as _membership_pb2
 from ostraka_server.wire import quota_pb2 as _quota_pb2
 import builtins as _builtins
@@ -1012,6 +1013,7 @@ class Report(_message.Message):
     SENT_UNIX_MS_FIELD_NUMBER: _builtins.int
     CLOCK_LEADS_FIELD_NUMBER: _builtins.int
     USAGE_FIELD_NUMBER: _builtins.int
+    OBSERVATIONS_FIELD_NUMBER: _builtins.int
     incarnation: _builtins.int
     """Identifies the sender's process."""
     has_joined: _builtins.bool
@@ -1046,6 +1048,10 @@ class Report(_message.Message):
     def usage(self) -> _containers.RepeatedCompositeFieldContainer[_quota_pb2.ShardUsage]:
         """The meters of the shards that the sender leads, and of those without a leader. It is empty without quotas."""
 
+    @_builtins.property
+    def observations(self) -> _containers.RepeatedCompositeFieldContainer[_events_pb2.Observation]:
+        """The sender's oldest events that the log does not have yet. Only the leader of the system group uses them."""
+
     def __init__(
         self,
         *,
@@ -1060,10 +1066,11 @@ class Report(_message.Message):
         sent_unix_ms: _builtins.int = ...,
         clock_leads: _abc.Iterable[Global___ClockLead] | None = ...,
         usage: _abc.Iterable[_quota_pb2.ShardUsage] | None = ...,
+        observations: _abc.Iterable[_events_pb2.Observation] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "notices", b"notices"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "checks", b"checks", "clock_leads", b"clock_leads", "digest_requests", b"digest_requests", "digests", b"digests", "has_joined", b"has_joined", "incarnation", b"incarnation", "notices", b"notices", "peers", b"peers", "sent_unix_ms", b"sent_unix_ms", "usage", b"usage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "checks", b"checks", "clock_leads", b"clock_leads", "digest_requests", b"digest_requests", "digests", b"digests", "has_joined", b"has_joined", "incarnation", b"incarnation", "notices", b"notices", "observations", b"observations", "peers", b"peers", "sent_unix_ms", b"sent_unix_ms", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

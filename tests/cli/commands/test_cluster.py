@@ -135,6 +135,7 @@ def test_shards(cluster: Runner, client: FakeClient) -> None:
         "bytes": 3 << 20,
         "writes_per_s": 50,
         "reads_per_s": 25,
+        "recounting": False,
         "move": None,
     }
 

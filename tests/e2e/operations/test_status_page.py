@@ -65,6 +65,7 @@ def test_the_page_shows_the_cluster_and_detects_a_dead_node(tmp_path: Path) -> N
                     await until_shown(page, "replicas available: shard 1 and the system group.")
                     cluster["n3"].start()
                     await until_shown(page, "Healthy: 3 of 3 nodes are serving")
+                    await until_shown(page, "n3 started with version")
                     cluster["n1"].kill()
                     await until_shown(page, "This node is not responding.")
                     await until_shown(page, "Outdated: the data below was reported by n1")
@@ -156,6 +157,8 @@ DOCUMENT = {
     "pending": [{"node": "n5", "address": "ostraka-4.ostraka.ostraka.svc:7501", "zone": "", "problem": ""}],
     "moves": [MOVE, MOVE | {"shard": 0, "waits_for": "node n4 is unreachable"}],
     "placement": PLACEMENT,
+    "last_backup_ms": 0,
+    "events": [{"id": 1, "time_ms": 10**12, "kind": "node_down", "severity": "error", "message": "m" * 99, "user": ""}],
     "shards": [SHARD | {"writes_per_s": 10, "reads_per_s": 54_321, "behind": {"n2": 12_345, "n3": None}}],
     "locks": {"held": 1, "waiting": 0, "list": [{"name": "n" * 99, "holder": "h" * 99, "held_ms": 5, "waiting": 0}]},
     "transactions": {"count": 1, "list": [{"id": "f" * 32, "shard": 1, "key": "k", "state": "staged", "age_ms": 5}]},
@@ -227,6 +230,26 @@ def test_the_locks_of_a_node_that_is_not_ready_are_marked(scripted: Chrome) -> N
     scripted.execute_script("refresh()")
     respond(scripted, nodes=[NODE | {"state": "starting"}], problems=["n1 is not ready."])
     assert "may be outdated" in scripted.find_element(By.ID, "locks-count").text
+
+
+def test_totals_omit_a_shard_that_is_recounting_and_say_so(scripted):
+    shard = SHARD | {"writes_per_s": 0, "reads_per_s": 0, "behind": {}}
+    scripted.execute_script("refresh()")
+    respond(scripted, shards=[shard, shard | {"shard": 2, "keys": None, "recounting": True}])
+    totals = scripted.find_element(By.ID, "totals").text
+    assert "\u2265 12,345,678\nomits 1 shard" in totals and "Last backup\nnever" in totals
+    assert "counting" in scripted.find_element(By.ID, "shards").text
+
+
+def test_a_shard_without_a_leader_stands_out_in_outdated_data(scripted):
+    groups = [GROUP | {"shard": 1}, GROUP | {"shard": 2, "state": "unavailable", "leader": ""}]
+    scripted.execute_script("refresh()")
+    respond(scripted, placement=PLACEMENT | {"groups": groups})
+    scripted.execute_script("clocks.wall += 7000; tick()")
+    assert not is_current(scripted)
+    assert scripted.find_element(By.TAG_NAME, "main").value_of_css_property("filter") == "none"
+    marks = [scripted.find_element(By.CSS_SELECTOR, f"#map i.{name}") for name in ("leader", "unavailable")]
+    assert len({each.value_of_css_property("background-image") for each in marks}) == 2
 
 
 def test_a_warning_is_shown_next_to_a_healthy_verdict(scripted):

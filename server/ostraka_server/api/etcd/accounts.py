@@ -14,10 +14,9 @@ from ostraka._shared.waiting import until
 from ostraka.errors import Status
 from ostraka.v1.access_pb2 import ACCESS_ON, Password
 from ostraka.v1.exchange_pb2 import Reply
-from ostraka_server.access.etcd_accounts import ALL_KEYS, CHANGE_ACCOUNTS, AccountError, etcd_role, etcd_user
+from ostraka_server.access.etcd_accounts import ALL_KEYS, CHANGE_ACCOUNTS, AccountError, etcd_role, etcd_user, summary
 from ostraka_server.access.guard import ClientCaller, Guard, client_caller
 from ostraka_server.access.policy import ETCD_ROOT
-from ostraka_server.access.text import show
 from ostraka_server.admin.dispatcher import Dispatcher
 from ostraka_server.api.etcd.errors import EtcdError, Known, from_reply, needs_admin
 from ostraka_server.api.etcd.keyspace import Keyspace, Rpc
@@ -155,7 +154,7 @@ class AccountService:
         """Make a change, and wait until it is enforced, also by this node. It is not idempotent."""
         keyspace, source, caller = self._keyspace, self._guard.source, _caller()
         change.prefix, deadline = keyspace.prefix, keyspace.deadline(rpc)
-        self._guard.audit.admin(caller.name, caller.peer, "ChangePolicy", _summary(change))
+        self._guard.audit.admin(caller.name, caller.peer, "ChangePolicy", summary(change))
         result = await keyspace.retry(partial(self._send, change), rpc, idempotent=False)
         if result.problem:
             raise _known(result.problem)
@@ -198,11 +197,3 @@ def _require_root(method: str) -> None:
 def _permission(grant: EtcdGrant) -> etcd.Permission:
     kind = next(kind for kind, rights in _KINDS.items() if rights == (grant.reads, grant.writes))
     return etcd.Permission(permType=kind, key=grant.key, range_end=grant.range_end)
-
-
-def _summary(change: Change) -> str:
-    """Describe a change for the audit log, without its password."""
-    grant = change.grant
-    named = ("user", change.user), ("role", change.role), ("key", grant.key), ("range_end", grant.range_end)
-    words = ["etcd", Change.Action.Name(change.action).lower(), "read" * grant.reads + "write" * grant.writes]
-    return " ".join([*filter(None, words), *(f"{name} {show(value)}" for name, value in named if value)])

@@ -4,16 +4,21 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
+from heapq import nlargest
 from http import HTTPStatus
 from importlib.resources import files
 from typing import Final
 
 from ostraka.errors import Status
 from ostraka.transport import STATUS
-from ostraka_server.access.guard import Credentials, Guard
+from ostraka.v1.events_pb2 import ClusterEvent
+from ostraka_server.access.guard import ClientCaller, Credentials, Guard
 from ostraka_server.api.http.page_server import Handler, Restricted
 from ostraka_server.api.http.pages import json_page
 from ostraka_server.api.http.server import Page
+from ostraka_server.events.kinds import redact
+from ostraka_server.events.log import NoStore
+from ostraka_server.events.recorder import Recorder
 from ostraka_server.status.overview import mode_name, printable
 
 _FILES: Final = {
@@ -23,6 +28,9 @@ _FILES: Final = {
     "/status.js": ("status.js", "text/javascript; charset=utf-8"),
 }
 
+EVENTS_PER_KIND, EVENTS_MAX = 5, 50
+"""How many of the latest events the page shows. The first limit keeps frequent kinds from hiding the others."""
+
 _STATUSES: Final[Mapping[int, HTTPStatus]] = {
     Status.UNAUTHENTICATED: HTTPStatus.UNAUTHORIZED,
     Status.PERMISSION_DENIED: HTTPStatus.FORBIDDEN,
@@ -31,12 +39,15 @@ _STATUSES: Final[Mapping[int, HTTPStatus]] = {
 
 
 def status_page(
-    document: Callable[[], Awaitable[dict[str, object]]], guard: Guard, is_formed: Callable[[], bool]
+    document: Callable[[], Awaitable[dict[str, object]]],
+    guard: Guard,
+    is_formed: Callable[[], bool],
+    recorder: Callable[[], Recorder | None] = lambda: None,
 ) -> Mapping[str, Handler | Restricted]:
     """Return the handlers of the status page by path. `document` returns the content of /status.json.
 
     The static files are public, and the data requires the same permission as the Status RPC. `is_formed` returns
-    whether the node belongs to a cluster yet.
+    whether the node belongs to a cluster yet. `recorder` returns None until the node serves.
     """
 
     async def status_json(credentials: Credentials) -> Page:
@@ -49,7 +60,8 @@ def status_page(
             return json_page(status, {"error": rejection.error.message})
         mode = guard.source.policy.mode
         user = printable(caller.name.encode()) if mode else ""
-        return json_page(HTTPStatus.OK, await document() | {"access": {"mode": mode_name(mode), "user": user or None}})
+        access = {"mode": mode_name(mode), "user": user or None}
+        return json_page(HTTPStatus.OK, await document() | {"access": access, "events": _events(recorder(), caller)})
 
     static = files(__package__) / "static"
     pages: dict[str, Handler | Restricted] = {
@@ -57,3 +69,27 @@ def status_page(
     }
     pages["/status.json"] = Restricted(status_json)
     return pages
+
+
+def _events(recorder: Recorder | None, caller: ClientCaller) -> list[dict[str, object]]:
+    """Describe the latest events, newest first. During an outage, they include those that are not recorded yet."""
+    if recorder is None:
+        return []
+    try:
+        response = recorder.latest(EVENTS_PER_KIND)
+    except NoStore:
+        return []
+    events = nlargest(EVENTS_MAX, [*response.events, *response.unrecorded], key=lambda each: (each.time_ms, each.id))
+    if not caller.may_see_users:
+        redact(events)
+    return [
+        {
+            "id": each.id,
+            "time_ms": each.time_ms,
+            "kind": each.kind,
+            "severity": ClusterEvent.Severity.Name(min(each.severity, ClusterEvent.ERROR)).lower(),
+            "message": printable(each.message.encode()),
+            "user": printable(each.user.encode()),
+        }
+        for each in events
+    ]

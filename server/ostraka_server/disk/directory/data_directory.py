@@ -4,6 +4,7 @@ LOCK           locked while a process uses the directory
 identity.json  this node's identity and the initial members, as readable JSON; replaced atomically
 peers.json     a cache of the node directory and the other nodes' addresses
 checks.json    the findings and the schedule of the replica checks
+events.json    the events that the cluster's event log may not have yet
 access.json    the newest known version of the access policy, once there is one
 log/           the acceptor log
 group-N.db     the store of group N

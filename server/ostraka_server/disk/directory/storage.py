@@ -21,6 +21,7 @@ from ostraka_server.runner import Runner, ThreadRunner
 PEERS_FILE = "peers.json"
 CHECKS_FILE = "checks.json"
 ACCESS_FILE = "access.json"
+EVENTS_FILE = "events.json"
 
 
 class Record(Protocol):
@@ -80,6 +81,12 @@ class Storage(Protocol):
     def save_access(self, text: str) -> None:
         """Save the access version atomically. If that fails, the old text remains. This method blocks."""
 
+    def events(self) -> str:
+        """Load the events that await recording (see `events/outbox.py`), or return "". This method blocks."""
+
+    def save_events(self, text: str) -> None:
+        """Save those events atomically. If that fails, the old text remains. This method blocks."""
+
     def free_bytes(self) -> int:
         """Return the free disk space in bytes. This method blocks, and may raise OSError."""
 
@@ -126,6 +133,12 @@ class FileStorage:
 
     def save_access(self, text: str) -> None:
         self._save(ACCESS_FILE, text)
+
+    def events(self) -> str:
+        return self._load(EVENTS_FILE)
+
+    def save_events(self, text: str) -> None:
+        self._save(EVENTS_FILE, text)
 
     def _load(self, name: str) -> str:
         try:

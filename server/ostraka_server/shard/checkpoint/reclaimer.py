@@ -71,6 +71,8 @@ class Reclaimer:
         self._queue = queue
         self._reclaimed: tuple[Checkpoint, int, tuple[bytes, bytes], bool] | None = None
         """The store, compaction revision, key range and `_is_disk_full` for which `_reclaim` last found no work."""
+        self._cleared: tuple[Checkpoint, tuple[bytes, bytes]] | None = None
+        """The store and the key range for which `_reclaim` last found no keys of other shards."""
         self._is_swept = False
         """Whether `_sweep` has found no work since the last flush, each of which may leave garbage."""
         self._swept_range = b"", b""
@@ -108,6 +110,12 @@ class Reclaimer:
     def is_done(self) -> bool:
         """Whether all rows of other shards have been removed from the store."""
         return self._applier.machine.flushed_range in ((b"", b""), self._swept_range)
+
+    @property
+    def has_foreign_keys(self) -> bool:
+        """Whether the store's count of keys may include those of other shards."""
+        key_range = self._applier.machine.key_range.range
+        return key_range != (b"", b"") and self._cleared != (self._flusher.store, key_range)
 
     @property
     def is_postponed(self) -> bool:
@@ -196,6 +204,8 @@ class Reclaimer:
 
         def step(blocks: int) -> bool:
             foreign = bool(start or end) and store.delete_outside(start, end, blocks * BLOCK_ROWS)
+            if not foreign:
+                self._cleared = store, (start, end)
             return (revision > 0 and store.reclaim(revision, blocks)) or foreign
 
         self._is_swept = False

@@ -36,7 +36,7 @@ class Disk:
         self.record: Announcement | None = None
         """The record of cluster formation, or None in an empty directory."""
         self.seen_logs: dict[str, int] = {}
-        self.known_peers = self.checks = self.access = ""
+        self.known_peers = self.checks = self.access = self.events = ""
         self.free_bytes = PLENTY
         self.slowness: dict[str, float] = {}
         self.hung_until: dict[str, float] = {}
@@ -108,5 +108,6 @@ class Disk:
         other = Disk()
         other.log, other.record, other.seen_logs = self.log.copy(), self.record, dict(self.seen_logs)
         other.known_peers, other.checks, other.access = self.known_peers, self.checks, self.access
+        other.events = self.events
         other._images = deque([self.images], IMAGES_KEPT)
         return other

@@ -130,6 +130,13 @@ class ProcessStorage:
         if self.process.alive and self.disk.free_bytes > 0:
             self.disk.access = text
 
+    def events(self) -> str:
+        return self.disk.events
+
+    def save_events(self, text: str) -> None:
+        if self.process.alive and self.disk.free_bytes > 0:
+            self.disk.events = text
+
     def free_bytes(self) -> int:
         return self.disk.free_bytes
 

@@ -26,7 +26,7 @@ SHARD_COLUMNS = (
     *("SHARD", "FROM", "BEFORE", "LEADER", "ADDRESS"),
     *("KEYS", "SIZE", "WRITES/S", "READS/S", "REPLICAS", "MOVE"),
 )
-STATISTICS = ("keys", "bytes", "writes_per_s", "reads_per_s")
+STATISTICS = ("keys", "bytes", "writes_per_s", "reads_per_s", "recounting")
 
 
 @click.command()
@@ -72,7 +72,7 @@ def shards(session: Session) -> None:
     """List the shards with their ranges, leaders and load.
 
     Key counts and sizes come from the last checkpoint of the leader's store, which by default is up to 10 seconds old.
-    Sizes include history. For a while after a split, each of the two shards also counts the keys of the other. Rates
+    Sizes include history. After a split, KEYS shows "counting" until the keys are divided between the stores. Rates
     are averaged over a few seconds. With access control, these columns need the permission monitor.
 
     Unless every node stores every shard, REPLICAS lists the nodes of each shard. While replicas are moving, MOVE shows
@@ -115,7 +115,7 @@ def _shard_row(shard: Shard, statistics: dict[str, int], move: ShardMove | None)
         printable(shard.end) or "no end",
         shard.leader_node or "none",
         shard.leader_address,
-        statistics.get("keys", ""),
+        "counting" if statistics.get("recounting") else statistics.get("keys", ""),
         size,
         statistics.get("writes_per_s", ""),
         statistics.get("reads_per_s", ""),

@@ -23,6 +23,9 @@ function duration(ms) {
   return seconds < 172800 ? `${whole.format(seconds / 3600)} h` : `${whole.format(seconds / 86400)} days`;
 }
 
+// Formats a Unix time like "2030-01-31 23:59:59", in the browser's time zone.
+const dateTime = (ms) => new Date(ms - 60000 * new Date(ms).getTimezoneOffset()).toISOString().slice(0, 19).replace("T", " ");
+
 function size(bytes) {
   if (bytes === null) return "";
   if (bytes < 2 ** 20) return `${whole.format(bytes / 2 ** 10)} KiB`;
@@ -108,7 +111,7 @@ const FACTS = [
 ];
 
 function newNode() {
-  const facts = [...FACTS.map(([name]) => [name, "drawn"]), ["Replicas", ""], ["Data", ""], ["Uptime", ""], ["Address", ""]];
+  const facts = [...FACTS.map(([name]) => [name, "drawn"]), ["Replicas", ""], ["Data", ""], ["Uptime", ""], ["Version", ""], ["Certificate", ""], ["Address", ""]];
   const entries = facts.flatMap(([name, className]) => [make("dt", "", name), make("dd", className, make("span"))]);
   return make("li", "", make("h3", "", make("span"), make("span", "state")), make("dl", "", ...entries), make("p", "quiet"));
 }
@@ -125,6 +128,12 @@ function data(node) {
   return node.copying ? `copied ${progress(node.copying)}` : `${size(node.stored_bytes)}, ${size(node.free_bytes)} free`;
 }
 
+function certificate({ certificate_expires_ms: expiry }) {
+  if (!expiry) return "";
+  const day = dateTime(expiry).slice(0, 10);
+  return expiry > Date.now() ? `expires in ${duration(expiry - Date.now())} (${day})` : `expired on ${day}`;
+}
+
 function showNode(card, node) {
   card.dataset.state = node.state;
   const [name, state] = card.querySelector("h3").children;
@@ -137,8 +146,12 @@ function showNode(card, node) {
     entry.querySelector(".chart")?.remove();
     if (numbers.length > 1) entry.append(chart(numbers, what, format));
   });
-  const rest = [replicas(node), data(node), "uptime_s" in node ? duration(1000 * node.uptime_s) : "", node.address];
-  rest.forEach((text, index) => say(values[FACTS.length + index], text));
+  const rest = [replicas(node), data(node), "uptime_s" in node ? duration(1000 * node.uptime_s) : "", node.version ?? "", certificate(node), node.address];
+  rest.forEach((text, index) => {
+    const entry = values[FACTS.length + index];
+    say(entry, text);
+    entry.hidden = entry.previousElementSibling.hidden = !text;
+  });
   const span = node.samples.reduce((sum, each) => sum + each.length_ms, 0);
   say(card.querySelector("p"), node.samples.length > 1 ? `The charts cover the last ${duration(span)}.` : "");
 }
@@ -178,14 +191,51 @@ function showChanges({ nodes, pending, moves }) {
   byId("moves").closest("section").hidden = moves.length === 0;
 }
 
+// Returns the name, the value and a remark for each total. A sum is a lower bound if the count of a shard is missing.
+function totals({ nodes, shards, last_backup_ms: backup }) {
+  const sum = (items, of) => items.reduce((total, each) => total + (of(each) ?? 0), 0);
+  const ofShards = (field, format, remark) => {
+    const missing = shards.filter((shard) => shard[field] === null).length;
+    if (missing === shards.length) return ["unknown", ""];
+    return [`${missing ? "\u2265 " : ""}${format(sum(shards, (shard) => shard[field]))}`, missing ? `omits ${counted(missing, "shard")}` : remark];
+  };
+  const outOf = (items, test, remark) => [`${items.filter(test).length} of ${items.length}`, remark, !items.every(test)];
+  const lastBackup = backup ? [`${duration(Math.max(0, Date.now() - backup))} ago`, dateTime(backup)] : [backup === 0 ? "never" : "unknown", ""];
+  return [
+    ["Nodes", ...outOf(nodes, (node) => node.state === "serving", "serving")],
+    ["Shards", ...outOf(shards, (shard) => shard.leader, "with a leader")],
+    ["Keys", ...ofShards("keys", whole.format, "")],
+    ["Data", ...ofShards("bytes", size, "one copy, with history")],
+    ["Writes/s", ...ofShards("writes_per_s", whole.format, "")],
+    ["Reads/s", ...ofShards("reads_per_s", whole.format, "")],
+    ["Last backup", ...lastBackup],
+  ];
+}
+
+function showTotal(item, [name, value, remark, isBad]) {
+  [name, value, remark].forEach((text, index) => say(item.children[index], text));
+  item.className = isBad ? "bad" : "";
+}
+
+function showEvents({ events = [] }) {
+  const classes = { info: "planned", warning: "waiting", error: "bad" };
+  rows("events", events, (event) => `${event.id} ${event.time_ms} ${event.kind}`, (event) => [
+    [dateTime(event.time_ms), "time"], [event.severity, `severity ${classes[event.severity]}`],
+    [event.message + (event.user ? ` (user ${event.user})` : "") + (event.id ? "" : " (not recorded yet)"), "prose"],
+  ]);
+  byId("events").closest("section").hidden = events.length === 0;
+}
+
 function show(cluster) {
   say(byId("cluster"), cluster.cluster);
   list(byId("nodes"), cluster.nodes, (node) => node.node, newNode, showNode);
+  list(byId("totals"), totals(cluster), ([name]) => name, () => make("li", "", make("span"), make("strong"), make("small")), showTotal);
   showChanges(cluster);
+  showEvents(cluster);
   const number = (value) => [value === null ? "" : whole.format(value), "number"];
   rows("shards", cluster.shards, (shard) => shard.shard, (shard) => [
-    [String(shard.shard), ""], [shard.start || "(start of key space)", "name"], [shard.leader || "none", shard.leader ? "" : "bad"], number(shard.keys),
-    [size(shard.bytes), "number"], number(shard.writes_per_s), number(shard.reads_per_s), [shard.voters.join(", "), "name"], [behind(shard), "lag"],
+    [String(shard.shard), ""], [shard.start || "(start of key space)", "name"], [shard.leader || "none", shard.leader ? "" : "bad leaderless"],
+    shard.recounting ? ["counting", "number planned"] : number(shard.keys), [size(shard.bytes), "number"], number(shard.writes_per_s), number(shard.reads_per_s), [shard.voters.join(", "), "name"], [behind(shard), "lag"],
   ]);
   const { held, waiting, list: locks } = cluster.locks;
   const most = locks.length < held ? ` Showing the ${locks.length} with the most waiters.` : "";

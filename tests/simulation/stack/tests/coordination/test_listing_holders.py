@@ -19,7 +19,10 @@ def test_a_semaphore_lists_its_holders_and_waiters_in_order(is_split):
         waits = [await started(cluster, each.acquire()) for each in permits[:3]]
         if is_split:
             await client.split(sorted(await keys(client))[1])
-        waits += [await started(cluster, each.acquire()) for each in permits[3:]]
+        for each in permits[3:]:
+            waits.append(await started(cluster, each.acquire()))
+            while len(await observer.contenders()) < len(waits):  # The split may delay the request.
+                await cluster.sleep(0.1)
         assert (await observer.holders(), await observer.contenders()) == (list("ab"), list("abcde"))
         await permits[1].release()
         assert await observer.holders() == list("ac")

@@ -1,0 +1,184 @@
+"""The `events` command, which lists and follows the cluster's event log."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from fnmatch import fnmatchcase
+from typing import TYPE_CHECKING, Any, NoReturn
+
+import click
+
+from ostraka._client.base import core_of
+from ostraka._client.events import POLL_S, read_events
+from ostraka._shared.phrases import counted
+from ostraka.cli.formats.records import encode_json
+from ostraka.cli.output.console import escape_json, printable, warn
+from ostraka.cli.output.messages import as_json
+from ostraka.cli.output.printer import Table
+from ostraka.cli.output.stream import check_reader, write_now
+from ostraka.cli.parameters import moment
+from ostraka.cli.session import Session, pass_session
+from ostraka.errors import Retryable
+from ostraka.v1.events_pb2 import ClusterEvent, EventsResponse
+
+if TYPE_CHECKING:
+    from ostraka.aio import Client
+
+PER_KIND = 20
+SEVERITIES = [name.lower() for name in ClusterEvent.Severity.keys()]  # noqa: SIM118
+
+
+@dataclass(frozen=True)
+class Selection:
+    """The options of `ostraka events` that select events."""
+
+    since: datetime | None
+    until: datetime | None
+    kinds: Sequence[str]
+    node: str | None
+    shard: int | None
+    severity: str
+    after: int | None
+    limit: int | None
+    everything: bool
+
+    def matching(self, events: Iterable[ClusterEvent]) -> list[ClusterEvent]:
+        """Return the events that pass the filters."""
+        return [
+            each
+            for each in events
+            if (self.since is None or _time(each) >= self.since)
+            and (self.until is None or _time(each) <= self.until)
+            and (not self.kinds or any(fnmatchcase(each.kind, pattern) for pattern in self.kinds))
+            and (self.node is None or self.node in each.nodes)
+            and (self.shard is None or self.shard in each.shards)
+            and each.severity >= SEVERITIES.index(self.severity)
+        ]
+
+    def history(self, events: Iterable[ClusterEvent]) -> tuple[list[ClusterEvent], Counter[str]]:
+        """Return the events to list in the order of their times, and the number of omitted ones by kind."""
+        is_unlimited = self.everything or (self.after is not None and self.limit is None)
+        shown, seen, omitted = [], Counter[str](), Counter[str]()
+        for each in sorted(self.matching(events), key=lambda each: each.time_ms)[::-1]:
+            seen[each.kind] += 1
+            if is_unlimited or seen[each.kind] <= (PER_KIND if self.limit is None else self.limit):
+                shown.append(each)
+            else:
+                omitted[each.kind] += 1
+        return shown[::-1], omitted
+
+
+@click.command()
+@click.option("--since", type=moment, metavar="TIME", help="Show events from this time on, such as '8h ago'.")
+@click.option("--until", type=moment, metavar="TIME", help="Show events up to this time.")
+@click.option(
+    "--kind", "kinds", multiple=True, metavar="KIND", help="Show this kind, or a pattern such as 'node_*'. Repeatable."
+)
+@click.option("--node", metavar="NAME", help="Show the events that concern this node.")
+@click.option("--shard", type=click.IntRange(min=0), metavar="N", help="Show the events that concern this shard.")
+@click.option(
+    "--severity",
+    type=click.Choice(SEVERITIES, case_sensitive=False),
+    default="info",
+    help="Show events of at least this severity.",
+)
+@click.option(
+    "--after",
+    type=click.IntRange(0, 2**64 - 1),
+    metavar="ID",
+    help="Show all events with a greater ID.",
+)
+@click.option(
+    "--limit",
+    type=click.IntRange(min=0),
+    metavar="N",
+    help=f"Show only the last N events of each kind. [default: {PER_KIND}]",
+)
+@click.option("--all", "everything", is_flag=True, help="Show every event that the cluster has kept.")
+@click.option("--follow", "-f", is_flag=True, help="Keep running, and print new events as they are recorded.")
+@pass_session
+def events(session: Session, follow: bool, **options: Any) -> None:
+    """Show what has happened to the cluster.
+
+    The events include failures of nodes, leader changes, moves, splits, upgrades, backups, changes of access, and the
+    start and end of each problem. They are listed by time, in UTC. Any node can list them, even without a quorum.
+
+    With --follow, events are printed in the order of their IDs, and the command continues through outages. With --json,
+    each of them is then one line. Pass the last ID to --after in order to resume. See docs/events.md for the kinds.
+
+    \b
+    Examples:
+      ostraka events
+      ostraka events --since '8h ago' --severity warning
+      ostraka events --node n2 --kind 'node_*' --all
+      ostraka events --follow --limit 0 --json
+    """
+    selection = Selection(**options)
+    if selection.everything and selection.limit is not None:
+        raise click.UsageError("--all cannot be combined with --limit")
+    if follow and selection.until is not None:
+        raise click.UsageError("--follow cannot be combined with --until")
+    if follow:
+        session.run(lambda client: _follow(session, client, selection))
+    response = session.run(lambda client: read_events(core_of(client), selection.after or 0))
+    shown, omitted = selection.history([*response.events, *response.unrecorded])
+    table = Table(("ID", "TIME", "SEVERITY", "KIND", "EVENT"), map(_row, shown), breakable=("EVENT",))
+    session.print({"events": list(map(_document, shown)), "omitted": omitted.total(), "stale": response.stale}, [table])
+    if omitted:
+        kinds = ", ".join(f"{count:,} {printable(kind)}" for kind, count in omitted.most_common())
+        click.echo(f"{counted(omitted.total(), 'older event')} not shown ({kinds}): use --all", err=True)
+    if selection.kinds and not shown and response.events:
+        kinds = ", ".join(sorted({printable(each.kind) for each in response.events}))
+        click.echo(f"no event matches; the log has the kinds {kinds}", err=True)
+    _warn_if_stale(response)
+
+
+async def _follow(session: Session, client: Client, selection: Selection) -> NoReturn:
+    core, last_id, is_failing = core_of(client), selection.after or 0, False
+    response = await read_events(core, last_id)
+    _warn_if_stale(response)
+    shown = sorted(selection.history(response.events)[0], key=lambda each: each.id)
+    while True:
+        for each in shown:
+            line = escape_json(encode_json(_document(each))) if session.json else "  ".join(_row(each)).encode()
+            await write_now(line + b"\n")
+        last_id = response.events[-1].id if response.events else last_id
+        check_reader()
+        await core.clock.sleep(POLL_S)
+        try:
+            response, is_failing = await read_events(core, last_id), False
+        except Retryable as error:
+            if not is_failing:
+                warn(f"{error}; still trying")
+            response, is_failing = EventsResponse(), True
+        shown = selection.matching(response.events)
+
+
+def _warn_if_stale(response: EventsResponse) -> None:
+    if response.stale:
+        warn(
+            f"{printable(response.header.node)} has no contact with a leader of the system group, so recent events may "
+            "be missing. Events without an ID are its own observations, which are not recorded yet."
+        )
+
+
+def _time(event: ClusterEvent) -> datetime:
+    return datetime.fromtimestamp(event.time_ms / 1000, UTC)
+
+
+def _severity(event: ClusterEvent) -> str:
+    return SEVERITIES[min(event.severity, ClusterEvent.ERROR)]
+
+
+def _row(event: ClusterEvent) -> tuple[str, ...]:
+    text = f"{event.message} (user {event.user})" if event.user else event.message
+    time = f"{_time(event):%Y-%m-%dT%H:%M:%SZ}"
+    return str(event.id or "-"), time, _severity(event), printable(event.kind), printable(text)
+
+
+def _document(event: ClusterEvent) -> dict[str, object]:
+    time = _time(event).isoformat(timespec="milliseconds").replace("+00:00", "Z")
+    return as_json(event) | {"time": time, "severity": _severity(event)}

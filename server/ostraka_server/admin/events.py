@@ -1,0 +1,130 @@
+"""The handler that lists the event log, and the events that describe operators' requests."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from google.protobuf.message import Message
+
+from ostraka._health.reports import groups_named
+from ostraka._shared.phrases import duration
+from ostraka.v1 import cluster_pb2 as pb
+from ostraka.v1.access_pb2 import ChangePolicyRequest
+from ostraka.v1.backup_pb2 import RecordBackupRequest
+from ostraka.v1.events_pb2 import ClusterEvent, EventsRequest, EventsResponse
+from ostraka.v1.quota_pb2 import RemoveQuotaRequest, SetQuotaRequest
+from ostraka.v1.recovery_pb2 import RecoverRequest
+from ostraka.v1.restore_pb2 import RestoreSettingsRequest
+from ostraka_server.access import etcd_accounts
+from ostraka_server.access.guard import client_caller
+from ostraka_server.access.text import show
+from ostraka_server.admin import access
+from ostraka_server.admin.rpc import Rpc
+from ostraka_server.calls.conditions import Condition
+from ostraka_server.calls.errors import RequestFailed
+from ostraka_server.events.kinds import WARNING, Kind, redact
+from ostraka_server.events.log import NoStore
+from ostraka_server.levels import Level
+from ostraka_server.wire.policy_pb2 import ChangeAccountsRequest, ChangeAccountsResponse
+
+
+def list_events(rpc: Rpc[EventsRequest]) -> EventsResponse:
+    """Return a page of the events that this node has."""
+    rpc.check_member()
+    recorder, caller = rpc.running.events, client_caller()
+    try:
+        response = recorder.after(rpc.request.after)
+    except NoStore:
+        why = f"node {rpc.node.status.name} has not received the event log yet: use another node"
+        raise RequestFailed(Condition.LOADING.reply(why)) from None
+    if not recorder.is_enabled:
+        raise RequestFailed(rpc.control.upgrade.rejection("the event log", Level.EVENTS))
+    if caller is not None and not caller.may_see_users:
+        redact([*response.events, *response.unrecorded])
+    return response
+
+
+def describe(request: Message, response: Any) -> ClusterEvent | None:
+    """Return the event for a request, or None if it has changed nothing. Without a response, the outcome is unknown."""
+    is_rejected = isinstance(response, ChangeAccountsResponse) and response.problem
+    has_changed = getattr(response, "changed", True) and getattr(response, "removed", True)
+    if is_rejected or getattr(request, "dry_run", False) or not has_changed:
+        return None
+    if (event := _describe(request)) is not None and response is None:
+        event.severity = WARNING
+        event.message += " The request was interrupted, so it may not have been applied."
+    return event
+
+
+def identity(request: Message, response: Any) -> dict[str, str]:
+    """Return the state by which the log recognizes a repetition of a request whose response does not reveal that."""
+    match request:
+        case _ if response is None:
+            return {}
+        case RecoverRequest(confirm=plan):
+            return {"request/recovery": plan}
+        case RecordBackupRequest(unix_ms=unix_ms) if unix_ms:
+            return {"request/backup": str(unix_ms)}
+        case RestoreSettingsRequest(run=run):
+            return {"request/restore": str(run)}
+        case SetQuotaRequest(prefix=prefix, limit_bytes=limit_bytes):
+            return {"request/quota": f"{prefix.hex()} {limit_bytes}"}
+        case RemoveQuotaRequest(prefix=prefix):
+            return {"request/quota": f"{prefix.hex()} removed"}
+        case pb.FinishUpgradeRequest():
+            return {"request/upgrade": str(response.feature_level)}
+        case pb.EnableEtcdRequest():
+            return {"request/etcd": "enabled"}
+    return {}
+
+
+def _describe(request: Message) -> ClusterEvent | None:
+    match request:
+        case ChangePolicyRequest(changes=changes):
+            return Kind.ACCESS_CHANGED.event(f"Change of access: {access.summary(changes)}.")
+        case ChangeAccountsRequest():
+            return Kind.ACCESS_CHANGED.event(f"Change of access: {etcd_accounts.summary(request)}.")
+        case RecordBackupRequest():
+            return Kind.BACKUP_COMPLETED.event("A backup was completed.")
+        case pb.SplitRequest(key=key, shard=shard):
+            where = f"at the key {show(key)}" if key else f"shard {shard} in the middle"
+            return Kind.SPLIT_REQUESTED.event(f"Request to split {where}.", shards=[] if key else [shard])
+        case pb.TransferLeaderRequest(shard=shard, node=node):
+            message = f"Request to make {node} the leader of {groups_named([shard])}."
+            return Kind.TRANSFER_REQUESTED.event(message, nodes=[node], shards=[shard])
+    what, *nodes = _change(request)
+    shards = [request.shard] if isinstance(request, pb.MoveReplicaRequest) else []
+    return Kind.CHANGE_REQUESTED.event(f"Request to {what}.", nodes=nodes, shards=shards) if what else None
+
+
+def _change(request: Message) -> tuple[str, ...]:
+    """Return what a request does to the cluster, or "", followed by the nodes that it names."""
+    match request:
+        case pb.AddNodeRequest(node=node):
+            return f"add {node}", node
+        case pb.ReplaceNodeRequest(old_node=old, new_node=new):
+            return f"replace {old} with {new or f'a new {old}'}", old, new
+        case pb.RemoveNodesRequest(nodes=nodes, cancel=cancel):
+            return f"{'cancel the removal of' if cancel else 'remove'} {', '.join(nodes)}", *nodes
+        case pb.DrainNodeRequest(node=node, cancel=cancel, duration_ms=duration_ms):
+            period = f" for {duration(duration_ms // 1000)}" if duration_ms else ""
+            return f"end the drain of {node}" if cancel else f"drain {node}{period}", node
+        case pb.MoveReplicaRequest(shard=shard, from_node=source, to_node=target):
+            return f"move a replica of {groups_named([shard])} from {source} to {target}", source, target
+        case pb.ConfigurePlacementRequest():
+            factor = f"set the replication factor to {request.replication_factor}" * bool(request.replication_factor)
+            pause = f"{'pause' if request.paused else 'resume'} automatic placement" * request.HasField("paused")
+            return (" and ".join(filter(None, (factor, pause))),)
+        case pb.FinishUpgradeRequest(without=nodes):
+            return "finish the upgrade" + f" without {', '.join(nodes)}" * bool(nodes), *nodes
+        case pb.EnableEtcdRequest(prefix=prefix):
+            return (f"enable etcd's API on the prefix {show(prefix)}",)
+        case SetQuotaRequest(prefix=prefix, limit_bytes=limit_bytes):
+            return (f"set the quota of the prefix {show(prefix)} to {limit_bytes:,} bytes",)
+        case RemoveQuotaRequest(prefix=prefix):
+            return (f"remove the quota of the prefix {show(prefix)}",)
+        case RestoreSettingsRequest():
+            return ("restore a backup",)
+        case RecoverRequest(lost=nodes, confirm=plan) if plan:
+            return f"recover from the permanent loss of {', '.join(nodes)}", *nodes
+    return ("",)

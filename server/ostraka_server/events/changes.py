@@ -1,0 +1,269 @@
+"""Derives events from the differences between a view of the cluster and the states in the log, without I/O.
+
+The subjects and their values are:
+
+- `member/NODE`: "active", "drained" or "leaving".
+- `down/NODE`: "down" or "dead".
+- `voters/GROUP`: the group's epoch, followed by its voters.
+- `leader/GROUP`: the node that leads the group, or "none".
+- `level`: the lowest feature level of all groups.
+- `log`: set by the first observation.
+- `request/WHAT`: identifies the last request of some kind (`admin/events.py`).
+- `process/NODE` and `problem/NODE/KIND`: set by that node (`recorder.py`), and cleared here when it is removed.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from typing import Final, NamedTuple
+
+from ostraka._health.reports import groups_named
+from ostraka._shared.phrases import counted, duration
+from ostraka._shared.releases import release_of_level
+from ostraka.v1.cluster_pb2 import ShardMove
+from ostraka.v1.events_pb2 import ClusterEvent
+from ostraka_server.access.text import show
+from ostraka_server.events.kinds import ERROR, INFO, WARNING, Kind
+from ostraka_server.membership.directory import NodeId, NodeRecord, State
+from ostraka_server.membership.notices import EXPIRY_S
+from ostraka_server.placement.view import View
+from ostraka_server.wire.events_pb2 import SubjectState
+
+NONE: Final = "none"
+STOPPED: Final = "stopped"
+
+_MOVE_REASONS: Final[Mapping[int, str]] = {
+    ShardMove.REPAIR: "to restore the replication factor",
+    ShardMove.DECOMMISSION: "because a node is leaving",
+    ShardMove.SURPLUS: "because there were too many replicas",
+    ShardMove.REQUESTED: "on request",
+    ShardMove.ZONES: "to spread the replicas over the zones",
+    ShardMove.SPACE: "because a node was running out of disk space",
+    ShardMove.BALANCE: "to balance the nodes",
+}
+
+
+class Change(NamedTuple):
+    """An event without a time, and the new states of its subjects. An event without a kind is not shown."""
+
+    event: ClusterEvent
+    states: Mapping[str, str]
+    delay_s: float = 0.0
+    """How long it takes until such a change can be noticed."""
+
+
+def tag(node: NodeId) -> str:
+    """Return the short form of a node's ID in subjects and values."""
+    return f"{node & 0xFFFF_FFFF:08x}"
+
+
+def lasted(state: SubjectState, until_ms: int) -> str:
+    """Format the duration of a state."""
+    return duration(max(1, round((until_ms - state.since_ms) / 1000)))
+
+
+def sentence(text: str) -> str:
+    """Capitalize a text that does not begin with a name."""
+    return text[:1].upper() + text[1:]
+
+
+@dataclass(frozen=True)
+class Comparison:
+    """Compares one view of the cluster with the states that the log has."""
+
+    view: View
+    known: Mapping[str, SubjectState]
+    observer: str
+    is_connected: Callable[[str], bool]
+    relayed: Collection[NodeId]
+    """The running nodes that the observer reaches only through others. The view lacks their replicas."""
+    move_reasons: Mapping[tuple[int, int], int]
+    """Why each group was asked to end an epoch, by group and epoch."""
+
+    def states(self) -> dict[str, str]:
+        """Return the current value of each subject that the view can judge."""
+        view, states = self.view, {}
+        for node in view.directory.nodes:
+            role = "leaving" if node.state is State.LEAVING else "drained" if node.is_drained else "active"
+            if node.state is not State.REMOVED or f"member/{tag(node.id)}" in self.known:
+                states[f"member/{tag(node.id)}"] = "" if node.state is State.REMOVED else role
+        for node in view.directory.occupants.values():
+            subject = f"down/{tag(node.id)}"
+            if node.id in view.live or node.id in self.relayed:
+                states[subject] = ""
+            elif node.id not in view.starting:
+                is_dead = self._was(subject) == "dead" or (self._was(subject) and node.id in view.dead)
+                states[subject] = "dead" if is_dead else "down"
+        for number, group in view.groups.items():
+            if group.epoch > int(self._was(f"voters/{number}").partition(" ")[0] or -1):
+                states[f"voters/{number}"] = " ".join([str(group.epoch), *sorted(map(tag, group.voters))])
+        for number in (*view.groups, *view.unreported):
+            if number in view.groups and (leader := view.groups[number].leader) is not None:
+                states[f"leader/{number}"] = tag(leader)
+            elif not self.relayed:
+                states[f"leader/{number}"] = NONE
+        if view.is_complete and view.feature_level > int(self._was("level") or 0):
+            states["level"] = str(view.feature_level)
+        return states
+
+    def changes(self, changed: Mapping[str, str], time_of: Callable[[Iterable[str]], int]) -> Iterator[Change]:
+        """Describe the subjects that have new values, causes first. `time_of` returns when some of them changed."""
+        by_type: defaultdict[str, dict[str, str]] = defaultdict(dict)
+        for subject, value in changed.items():
+            type_, _, name = subject.partition("/")
+            by_type[type_][name] = value
+        if "log" not in self.known:
+            if by_type["member"]:
+                yield self._beginning()
+            return
+        for node in self.view.directory.nodes:
+            if (role := by_type["member"].get(tag(node.id))) is not None:
+                yield from self._membership(node, role)
+            if (contact := by_type["down"].get(tag(node.id))) is not None:
+                yield self._contact(node, contact, time_of([f"down/{tag(node.id)}"]))
+        yield from self._voters({int(name): value for name, value in by_type["voters"].items()})
+        yield from self._leaders({int(name): value for name, value in by_type["leader"].items()}, time_of)
+        if level := changed.get("level"):
+            message = f"The upgrade to {release_of_level(int(level))} is finished."
+            yield Change(Kind.CLUSTER_UPGRADED.event(message), {"level": level})
+
+    def _was(self, subject: str) -> str:
+        return self.known[subject].value if subject in self.known else ""
+
+    def _record(self, tagged: str) -> NodeRecord | None:
+        return next((node for node in self.view.directory.nodes if tag(node.id) == tagged), None)
+
+    def _names(self, tags: Iterable[str]) -> list[str]:
+        """A recovery may have lost the admission of a node, which then has no name."""
+        return sorted(node.name if (node := self._record(each)) else each for each in tags)
+
+    def _beginning(self) -> Change:
+        view = self.view
+        states = {f"voters/{number}": "-1" for number in view.unreported}
+        states |= {name: value for name, value in self.states().items() if name.startswith(("member/", "voters/"))}
+        shards = counted(len(view.shards) + len(view.unreported), "shard")
+        message = f"The event log begins. The cluster has {counted(len(view.directory.admitted), 'node')} and {shards}."
+        return Change(Kind.LOG_STARTED.event(message), states | {"log": "started", "level": str(view.feature_level)})
+
+    def _membership(self, node: NodeRecord, role: str) -> Iterator[Change]:
+        name, subject = node.name, f"member/{tag(node.id)}"
+        before, states, nodes = self._was(subject), {subject: role}, [node.name]
+        if node.successor in self.view.nodes:
+            nodes.append(self.view.nodes[node.successor].name)
+        replaced = f", and {'a new ' * (nodes[1] == name)}{nodes[1]} takes its place" if nodes[1:] else ""
+        if not role:
+            for each in self.known:
+                if each.startswith(f"problem/{tag(node.id)}/"):
+                    message = f"The problem {each.rpartition('/')[2]} of {name} has ended with the node's removal."
+                    yield Change(Kind.PROBLEM_ENDED.event(message, nodes=[name]), {each: ""})
+            states |= {f"{type_}/{tag(node.id)}": "" for type_ in ("down", "process")}
+            event = Kind.NODE_REMOVED.event(f"{name} was removed from the cluster{replaced}.", nodes=nodes)
+        elif not before:
+            event = Kind.NODE_JOINED.event(f"{name} joined the cluster at {node.contact.client_address}.", nodes=nodes)
+        else:
+            phrases = {"leaving": f"is leaving the cluster{replaced}", "drained": "is drained"}
+            event = Kind.NODE_CHANGED.event(f"{name} {phrases.get(role, f'is no longer {before}')}.", nodes=nodes)
+        yield Change(event, states)
+
+    def _contact(self, node: NodeRecord, value: str, time_ms: int) -> Change:
+        name, subject, delay_s = node.name, f"down/{tag(node.id)}", 0.0
+        if not value:
+            since = "it was declared dead" if self._was(subject) == "dead" else "it went down"
+            message = f"{name} is up again, {lasted(self.known[subject], time_ms)} after {since}."
+            event = Kind.NODE_UP.event(message)
+        elif value == "dead":
+            message = f"{name} has been down for placement.dead_after_ms, so its replicas are due to be rebuilt."
+            event = Kind.NODE_DEAD.event(message, ERROR)
+        elif self._has_stopped(node):
+            event = Kind.NODE_DOWN.event(f"{name} is down, because it has stopped.", WARNING)
+        elif self.is_connected(name):
+            why = "it is frozen, its disk hangs, or the network drops its messages"
+            event = Kind.NODE_DOWN.event(f"{name} is down: {self.observer} receives nothing from it, so {why}.", ERROR)
+            delay_s = EXPIRY_S
+        else:
+            event = Kind.NODE_DOWN.event(f"{name} is down: {self.observer} has no connection to it.", ERROR)
+        event.nodes.append(name)
+        return Change(event, {subject: value}, delay_s)
+
+    def _has_stopped(self, node: NodeRecord) -> bool:
+        return self._was(f"process/{tag(node.id)}") == STOPPED
+
+    def _voters(self, changed: Mapping[int, str]) -> Iterator[Change]:
+        parents = {child.group: group.number for group in self.view.shards for child in group.newest.children}
+        moves: defaultdict[tuple[frozenset[str], frozenset[str], str], list[int]] = defaultdict(list)
+        for number, value in changed.items():
+            epoch, *tags = self._was(f"voters/{number}").split(" ")
+            before, after = frozenset(tags), frozenset(value.split(" ")[1:])
+            if not epoch:
+                parent = [parents[number]] if number in parents else []
+                origin, key = groups_named(parent) or "another shard", show(self.view.groups[number].newest.start)
+                message = f"Shard {number} was split from {origin} at the key {key}."
+                yield Change(Kind.SHARD_SPLIT.event(message, shards=[number, *parent]), {f"voters/{number}": value})
+            elif not before or before == after:
+                yield Change(ClusterEvent(), {f"voters/{number}": value})
+            else:
+                reason = _MOVE_REASONS.get(self.move_reasons.get((number, int(epoch)), 0), "")
+                moves[before - after, after - before, reason].append(number)
+        for (left, joined, reason), numbers in moves.items():
+            sources, targets = ", ".join(self._names(left)), ", ".join(self._names(joined))
+            how = f"moved from {sources} to {targets}" if left else f"added on {targets}"
+            subject = (
+                "A replica of {} was" if max(len(left), len(joined)) * len(numbers) == 1 else "Replicas of {} were"
+            )
+            words = subject.format(groups_named(numbers)), how if joined else f"removed from {sources}", reason
+            message, nodes = f"{' '.join(filter(None, words))}.", self._names(left | joined)
+            states = {f"voters/{number}": changed[number] for number in numbers}
+            yield Change(Kind.REPLICA_MOVED.event(message, nodes=nodes, shards=numbers), states)
+
+    def _leaders(self, changed: Mapping[int, str], time_of: Callable[[Iterable[str]], int]) -> Iterator[Change]:
+        alike: defaultdict[tuple[str, str], list[int]] = defaultdict(list)
+        for number, value in changed.items():
+            before = self._was(f"leader/{number}")
+            if value == NONE:
+                alike["lost", self._why_leaderless(number)].append(number)
+            elif before == NONE:
+                alike["found", str(self.known[f"leader/{number}"].since_ms)].append(number)
+            else:
+                alike[before, before and self._why_deposed(number, before)].append(number)
+        for (before, why), numbers in alike.items():
+            states = {f"leader/{number}": changed[number] for number in numbers}
+            by_leader: defaultdict[str, list[int]] = defaultdict(list)
+            for number in numbers:
+                by_leader[self._names([changed[number]])[0]].append(number)
+            leaders = "; ".join(f"{name} leads {groups_named(by_leader[name])}" for name in sorted(by_leader))
+            subject = f"{sentence(groups_named(numbers))} {'has' if len(numbers) == 1 else 'have'}"
+            if before == "lost":
+                event = Kind.SHARD_UNAVAILABLE.event(f"{subject} no leader{why}.", ERROR, shards=numbers)
+            elif before == "found":
+                outage = lasted(self.known[next(iter(states))], time_of(states))
+                message = f"{subject} a leader again after {outage}: {leaders}."
+                event = Kind.SHARD_AVAILABLE.event(message, nodes=sorted(by_leader), shards=numbers)
+            elif before:
+                (former,) = self._names([before])
+                message = f"Leadership moved away from {former}, {why}. Now {leaders}."
+                event = Kind.LEADER_CHANGED.event(message, INFO, nodes=[former, *sorted(by_leader)], shards=numbers)
+            else:
+                event = ClusterEvent()
+            yield Change(event, states)
+
+    def _why_leaderless(self, number: int) -> str:
+        if (group := self.view.groups.get(number)) is None:
+            return ", because no replica is reachable"
+        live = f"{self.view.count_live(group.voters)} of {counted(len(group.voters), 'voter')}"
+        return f", with {'' if self.view.has_quorum(group) else 'only '}{live} reachable"
+
+    def _why_deposed(self, number: int, former: str) -> str:
+        node, group = self._record(former), self.view.groups[number]
+        if node is None or node.id not in group.voters or node.state is not State.ACTIVE:
+            return "which is giving up its replicas"
+        if self._has_stopped(node):
+            return "which was shutting down"
+        if node.id not in group.replicas or group.replicas[node.id].serving:
+            return "which stopped responding"
+        if node.is_drained:
+            return "which is drained"
+        if f"problem/{former}/disk_full" in self.known:
+            return "whose disk is full"
+        return "by a transfer or an election"

@@ -1,0 +1,66 @@
+"""The kinds of events, and the parts of an event that only admins may read."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from enum import StrEnum, auto
+from typing import Final
+
+from ostraka.v1.events_pb2 import ClusterEvent
+
+MESSAGE_MAX: Final = 1000
+"""A longer message is cut off after this many characters."""
+
+INFO, WARNING, ERROR = ClusterEvent.INFO, ClusterEvent.WARNING, ClusterEvent.ERROR
+
+
+class Kind(StrEnum):
+    """The kinds of events. The values appear in the API, and each kind has its own share of the history."""
+
+    LOG_STARTED = auto()
+    NODE_STARTED = auto()
+    NODE_STOPPED = auto()
+    NODE_PAUSED = auto()
+    NODE_UPGRADED = auto()
+    NODE_DOWN = auto()
+    NODE_DEAD = auto()
+    NODE_UP = auto()
+    NODE_JOINED = auto()
+    NODE_CHANGED = auto()
+    NODE_REMOVED = auto()
+    LEADER_CHANGED = auto()
+    SHARD_UNAVAILABLE = auto()
+    SHARD_AVAILABLE = auto()
+    SHARD_SPLIT = auto()
+    REPLICA_MOVED = auto()
+    REPLICA_REBUILT = auto()
+    PROBLEM_STARTED = auto()
+    PROBLEM_ENDED = auto()
+    CLUSTER_UPGRADED = auto()
+    CHANGE_REQUESTED = auto()
+    SPLIT_REQUESTED = auto()
+    TRANSFER_REQUESTED = auto()
+    ACCESS_CHANGED = auto()
+    BACKUP_COMPLETED = auto()
+
+    def event(
+        self,
+        message: str,
+        severity: ClusterEvent.Severity.ValueType = INFO,
+        *,
+        nodes: Iterable[str] = (),
+        shards: Iterable[int] = (),
+    ) -> ClusterEvent:
+        """Build an event of this kind, which has no ID and no time yet."""
+        if len(message) > MESSAGE_MAX:
+            message = message[:MESSAGE_MAX] + "..."
+        names = dict.fromkeys(filter(None, nodes))
+        return ClusterEvent(kind=self, severity=severity, message=message, nodes=names, shards=sorted(set(shards)))
+
+
+def redact(events: Iterable[ClusterEvent]) -> None:
+    """Remove the names of users, and the details of the access policy."""
+    for event in events:
+        event.user = ""
+        if event.kind == Kind.ACCESS_CHANGED:
+            event.message = "A change of the access policy was requested. Only admins can see the details."

@@ -1,0 +1,110 @@
+"""Keeps a node's observations, in memory and in `events.json`, until its replica shows that the log has them."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Mapping
+from functools import partial
+from typing import Final
+
+from google.protobuf import json_format
+
+from ostraka._shared.waiting import within
+from ostraka.clock import Clock
+from ostraka.v1.events_pb2 import ClusterEvent
+from ostraka_server.disk.directory.storage import Storage
+from ostraka_server.events.log import EVENTS_PER_KIND, is_current
+from ostraka_server.logging_setup import fields
+from ostraka_server.membership.directory import NodeId
+from ostraka_server.wire.events_pb2 import EventHead, Observation, SavedOutbox, SubjectState
+
+BATCH_BYTES: Final = 32 << 10
+"""The size after which no further observation is added to a report."""
+
+SAVE_INTERVAL_S: Final = 0.1
+
+log = logging.getLogger("ostraka.node")
+
+
+class Outbox:
+    """The observations of one node that the log may not have yet, oldest first."""
+
+    def __init__(self, node: NodeId, version: str, storage: Storage, clock: Clock) -> None:
+        """Load the observations of earlier processes. This blocks the calling thread."""
+        self.previous = _decode(storage.events())
+        """The file as the previous process has left it. Its version is empty if there was none."""
+        self.pending = list(self.previous.pending)
+        self.has_stopped = False
+        self._node, self._version, self._storage, self._clock = node, version, storage, clock
+        self._sequence = max((each.sequence for each in self.pending), default=0)
+        self._unsaved = asyncio.Event()
+
+    def add(self, event: ClusterEvent, states: Mapping[str, str], follows: int | None = None) -> None:
+        """Queue an event that has a time, with the new states of its subjects, unless those are queued already.
+
+        If too many events of its kind are waiting, the oldest one is dropped. An event with states is dropped itself
+        instead, because its subjects are observed again for as long as they differ from the log.
+        """
+        queued = {state.subject: state.value for each in self.pending for state in each.states}
+        if states and states.items() <= queued.items():
+            return
+        alike = [each for each in self.pending if each.event.kind == event.kind]
+        if len(alike) >= EVENTS_PER_KIND:
+            if states:
+                return
+            self.pending.remove(alike[0])
+        self._sequence = max(self._sequence + 1, event.time_ms)  # The time outlasts the loss of the file.
+        described = [SubjectState(subject=name, value=value, since_ms=event.time_ms) for name, value in states.items()]
+        self.pending.append(Observation(sequence=self._sequence, event=event, states=described, follows=follows))
+        self._unsaved.set()
+
+    def acknowledge(self, head: EventHead) -> None:
+        """Forget the observations that the log has processed, or would reject."""
+        self.pending = [each for each in self.pending if is_current(head, self._node, each)]
+        self._sequence = max(self._sequence, head.sequences.get(self._node, 0))
+
+    def states(self, head: EventHead) -> dict[str, SubjectState]:
+        """Return the states that the log will have once it has accepted the pending observations."""
+        queued = (state for each in self.pending for state in each.states)
+        latest = {each.subject: each for each in (*head.states, *queued)}
+        return {subject: each for subject, each in latest.items() if each.value}
+
+    def batch(self) -> list[Observation]:
+        """Return the observations to send next."""
+        size = 0
+        for count, each in enumerate(self.pending):
+            if size > BATCH_BYTES:
+                return self.pending[:count]
+            size += each.ByteSize()
+        return list(self.pending)
+
+    async def run(self) -> None:
+        """Save the file after each addition, until cancelled. If the disk is full, the old file remains."""
+        runner = self._storage.runner("events")
+        try:
+            while True:
+                await self._unsaved.wait()
+                self._unsaved.clear()
+                await runner.run(partial(self._storage.save_events, self._encode()))
+                await self._clock.sleep(SAVE_INTERVAL_S)
+        finally:
+            runner.close()
+
+    async def save(self, deadline: float) -> None:
+        """Save the file for the last time. `run` must have ended."""
+        runner = self._storage.runner("events")
+        if await within(self._clock, deadline, runner.run(partial(self._storage.save_events, self._encode()))):
+            runner.close()  # This would block while the disk hangs.
+
+    def _encode(self) -> str:
+        saved = SavedOutbox(pending=self.pending, version=self._version, has_stopped=self.has_stopped)
+        return json_format.MessageToJson(saved, preserving_proto_field_name=True, indent=None) + "\n"
+
+
+def _decode(text: str) -> SavedOutbox:
+    try:
+        return json_format.Parse(text or "{}", SavedOutbox(), ignore_unknown_fields=True)
+    except json_format.ParseError as error:
+        log.warning("events.json is damaged and is ignored", extra=fields(why=str(error)))
+        return SavedOutbox()

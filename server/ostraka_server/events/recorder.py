@@ -1,0 +1,294 @@
+"""Observes this node and the cluster, and sends the resulting events to the leader of the system group."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+from ostraka._health.reports import groups_named
+from ostraka._shared.phrases import duration
+from ostraka._shared.waiting import within
+from ostraka.clock import Clock, WallClock
+from ostraka.v1.cluster_pb2 import Problem
+from ostraka.v1.events_pb2 import ClusterEvent, EventsResponse
+from ostraka_server.cluster.leader_tasks import run_while_leading
+from ostraka_server.disk.directory.storage import Storage
+from ostraka_server.events.changes import STOPPED, Change, Comparison, lasted, tag
+from ostraka_server.events.kinds import ERROR, INFO, WARNING, Kind
+from ostraka_server.events.log import EventLog, NoStore
+from ostraka_server.events.outbox import Outbox
+from ostraka_server.events.writer import Writer
+from ostraka_server.gateway.routing import SYSTEM_GROUP
+from ostraka_server.gateway.system_store import SystemStore
+from ostraka_server.levels import Level
+from ostraka_server.membership.directory import NodeId
+from ostraka_server.membership.notices import NoticeBoard
+from ostraka_server.peers.connections import Peers
+from ostraka_server.peers.links import Links
+from ostraka_server.status.node_status import NodeStatus
+from ostraka_server.status.problems import OF_THE_CLUSTER
+from ostraka_server.status.serving import Serving
+from ostraka_server.wire.events_pb2 import SubjectState
+from ostraka_server.wire.membership_pb2 import Notices
+
+IDLE_INTERVAL_S, BUSY_INTERVAL_S = 1.0, 0.25
+"""The longest and the shortest time between two observations."""
+
+STEADY_S, STEADY_WITHOUT_LEADER_S = 1.0, 3.0
+"""How long a new state must last before it is recorded. A node that may be cut off waits longer than the leader."""
+
+PAUSE_S: Final = 3.0
+"""The delay of a timer from which the process counts as paused."""
+
+STOP_TIMEOUT_S: Final = 1.0
+
+PAGE_EVENTS: Final = 250
+
+
+class _Steady:
+    """Tracks since when each subject has had its current value."""
+
+    def __init__(self) -> None:
+        self.since: dict[str, tuple[str, float]] = {}
+
+    def changed(
+        self, states: Mapping[str, str], known: Mapping[str, SubjectState], now: float, steady_s: float
+    ) -> dict[str, str]:
+        """Note the current states. Return those that differ from the log, and have lasted for `steady_s`."""
+        since = self.since
+        self.since = {
+            subject: since[subject] if subject in since and since[subject][0] == value else (value, now)
+            for subject, value in states.items()
+        }
+        return {
+            subject: value
+            for subject, (value, at) in self.since.items()
+            if now >= at + steady_s and value != (known[subject].value if subject in known else "")
+        }
+
+
+class Recorder:
+    """Records and reads events on one node. Recording never waits for the log."""
+
+    def __init__(
+        self,
+        status: NodeStatus,
+        serving: Serving,
+        *,
+        peers: Peers,
+        links: Links,
+        board: NoticeBoard,
+        storage: Storage,
+        clock: Clock,
+        wall: WallClock,
+    ) -> None:
+        """Create the recorder, and record the start of the node. This blocks the calling thread."""
+        self._status, self._serving, self._peers, self._links = status, serving, peers, links
+        self._clock, self._wall = clock, wall
+        self._system, self._own = serving.replicas.groups[SYSTEM_GROUP], status.roster.own
+        self._log = EventLog(SystemStore(self._system))
+        self._outbox = Outbox(self._own.id, status.version, storage, clock)
+        self._writer = Writer(self._system, self._log, status.roster, clock)
+        self._of_node, self._of_cluster = _Steady(), _Steady()
+        self._move_reasons: dict[tuple[int, int], int] = {}
+        self._rebuilds: Counter[tuple[int, str]] = Counter()
+        self._news = asyncio.Event()
+        peers.report_listeners.append(lambda node, report: self._writer.receive(node.id, report.observations))
+        peers.loss_listeners.append(lambda *_: self._news.set())
+        serving.replicas.local.table.subscribe(lambda _: self._news.set())
+        serving.control.splitter.listeners.append(self._record_split)
+        board.listeners.append(self._note_moves)
+        with suppress(NoStore):
+            self._outbox.acknowledge(self._log.head()[1])
+        self._record_start()
+
+    @property
+    def is_enabled(self) -> bool:
+        """Whether the cluster has the feature level at which events are written."""
+        return self._system.machine.level >= Level.EVENTS
+
+    def record(self, event: ClusterEvent, *, age_s: float = 0.0, states: Mapping[str, str] | None = None) -> None:
+        """Record an event that happened `age_s` ago, and that no other node records.
+
+        It is a repetition, and is dropped, if the log already has its `states`.
+        """
+        event.time_ms = self._unix_ms(self._clock.now() - age_s)
+        self._outbox.add(event, states or {})
+        self._news.set()
+
+    def after(self, last_id: int) -> EventsResponse:
+        """Return the next page of events. Raises NoStore."""
+        events = self._log.after(last_id, PAGE_EVENTS + 1)
+        return self._response(events[:PAGE_EVENTS], more=len(events) > PAGE_EVENTS)
+
+    def latest(self, per_kind: int) -> EventsResponse:
+        """Return the last events of each kind. Raises NoStore."""
+        return self._response(self._log.latest(per_kind), more=False)
+
+    async def run(self) -> None:
+        """Observe, save, send and write events until cancelled."""
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._outbox.run())
+            tasks.create_task(run_while_leading(self._system, [self._writer.run]))
+            while True:
+                self._news.clear()
+                with suppress(NoStore):
+                    self._observe()
+                self._send()
+                now = self._clock.now()
+                if not (self._outbox.pending and self._can_write):
+                    await within(self._clock, now + IDLE_INTERVAL_S, self._news.wait())
+                if (pause_s := now + BUSY_INTERVAL_S - self._clock.now()) > 0:
+                    await self._clock.sleep(pause_s)
+                if (late_s := self._clock.now() - now - IDLE_INTERVAL_S / 2) >= PAUSE_S:
+                    why = "it was frozen, or its machine was suspended or overloaded"
+                    message = f"{self._own.name} did not run for about {duration(round(late_s))}: {why}."
+                    self.record(Kind.NODE_PAUSED.event(message, WARNING, nodes=[self._own.name]), age_s=late_s)
+
+    def record_stop(self, error: BaseException | None = None) -> None:
+        """Record that the node is shutting down, or stops because of an error. Only the first call counts."""
+        if not self._outbox.has_stopped:
+            self._outbox.has_stopped = True
+            while isinstance(error, BaseExceptionGroup):
+                error = error.exceptions[0]
+            # The text of an error may quote data, so only the node's own log has it.
+            how = "is shutting down" if error is None else f"has failed with {type(error).__name__}: see its log"
+            name = self._own.name
+            event = Kind.NODE_STOPPED.event(f"{name} {how}.", INFO if error is None else ERROR, nodes=[name])
+            self.record(event, states={f"process/{tag(self._own.id)}": STOPPED})
+            self._send()
+
+    async def close(self) -> None:
+        """Save the pending events for the next process. `run` must have ended."""
+        await self._outbox.save(self._clock.now() + STOP_TIMEOUT_S)
+
+    @property
+    def _can_write(self) -> bool:
+        return self._system.leader_node is not None and self.is_enabled
+
+    def _response(self, events: Iterable[ClusterEvent], *, more: bool) -> EventsResponse:
+        response = EventsResponse(events=events, more=more, stale=not self._can_write)
+        if response.stale and not more:
+            self._outbox.acknowledge(self._log.head()[1])
+            response.unrecorded.extend(each.event for each in self._outbox.pending[-PAGE_EVENTS:] if each.event.kind)
+        return response
+
+    def _unix_ms(self, at: float) -> int:
+        return max(0, self._wall.unix_ms() - round(1000 * (self._clock.now() - at)))
+
+    def _send(self) -> None:
+        if not (self._outbox.pending and self._can_write):
+            return
+        if self._system.leads:
+            self._writer.receive(self._own.id, self._outbox.batch())
+        else:
+            report = self._links.report()
+            report.observations.extend(self._outbox.batch())
+            self._peers.send_report(report)
+
+    def _record_start(self) -> None:
+        name, version, previous = self._own.name, self._status.version, self._outbox.previous
+        has_crashed = bool(previous.version) and not previous.has_stopped
+        crash = " Its previous process ended without a shutdown." * has_crashed
+        message = f"{name} started with version {version}.{crash}"
+        event = Kind.NODE_STARTED.event(message, WARNING if has_crashed else INFO, nodes=[name])
+        self.record(event, states={f"process/{tag(self._own.id)}": str(self._wall.unix_ms())})
+        if previous.version not in ("", version):
+            message = f"{name} has changed from version {previous.version} to {version}."
+            self.record(Kind.NODE_UPGRADED.event(message, nodes=[name]))
+
+    def _record_split(self, shard: int, why: str, age_s: float) -> None:
+        message = f"Shard {shard} is split automatically, because {why}."
+        self.record(Kind.SPLIT_REQUESTED.event(message, shards=[shard]), age_s=age_s)
+
+    def _note_moves(self, node: NodeId, notices: Notices) -> None:
+        for move in notices.moves:
+            self._move_reasons[move.group, move.epoch] = move.reason
+            self._move_reasons.pop((move.group, move.epoch - 2), None)
+
+    def _observe(self) -> None:
+        if self._outbox.has_stopped or self._status.is_removed:
+            return
+        (_, head), now, status = self._log.head(), self._clock.now(), self._status
+        self._outbox.acknowledge(head)
+        known, problems = self._outbox.states(head), status.conditions()
+        own = [each for each in problems if each.kind not in OF_THE_CLUSTER]
+        self._record_rebuilds()
+        # A new process needs a moment to find the problems that the previous one had.
+        steady_s = STEADY_S if now >= self._serving.since + STEADY_WITHOUT_LEADER_S else STEADY_WITHOUT_LEADER_S
+        states = _problem_states(tag(self._own.id), own, known)
+        time_of = partial(self._time_of, self._of_node, known)
+        changed = self._of_node.changed(states, known, now, steady_s)
+        self._queue(_problem_changes(changed, own, known, time_of, self._own.name), time_of, None)
+        if (self._system.leads or not self._can_write) and status.roster.directory.version:
+            of_cluster = [each for each in problems if each.kind in OF_THE_CLUSTER]
+            self._observe_cluster(known, of_cluster, head.cluster_observations)
+        else:
+            self._of_cluster.since.clear()
+
+    def _observe_cluster(self, known: Mapping[str, SubjectState], problems: list[Problem], follows: int) -> None:
+        view, now = self._serving.control.view(), self._clock.now()
+        relayed = {node.id for name, node in view.directory.occupants.items() if self._links.relays(name)}
+        comparison = Comparison(view, known, self._own.name, self._peers.is_reachable, relayed, self._move_reasons)
+        states = comparison.states() | _problem_states("cluster", problems, known)
+        is_sure = self._system.leads and now >= self._serving.since + STEADY_WITHOUT_LEADER_S
+        if changed := self._of_cluster.changed(states, known, now, STEADY_S if is_sure else STEADY_WITHOUT_LEADER_S):
+            time_of = partial(self._time_of, self._of_cluster, known)
+            self._queue(comparison.changes(changed, time_of), time_of, follows)
+            self._queue(_problem_changes(changed, problems, known, time_of, ""), time_of, follows)
+
+    def _time_of(
+        self, steady: _Steady, known: Mapping[str, SubjectState], subjects: Iterable[str], delay_s: float = 0.0
+    ) -> int:
+        """Return when the first of these subjects changed. That is never before the change that the log has."""
+        tracked = [each for each in subjects if each in steady.since]
+        first_ms = self._unix_ms(min((steady.since[each][1] for each in tracked), default=self._clock.now()) - delay_s)
+        return min(self._wall.unix_ms(), max([first_ms, *(known[each].since_ms for each in tracked if each in known)]))
+
+    def _queue(self, changes: Iterable[Change], time_of: Callable[..., int], follows: int | None) -> None:
+        for event, states, delay_s in changes:
+            event.time_ms = time_of(states, delay_s)
+            self._outbox.add(event, states, follows)
+
+    def _record_rebuilds(self) -> None:
+        counts: Counter[tuple[int, str]] = Counter()
+        for number, hosted in self._serving.replicas.hosted.items():
+            if count := hosted.group.stats.damaged_stores:
+                counts[number, "is being rebuilt, because its store is damaged"] = count
+            if count := hosted.check.repairs:
+                counts[number, "was rebuilt, because it had diverged from the majority"] = count
+        for number, what in counts - self._rebuilds:
+            message = f"The replica of {groups_named([number])} on {self._own.name} {what}."
+            self.record(Kind.REPLICA_REBUILT.event(message, ERROR, nodes=[self._own.name], shards=[number]))
+        self._rebuilds = counts
+
+
+def _problem_states(owner: str, problems: Iterable[Problem], known: Mapping[str, SubjectState]) -> dict[str, str]:
+    ended = {subject: "" for subject in known if subject.startswith(f"problem/{owner}/")}
+    return ended | {f"problem/{owner}/{each.kind}": "present" for each in problems}
+
+
+def _problem_changes(
+    changed: Mapping[str, str],
+    problems: list[Problem],
+    known: Mapping[str, SubjectState],
+    time_of: Callable[[Iterable[str]], int],
+    node: str,
+) -> Iterator[Change]:
+    """Describe the problems that have begun or ended. `node` is empty for those of the whole cluster."""
+    for subject, value in changed.items():
+        if not subject.startswith("problem/"):
+            continue
+        kind = subject.rpartition("/")[2]
+        if found := [each for each in problems if each.kind == kind]:
+            severity = WARNING if found[0].warning else ERROR
+            event = Kind.PROBLEM_STARTED.event(" ".join(each.message for each in found), severity, nodes=[node])
+        else:
+            length = lasted(known[subject], time_of([subject]))
+            message = f"The problem {kind} of {node or 'the cluster'} has ended after {length}."
+            event = Kind.PROBLEM_ENDED.event(message, nodes=[node])
+        yield Change(event, {subject: value})

@@ -1,0 +1,65 @@
+"""Adds the observations of all nodes to the log. This is a task of the system group's leader."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Final
+
+from ostraka.clock import Clock
+from ostraka.v1.exchange_pb2 import Command
+from ostraka.v1.kv_pb2 import CompactRequest
+from ostraka_server.calls.errors import RequestFailed
+from ostraka_server.events.log import HEAD_KEY, EventLog, NoStore, append
+from ostraka_server.gateway.system_store import SystemStore
+from ostraka_server.levels import Level
+from ostraka_server.membership.directory import NodeId
+from ostraka_server.membership.roster import Roster
+from ostraka_server.shard.group import Group
+from ostraka_server.wire.events_pb2 import Observation
+
+SETTLE_S: Final = 2.0
+"""How long a new leader collects observations before its first write, so that it can prefer the earliest witness."""
+
+WRITE_INTERVAL_S: Final = 0.25
+WRITE_TIMEOUT_S: Final = 5.0
+
+REVISIONS_KEPT: Final = 250
+"""The system group's history is compacted to this many revisions when it has twice as many, whatever the settings."""
+
+
+class Writer:
+    """Collects the nodes' batches and writes them. A lost batch does no harm, because its node sends it again."""
+
+    def __init__(self, system: Group, log: EventLog, roster: Roster, clock: Clock) -> None:
+        self._system, self._store, self._log = system, SystemStore(system), log
+        self._roster, self._clock = roster, clock
+        self._batches: dict[NodeId, Sequence[Observation]] = {}
+        self._arrived = asyncio.Event()
+
+    def receive(self, node: NodeId, batch: Sequence[Observation]) -> None:
+        """Take the oldest pending observations of a node, if this node leads."""
+        if batch and self._system.leads and self._system.machine.level >= Level.EVENTS:
+            self._batches[node] = batch
+            self._arrived.set()
+
+    async def run(self) -> None:
+        """Write until cancelled."""
+        await self._clock.sleep(SETTLE_S)
+        while True:
+            await self._arrived.wait()
+            self._arrived.clear()
+            batches, self._batches = self._batches, {}
+            with suppress(RequestFailed, NoStore):
+                await self._write(batches, self._clock.now() + WRITE_TIMEOUT_S)
+            await self._clock.sleep(WRITE_INTERVAL_S)
+
+    async def _write(self, batches: dict[NodeId, Sequence[Observation]], deadline: float) -> None:
+        directory, (revision, head) = self._roster.directory, self._log.head()
+        rows = append(head, batches, {node.id for node in directory.admitted}, directory.recoveries)
+        if rows and await self._store.compare_and_set({HEAD_KEY: revision}, rows, deadline):
+            machine = self._system.machine
+            if machine.revision - machine.compact_revision > 2 * REVISIONS_KEPT:
+                compact = CompactRequest(revision=machine.revision - REVISIONS_KEPT)
+                await self._store.execute(Command(compact=compact), deadline)
