@@ -1,6 +1,7 @@
-"""Measures the work queue's rate, the cost of a `take` behind a backlog, and increments of one key relative to puts.
+"""Measures the work queue's rate, the cost of a `take` behind other jobs, and increments of one key relative to puts.
 
-The workers do nothing but take and acknowledge jobs that were put in advance.
+The workers do nothing but take and acknowledge jobs that were put in advance, in a queue with a backoff and a limit on
+deliveries. The last line of the output has the value of each figure in each round.
 """
 
 from __future__ import annotations
@@ -14,61 +15,76 @@ import sys
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 from multiprocessing.queues import SimpleQueue
 from multiprocessing.synchronize import Barrier
 from time import perf_counter
+from typing import Any
 
 import ostraka
 from bench import clusters, comparison
 from ostraka import aio
+from ostraka.txn import Enqueue
 
 WORKERS = 8
 CALLERS = 100
-BACKLOGS = (1_000, 10_000)
+TAKES = 100
+ENQUEUED_TOGETHER = 100
 VALUE = bytes(128)
+POLICY: dict[str, Any] = {"backoff": (1, 300), "max_deliveries": 10}
 START_SECONDS_MAX = 60
 
 _SPAWN = multiprocessing.get_context("spawn")
 
 
 def main() -> None:
-    parser = comparison.parser("queues", __doc__, rounds=3, seconds=2.0)
-    parser.add_argument("--jobs", type=int, default=3000, help="jobs for each kind of worker; default: %(default)s")
+    parser = comparison.parser("queues", __doc__, rounds=3, seconds=0.5)
+    parser.add_argument("--jobs", type=int, default=3000, help="jobs for 100 tasks; default: %(default)s")
+    parser.add_argument("--backlog", type=int, default=100_000, help="jobs that wait; default: %(default)s")
     options = parser.parse_args()
+    loads: dict[str, dict[str, dict[str, list[float]]]] = {}
+
+    def record(label: str, figure: str, value: float) -> None:
+        print(f"{label}: {value:.2f} {figure}", file=sys.stderr)
+        loads.setdefault(label, {"ostraka": {}})["ostraka"].setdefault(figure, []).append(round(value, 2))
+
     with clusters.temporary() as cluster:
-        rounds = [_round(cluster.endpoints, options.jobs, options.seconds) for _ in range(options.rounds)]
-    print(json.dumps({name: round(statistics.median(each[name] for each in rounds), 2) for name in rounds[0]}))
+        for _ in range(options.rounds):
+            _measure_rates(cluster.endpoints, options.jobs, record)
+            asyncio.run(_measure_increments(cluster.endpoints, options.seconds, record))
+        asyncio.run(_measure_takes(cluster.endpoints, options.backlog, options.rounds, record))
+    print(json.dumps({"setup": vars(options), "loads": loads}))
 
 
-def _round(endpoints: str, jobs: int, seconds: float) -> dict[str, float]:
-    figures = {}
-    for kind, drain in (("tasks", _with_tasks), ("threads", _with_threads), ("processes", _with_processes)):
-        asyncio.run(_fill(endpoints, kind, jobs))
-        done, elapsed = drain(endpoints, kind)
-        assert done == jobs, f"{done} of {jobs} jobs were acknowledged"
-        figures[f"{kind}, jobs/s"] = jobs / elapsed
-    short, long = asyncio.run(_take_ms(endpoints, min(jobs // 10, BACKLOGS[0] // 5)))
-    figures |= {"take ms, short": short, "take ms, long": long, "take ratio": long / short}
-    puts, increments = asyncio.run(_put_and_increment_rates(endpoints, seconds))
-    figures |= {"puts/s": puts, "increments/s": increments, "increment ratio": increments / puts}
-    print({name: round(figure, 2) for name, figure in figures.items()}, file=sys.stderr)
-    return figures
+def _measure_rates(endpoints: str, jobs: int, record: Callable[[str, str, float], None]) -> None:
+    async def fill(name: str, count: int) -> None:
+        async with aio.Client(endpoints, timeout=60.0) as client:
+            await _add(client, name, count)
+
+    for label, drain, count in (
+        (f"{CALLERS} tasks", partial(_with_tasks, CALLERS), jobs),
+        (f"{WORKERS} tasks", partial(_with_tasks, WORKERS), jobs // 4),
+        (f"{WORKERS} threads", _with_threads, jobs // 4),
+        (f"{WORKERS} processes", _with_processes, jobs // 8),
+    ):
+        asyncio.run(fill(label, count))
+        done, elapsed = drain(endpoints, label)
+        assert done == count, f"{done} of {count} jobs were acknowledged"
+        record(label, "jobs/s", count / elapsed)
 
 
-async def _fill(endpoints: str, name: str, size: int) -> None:
-    """Add jobs to a queue until it has `size` of them."""
-    async with aio.Client(endpoints, timeout=60.0) as client:
-        queue = client.queue(name)
-        missing = iter(range(size - await queue.size()))
+async def _add(client: aio.Client, name: str, count: int, delay: float | None = None) -> None:
+    """Add jobs to a queue, many in each transaction."""
+    job, starts = Enqueue(name, VALUE, delay=delay), iter(range(0, count, ENQUEUED_TOGETHER))
 
-        async def produce() -> None:
-            for _ in missing:
-                await queue.put(VALUE)
+    async def produce() -> None:
+        for start in starts:
+            await client.txn(then=[job] * min(ENQUEUED_TOGETHER, count - start))
 
-        await asyncio.gather(*(produce() for _ in range(CALLERS)))
+    await asyncio.gather(*(produce() for _ in range(WORKERS)))
 
 
-def _with_tasks(endpoints: str, name: str) -> tuple[int, float]:
+def _with_tasks(tasks: int, endpoints: str, name: str) -> tuple[int, float]:
     """Empty a queue, and return the number of jobs and the seconds that they took."""
 
     async def work(queue: aio.Queue) -> int:
@@ -81,8 +97,8 @@ def _with_tasks(endpoints: str, name: str) -> tuple[int, float]:
 
     async def drain() -> tuple[int, float]:
         async with aio.Client(endpoints) as client:
-            queue, start = client.queue(name), perf_counter()
-            return sum(await asyncio.gather(*(work(queue) for _ in range(WORKERS)))), perf_counter() - start
+            queue, start = client.queue(name, **POLICY), perf_counter()
+            return sum(await asyncio.gather(*(work(queue) for _ in range(tasks)))), perf_counter() - start
 
     return asyncio.run(drain())
 
@@ -99,7 +115,7 @@ def _work(queue: ostraka.Queue) -> int:
 def _with_threads(endpoints: str, name: str) -> tuple[int, float]:
     with ostraka.Client(endpoints) as client, ThreadPoolExecutor(WORKERS) as pool:
         start = perf_counter()
-        return sum(pool.map(_work, [client.queue(name)] * WORKERS)), perf_counter() - start
+        return sum(pool.map(_work, [client.queue(name, **POLICY)] * WORKERS)), perf_counter() - start
 
 
 def _with_processes(endpoints: str, name: str) -> tuple[int, float]:
@@ -124,29 +140,35 @@ def _serve(endpoints: str, name: str, ready: Barrier, counts: SimpleQueue[int]) 
         ready.wait(START_SECONDS_MAX)
         done = 0
         try:
-            done = _work(client.queue(name))
+            done = _work(client.queue(name, **POLICY))
         finally:
             counts.put(done)
 
 
-async def _take_ms(endpoints: str, takes: int) -> list[float]:
-    """Return the median latency of a `take` for each backlog. The takes alternate between the queues."""
-    latencies: dict[str, list[float]] = {f"backlog {size}": [] for size in BACKLOGS}
-    for name, size in zip(latencies, BACKLOGS, strict=True):
-        await _fill(endpoints, name, size)
-    async with aio.Client(endpoints) as client:
-        for queue in [client.queue(name) for name in latencies] * takes:
-            start = perf_counter()
-            async with queue.take(timeout=0):
-                latencies[queue.name].append(1000 * (perf_counter() - start))
-    return [statistics.median(each) for each in latencies.values()]
+async def _measure_takes(endpoints: str, backlog: int, rounds: int, record: Callable[[str, str, float], None]) -> None:
+    """Measure the median latency of a `take` without and with a backlog. The takes alternate between the queues."""
+    labels = {"none": "take without a backlog", "ready": "take with ready jobs", "delayed": "take with delayed jobs"}
+    async with aio.Client(endpoints, timeout=60.0) as client:
+        await _add(client, "ready", backlog)
+        await _add(client, "delayed", backlog, delay=86_400)
+        for name in labels:
+            await _add(client, name, rounds * TAKES)
+        queues = [client.queue(name, **POLICY) for name in labels]
+        for _ in range(rounds):
+            latencies: dict[str, list[float]] = {name: [] for name in labels}
+            for queue in queues * TAKES:
+                start = perf_counter()
+                async with queue.take(timeout=0):
+                    latencies[queue.name].append(1000 * (perf_counter() - start))
+            for name, label in labels.items():
+                record(label, "p50 ms", statistics.median(latencies[name]))
 
 
-async def _put_and_increment_rates(endpoints: str, seconds: float) -> tuple[float, float]:
+async def _measure_increments(endpoints: str, seconds: float, record: Callable[[str, str, float], None]) -> None:
     async with aio.Client(endpoints) as client:
         keys = itertools.cycle([f"keys/{number}" for number in range(10_000)])
-        puts = await _rate(lambda: client.put(next(keys), VALUE), seconds)
-        return puts, await _rate(lambda: client.increment("counter"), seconds)
+        record("puts of 10,000 keys", "calls/s", await _rate(lambda: client.put(next(keys), VALUE), seconds))
+        record("increments of one key", "calls/s", await _rate(lambda: client.increment("counter"), seconds))
 
 
 async def _rate(call: Callable[[], Awaitable[object]], seconds: float) -> float:

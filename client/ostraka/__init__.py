@@ -78,6 +78,7 @@ if TYPE_CHECKING:
         WrongShard,
     )
     from ostraka.position import Position
+    from ostraka.recipes.queue_inspection import JobInfo, QueueStats
     from ostraka.sync import Client, Rows
     from ostraka.values import DeleteResult, Event, KeyValue, PutResult, RangeResult, Read, TxnResult
 
@@ -105,6 +106,7 @@ __all__ = [
     "FutureRevision",
     "InvalidRequest",
     "Job",
+    "JobInfo",
     "JobLost",
     "KeyValue",
     "Lease",
@@ -128,6 +130,7 @@ __all__ = [
     "PutResult",
     "Queue",
     "QueueEmpty",
+    "QueueStats",
     "QuotaExceeded",
     "RangeResult",
     "Read",
@@ -168,6 +171,8 @@ _HOMES = {
     "Semaphore": "ostraka._blocking.recipes",
     "Job": "ostraka._blocking.queue",
     "Queue": "ostraka._blocking.queue",
+    "JobInfo": "ostraka.recipes.queue_inspection",
+    "QueueStats": "ostraka.recipes.queue_inspection",
     "Client": "ostraka.sync",
     "Rows": "ostraka.sync",
     "Transaction": "ostraka._blocking.transactions",

@@ -198,6 +198,16 @@ def ttl_of(ttl: Duration, name: str = "ttl") -> float:
     return float(seconds)
 
 
+def delay_of(delay: Duration, name: str = "delay") -> float:
+    """Convert the delay of a job to seconds. Raises TypeError or ValueError."""
+    seconds = seconds_of(delay)
+    if isinstance(seconds, bool) or not isinstance(seconds, int | float):
+        raise TypeError(f"{name} must be a number of seconds or a timedelta; got {seconds!r:.100}")
+    if not 0 <= seconds <= 100 * 366 * 86400:
+        raise ValueError(f"{name} must be between 0 seconds and 100 years; got {seconds}")
+    return seconds
+
+
 def ms_of(seconds: float) -> int:
     """Convert seconds to milliseconds, with a minimum of 1."""
     return max(1, round(seconds * 1000))
@@ -298,7 +308,7 @@ class ReadOptions:
             raise ValueError("pass either revision= or at=, not both")
         if self.at is not None and not isinstance(self.at, datetime):
             raise TypeError(f"at must be a datetime, not {type(self.at).__name__}")
-        if self.at is not None and _unix_ms(self.at) > SystemWallClock().unix_ms() + _CLOCK_SLACK_MS:
+        if self.at is not None and unix_ms_of(self.at) > SystemWallClock().unix_ms() + _CLOCK_SLACK_MS:
             raise ValueError(
                 f"at is {self.at.isoformat()}, which is in the future. A naive datetime is read as local time, so "
                 "use datetime.now(UTC) instead of datetime.utcnow()"
@@ -327,7 +337,7 @@ class ReadOptions:
         elif self.revision is not None:
             request.revision = _revision_of(self.revision, request.key)
         if self.at is not None:
-            request.at_unix_ms = _unix_ms(self.at)
+            request.at_unix_ms = unix_ms_of(self.at)
         if isinstance(self.min_revision, Position) and isinstance(request, RangeRequest):
             raise TypeError(
                 "min_revision of a range read must be a number, not a Position: "
@@ -401,7 +411,7 @@ def _revision_bounds(bounds: tuple[int | None, int | None]) -> tuple[int, int]:
     return least or 0, greatest or 0
 
 
-def _unix_ms(at: datetime) -> int:
+def unix_ms_of(at: datetime) -> int:
     """Convert `at` to Unix milliseconds. The minimum is 1, because 0 in a request means the current time."""
     if at.year < _EPOCH.year:
         return 1

@@ -20,8 +20,9 @@ import random
 import weakref
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextvars import ContextVar
+from datetime import datetime
 from types import TracebackType
-from typing import Any, Final, Protocol, Self, TypeVar
+from typing import Any, Final, Protocol, Self, SupportsBytes, TypeVar
 
 from ostraka._calls.caller import Caller
 from ostraka._calls.scan import Scan
@@ -30,7 +31,7 @@ from ostraka._client.transactional import check_not_generator
 from ostraka._codec import END_OF_KEYS, Bytes, Duration, Fence, Leased, as_bytes, key_or_range, key_range
 from ostraka.clock import Clock
 from ostraka.errors import Aborted, AnswerLost, OutcomeUnknown, TooLarge
-from ostraka.txn import Compare, Increment, Put, Txn, mod_revision
+from ostraka.txn import Compare, Enqueue, Increment, Put, Txn, mod_revision
 from ostraka.v1 import kv_pb2
 from ostraka.values import KeyValue, TxnResult
 
@@ -89,6 +90,7 @@ class Transaction:
         self._reads: dict[bytes, KeyValue | None] = {}
         self._ranges: list[Compare] = []
         self._writes = WriteBuffer()
+        self._jobs: list[Enqueue] = []
         self._required: list[Compare] = []
         self._outcome: bool | Exception | None = None
         """The result or exception of `commit`, or None while the transaction is open."""
@@ -107,7 +109,7 @@ class Transaction:
             state = "outcome unknown"
         else:
             state = "committed" if self._outcome is True or isinstance(self._outcome, AnswerLost) else "not committed"
-        return f"{state}, reads={len(self._reads) + len(self._ranges)}, writes={len(self._writes)}"
+        return f"{state}, reads={len(self._reads) + len(self._ranges)}, writes={len(self._writes) + len(self._jobs)}"
 
     async def get(self, key: Bytes) -> KeyValue | None:
         """Read a key, taking the transaction's own writes into account.
@@ -191,6 +193,25 @@ class Transaction:
         self._check_open()
         self._writes.delete(*key_or_range(key, end, prefix))
 
+    def enqueue(
+        self,
+        queue: Bytes | SupportsBytes,
+        value: Bytes,
+        *,
+        delay: Duration | None = None,
+        at: datetime | None = None,
+        key: Bytes | None = None,
+    ) -> None:
+        """Add a job to a `Queue`, or to the queue with that name, if and when the transaction commits.
+
+        The options are those of `Queue.put`. This never conflicts with other transactions. Available since 0.4.
+
+        Raises:
+            RuntimeError: The transaction has ended.
+        """
+        self._check_open()
+        self._jobs.append(Enqueue(queue, value, delay=delay, at=at, key=key))
+
     def require(self, *compares: Compare) -> None:
         """Add conditions that must be true for the transaction to commit, for example `tx.require(held(lock))`.
 
@@ -221,7 +242,7 @@ class Transaction:
         return self._outcome
 
     async def _commit(self) -> bool:
-        operations = list(self._writes.operations())
+        operations = [*self._writes.operations(), *self._jobs]
         if not operations and not self._required and self._fence is None:
             return await self.holds()
         unchanged = self._unchanged()

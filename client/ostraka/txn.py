@@ -18,7 +18,8 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator
 from dataclasses import KW_ONLY, dataclass
-from typing import Any, Final, Generic, NoReturn, TypeVar
+from datetime import datetime
+from typing import Any, Final, Generic, NoReturn, SupportsBytes, TypeVar
 
 from ostraka._codec import (
     Bytes,
@@ -29,6 +30,7 @@ from ostraka._codec import (
     SortBy,
     as_bytes,
     check_expiry,
+    delay_of,
     delete_result,
     get_result,
     key_or_range,
@@ -53,6 +55,7 @@ __all__ = [
     "Compare",
     "Count",
     "Delete",
+    "Enqueue",
     "Expire",
     "Get",
     "Increment",
@@ -77,6 +80,9 @@ Done = TypeVar("Done", covariant=True)
 
 _BUFFERS: Final = (bytearray, memoryview)
 _Update: Final = kv_pb2.UpdateRequest
+
+_JOB_KEY_BYTES_MAX: Final = 512
+"""The longest deduplication key of a job. It is part of the key under which the job is stored."""
 
 _ENCODABLE_DEPTH: Final = 32
 _ENCODABLE_OPERATIONS: Final = 200_000
@@ -237,6 +243,7 @@ class Operation(ABC, Generic[Done]):
     """The base class of the operations in a transaction. `Done` is the type of the result."""
 
     writes: bool = False
+    enqueues: bool = False
 
     @abstractmethod
     def put_into(self, operation: kv_pb2.Operation) -> None:
@@ -481,6 +488,56 @@ class Delete(Operation[DeleteResult]):
         return self.key if self.end is None and self.prefix is None else None
 
 
+@dataclass(frozen=True, eq=False, init=False)
+class Enqueue(Operation[int]):
+    """Adds a job to a queue, with the options of `Queue.put`. The result is the job's id. Available since 0.4.
+
+    Example:
+        client.txn(then=[Put("users/ada", "new"), Enqueue(emails, "ada@example.com")])
+    """
+
+    queue: bytes
+    """The name of the queue. The constructor also accepts a `Queue`."""
+    value: bytes
+    _: KW_ONLY
+    delay: Duration | None = None
+    at: datetime | None = None
+    key: bytes | None = None
+
+    writes = True
+    enqueues = True
+
+    def __init__(
+        self,
+        queue: Bytes | SupportsBytes,
+        value: Bytes,
+        *,
+        delay: Duration | None = None,
+        at: datetime | None = None,
+        key: Bytes | None = None,
+    ) -> None:
+        """Create the operation. Raises TypeError or ValueError if an option is invalid."""
+        if delay is not None:
+            delay_of(delay)
+        if at is not None:
+            if not isinstance(at, datetime):
+                raise TypeError(f"at must be a datetime; got {at!r:.100}")
+            if at.utcoffset() is None:
+                raise ValueError(f"at must have a time zone, as in datetime.now(UTC) or at.astimezone(); got {at}")
+            if delay is not None:
+                raise ValueError("delay and at cannot be combined: pass only one of them")
+        if key is not None and not 0 < len(key := as_bytes(key)) <= _JOB_KEY_BYTES_MAX:
+            raise ValueError(f"key must have 1 to {_JOB_KEY_BYTES_MAX} bytes, so hash a longer one; got {len(key)}")
+        name = bytes(queue) if hasattr(queue, "__bytes__") else as_bytes(queue)
+        vars(self).update(queue=name, value=as_bytes(value), delay=delay, at=at, key=key)
+
+    def put_into(self, operation: kv_pb2.Operation) -> NoReturn:
+        raise TypeError("an Enqueue has no encoding of its own: pass it to Client.txn or Job.ack")
+
+    def result(self, response: kv_pb2.OperationResponse) -> NoReturn:
+        raise TypeError("an Enqueue has no response of its own: pass it to Client.txn or Job.ack")
+
+
 class Txn(Operation[TxnResult]):
     """A nested transaction, with the arguments of `Client.txn`. The result is a `TxnResult`.
 
@@ -508,6 +565,7 @@ class Txn(Operation[TxnResult]):
                     raise TypeError(
                         f"expected a Put, Get, Range, Count, Delete or another operation, not {_kind(operation)}"
                     )
+                self.enqueues |= operation.enqueues
                 if isinstance(operation, Txn):
                     self._depth, self._size = max(self._depth, 1 + operation._depth), self._size + operation._size
             self.writes |= operation.writes

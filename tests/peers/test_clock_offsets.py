@@ -79,3 +79,26 @@ def test_a_report_of_an_older_release_measures_nothing():
     offsets = Nodes(n1=0).of["n1"]
     offsets.receive(SimpleNamespace(name="n2"), Report())
     assert offsets.offsets_ms() == {}
+
+
+@pytest.mark.parametrize("error_ms", [-HOUR_MS, -3000, 0, 3000, HOUR_MS])
+def test_all_nodes_agree_on_the_time_despite_one_wrong_clock(error_ms):
+    nodes = Nodes(a=error_ms, b=0, c=0)
+    assert nodes.of["a"].agreed_unix_ms(3) == 0
+    nodes.exchange()
+    assert {each.agreed_unix_ms(3) for each in nodes.of.values()} == {nodes.true_ms}
+
+
+def test_two_of_three_clocks_confirm_the_time_only_if_they_agree():
+    for error_ms in (0, HOUR_MS):
+        nodes = Nodes(a=error_ms, b=0)
+        nodes.exchange()
+        assert nodes.of["a"].agreed_unix_ms(3) == (0 if error_ms else nodes.true_ms)
+
+
+def test_late_reports_do_not_set_the_agreed_time_back():
+    nodes = Nodes(a=0, b=0, c=0)
+    nodes.exchange(delay_s=0.5)
+    assert nodes.of["a"].agreed_unix_ms(3) == nodes.true_ms
+    nodes.exchange(delay_s=5)
+    assert nodes.of["a"].agreed_unix_ms(3) == 0

@@ -9,11 +9,12 @@ from __future__ import annotations
 from types import TracebackType
 from typing import Any, Self
 
-from ostraka._blocking.locks import _block_exit, _releasing, _Resource, cancelling
+from ostraka._blocking.locks import _block_exit, _Resource, cancelling
 from ostraka._blocking.wrapping import Wrapper, blocking_method, documented_like
-from ostraka._codec import Duration
+from ostraka._codec import Duration, delay_of
 from ostraka.errors import ClientClosed
 from ostraka.recipes import queue
+from ostraka.recipes.queue_moves import Ending
 
 __all__ = ["Job", "Queue"]
 
@@ -21,7 +22,15 @@ __all__ = ["Job", "Queue"]
 @documented_like(queue.Job)
 class Job(_Resource[queue.Job]):
     ack = blocking_method(queue.Job.ack)
-    release = _releasing(queue.Job.release)
+
+    @documented_like(queue.Job.release)
+    def release(self, *, delay: Duration | None = None, error: BaseException | str | None = None) -> None:
+        ending = Ending.of(error, None if delay is None else delay_of(delay))
+        try:
+            self._portal.complete(self._inner._release(ending))
+        except BaseException:
+            self._portal.start(self._inner._release(ending))  # A second release has no effect.
+            raise
 
     @property
     @documented_like(queue.Job.id)
@@ -48,6 +57,11 @@ class Job(_Resource[queue.Job]):
         return self._inner.deliveries
 
     @property
+    @documented_like(queue.Job.attempts)
+    def attempts(self) -> int:
+        return self._inner.attempts
+
+    @property
     @documented_like(queue.Job.lost)
     def lost(self) -> bool:
         return self._inner.lost
@@ -57,7 +71,7 @@ class Job(_Resource[queue.Job]):
             self._inner._claim.held.in_use = self._block_is_open()
             return self
         except BaseException:
-            self._portal.start(self._inner.release())
+            self._portal.start(self._inner._release())
             raise
 
     @_block_exit
@@ -66,9 +80,9 @@ class Job(_Resource[queue.Job]):
     ) -> None:
         try:
             if not self._inner._claim.is_finished:
-                self._portal.run(self._inner._leave(has_failed=error is not None))
+                self._portal.run(self._inner._leave(error))
         except BaseException as failure:
-            self._portal.start(self._inner.release())
+            self._portal.start(self._inner._release(Ending.of(failure if error is None else error)))
             if error is None or not isinstance(failure, ClientClosed):  # Closing the client has released the job.
                 raise
 
@@ -77,10 +91,20 @@ class Job(_Resource[queue.Job]):
 class Queue(Wrapper[queue.Queue]):
     put = blocking_method(queue.Queue.put)
     size = blocking_method(queue.Queue.size)
+    stats = blocking_method(queue.Queue.stats)
+    jobs = blocking_method(queue.Queue.jobs)
+    job = blocking_method(queue.Queue.job)
+    retry = blocking_method(queue.Queue.retry)
+    retry_failed = blocking_method(queue.Queue.retry_failed)
+    delete = blocking_method(queue.Queue.delete)
+    purge = blocking_method(queue.Queue.purge)
     cancel = cancelling(queue.Queue.cancel)
 
     def __repr__(self) -> str:
         return repr(self._inner)
+
+    def __bytes__(self) -> bytes:
+        return bytes(self._inner)
 
     @property
     @documented_like(queue.Queue.name)
@@ -96,7 +120,7 @@ class Queue(Wrapper[queue.Queue]):
 
         async def undo() -> None:
             if taken:
-                await taken.pop().release()
+                await taken.pop()._release()
 
         try:
             self._portal.run(take())

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable
+from datetime import datetime
 from types import TracebackType
-from typing import Self, TypeVar
+from typing import Self, SupportsBytes, TypeVar
 
 from ostraka import transactions
 from ostraka._blocking.loop_thread import Portal
@@ -53,6 +54,18 @@ class Transaction(Wrapper[transactions.Transaction]):
     @documented_like(transactions.Transaction.delete)
     def delete(self, key: Bytes | None = None, end: Bytes | None = None, *, prefix: Bytes | None = None) -> None:
         self._inner.delete(key, end, prefix=prefix)
+
+    @documented_like(transactions.Transaction.enqueue)
+    def enqueue(
+        self,
+        queue: Bytes | SupportsBytes,
+        value: Bytes,
+        *,
+        delay: Duration | None = None,
+        at: datetime | None = None,
+        key: Bytes | None = None,
+    ) -> None:
+        self._inner.enqueue(queue, value, delay=delay, at=at, key=key)
 
     @documented_like(transactions.Transaction.require)
     def require(self, *compares: Compare) -> None:

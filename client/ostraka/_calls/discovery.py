@@ -160,9 +160,12 @@ class Discovery:
         """
         others, is_alive = Counter[int](), False
         for address in self._nodes.each():
+            sent_at = self._clock.now()
             try:
                 members = await MEMBERS.call(self._transport, address, MembersRequest(), REFRESH_TIMEOUT_S)
                 is_alive |= bool(members.header.cluster)
+                if members.unix_ms:
+                    self._router.time_reading = members.unix_ms, sent_at
                 shards = await SHARDS.call(self._transport, address, ShardsRequest(), REFRESH_TIMEOUT_S)
             except OtherCluster as other:
                 others[other.cluster] += address in self._nodes.seeds

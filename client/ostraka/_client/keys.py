@@ -41,6 +41,7 @@ from ostraka._codec import (
 )
 from ostraka.errors import AnswerLost, OutcomeUnknown
 from ostraka.position import Position
+from ostraka.recipes import queue_puts
 from ostraka.txn import Compare, Delete, Expire, Get, Increment, Operation, Put, Txn
 from ostraka.v1 import kv_pb2
 from ostraka.v1.exchange_pb2 import Command, Reply
@@ -522,6 +523,8 @@ class KeyMethods(BaseClient):
                 print("opened the door")
         """
         transaction = Txn(compares, then=then, otherwise=otherwise)
+        if transaction.enqueues:
+            return await queue_puts.execute(self, transaction, fence, timeout)
         command = Command()
         transaction.put_into(command)
         seconds = self._core.seconds(timeout)

@@ -59,6 +59,8 @@ class Router:
         """The latest time until which a rejection for overload delays a request, and that rejection."""
         self.stale = True
         """Whether the client's list of nodes and shards may be out of date and needs a refresh."""
+        self.time_reading = 0, 0.0
+        """The cluster's latest reported time in Unix milliseconds, or 0, and when the client requested it."""
         self.layout_changes = 0
         """The number of times that the list of shards has changed."""
         self.rng = rng
@@ -199,7 +201,7 @@ class Router:
         """
         self._layout, self.feature_level, self.stale = 0, 0, True
         self._addresses, self._leaders, self._last_leaders, self._avoided = {}, {}, {}, {}
-        self._members, self._voters = [], {}
+        self._members, self._voters, self.time_reading = [], {}, (0, 0.0)
         self.nodes.learn(())
         for address in self.nodes.seeds:
             self.nodes.reached(address)

@@ -25,7 +25,7 @@ class Exit(IntEnum):
 
 MEANINGS = {
     Exit.OK: "success",
-    Exit.ABSENT: "the key, lock or lease does not exist",
+    Exit.ABSENT: "the key, lock, lease or job does not exist",
     Exit.USAGE: "invalid arguments or configuration, or a file cannot be read or written",
     Exit.UNAVAILABLE: "not applied: the cluster was unavailable or did not respond in time; retry",
     Exit.REFUSED: "not applied: the request was rejected, and retrying it will not help",

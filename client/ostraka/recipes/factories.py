@@ -119,23 +119,34 @@ class RecipeFactories:
         """
         return Barrier(self, name, parties, ttl, label)
 
-    def queue(self: Store, name: Bytes, *, ttl: Duration = DEFAULT_TTL_S) -> Queue:
+    def queue(
+        self: Store,
+        name: Bytes,
+        *,
+        ttl: Duration = DEFAULT_TTL_S,
+        backoff: tuple[Duration, Duration] | None = None,
+        max_deliveries: int | None = None,
+    ) -> Queue:
         """Create a handle for a work queue, which delivers each job to one worker at a time.
 
         Args:
             name: The queue's name.
             ttl: The number of seconds after which the job of a dead worker is delivered again.
+            backoff: The shortest and the longest wait of a job after a failure, in seconds. The wait doubles with each
+                failure, with jitter. By default the job is delivered again immediately. Available since 0.4.
+            max_deliveries: The number of attempts after which a job is set aside as failed. By default there is no
+                limit. Available since 0.4.
 
         Returns:
             The queue. No request is sent yet.
 
         Raises:
-            ValueError: `name` is empty, or `ttl` is out of range.
+            ValueError: `name` is empty, or another argument is out of range.
 
         Example:
-            queue = client.queue("emails")
+            queue = client.queue("emails", backoff=(1, 300), max_deliveries=10)
             await queue.put("ada@example.com")
             async with queue.take(timeout=5) as job:
                 print(job.text)
         """
-        return Queue(self, name, ttl)
+        return Queue(self, name, ttl, backoff, max_deliveries)

@@ -1,6 +1,6 @@
 """A work queue for asyncio. `ostraka.Client` provides the same queue for threads.
 
-    queue = client.queue("emails")
+    queue = client.queue("emails", backoff=(1, 300), max_deliveries=10)
     await queue.put("ada@example.com")
 
     async with queue.take(timeout=5) as job:
@@ -12,26 +12,42 @@ docs/queues.md is the user guide.
 from __future__ import annotations
 
 import json
+import logging
 import math
+import weakref
 from collections.abc import Coroutine, Generator, Iterable
+from datetime import datetime
 from types import TracebackType
-from typing import Any, Self
+from typing import Any, Final, Literal, Self
 
 from ostraka._calls.scan import PAGE_KEYS
 from ostraka._client.base import core_of
-from ostraka._codec import Bytes, Duration, Fence, as_bytes, prefix_end, seconds_of, ttl_of
+from ostraka._codec import Bytes, Duration, Fence, delay_of, seconds_of, ttl_of
 from ostraka._leases.lease import logging_failure
 from ostraka._leases.waits import Waits
 from ostraka._shared.background import shielded
-from ostraka.errors import AnswerLost, OutcomeUnknown, Retryable
-from ostraka.recipes.queue_claims import CLAIM, Claim, Keys
+from ostraka.recipes import queue_puts
+from ostraka.recipes.queue_claims import Claim
 from ostraka.recipes.queue_dispatcher import Dispatcher
+from ostraka.recipes.queue_inspection import Inspector, JobInfo, QueueStats
+from ostraka.recipes.queue_keys import CLAIM, Keys
+from ostraka.recipes.queue_moves import UNUSED, Ending, Mover, Policy
 from ostraka.recipes.store import Store
 from ostraka.transport import process
-from ostraka.txn import Operation
+from ostraka.txn import Enqueue, Operation, Txn
 from ostraka.values import TxnResult
 
 __all__ = ["Job", "PendingJob", "Queue"]
+
+LOOP_DELIVERIES: Final = 5
+LOOP_S: Final = 5.0
+"""A job is in a tight loop if it is delivered `LOOP_DELIVERIES` more times within this many seconds."""
+LOOP_JOBS_MAX: Final = 1000
+"""The number of redelivered jobs that are remembered for each queue."""
+
+_logger: Final = logging.getLogger("ostraka")
+_loops: Final = weakref.WeakKeyDictionary[Store, dict[str, "_LoopWarning"]]()
+"""The state of the warning for each client and queue name, because a program may create a `Queue` for each job."""
 
 
 class Queue:
@@ -41,22 +57,35 @@ class Queue:
     object between the threads or tasks of a process, because it combines their requests.
 
     Example:
-        queue = client.queue("emails")
+        queue = client.queue("emails", backoff=(1, 300), max_deliveries=10)
         await queue.put("ada@example.com")
         async with queue.take(timeout=5) as job:
             print(job.text)
     """
 
-    def __init__(self, client: Store, name: Bytes, ttl: Duration) -> None:
+    def __init__(
+        self,
+        client: Store,
+        name: Bytes,
+        ttl: Duration,
+        backoff: tuple[Duration, Duration] | None = None,
+        max_deliveries: int | None = None,
+    ) -> None:
         """Create a handle for a queue. Applications use `Client.queue` instead."""
         self._client = client
         self._keys = Keys(name)
         self._ttl = ttl_of(ttl)
-        self._dispatcher = Dispatcher(client, self._keys, self._ttl)
+        self._mover = Mover(client, self._keys, Policy.checked(backoff, max_deliveries))
+        self._dispatcher = Dispatcher(self._mover, self._ttl)
+        self._inspector = Inspector(client, self._keys.raw_name)
         self._waits = Waits()
 
     def __repr__(self) -> str:
         return f"<ostraka {self._keys}>"
+
+    def __bytes__(self) -> bytes:
+        """Return the exact name of the queue, by which `Enqueue` refers to it."""
+        return self._keys.raw_name
 
     @property
     def name(self) -> str:
@@ -64,33 +93,43 @@ class Queue:
         return self._keys.name
 
     async def put(
-        self, value: Bytes, *, fence: Fence | Iterable[Fence] | None = None, timeout: Duration | None = None
+        self,
+        value: Bytes,
+        *,
+        delay: Duration | None = None,
+        at: datetime | None = None,
+        key: Bytes | None = None,
+        fence: Fence | Iterable[Fence] | None = None,
+        timeout: Duration | None = None,
     ) -> int:
         """Add a job to the end of the queue.
 
         Args:
             value: The content of the job.
+            delay: Deliver the job only after this many seconds. Available since 0.4.
+            at: Deliver the job only when the cluster's clock has reached this time, which must have a time zone.
+                Available since 0.4.
+            key: If a ready, running or delayed job has this deduplication key, return its id and add nothing.
+                Available since 0.4.
             fence: Add the job only while this lock is held, as in `Client.put`.
             timeout: The time limit in seconds. The default is the client's timeout.
 
         Returns:
-            The job's id, which is higher than that of every job that was added before this call.
+            The job's id. That of a new job is higher than that of every job that was added before this call.
 
         Raises:
             Fenced, LockNotOwnedError: A lock in `fence` is no longer held. The job was not added.
             TooLarge: The value exceeds the size limit of values.
+            NotUpgraded: `delay` or `at` was passed, and a node runs a release before 0.4.
             Retryable: The cluster was unavailable, and the job was not added.
-            OutcomeUnknown: No response arrived in time. The job may have been added, at most once.
+            OutcomeUnknown: No response arrived in time. The job may have been added. With `key`, repeat the call.
         """
-        raw, client, core = as_bytes(value), self._client, core_of(self._client)
-        seconds, deadline = core.seconds(timeout), core.deadline(timeout)
-        try:
-            job_id = await client.increment(self._keys.counter, timeout=seconds)
-        except (OutcomeUnknown, AnswerLost) as error:  # An unused id is harmless.
-            raise Retryable(f"{self._keys} did not assign an id to the job: {error.why}") from error
-        if (remaining := deadline - core.clock.now()) <= 0:
-            raise core.caller.timed_out(f"{self._keys} did not assign an id to the job in time")
-        await client.put(self._keys.job(job_id), raw, fence=fence, timeout=remaining)
+        job = Enqueue(self._keys.raw_name, value, delay=delay, at=at, key=key)
+        if key is not None:
+            return (await queue_puts.execute(self._client, Txn(then=[job]), fence, timeout))[job]
+        call = queue_puts.Call(self._client, timeout)  # A plain put is batched more cheaply than a transaction.
+        place = await call.place(self._keys, job, job_id := await call.assign(self._keys, 1))
+        await self._client.put(place, job.value, fence=fence, timeout=call.left())
         return job_id
 
     def take(self, timeout: Duration | None = None) -> PendingJob:
@@ -109,6 +148,7 @@ class Queue:
         Raises:
             QueueEmpty: No job became available in time.
             WaitCancelled: `cancel` was called.
+            NotUpgraded: The queue has a `backoff`, and a node runs a release before 0.4.
             Retryable: The cluster was unavailable when the time ran out.
 
         Example:
@@ -122,7 +162,7 @@ class Queue:
         self._waits.cancel()
 
     async def size(self, *, timeout: Duration | None = None) -> int:
-        """Count the jobs that have not been acknowledged, including running ones. This reads the key of every job.
+        """Count the ready, running and delayed jobs. This reads the key of each of them.
 
         Args:
             timeout: The time limit in seconds for each page of keys. The default is the client's timeout.
@@ -130,20 +170,97 @@ class Queue:
         Raises:
             Retryable: The cluster did not respond in time.
         """
-        seconds, jobs, count = core_of(self._client).seconds(timeout), self._keys.jobs, 0
-        scan = self._client.range(jobs, prefix_end(jobs), page_size=PAGE_KEYS, keys_only=True, timeout=seconds)
+        seconds, keys, count = core_of(self._client).seconds(timeout), self._keys, 0
+        scan = self._client.range(keys.jobs, keys.end, page_size=PAGE_KEYS, keys_only=True, timeout=seconds)
         while rows := await scan.page():
             count += sum(not row.key.endswith(CLAIM) for row in rows)
         return count
+
+    async def stats(self) -> QueueStats:
+        """Count the jobs in each state, and find the age of the oldest. This reads the key of every job.
+
+        This method and the following ones are available since 0.4. Each of their requests has the client's timeout,
+        and they raise the errors of `Client.range` and `Client.txn`. It is safe to repeat them after an error.
+        """
+        return await self._inspector.stats()
+
+    async def jobs(
+        self, state: Literal["ready", "running", "delayed", "failed"] | None = None, *, limit: int | None = None
+    ) -> list[JobInfo]:
+        """List jobs without claiming them. Delayed jobs are sorted by their time, and the others by their id.
+
+        Args:
+            state: List only the jobs in this state. By default the failed jobs come first, and the delayed ones last.
+            limit: The maximum number of jobs. By default all are read into memory, with their values.
+
+        Example:
+            for job in await queue.jobs("failed"):
+                print(job.id, job.error)
+        """
+        return await self._inspector.jobs(state, limit)
+
+    async def job(self, id: int) -> JobInfo | None:
+        """Describe a job, or return None if it does not exist. This may read the key of every delayed job."""
+        return await self._inspector.job(id)
+
+    async def retry(self, id: int) -> bool:
+        """Make a failed or delayed job ready now. The `attempts` of a failed job start again at 0.
+
+        Returns:
+            False if the job does not exist, or is ready or running.
+        """
+        return await self._inspector.retry(id)
+
+    async def retry_failed(self) -> int:
+        """Call `retry` for every failed job, and return their number. A job that fails again is not retried twice."""
+        return await self._inspector.retry_failed()
+
+    async def delete(self, id: int) -> bool:
+        """Delete a job. Return False if it does not exist or is running."""
+        return await self._inspector.delete(id)
+
+    async def purge(self, state: Literal["ready", "delayed", "failed"]) -> int:
+        """Delete the jobs that are in this state when the call begins, and return their number. It is not atomic."""
+        return await self._inspector.purge(state)
 
     async def _take(self, seconds: float) -> Job:
         process.check_fork()
         if self._dispatcher.is_inherited:
             process.retain(self._dispatcher)
-            self._dispatcher = Dispatcher(self._client, self._keys, self._ttl)
+            self._dispatcher = Dispatcher(self._mover, self._ttl)
         async with self._waits.cancellable("queue", self.name):
             claim = await self._dispatcher.take(seconds)
+        if claim.job.version > 2:  # The job has returned to its place without a wait or a limit.
+            _loops.setdefault(self._client, {}).setdefault(self.name, _LoopWarning()).note(claim, self._client)
         return Job(claim)
+
+
+class _LoopWarning:
+    """Logs one warning if a job of a queue is redelivered in a tight loop."""
+
+    def __init__(self) -> None:
+        self._has_warned = False
+        self._first: dict[int, tuple[float, int]] = {}
+        """The time and the number of a recent delivery of each job."""
+
+    def note(self, claim: Claim, client: Store) -> None:
+        """Record a redelivery."""
+        if self._has_warned:
+            return
+        now, job = core_of(client).clock.now(), claim.entry
+        if len(self._first) >= LOOP_JOBS_MAX:
+            self._first.clear()
+        at, deliveries = self._first.setdefault(job.id, (now, job.deliveries))
+        if now - at > LOOP_S:
+            self._first[job.id] = now, job.deliveries
+        elif job.deliveries - deliveries >= LOOP_DELIVERIES:
+            self._has_warned = True
+            _logger.warning(
+                "%s has been delivered %d times and is retried in a tight loop, which delays the jobs behind it: "
+                "pass backoff=(1, 300) and max_deliveries=10 to client.queue()",
+                claim.name,
+                job.deliveries,
+            )
 
 
 class Job:
@@ -168,12 +285,12 @@ class Job:
     @property
     def id(self) -> int:
         """The number that `Queue.put` returned. It is the same in every delivery of the job."""
-        return self._claim.id
+        return self._claim.entry.id
 
     @property
     def value(self) -> bytes:
         """The content of the job."""
-        return self._claim.value
+        return self._claim.job.value
 
     @property
     def text(self) -> str:
@@ -187,7 +304,15 @@ class Job:
     @property
     def deliveries(self) -> int:
         """The number of times that the job has been claimed, starting at 1. It is the job's fencing token."""
-        return self._claim.deliveries
+        return self._claim.entry.deliveries
+
+    @property
+    def attempts(self) -> int:
+        """The number of deliveries that count toward `max_deliveries`, including this one. Available since 0.4.
+
+        It excludes those that a shutdown interrupted, and starts again after `Queue.retry`.
+        """
+        return self._claim.entry.attempts
 
     @property
     def lost(self) -> bool:
@@ -201,7 +326,7 @@ class Job:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        await self._leave(has_failed=error is not None)
+        await self._leave(error)
 
     async def ack(self, *operations: Operation[Any], timeout: Duration | None = None) -> TxnResult:
         """Acknowledge the job, which removes it from the queue. At most one acknowledgement of a job succeeds.
@@ -210,6 +335,7 @@ class Job:
 
         Args:
             operations: Operations from `ostraka.txn` that are executed atomically with the acknowledgement.
+                An `Enqueue` may reuse the deduplication key of this job.
             timeout: The time limit in seconds. The default is the client's timeout.
 
         Returns:
@@ -224,31 +350,41 @@ class Job:
         process.check_fork()
         return await self._claim.ack(operations, timeout)
 
-    async def release(self) -> None:
-        """Return the job to its place in the queue. The release continues if the call is cancelled.
+    async def release(self, *, delay: Duration | None = None, error: BaseException | str | None = None) -> None:
+        """End this delivery as a failed attempt. The release continues if the call is cancelled.
 
-        This has no effect on a job that was acknowledged, released or lost.
+        The job waits for the queue's `backoff`, and then returns to its place. After `max_deliveries` attempts, it is
+        set aside as failed instead. This has no effect on a job that was acknowledged, released or delivered again.
+
+        Args:
+            delay: The seconds to wait instead of the backoff. Available since 0.4.
+            error: The reason, which is stored as the job's last error. Available since 0.4.
 
         Raises:
             Retryable, OutcomeUnknown: The cluster was unavailable. The claim is no longer renewed, and expires.
+            NotUpgraded: `delay` was passed, and a node runs a release before 0.4. The claim expires in this case too.
         """
+        await self._release(Ending.of(error, None if delay is None else delay_of(delay)))
+
+    async def _release(self, ending: Ending = UNUSED) -> None:
         process.check_fork()
-        if (releasing := self._claim.release()) is not None:
+        if (releasing := self._claim.release(ending)) is not None:
             await shielded(releasing)
 
-    async def _leave(self, *, has_failed: bool) -> None:
+    async def _leave(self, error: BaseException | None) -> None:
         process.check_fork()
         claim = self._claim
         if claim.is_finished or claim.is_inherited:
             return
-        if has_failed or claim.ack_was_tried:
+        if error is not None or claim.ack_was_tried:
             with logging_failure(unless=False):
-                await self.release()
+                await self._release(Ending.of(claim.ack_error if error is None else error))
             return
         try:
             await claim.ack((), None)
-        finally:
-            claim.release()
+        except BaseException as failure:
+            claim.release(Ending.of(failure))
+            raise
 
 
 class PendingJob(Coroutine[Any, Any, Job]):
@@ -276,7 +412,7 @@ class PendingJob(Coroutine[Any, Any, Job]):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        await self._job._leave(has_failed=error is not None)
+        await self._job._leave(error)
 
 
 def _wait_of(timeout: Duration | None) -> float:

@@ -6,20 +6,23 @@ The callers share each read of the head of the queue and one watch, and they nev
 from __future__ import annotations
 
 import asyncio
-import weakref
+import math
 from collections import deque
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
 from ostraka._client.base import core_of
 from ostraka._leases.lease import RETRY_PAUSE_S
-from ostraka.errors import Compacted, OstrakaError, QueueEmpty, Retryable
+from ostraka.errors import Compacted, NotUpgraded, OstrakaError, QueueEmpty, Retryable
 from ostraka.position import Position
-from ostraka.recipes.queue_claims import CLAIM, Claim, Keys, claim_first
+from ostraka.recipes.queue_claims import Claim, claim_first
 from ostraka.recipes.queue_head import Head
-from ostraka.recipes.store import Store
-from ostraka.values import Event
+from ostraka.recipes.queue_keys import CLAIM
+from ostraka.recipes.queue_moves import UNUSED, Mover, Promotion
+from ostraka.recipes.queue_time import estimate_ms, read_ms
+from ostraka.values import Event, KeyValue
 from ostraka.watches import Watch
 
 CANDIDATES_MAX: Final = 8
@@ -30,6 +33,10 @@ TAKERS_MAX: Final = 256
 """The number of callers that one round serves."""
 LAST_ATTEMPT_S: Final = 1.0
 """The time by which a `take` may exceed its timeout, in order to find out whether the queue is empty."""
+DELAYED_CHECK_S: Final = 0.5
+"""The time between two checks for delayed jobs that are due, while there are ready jobs to take."""
+SLEEP_S_MAX: Final = 600.0
+"""The longest wait for a delayed job. It bounds the effect of a clock that drifts or is corrected."""
 
 
 @dataclass(eq=False, slots=True)
@@ -44,11 +51,12 @@ class _Taker:
 class Dispatcher:
     """Serves the waiting callers in the order of their calls. Its task runs only while a caller is waiting."""
 
-    def __init__(self, client: Store, keys: Keys, ttl: float) -> None:
-        self._client = client
+    def __init__(self, mover: Mover, ttl: float) -> None:
+        self._mover = mover
+        self._client = client = mover.client
         self._leasing = core_of(client).leasing
         self._watching = core_of(client).watching
-        self._keys = keys
+        self._keys = mover.keys
         self._ttl = ttl
         self._takers: deque[_Taker] = deque()
         self._task: asyncio.Task[None] | None = None
@@ -56,7 +64,9 @@ class Dispatcher:
         self._failure: Retryable | None = None
         """The error of the latest round, if it failed."""
         self._contended_rounds = 0
-        self._head = Head(client, keys)
+        self._head = Head(client, mover.keys)
+        self._next_check_at = -math.inf
+        """When a round that finds ready jobs must next look for delayed ones."""
 
     @property
     def is_inherited(self) -> bool:
@@ -81,7 +91,7 @@ class Dispatcher:
                 await leasing.caller.pause(leasing.clock.now() + grace, taker.result)
         except BaseException:
             if taker.result.done() and isinstance(claim := taker.result.result(), Claim):
-                claim.release()
+                claim.release(UNUSED)
             raise
         finally:
             if not taker.result.done():
@@ -120,18 +130,51 @@ class Dispatcher:
     async def _round(self) -> None:
         """Read the head of the queue, and then either claim jobs or wait for a change."""
         overdue = [taker for taker in self._takers if taker.is_overdue]
-        candidates = CANDIDATES_MAX if self._contended_rounds else 1
         wanted = min(len(self._takers), TAKERS_MAX) + CANDIDATES_MAX
+        if self._mover.policy.backoff and not estimate_ms(core := core_of(self._client)):
+            await read_ms(core, core.timeout)  # An older cluster is rejected before a job has been claimed.
         found = await self._head.available(wanted)
         self._failure = None
         if not isinstance(found, Position):
-            return await self._claim([found[at : at + candidates] for at in range(min(len(found), len(self._takers)))])
+            return await self._serve(found, wanted)
+        due = await self._promote(wanted) if self._head.has_delayed else Promotion()
+        if due.jobs:
+            return None
         for taker in overdue:
             if taker in self._takers:
                 self._takers.remove(taker)
                 taker.result.set_result(QueueEmpty(f"{self._keys} had no available job within the timeout"))
         if self._takers and not any(taker.is_overdue for taker in self._takers):
-            await self._wait_for_a_job(found)
+            await self._wait_for_a_job(found, due)
+        return None
+
+    async def _serve(self, found: Sequence[KeyValue], wanted: int) -> None:
+        """Claim the jobs that a read has found, unless some of them were abandoned and must be moved first."""
+        if self._mover.policy and (abandoned := [job for job in found if job.version > 1]):
+            return await self._mover.recover(abandoned)
+        if self._head.has_delayed is False:
+            self._next_check_at = self._leasing.clock.now() + DELAYED_CHECK_S
+        elif self._leasing.clock.now() >= self._next_check_at:
+            with suppress(Retryable):  # The ready jobs can still be claimed.
+                await self._promote(wanted)
+        jobs, candidates = [job.key for job in found], CANDIDATES_MAX if self._contended_rounds else 1
+        if count := min(len(jobs), len(self._takers)):
+            await self._claim([jobs[at : at + candidates] for at in range(count)])
+        return None
+
+    async def _promote(self, wanted: int) -> Promotion:
+        """Make delayed jobs ready if they are due."""
+        try:
+            due = await self._mover.promote(wanted)
+        except NotUpgraded:  # Another node has reported the time before, so an upgrade is in progress.
+            due = Promotion(wait_s=DELAYED_CHECK_S)
+        finally:
+            self._next_check_at = self._leasing.clock.now() + DELAYED_CHECK_S
+        if due.jobs:
+            self._head.include(min(due.jobs))
+        if due.wait_s < DELAYED_CHECK_S:
+            self._next_check_at = self._leasing.clock.now() + due.wait_s
+        return due
 
     async def _claim(self, candidates: Sequence[Sequence[bytes]]) -> None:
         """Make one claim for each list of candidates. The client waits briefly for these tasks when it closes."""
@@ -141,33 +184,33 @@ class Dispatcher:
             task.result()
 
     async def _claim_one(self, jobs: Sequence[bytes]) -> None:
-        claim = await claim_first(self._client, self._keys, jobs, self._ttl)
+        claim = await claim_first(self._mover, jobs, self._ttl)
         if claim is None or claim.held.key != jobs[0] + CLAIM:
             self._contended_rounds = CONTENDED_ROUNDS
         if claim is None:
             return
         if not self._takers:
-            claim.release()
+            claim.release(UNUSED)
             return
-        reference = weakref.ref(claim)
-        claim.held.in_use = lambda: reference() is not None
-        claim.held.on_lost = self._leasing.reporter(None, None, claim.name, is_renewed=True)
-        self._leasing.keeper.keep(claim.held)
+        claim.keep()
         self._takers.popleft().result.set_result(claim)
 
-    async def _wait_for_a_job(self, position: Position) -> None:
+    async def _wait_for_a_job(self, position: Position, due: Promotion) -> None:
         """Wait until a job may have become available after `position`, or until `_stop_watching` is called."""
-        self._watch = watch = self._client.watch(prefix=self._keys.jobs, after=position)
+        clock = self._leasing.clock
+        until = clock.now() + min(due.wait_s, SLEEP_S_MAX) if due.wait_s < math.inf else None
+        self._watch = watch = self._client.watch(self._keys.jobs, self._keys.end, after=position)
         try:
-            while (events := await watch.poll_revision()) and not _offers_a_job(events):
-                pass
+            while events := await watch.poll_revision(until and max(0.0, until - clock.now())):
+                if _offers_a_job(events, due.next_key or self._keys.end):
+                    break
         finally:
             self._watch = None
             await watch.close()
 
 
-def _offers_a_job(events: Sequence[Event]) -> bool:
-    """Return whether the events of one revision add a job, or delete a claim without its job."""
+def _offers_a_job(events: Sequence[Event], next_delayed: bytes) -> bool:
+    """Return whether one revision adds a job that precedes the next delayed one, or deletes a claim without its job."""
     deleted = {event.key for event in events if event.kind == "delete"}
-    is_added = any(event.version == 1 and not event.key.endswith(CLAIM) for event in events)
+    is_added = any(each.version == 1 and each.key < next_delayed and not each.key.endswith(CLAIM) for each in events)
     return is_added or any(key.removesuffix(CLAIM) not in deleted for key in deleted)

@@ -13,8 +13,10 @@ from typing import Final
 from ostraka._calls.scan import Scan
 from ostraka._codec import prefix_end
 from ostraka.position import Position
-from ostraka.recipes.queue_claims import CLAIM, Keys
+from ostraka.recipes.queue_keys import CLAIM, ID_DIGITS, Keys
 from ostraka.recipes.store import Store
+from ostraka.txn import Get, Range
+from ostraka.values import KeyValue
 
 SPARE_KEYS: Final = 16
 """The keys that a page has in addition to the expected ones, for the claims that other workers have added."""
@@ -31,39 +33,62 @@ class Head:
         """The highest id that is known to have been assigned."""
         self._claimed = 0
         """The number of claimed jobs that the latest read passed. It sizes the next read."""
+        self._is_short = False
+        """Whether the latest read has passed the last ready job."""
+        self.has_delayed: bool | None = None
+        """Whether the queue has delayed jobs, or None if the latest call of `available` has not found out."""
 
-    async def available(self, wanted: int) -> list[bytes] | Position:
-        """Return the keys of up to `wanted` of the oldest unclaimed jobs, or the position at which there are none."""
+    def include(self, job_id: int) -> None:
+        """Make the next read find a job that has returned to its place."""
+        self._floor = min(self._floor, self._keys.job(job_id))
+
+    async def available(self, wanted: int) -> list[KeyValue] | Position:
+        """Return up to `wanted` of the oldest unclaimed jobs, or the position at which there are none."""
+        self.has_delayed = None
         if self._floor < self._horizon:
             jobs, _ = await self._read(self._floor, prefix_end(self._horizon), wanted)
             if jobs:
                 return jobs
         while True:
+            if not self._is_short:
+                await self._read_counter()
             horizon, self._horizon = self._assigned, b""
-            jobs, scan = await self._read(self._keys.jobs, prefix_end(self._keys.jobs), wanted)
+            jobs, scan = await self._read(self._keys.jobs, self._keys.end, wanted)
             assert scan.position is not None
             if not jobs:
                 return scan.position
             if len(scan.position.revisions) == 1:  # A read of one shard is atomic, so it has missed no older job.
-                horizon = max(horizon, jobs[-1])
-            self._assigned = max(self._assigned, jobs[-1])
-            if not scan.ended and (counter := await self._client.get(self._keys.counter)):
-                self._assigned = max(self._assigned, self._keys.job(int(counter.value)))
-            if jobs := [job for job in jobs if job <= horizon]:
-                self._horizon = horizon if not scan.ended else b""  # A short queue needs a full read each time anyway.
+                horizon = max(horizon, jobs[-1].key)
+            self._assigned = max(self._assigned, jobs[-1].key)
+            if jobs := [job for job in jobs if job.key <= horizon]:
+                self._horizon = b"" if self._is_short else horizon  # A short queue needs a full read each time anyway.
                 return jobs
 
-    async def _read(self, start: bytes, end: bytes, wanted: int) -> tuple[list[bytes], Scan]:
+    async def _read_counter(self) -> None:
+        """Read the latest id. The same request looks for a delayed job."""
+        counter = Get(self._keys.counter)
+        later = Range(prefix=self._keys.later, limit=1, keys_only=True, without_count=True)
+        found = await self._client.txn(then=[counter, later])
+        self.has_delayed = bool(found[later].kvs)
+        if row := found[counter]:  # The bound follows every key of the job with that id.
+            self._assigned = max(self._assigned, self._keys.job(int(row.value)) + b"0")
+
+    async def _read(self, start: bytes, end: bytes, wanted: int) -> tuple[list[KeyValue], Scan]:
         """Return the first unclaimed jobs in a key range, and move the floor to the first job in it."""
         scan = self._client.range(start, end, page_size=2 * self._claimed + wanted + SPARE_KEYS, keys_only=True)
-        jobs, floor, claimed = list[bytes](), b"", 0
-        while len(jobs) <= wanted and not scan.ended:
+        jobs, floor, claimed, later, has_delayed = list[KeyValue](), b"", 0, self._keys.later, False
+        while len(jobs) <= wanted and not scan.ended and not has_delayed:
             for row in await scan.page():
-                floor = floor or row.key
+                if has_delayed := row.key >= later:
+                    break
+                floor = floor or row.key[: len(self._keys.jobs) + ID_DIGITS]  # A move changes the rest of the key.
                 if not row.key.endswith(CLAIM):
-                    jobs.append(row.key)
-                elif jobs and jobs[-1] + CLAIM == row.key:
+                    jobs.append(row)
+                elif jobs and jobs[-1].key + CLAIM == row.key:
                     jobs.pop()
                     claimed += 1
+        self._is_short = end > later and (scan.ended or has_delayed)
+        if self._is_short:
+            self.has_delayed = has_delayed
         self._floor, self._claimed = floor or end, claimed
         return jobs[:wanted], scan  # The last key of a page is cut off, because its claim may follow.

@@ -14,14 +14,16 @@ from ostraka.values import KeyValue, PutResult, TxnResult
 from ostraka.watches import Watch
 
 
-class Store(HasCore, Protocol):
-    """The members of `ostraka.aio.Client` that the recipes use."""
+class KeyStore(HasCore, Protocol):
+    """The members of `ostraka.aio.Client` with which the recipes read and write keys."""
 
-    async def get(self, key: bytes) -> KeyValue | None: ...
+    async def get(self, key: bytes, *, revision: Position = ..., timeout: float = ...) -> KeyValue | None: ...
+
+    async def get_many(self, keys: Iterable[bytes]) -> list[KeyValue | None]: ...
 
     async def put(self, key: bytes, value: bytes, *, fence: Any, timeout: float) -> PutResult: ...
 
-    async def increment(self, key: bytes, *, timeout: float) -> int: ...
+    async def increment(self, key: bytes, by: int = 1, *, timeout: float) -> int: ...
 
     def range(
         self,
@@ -31,10 +33,9 @@ class Store(HasCore, Protocol):
         prefix: bytes = ...,
         page_size: int = ...,
         keys_only: bool,
+        revision: Position = ...,
         timeout: float = ...,
     ) -> Scan: ...
-
-    def watch(self, *, prefix: bytes, after: Position | None = None, only: Literal["delete"] = ...) -> Watch: ...
 
     async def txn(
         self,
@@ -42,6 +43,20 @@ class Store(HasCore, Protocol):
         *,
         then: Iterable[Operation[Any]] = (),
         otherwise: Iterable[Operation[Any]] = (),
-        fence: Fence | None = None,
+        fence: Fence | Iterable[Fence] | None = None,
         timeout: Duration | None = None,
     ) -> TxnResult: ...
+
+
+class Store(KeyStore, Protocol):
+    """The members of `ostraka.aio.Client` that the recipes use."""
+
+    def watch(
+        self,
+        key: bytes = ...,
+        end: bytes = ...,
+        *,
+        prefix: bytes = ...,
+        after: Position | None = None,
+        only: Literal["delete"] = ...,
+    ) -> Watch: ...

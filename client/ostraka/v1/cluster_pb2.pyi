@@ -487,6 +487,11 @@ class MembersResponse(_message.Message):
 
     HEADER_FIELD_NUMBER: _builtins.int
     MEMBERS_FIELD_NUMBER: _builtins.int
+    UNIX_MS_FIELD_NUMBER: _builtins.int
+    unix_ms: _builtins.int
+    """The cluster's time in milliseconds since the Unix epoch, which is the median of the nodes' wall clocks. It is 0
+    while the node cannot confirm it with other nodes. It is absent before 0.4.
+    """
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     @_builtins.property
@@ -496,12 +501,15 @@ class MembersResponse(_message.Message):
         *,
         header: _common_pb2.ResponseHeader | None = ...,
         members: _abc.Iterable[Global___Member] | None = ...,
+        unix_ms: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_unix_ms", b"_unix_ms", "header", b"header", "unix_ms", b"unix_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "members", b"members"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_unix_ms", b"_unix_ms", "header", b"header", "members", b"members", "unix_ms", b"unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__unix_ms: _TypeAlias = _typing.Literal["unix_ms"]  # noqa: Y015
+    _WhichOneofArgType__unix_ms: _TypeAlias = _typing.Literal["_unix_ms", b"_unix_ms"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__unix_ms) -> _WhichOneofReturnType__unix_ms | None: ...
 
 Global___MembersResponse: _TypeAlias = MembersResponse  # noqa: Y015
 

@@ -52,6 +52,8 @@ class Parts:
     audiences: Mapping[str, Audience]
     clock: Clock
     running: Callable[[], Running | None]
+    agreed_unix_ms: Callable[[int], int] = lambda nodes: 0
+    """Returns the time of a cluster with that many nodes, or 0 if it is unknown."""
 
 
 @dataclass(frozen=True, slots=True)

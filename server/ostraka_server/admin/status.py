@@ -24,10 +24,10 @@ def status(rpc: Rpc[pb.StatusRequest]) -> pb.StatusResponse:
 
 
 def members(rpc: Rpc[pb.MembersRequest]) -> pb.MembersResponse:
-    """List the nodes to which clients may connect."""
+    """List the nodes to which clients may connect, and report the cluster's time."""
     if not (found := rpc.node.status.members):  # A client would replace its list of nodes with an empty one.
         raise RequestFailed(rpc.node.gateway.rejection or errors.not_ready("the node directory"))
-    return pb.MembersResponse(members=found)
+    return pb.MembersResponse(members=found, unix_ms=rpc.node.agreed_unix_ms(len(found)))
 
 
 def shards(rpc: Rpc[pb.ShardsRequest]) -> pb.ShardsResponse:

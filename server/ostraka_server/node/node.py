@@ -208,7 +208,17 @@ class Node:
 
         founding = Founding(self.config, self.handshake, self.peers, self.surroundings.sockets, clock, has_level)
         return Dispatcher(
-            Parts(self.status, self.gateway, founding, self.access, self.audit, AUDIENCES, clock, lambda: self._running)
+            Parts(
+                self.status,
+                self.gateway,
+                founding,
+                self.access,
+                self.audit,
+                AUDIENCES,
+                clock,
+                lambda: self._running,
+                self.clocks.agreed_unix_ms,
+            )
         )
 
     def _peer_transport(self) -> PeerTransport:

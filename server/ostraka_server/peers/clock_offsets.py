@@ -75,6 +75,20 @@ class ClockOffsets:
         median = median_low([own, *others]) if len(others) > 1 else own
         return median if abs(median - own) > DISTRUST_MS else own
 
+    def agreed_unix_ms(self, nodes: int) -> int:
+        """Return the median of the clocks of a cluster with this many nodes, or 0 if one wrong clock could decide it.
+
+        Unlike `unix_ms`, it is nearly the same on all nodes. A report is left out while the bounds are far apart.
+        """
+        times, now = [self._wall.unix_ms()], self._clock.now()
+        times += [
+            each.unix_ms + unproven_ms + round(1000 * (now - each.at))
+            for each in self._current().values()
+            if abs(unproven_ms := each.offset_ms - each.lead_ms) <= OFFSET_MS_MAX
+        ]
+        is_confirmed = len(times) >= min(nodes, 3) or (len(times) == 2 and abs(times[0] - times[1]) <= OFFSET_MS_MAX)
+        return max(0, median_low(times)) if is_confirmed else 0
+
     def _current(self) -> dict[str, _Sample]:
         oldest = self._clock.now() - EXPIRY_S
         return {node: sample for node, sample in self._samples.items() if sample.at >= oldest}

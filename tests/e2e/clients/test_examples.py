@@ -42,7 +42,8 @@ EXPECTED_OUTPUT = {
     "rate_limiter.py": ["ada: 5 of 8 requests allowed", "grace: 1 of 1 requests allowed", "ada can try again in"],
     "leader_election.py": ["demo leads, and starts run 1", "demo leads, and starts run 3"],
     "job_queue.py": [
-        "the job will be retried: the payment service is down",
+        "the job has failed: the payment service is down",
+        "set aside after 3 attempts: not JSON",
         "billing/orders/3 = paid on delivery 2",
         "billing/total = 150",
         "jobs left: 0",

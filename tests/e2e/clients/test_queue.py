@@ -14,7 +14,7 @@ import pytest
 from ostraka import Client, JobLost, QueueEmpty
 from ostraka._blocking import queue as sync_queue
 from ostraka.errors import ClientClosed
-from ostraka.txn import Increment
+from ostraka.txn import Enqueue, Increment
 from tests.e2e.harness import configured
 
 pytestmark = pytest.mark.e2e
@@ -150,3 +150,17 @@ def test_a_child_process_takes_its_own_jobs_and_leaves_the_job_of_its_parent(clu
     settings = os.environ | {"ENDPOINT": cluster.endpoints[0]}
     printed = subprocess.check_output(program, env=settings, text=True, timeout=HANG_S)
     assert printed.splitlines() == ["True 2", "second", "False 1", "0"]
+
+
+def test_the_blocking_classes_delay_fail_retry_and_enqueue(client, queue):
+    limited = client.queue(queue.name, ttl=LONG_TTL_S, backoff=(3600, 3600), max_deliveries=2)
+    client.transact(lambda tx: tx.enqueue(limited, "job", key="k"))
+    with pytest.raises(KeyboardInterrupt), limited.take(timeout=0):
+        raise KeyboardInterrupt
+    limited.take(timeout=0).release(delay=0.01, error="first")
+    with pytest.raises(KeyError), limited.take(timeout=HANG_S) as job:
+        raise KeyError("second")
+    assert (job.deliveries, job.attempts, limited.job(job.id).error) == (3, 2, "KeyError: 'second'")
+    assert limited.retry_failed() == 1
+    limited.take(timeout=0).ack(Enqueue(limited, "next", delay=3600))
+    assert [(each.text, each.state) for each in limited.jobs()] == [("next", "delayed")]

@@ -15,6 +15,7 @@ from tests.rigs.node.stepped import SteppedNode
 from tests.rigs.transport.cluster import FakeStream, client_of
 
 ADDRESS = "a1:1"
+EPOCH_MS = 1_800_000_000_000
 
 
 class NodeTransport:
@@ -23,6 +24,7 @@ class NodeTransport:
     def __init__(self, clock: Clock, *, level: int = HIGHEST) -> None:
         self.node = SteppedNode(clock, level=level)
         self.layouts_asked = 0
+        self._clock = clock
 
     async def open(self, address: str) -> FakeStream:
         return FakeStream(self)
@@ -42,7 +44,8 @@ class NodeTransport:
         match method.rpartition("/")[2]:
             case "Members":
                 member = cluster_pb2.Member(node="n1", client_address=ADDRESS)
-                return cluster_pb2.MembersResponse(members=[member]).SerializeToString()
+                unix_ms = EPOCH_MS + int(1000 * self._clock.now())
+                return cluster_pb2.MembersResponse(members=[member], unix_ms=unix_ms).SerializeToString()
             case "Shards":
                 self.layouts_asked += 1
                 return self._shards().SerializeToString()

@@ -5,8 +5,11 @@ from __future__ import annotations
 from typing import Any
 from unittest.mock import patch
 
-from ostraka.recipes import queue_claims
-from ostraka.txn import Delete, Txn, exists
+from ostraka._client.core import Core
+from ostraka.recipes import queue_claims, queue_moves, queue_puts
+from ostraka.recipes.queue_keys import Keys
+from ostraka.transactions import Transaction
+from ostraka.txn import Compare, Delete, Txn, exists
 from tests.simulation.mutants.mutant import Patches
 
 
@@ -34,3 +37,60 @@ def release_deletes_job() -> Patches:
         return Txn(txn.compares, then=[*txn.then, Delete(job)])
 
     return [patch.object(queue_claims, "_releasing", releasing)]
+
+
+def delay_ends_early() -> Patches:
+    """A worker adds a second to the cluster's time when it looks for delayed jobs that are due."""
+    original = queue_moves.read_ms  # type: ignore[attr-defined]
+
+    async def read_ms(core: Core, timeout: float) -> int:
+        return await original(core, timeout) + 1000
+
+    return [patch.object(queue_moves, "read_ms", read_ms)]
+
+
+def limit_is_ignored() -> Patches:
+    """A worker allows one more attempt than `max_deliveries`."""
+
+    def checked(backoff: tuple[float, float] | None, max_deliveries: int | None) -> queue_moves.Policy:
+        return queue_moves.Policy(backoff, max_deliveries and max_deliveries + 1)
+
+    return [patch.object(queue_moves.Policy, "checked", checked)]
+
+
+def death_is_not_counted() -> Patches:
+    """The job of a dead worker is treated as if the program had never received it."""
+    return [patch.object(queue_moves, "ABANDONED", queue_moves.UNUSED)]
+
+
+def stale_marker_blocks() -> Patches:
+    """A put trusts the marker of its deduplication key, even if the job that it names is gone."""
+
+    async def holder(call: queue_puts.Call, keys: Keys, key: bytes) -> tuple[int | None, list[Compare]]:
+        found = await call.client.get(keys.marker(key))
+        return (keys.entry(found.value).id, []) if found else await original(call, keys, key)
+
+    original = queue_puts.Call.holder
+    return [patch.object(queue_puts.Call, "holder", holder)]
+
+
+def marker_is_ignored() -> Patches:
+    """A put never finds the job that has its deduplication key."""
+
+    async def holder(call: queue_puts.Call, keys: Keys, key: bytes) -> tuple[int | None, list[Compare]]:
+        return None, []
+
+    return [patch.object(queue_puts.Call, "holder", holder)]
+
+
+def enqueue_precedes_commit() -> Patches:
+    """A transaction adds its jobs with a request of their own, before it commits."""
+    original = Transaction._commit
+
+    async def commit(tx: Transaction) -> bool:
+        jobs, tx._jobs = tx._jobs, []
+        if jobs:
+            await tx._txn([], then=jobs)
+        return await original(tx)
+
+    return [patch.object(Transaction, "_commit", commit)]

@@ -1,43 +1,83 @@
-"""The `queue` commands, which add jobs to a work queue and count them."""
+"""The `queue` commands, which add, count, list, retry and delete the jobs of work queues."""
 
 from __future__ import annotations
 
 import os
-from typing import BinaryIO
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import asdict
+from datetime import datetime
+from typing import TYPE_CHECKING, BinaryIO, TypeVar
 
 import click
 
-from ostraka.cli.parameters import Fences, fence_option, name_argument, read_value, value_parameters
-from ostraka.cli.session import Session, pass_session
+from ostraka._shared.phrases import counted, duration
+from ostraka.cli.exits import Exit
+from ostraka.cli.formats.records import text_fields
+from ostraka.cli.output.console import printable
+from ostraka.cli.output.printer import Note, Report, Table
+from ostraka.cli.output.progress import progress
+from ostraka.cli.parameters import (
+    Fences,
+    Seconds,
+    as_usage_error,
+    fence_option,
+    name_argument,
+    optional_bytes,
+    read_value,
+    value_parameters,
+)
+from ostraka.cli.session import Failure, Session, pass_session
+
+if TYPE_CHECKING:
+    from ostraka.aio import Client
+    from ostraka.recipes.queue_inspection import Inspector, JobInfo, QueueStats, State
+
+T = TypeVar("T")
+
+JOB_ID = click.IntRange(1, 2**63 - 1)
+VALUE_BYTES_SHOWN = 60
+"""The part of a job's value that a table shows."""
 
 
 @click.group()
 def queue() -> None:
-    """Add jobs to a work queue, and count them.
+    """Add, list, retry and delete the jobs of work queues.
 
-    Workers take the jobs with the Python SDK. See docs/queues.md.
+    A job is ready, running, delayed or failed. Workers take the jobs with the Python SDK. See docs/queues.md.
 
     \b
     Examples:
       ostraka queue put thumbnails photos/17.jpg
-      ostraka queue put imports --file order.json
-      ostraka queue size thumbnails
+      ostraka queue list
+      ostraka queue jobs thumbnails --state failed
+      ostraka queue retry thumbnails --all
     """
 
 
 @queue.command()
 @name_argument
 @value_parameters
+@click.option("--delay", type=Seconds(min=0), metavar="DURATION", help="Deliver the job only after this time.")
+@click.option("--dedup-key", metavar="KEY", help="If an unfinished job has this key, print its ID and add nothing.")
 @fence_option
 @pass_session
-def put(session: Session, name: str, value: str | None, file: BinaryIO | None, fence: Fences) -> None:
+def put(
+    session: Session,
+    name: str,
+    value: str | None,
+    file: BinaryIO | None,
+    delay: float | None,
+    dedup_key: str | None,
+    fence: Fences,
+) -> None:
     """Add the job VALUE to the queue NAME.
 
     The command prints the ID of the job. If VALUE is -, the job is read from standard input, including any trailing
     newline.
     """
-    data = read_value(value, file)
-    job = session.run(lambda client: client.queue(os.fsencode(name)).put(data, fence=fence))
+    data, key = read_value(value, file), optional_bytes(dedup_key)
+    with as_usage_error():
+        job = session.run(lambda client: client.queue(os.fsencode(name)).put(data, delay=delay, key=key, fence=fence))
     session.print({"job": job}, str(job))
 
 
@@ -47,7 +87,178 @@ def put(session: Session, name: str, value: str | None, file: BinaryIO | None, f
 def size(session: Session, name: str) -> None:
     """Count the unfinished jobs of the queue NAME.
 
-    The number includes the jobs that workers have taken but not yet acknowledged.
+    The number includes the running and the delayed jobs, but not the failed ones.
     """
     count = session.run(lambda client: client.queue(os.fsencode(name)).size())
     session.print({"size": count}, str(count))
+
+
+@queue.command("list")
+@click.argument("names", nargs=-1, metavar="[NAME]...")
+@pass_session
+def list_queues(session: Session, names: Sequence[str]) -> None:
+    """Show the number of jobs in each state, for the named queues or for all.
+
+    OLDEST is the time since the oldest unfinished job became due. Without a NAME, the user needs the permission to
+    read _recipes/queue/.
+    """
+    from ostraka.recipes import queue_inspection
+
+    async def count(client: Client) -> list[tuple[bytes, QueueStats]]:
+        chosen = [os.fsencode(name) for name in names] or await queue_inspection.names(client)
+        with progress("Counting", None, "jobs", 1) as advance:
+            return [(name, await queue_inspection.Inspector(client, name, advance).stats()) for name in chosen]
+
+    with as_usage_error():
+        queues = session.run(count)
+    rows = [
+        (printable(name), each.ready, each.running, each.delayed, each.failed, _age(each.oldest_age))
+        for name, each in queues
+    ]
+    session.print(
+        {"queues": [text_fields(name=name) | asdict(stats) for name, stats in queues]},
+        [Table(("QUEUE", "READY", "RUNNING", "DELAYED", "FAILED", "OLDEST"), rows) if rows else Note("no queues")],
+    )
+
+
+@queue.command()
+@name_argument
+@click.option("--state", type=click.Choice(["ready", "running", "delayed", "failed"]), help="List only these jobs.")
+@click.option(
+    "--limit",
+    type=click.IntRange(min=0),
+    default=100,
+    show_default=True,
+    help="List at most this many jobs; 0 lists all.",
+)
+@pass_session
+def jobs(session: Session, name: str, state: State | None, limit: int) -> None:
+    """List the jobs of the queue NAME.
+
+    TIME is when a job became ready, is due or failed. The table shortens long values; --json prints them in full.
+    """
+    found = _inspect(session, name, "Reading", lambda queue: queue.jobs(state, limit + 1 if limit else None))
+    shown = found[: limit or None]
+
+    def report() -> Report:
+        rows = (
+            (job.id, job.state, job.attempts, _time(job.time) or "-", _shortened(job.value), printable(job.error or ""))
+            for job in shown
+        )
+        columns = ("ID", "STATE", "ATTEMPTS", "TIME", "VALUE", "ERROR")
+        yield Table(columns, rows, breakable=("VALUE", "ERROR")) if shown else Note("no jobs")
+        if len(found) > len(shown):
+            yield Note("more jobs follow: pass --limit 0 to list all")
+
+    session.print(lambda: {"jobs": list(map(_document, shown)), "more": len(found) > len(shown)}, report())
+
+
+@queue.command()
+@name_argument
+@click.argument("job_id", metavar="ID", type=JOB_ID)
+@pass_session
+def show(session: Session, name: str, job_id: int) -> None:
+    """Show the job ID of the queue NAME, with its last error.
+
+    The command exits with code 1 if the job does not exist.
+    """
+    if (job := _inspect(session, name, "Searching", lambda queue: queue.job(job_id))) is None:
+        raise Failure(f"queue {printable(name)} has no job {job_id}: it may be finished", Exit.ABSENT)
+    fields = asdict(job) | {"time": _time(job.time)}
+    texts = {
+        field: each if isinstance(each, bytes) else str(each) for field, each in fields.items() if each is not None
+    }
+    session.print(_document(job), [f"{field + ':':12}{printable(text)}" for field, text in texts.items()])
+
+
+@queue.command()
+@name_argument
+@click.argument("ids", metavar="[ID]...", type=JOB_ID, nargs=-1)
+@click.option("--all", "all_failed", is_flag=True, help="Retry all failed jobs.")
+@pass_session
+def retry(session: Session, name: str, ids: Sequence[int], all_failed: bool) -> None:
+    """Make failed or delayed jobs of the queue NAME ready.
+
+    The attempts of a failed job start again at 0. The command exits with code 1 if an ID is not that of a failed or
+    delayed job.
+    """
+    if bool(ids) == all_failed:
+        raise click.UsageError("specify either the IDs of jobs or --all")
+    if all_failed:
+        return _print_count(session, "retried", _inspect(session, name, "Retrying", lambda queue: queue.retry_failed()))
+    return _change(session, name, ids, "retried", "failed or delayed", lambda queue, job: queue.retry(job))
+
+
+@queue.command()
+@name_argument
+@click.argument("ids", metavar="[ID]...", type=JOB_ID, nargs=-1)
+@click.option("--state", type=click.Choice(["ready", "delayed", "failed"]), help="Delete all jobs in this state.")
+@pass_session
+def purge(session: Session, name: str, ids: Sequence[int], state: State | None) -> None:
+    """Delete jobs of the queue NAME.
+
+    Running jobs are never deleted. The command exits with code 1 if an ID is not that of a ready, delayed or failed
+    job.
+    """
+    if bool(ids) == bool(state):
+        raise click.UsageError("specify either the IDs of jobs or --state")
+    if state:
+        return _print_count(session, "deleted", _inspect(session, name, "Deleting", lambda queue: queue.purge(state)))
+    return _change(session, name, ids, "deleted", "ready, delayed or failed", lambda queue, job: queue.delete(job))
+
+
+def _inspect(session: Session, name: str, label: str, work: Callable[[Inspector], Awaitable[T]]) -> T:
+    """Run `work` on a queue, with a progress bar."""
+    from ostraka.recipes.queue_inspection import Inspector
+
+    with progress(label, None, "jobs", 1) as advance:
+        return session.run(lambda client: work(Inspector(client, os.fsencode(name), advance)))
+
+
+def _change(
+    session: Session,
+    name: str,
+    ids: Sequence[int],
+    verb: str,
+    states: str,
+    change: Callable[[Inspector, int], Awaitable[bool]],
+) -> None:
+    """Apply `change` to each job, and report those to which it does not apply."""
+    jobs = list(dict.fromkeys(ids))
+
+    async def skipped(queue: Inspector) -> list[str]:
+        return [str(job) for job in jobs if not await change(queue, job)]
+
+    missing = _inspect(session, name, "Searching", skipped)
+    _print_count(session, verb, len(jobs) - len(missing))
+    if missing:
+        raise Failure(f"queue {printable(name)} has no {states} job {', '.join(missing)}", Exit.ABSENT)
+
+
+def _print_count(session: Session, verb: str, count: int) -> None:
+    session.print({verb: count}, f"{verb} {counted(count, 'job')}")
+
+
+def _document(job: JobInfo) -> dict[str, object]:
+    return {
+        "id": job.id,
+        "state": job.state,
+        **text_fields(value=job.value),
+        "deliveries": job.deliveries,
+        "attempts": job.attempts,
+        **({"key": None} if job.key is None else text_fields(key=job.key)),
+        "time": _time(job.time),
+        "error": job.error,
+    }
+
+
+def _time(time: datetime | None) -> str | None:
+    return None if time is None else time.strftime("%Y-%m-%dT%H:%M:%SZ")
+
+
+def _age(seconds: float | None) -> str:
+    return "-" if seconds is None else duration(int(seconds))
+
+
+def _shortened(value: bytes) -> str:
+    return printable(value[:VALUE_BYTES_SHOWN]) + "..." * (len(value) > VALUE_BYTES_SHOWN)

@@ -55,12 +55,12 @@ def counting_requests():
 
 
 @contextmanager
-def losing_one_response(kind, *, is_applied=True):
+def losing_one_response(kind, *, is_applied=True, is_for=lambda command: True):
     """Make the next write of this kind raise OutcomeUnknown."""
     write, pending = Writer.write, [kind]
 
     async def lossy(writer, command, *arguments):
-        if command.WhichOneof("request") not in pending:
+        if command.WhichOneof("request") not in pending or not is_for(command):
             return await write(writer, command, *arguments)
         pending.clear()
         if is_applied:
@@ -305,7 +305,7 @@ def test_reads_skip_finished_jobs_but_a_slow_put_is_not_overtaken_by_a_later_one
         with patch.object(client, "range", wraps=client.range) as reads:
             for _ in range(20):
                 await (await queue.take(0)).ack()
-        assert [call.args[0] for call in reads.call_args_list].count(queue._keys.jobs) == 2
+        assert [call.args[0] for call in reads.call_args_list].count(queue._keys.jobs) == 1
         await client.put(queue._keys.job(slow), "slow")
         await queue.put("later")
         assert [text for text in await drain(queue) if text != "early"] == ["slow", "later"]

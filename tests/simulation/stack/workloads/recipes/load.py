@@ -18,11 +18,14 @@ from tests.simulation.stack.simulator.cluster import Cluster, SimulatedClient
 from tests.simulation.stack.tiers.plan import StackPlan
 from tests.simulation.stack.workloads.recipes.barriers import Barriers
 from tests.simulation.stack.workloads.recipes.context import Scene, Workload
+from tests.simulation.stack.workloads.recipes.failing_jobs import FailingJobs
 from tests.simulation.stack.workloads.recipes.permits import ReadWriteLocks, Semaphores
 from tests.simulation.stack.workloads.recipes.queues import Queues
 from tests.simulation.violation import Violation
 
-WORKLOADS: tuple[Callable[[Scene], Workload], ...] = (Semaphores, ReadWriteLocks, Barriers, Queues)
+WORKLOADS: tuple[Callable[[Scene], Workload], ...] = (Semaphores, ReadWriteLocks, Barriers)
+QUEUE_WORKLOADS: tuple[Callable[[Scene], Workload], ...] = (Queues, FailingJobs)
+"""Each run has one of these, because they send most of its requests."""
 CLIENTS = 4
 SPLITS_MAX = 4
 FINISHED_WITHIN_S = 60.0
@@ -34,7 +37,7 @@ class RecipeLoad:
     def __init__(self, plan: StackPlan, cluster: Cluster) -> None:
         self._cluster = cluster
         self._scene = Scene(plan, cluster)
-        self._workloads = [make(self._scene) for make in WORKLOADS]
+        self._workloads = [make(self._scene) for make in (*WORKLOADS, plan.random("queues").choice(QUEUE_WORKLOADS))]
         self._tasks: list[tuple[SimulatedClient, asyncio.Task[None]]] = []
         for number in range(CLIENTS):
             self.add_client(plan.random(f"client {number}"))

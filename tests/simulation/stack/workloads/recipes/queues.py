@@ -15,7 +15,7 @@ from random import Random
 
 from ostraka.errors import OstrakaError, Permanent, QueueEmpty, Retryable
 from ostraka.recipes.queue import Job, Queue
-from ostraka.recipes.queue_claims import Keys
+from ostraka.recipes.queue_keys import Keys
 from ostraka.txn import Increment, Put
 from tests.simulation.stack.simulator.cluster import SimulatedClient
 from tests.simulation.stack.workloads.recipes.context import Scene

@@ -1,0 +1,258 @@
+"""Lists, counts, retries and deletes the jobs of a queue, for programs and for the command line."""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from collections.abc import AsyncIterator, Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from datetime import UTC, datetime, timedelta
+from typing import Any, Final, Literal, cast, get_args
+from urllib.parse import unquote_to_bytes
+
+from ostraka._calls.scan import PAGE_KEYS
+from ostraka._client.base import core_of
+from ostraka._codec import prefix_end
+from ostraka.errors import AnswerLost, NotUpgraded, OutcomeUnknown
+from ostraka.position import Position
+from ostraka.recipes.keys import ROOT
+from ostraka.recipes.queue_keys import CLAIM, ID_DIGITS, Entry, Keys
+from ostraka.recipes.queue_moves import Mover, Policy, all_of
+from ostraka.recipes.queue_puts import Call
+from ostraka.recipes.queue_time import estimate_ms, read_ms
+from ostraka.recipes.store import Store
+from ostraka.txn import Delete, absent, version
+from ostraka.values import KeyValue
+
+__all__ = ["JobInfo", "QueueStats"]
+
+State = Literal["ready", "running", "delayed", "failed"]
+STATES: Final[tuple[State, ...]] = get_args(State)
+CHANGED_TOGETHER: Final = 200
+"""The number of jobs that are retried or deleted concurrently. More would delay the requests of the workers."""
+_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+_TIME_MS_MAX: Final = (datetime.max.replace(tzinfo=UTC) - _EPOCH) // timedelta(milliseconds=1)
+
+Progress = Callable[[int], None]
+"""A function that receives the number of jobs in each page that has been processed."""
+
+
+@dataclass(frozen=True, slots=True)
+class JobInfo:
+    """A description of a job, as `Queue.jobs` and `Queue.job` return it. Available since 0.4."""
+
+    id: int
+    """The number that `Queue.put` returned."""
+    state: Literal["ready", "running", "delayed", "failed"]
+    """A delayed job that is due stays delayed until a worker calls `take`."""
+    value: bytes = field(repr=False)
+    """The content of the job."""
+    deliveries: int
+    """The number of times that the job has been claimed."""
+    attempts: int
+    """The number of those deliveries that count toward `max_deliveries`."""
+    key: bytes | None
+    """The deduplication key, if the job has one."""
+    time: datetime | None
+    """When the job became ready, is due or failed. It is None if a client or a cluster of 0.3 did not record it."""
+    error: str | None
+    """The last error of a delayed or failed job, as one printable line of at most 1,000 characters."""
+
+    @property
+    def text(self) -> str:
+        """The content of the job, decoded as UTF-8."""
+        return self.value.decode()
+
+    def json(self) -> Any:
+        """Return the content of the job, parsed as JSON. Raises ValueError if it is not valid JSON."""
+        return json.loads(self.value)
+
+
+@dataclass(frozen=True, slots=True)
+class QueueStats:
+    """The number of a queue's jobs in each state, as `Queue.stats` returns it. Available since 0.4."""
+
+    ready: int
+    """The jobs that wait for a worker."""
+    running: int
+    """The jobs that a worker has claimed."""
+    delayed: int
+    """The jobs that wait for a delay or a backoff."""
+    failed: int
+    """The jobs that have reached `max_deliveries`."""
+    oldest_age: float | None
+    """The seconds since the oldest unfinished job became due, or None if there is none with a recorded time."""
+
+
+async def names(client: Store) -> list[bytes]:
+    """Return the names of all queues, with one read for each."""
+    root, found = ROOT + b"queue/", []
+    start = root
+    while rows := await client.range(start, prefix_end(root), page_size=1, keys_only=True).page():
+        escaped, slash, _ = rows[0].key.removeprefix(root).partition(b"/")
+        if escaped and slash:
+            found.append(unquote_to_bytes(escaped))
+        start = prefix_end(root + escaped + slash) if slash else rows[0].key + b"\0"
+    return sorted(found)
+
+
+class Inspector:
+    """Reads and changes the jobs of one queue without claiming them. Each request has the client's timeout."""
+
+    def __init__(self, client: Store, name: bytes, progress: Progress = lambda jobs: None) -> None:
+        self._client = client
+        self._keys = keys = Keys(name)
+        self._progress = progress
+        self._mover = Mover(client, keys, Policy())
+
+    async def stats(self) -> QueueStats:
+        """Count the jobs in each state."""
+        core, counts, times = core_of(self._client), Counter[State](), set[int]()
+        async for page in self._pages(None, keys_only=True):
+            counts.update(state for state, _ in page)
+            if known := [ms for state, row in page if state != "failed" and (ms := self._keys.entry(row.key).time_ms)]:
+                times.add(min(known))
+        age = None
+        with suppress(NotUpgraded):
+            if times:
+                now_ms = await read_ms(core, core.timeout)
+                if min(times) <= now_ms or counts["ready"] or counts["running"]:
+                    age = max(0, now_ms - min(times)) / 1000
+        return QueueStats(counts["ready"], counts["running"], counts["delayed"], counts["failed"], age)
+
+    async def jobs(self, state: State | None, limit: int | None) -> list[JobInfo]:
+        """Describe the first jobs in one state, or in any."""
+        if limit is not None and limit < 1:
+            raise ValueError(f"limit must be at least 1, or None for all jobs; got {limit}")
+        found: list[JobInfo] = []
+        async for page in self._pages(state, size=min(limit or PAGE_KEYS, PAGE_KEYS) + 1):
+            found += await self._describe(page[: limit and limit - len(found)])
+            if len(found) == limit:
+                break
+        return found
+
+    async def job(self, job_id: int) -> JobInfo | None:
+        """Describe one job."""
+        found = await self._find(job_id)
+        return found and (await self._describe([found]))[0]
+
+    async def retry(self, job_id: int) -> bool:
+        """Make a failed or delayed job ready, and return whether it was in one of these states."""
+        while (found := await self._find(job_id)) and found[0] in ("failed", "delayed"):
+            if await self._retry(*found):
+                return True
+        return False
+
+    async def delete(self, job_id: int) -> bool:
+        """Delete a job unless it is running, and return whether it was deleted."""
+        while (found := await self._find(job_id)) and found[0] != "running":
+            if await self._delete(*found):
+                return True
+        return False
+
+    async def retry_failed(self) -> int:
+        """Make the jobs ready that are failed now, and return their number."""
+        count = 0
+        async for page in self._pages("failed", size=CHANGED_TOGETHER):
+            count += sum(await all_of(self._retry(*each) for each in page))
+        return count
+
+    async def purge(self, state: State) -> int:
+        """Delete the jobs that are in a state now, and return their number."""
+        if state not in ("ready", "delayed", "failed"):
+            raise ValueError(f"state must be 'ready', 'delayed' or 'failed'; got {state!r:.100}")
+        count = 0
+        async for page in self._pages(state, keys_only=True, size=CHANGED_TOGETHER):
+            count += sum(await all_of(self._delete(*each) for each in page))
+        return count
+
+    async def _pages(
+        self, state: State | None, *, keys_only: bool = False, size: int = PAGE_KEYS
+    ) -> AsyncIterator[list[tuple[State, KeyValue]]]:
+        """Yield the jobs of one snapshot in key order: failed, then ready or running, then delayed."""
+        if state not in (*STATES, None):
+            raise ValueError(f"state must be 'ready', 'running', 'delayed', 'failed' or None; got {state!r:.100}")
+        keys = self._keys
+        start = keys.failed if state in (None, "failed") else keys.later if state == "delayed" else keys.jobs
+        scan = self._client.range(start, prefix_end(start) if state else keys.end, page_size=size, keys_only=keys_only)
+        rows: list[KeyValue] = []
+        while read := await scan.page():
+            rows += read
+            # The last job of a page waits for the next page, which may begin with its claim.
+            cut = len(rows) - (not scan.ended and not rows[-1].key.endswith(CLAIM))
+            page, rows = self._with_states(rows[:cut]), rows[cut:]
+            yield (page := [each for each in page if state in (None, each[0])])
+            self._progress(len(page))
+
+    def _with_states(self, rows: list[KeyValue]) -> list[tuple[State, KeyValue]]:
+        keys, jobs = self._keys, list[tuple[State, KeyValue]]()
+        for row in rows:
+            if not row.key.endswith(CLAIM):
+                jobs.append(("failed" if row.key < keys.jobs else "ready" if row.key < keys.later else "delayed", row))
+            elif jobs and jobs[-1][1].key + CLAIM == row.key:
+                jobs[-1] = "running", jobs[-1][1]
+        return jobs
+
+    async def _find(self, job_id: int) -> tuple[State, KeyValue] | None:
+        """Look a job up in one snapshot, so that it cannot move past the search."""
+        client, keys, padded = self._client, self._keys, Entry(job_id).encode()
+        if job_id < 1 or len(padded) > ID_DIGITS:
+            return None
+        await (first := client.range(keys.failed, keys.end, page_size=1, keys_only=True)).page()
+        snapshot = cast("Position", first.position)
+        for prefix in (keys.failed + padded, keys.jobs + padded):
+            rows = [row async for row in client.range(prefix=prefix, revision=snapshot, keys_only=False)]
+            if found := self._with_states(rows):
+                return found[0]
+        scan = client.range(keys.later, keys.end, revision=snapshot, keys_only=True)
+        while rows := await scan.page():
+            if key := next((row.key for row in rows if row.key.endswith(padded)), None):
+                return "delayed", cast("KeyValue", await client.get(key, revision=snapshot))
+            self._progress(len(rows))
+        return None
+
+    async def _describe(self, jobs: list[tuple[State, KeyValue]]) -> list[JobInfo]:
+        keys = self._keys
+        entries = [keys.entry(row.key).delivered(row.version - 1) for _, row in jobs]
+        wanted = [
+            keys.error(entry.id)
+            for (state, _), entry in zip(jobs, entries, strict=True)
+            if entry.deliveries and state in ("delayed", "failed")
+        ]
+        errors = {row.key: row.text for row in await self._client.get_many(wanted) if row}
+        return [
+            JobInfo(
+                entry.id,
+                state,
+                row.value,
+                entry.deliveries,
+                entry.attempts,
+                entry.key or None,
+                _EPOCH + timedelta(milliseconds=min(entry.time_ms, _TIME_MS_MAX)) if entry.time_ms else None,
+                errors.get(keys.error(entry.id)) or None,
+            )
+            for (state, row), entry in zip(jobs, entries, strict=True)
+        ]
+
+    async def _retry(self, state: State, job: KeyValue) -> bool:
+        entry = self._keys.entry(job.key)._replace(time_ms=estimate_ms(core_of(self._client)))
+        if state == "delayed":
+            return await self._mover.make_ready(job, entry)
+        entry, call = entry._replace(attempts=0, interruptions=0), Call(self._client, None)
+        if entry.key:
+            holder, guards = await call.holder(self._keys, entry.key)
+            if holder is None and await self._mover.make_ready(job, entry, guards):
+                return True
+        return await self._mover.make_ready(job, entry._replace(key=b""))  # A newer job keeps the deduplication key.
+
+    async def _delete(self, state: State, job: KeyValue) -> bool:
+        keys, entry = self._keys, self._keys.entry(job.key)
+        operations = [Delete(job.key)] if state == "ready" else [Delete(job.key), Delete(keys.error(entry.id))]
+        if entry.key and state != "failed":  # The key of a failed job may belong to a newer one.
+            operations.append(Delete(keys.marker(entry.key)))
+        unchanged = [version(job.key) == job.version, absent(job.key + CLAIM)]
+        try:
+            return bool(await self._client.txn(unchanged, then=operations))
+        except AnswerLost as lost:  # The transaction was applied, but its condition may have been false.
+            raise OutcomeUnknown(f"the response to the deletion of a job of {keys} was lost: {lost.why}") from None

@@ -1,0 +1,84 @@
+"""The keys of a work queue. QUEUE.md describes them."""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+from ostraka._codec import Bytes, as_bytes, prefix_end
+from ostraka.recipes.keys import recipe_prefix
+
+CLAIM: Final = b"/claim"
+ID_DIGITS: Final = 19
+"""The width to which job ids are padded, so that the order of the keys is the order of the jobs."""
+TIME_DIGITS: Final = 15
+"""The width to which Unix milliseconds are padded. It suffices for every `datetime`."""
+
+
+class Entry(NamedTuple):
+    """The facts about a job that are part of its key. The counts exclude the claims on that key itself."""
+
+    id: int
+    time_ms: int = 0
+    """The cluster's time at which the job became ready, becomes ready or failed, or 0 if it is unknown."""
+    deliveries: int = 0
+    attempts: int = 0
+    """The deliveries that count toward the backoff and the limit."""
+    interruptions: int = 0
+    """The deliveries that did not count because their worker was shutting down."""
+    key: bytes = b""
+    """The deduplication key, or b"" if there is none."""
+
+    def encode(self) -> bytes:
+        """Return the end of the job's key. A job about which only the id is known has the key that 0.3 gives it."""
+        padded = b"%0*d" % (ID_DIGITS, self.id)
+        return b"%b/%d.%d.%d.%d/%b/%b" % (padded, *self[1:], padded) if any(self[1:]) else padded
+
+    def delivered(self, times: int) -> Entry:
+        """Return the entry with further deliveries, all of which count."""
+        return Entry(self.id, self.time_ms, self.deliveries + times, self.attempts + times, *self[4:])
+
+
+class Keys:
+    """The name and the keys of one queue."""
+
+    def __init__(self, name: Bytes) -> None:
+        self._prefix = prefix = recipe_prefix("queue", name)
+        self.raw_name = as_bytes(name)
+        self.name = self.raw_name.decode(errors="backslashreplace")
+        self.counter = prefix + b"counter"
+        self.failed = prefix + b"failed/"
+        self.jobs = prefix + b"jobs/"
+        """The prefix of the ready and running jobs, and of their claims."""
+        self.later = prefix + b"later/"
+        """The prefix of the delayed jobs. No key lies between it and `jobs`."""
+        self.end = prefix_end(self.later)
+
+    def __str__(self) -> str:
+        return f"queue {self.name!r}"
+
+    def job(self, job_id: int) -> bytes:
+        """Return the prefix of a ready or running job's key, and of its claim."""
+        return self.ready(Entry(job_id))
+
+    def ready(self, entry: Entry) -> bytes:
+        """Return the key of a ready or running job."""
+        return self.jobs + entry.encode()
+
+    def delayed(self, entry: Entry) -> bytes:
+        """Return the key of a delayed job."""
+        return b"%b%0*d/%b" % (self.later, TIME_DIGITS, entry.time_ms, entry.encode())
+
+    def error(self, job_id: int) -> bytes:
+        """Return the key of a job's last error."""
+        return b"%berrors/%0*d" % (self._prefix, ID_DIGITS, job_id)
+
+    def marker(self, key: bytes) -> bytes:
+        """Return the key that names the job with a deduplication key."""
+        return b"%bdedup/%b" % (self._prefix, key)
+
+    def entry(self, job: bytes) -> Entry:
+        """Parse the key of a job in any state."""
+        start = job.index(b"/", len(self._prefix)) + 1 + (TIME_DIGITS + 1 if job.startswith(self.later) else 0)
+        numbers, _, key = job[start + ID_DIGITS + 1 : -ID_DIGITS - 1].partition(b"/")
+        time_ms, deliveries, attempts, interruptions = map(int, (numbers or b"0.0.0.0").split(b"."))
+        return Entry(int(job[-ID_DIGITS:]), time_ms, deliveries, attempts, interruptions, key)

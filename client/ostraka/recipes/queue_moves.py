@@ -1,0 +1,198 @@
+"""Moves jobs between the states ready, delayed and failed, and decides where a job goes after a delivery."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import traceback
+from collections.abc import Coroutine, Iterable, Sequence
+from dataclasses import dataclass
+from random import Random
+from typing import Any, Final, Literal, NamedTuple, TypeVar
+
+from ostraka._client.base import core_of
+from ostraka._codec import Duration, delay_of
+from ostraka.errors import AnswerLost, OutcomeUnknown, Retryable
+from ostraka.recipes.queue_keys import CLAIM, Entry, Keys
+from ostraka.recipes.queue_time import after_ms, estimate_ms, read_ms
+from ostraka.recipes.store import Store
+from ostraka.txn import Compare, Delete, Operation, Put, absent, version
+from ostraka.values import KeyValue
+
+ERROR_CHARACTERS_MAX: Final = 1000
+INTERRUPTIONS_MAX: Final = 3
+"""The number of a job's deliveries that a shutdown may end without their counting. The job may cause the shutdowns."""
+TIME_TIMEOUT_S: Final = 1.0
+"""The longest time for which the jobs that are ready wait for a reading of the cluster's time."""
+VALUES_TOGETHER_MAX: Final = 8 << 20
+"""The bytes of the values that are moved concurrently. It is half of what a client queues for one node."""
+
+Result = TypeVar("Result")
+
+
+@dataclass(frozen=True, slots=True)
+class Policy:
+    """The arguments of a queue that say what happens to a job after a failure."""
+
+    backoff: tuple[float, float] | None = None
+    max_deliveries: int | None = None
+
+    @classmethod
+    def checked(cls, backoff: tuple[Duration, Duration] | None, max_deliveries: int | None) -> Policy:
+        """Validate the arguments of `Client.queue`. Raises TypeError or ValueError."""
+        if max_deliveries is not None:
+            if type(max_deliveries) is not int:
+                raise TypeError(f"max_deliveries must be an int or None; got {max_deliveries!r:.100}")
+            if max_deliveries < 1:
+                raise ValueError(f"max_deliveries must be at least 1, or None for no limit; got {max_deliveries}")
+        if backoff is None:
+            return cls(None, max_deliveries)
+        try:
+            first, last = backoff
+        except (TypeError, ValueError):
+            raise TypeError(f"backoff must be a pair of waits, such as (1, 300); got {backoff!r:.100}") from None
+        shortest, longest = (delay_of(each, "a wait of backoff") for each in (first, last))
+        if not 0 < shortest <= longest:
+            raise ValueError(f"backoff must be (shortest, longest) with 0 < shortest <= longest; got {backoff}")
+        return cls((shortest, longest), max_deliveries)
+
+    def __bool__(self) -> bool:
+        return self.backoff is not None or self.max_deliveries is not None
+
+    def wait(self, attempts: int, random: Random) -> float:
+        """Return the seconds that a job waits after this many failed attempts."""
+        if self.backoff is None:
+            return 0.0
+        shortest, longest = self.backoff
+        limit = min(longest, shortest * 2.0 ** min(attempts, 100))
+        return random.uniform(max(shortest, limit / 2), limit)
+
+
+class Ending(NamedTuple):
+    """How a delivery ended without an acknowledgement."""
+
+    kind: Literal["failed", "interrupted", "unused"] = "failed"
+    """A job is unused if the program never received it, and interrupted if its worker is shutting down."""
+    error: str = ""
+    delay: float | None = None
+
+    @classmethod
+    def of(cls, error: BaseException | str | None, delay: float | None = None) -> Ending:
+        """Describe a delivery that ended with this exception or message."""
+        is_shutdown = isinstance(error, BaseException) and not isinstance(error, Exception) and delay is None
+        return cls("interrupted" if is_shutdown else "failed", describe(error), delay)
+
+
+class Promotion(NamedTuple):
+    """The result of a check for delayed jobs that are due."""
+
+    jobs: Sequence[int] = ()
+    """The ids of the jobs that were due, and are now ready."""
+    next_key: bytes = b""
+    """The key of the first job that is still delayed, if there is one."""
+    wait_s: float = math.inf
+    """The seconds until that job is due."""
+
+
+UNUSED: Final = Ending("unused")
+CLOSED: Final = Ending("interrupted", "the worker's client was closed")
+ABANDONED: Final = Ending("failed", "the worker died, lost its claim, or released the job without recording an error")
+
+
+def describe(error: BaseException | str | None) -> str:
+    """Return an error as one line of limited length that has only printable characters."""
+    if isinstance(error, BaseException):
+        error = "".join(traceback.format_exception_only(error)).strip()
+    start = "" if error is None else str(error)[: ERROR_CHARACTERS_MAX + 1]
+    text = "".join(each if each.isprintable() else each.encode("unicode_escape").decode() for each in start)
+    return text if len(text) <= ERROR_CHARACTERS_MAX else text[: ERROR_CHARACTERS_MAX - 3] + "..."
+
+
+async def all_of(calls: Iterable[Coroutine[Any, Any, Result]]) -> list[Result]:
+    """Run calls concurrently, and raise the first error only after all have ended."""
+    results = await asyncio.gather(*calls, return_exceptions=True)
+    if error := next((each for each in results if isinstance(each, BaseException)), None):
+        raise error
+    return results  # type: ignore[return-value]
+
+
+class Mover:
+    """Moves the jobs of one queue. Each method takes a job's row as it was read, and does nothing if it has changed."""
+
+    def __init__(self, client: Store, keys: Keys, policy: Policy) -> None:
+        self.client = client
+        self.keys = keys
+        self.policy = policy
+
+    async def put_back(self, job: KeyValue, ending: Ending, conditions: Sequence[Compare] = ()) -> bool:
+        """Move a job whose latest delivery has ended, and delete its claim. The row's version includes that claim."""
+        core, keys, limit = core_of(self.client), self.keys, self.policy.max_deliveries or math.inf
+        entry = keys.entry(job.key).delivered(job.version - 1)
+        is_excused = ending.kind == "interrupted" and entry.interruptions < INTERRUPTIONS_MAX
+        if is_excused or ending.kind == "unused":
+            entry = entry._replace(attempts=entry.attempts - 1, interruptions=entry.interruptions + is_excused)
+            return await self._move(job, keys.ready(entry), conditions)
+        if entry.attempts >= limit:
+            target = keys.failed + entry._replace(time_ms=estimate_ms(core)).encode()
+        elif delay := self.policy.wait(entry.attempts, core.ids) if ending.delay is None else ending.delay:
+            # An old reading is good enough here, because a job that cannot be moved would block the head of the queue.
+            target = keys.delayed(entry._replace(time_ms=await after_ms(core, delay, core.timeout, age_max=math.inf)))
+        else:
+            return await self._move(job, keys.ready(entry), conditions)
+        return await self._move(job, target, conditions, Put(keys.error(entry.id), ending.error))
+
+    async def make_ready(self, job: KeyValue, entry: Entry, conditions: Sequence[Compare] = ()) -> bool:
+        """Move a delayed or failed job to its place among the ready ones."""
+        return await self._move(job, self.keys.ready(entry), conditions, Delete(self.keys.error(entry.id)))
+
+    async def recover(self, jobs: Sequence[KeyValue]) -> None:
+        """Treat the last delivery of these unclaimed jobs as failed. Their rows need no values."""
+        for batch in _limited(await self.client.get_many([job.key for job in jobs])):
+            await _repeatable(self.put_back(job, ABANDONED, [absent(job.key + CLAIM)]) for job in batch)
+
+    async def promote(self, limit: int) -> Promotion:
+        """Make up to `limit` delayed jobs ready if they are due."""
+        keys, core = self.keys, core_of(self.client)
+        rows = await self.client.range(keys.later, keys.end, page_size=limit + 1, keys_only=True).page()
+        if not rows:
+            return Promotion()
+        now_ms = await read_ms(core, min(TIME_TIMEOUT_S, core.timeout))
+        read_at, entries = core.clock.now(), [keys.entry(row.key) for row in rows]
+        due = [entry.id for entry in entries[:limit] if entry.time_ms <= now_ms]
+        for batch in _limited(await self.client.get_many([row.key for row in rows[: len(due)]])):
+            await _repeatable(self.make_ready(job, keys.entry(job.key)) for job in batch)
+        if len(due) == len(rows):
+            return Promotion(due)
+        wait_s = (entries[len(due)].time_ms - now_ms) / 1000 - (core.clock.now() - read_at)
+        return Promotion(due, rows[len(due)].key, wait_s)
+
+    async def _move(self, job: KeyValue, target: bytes, conditions: Sequence[Compare], *more: Operation[Any]) -> bool:
+        keys, operations = self.keys, [Delete(job.key), Put(target, job.value), *more]
+        if job.key.startswith(keys.jobs):
+            operations.append(Delete(job.key + CLAIM))
+        if key := keys.entry(target).key:
+            marker = keys.marker(key)
+            operations.append(Delete(marker) if target.startswith(keys.failed) else Put(marker, target))
+        try:
+            return bool(await self.client.txn([version(job.key) == job.version, *conditions], then=operations))
+        except AnswerLost as lost:  # The transaction was applied, but its condition may have been false.
+            raise OutcomeUnknown(f"the response to the move of a job of {keys} was lost: {lost.why}") from None
+
+
+def _limited(jobs: Iterable[KeyValue | None]) -> list[list[KeyValue]]:
+    """Divide the jobs that still exist into batches whose values can be sent together."""
+    batches, size = list[list[KeyValue]](), math.inf
+    for job in filter(None, jobs):
+        if (size := size + len(job.value)) > VALUES_TOGETHER_MAX:
+            batches.append([])
+            size = len(job.value)
+        batches[-1].append(job)
+    return batches
+
+
+async def _repeatable(moves: Iterable[Coroutine[Any, Any, bool]]) -> None:
+    """Run moves that the next read of the queue starts again if they were not applied."""
+    try:
+        await all_of(moves)
+    except OutcomeUnknown as error:
+        raise Retryable(f"a job may not have been moved: {error.why}") from error

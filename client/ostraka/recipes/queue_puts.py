@@ -1,0 +1,161 @@
+"""Adds jobs to queues, by replacing each `Enqueue` of a transaction with the puts that it stands for.
+
+The ids are assigned beforehand. The markers of deduplication keys are read beforehand too, and the transaction gets
+*guards*: compares that those reads still hold. If a guard is false, nothing is executed, and the reads are repeated.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any
+
+from ostraka._client.base import core_of
+from ostraka._codec import Duration, Fence, delay_of, unix_ms_of
+from ostraka.errors import AnswerLost, OutcomeUnknown, Retryable
+from ostraka.recipes.queue_keys import Entry, Keys
+from ostraka.recipes.queue_time import after_ms, estimate_ms
+from ostraka.recipes.store import KeyStore
+from ostraka.txn import Compare, Enqueue, Operation, Put, Txn, absent, exists, value
+from ostraka.values import TxnResult
+
+
+class Call:
+    """The requests that precede or make one write, which share its deadline."""
+
+    def __init__(self, client: KeyStore, timeout: Duration | None) -> None:
+        self.client = client
+        self.core = core_of(client)
+        self._deadline = self.core.deadline(timeout)
+
+    def left(self) -> float:
+        """Return the seconds until the deadline. Raises Retryable if there are none."""
+        if (seconds := self._deadline - self.core.clock.now()) <= 0:
+            raise self.core.caller.timed_out("the job could not be added in time")
+        return seconds
+
+    async def assign(self, keys: Keys, count: int) -> int:
+        """Reserve consecutive job ids, and return the first."""
+        try:
+            return await self.client.increment(keys.counter, count, timeout=self.left()) - count + 1
+        except (OutcomeUnknown, AnswerLost) as error:  # An unused id is harmless.
+            raise Retryable(f"{keys} did not assign an id to the job: {error.why}") from error
+
+    async def place(self, keys: Keys, job: Enqueue, job_id: int) -> bytes:
+        """Return the key of a new job."""
+        key, delay = job.key or b"", delay_of(job.delay or 0)
+        if not delay and job.at is None:
+            return keys.ready(Entry(job_id, estimate_ms(self.core), key=key))
+        due_ms = await after_ms(self.core, delay, self.left())  # With `at`, this rejects a cluster that has no time.
+        if job.at is not None:
+            due_ms = unix_ms_of(job.at) + bool(job.at.microsecond % 1000)
+        return keys.delayed(Entry(job_id, due_ms, key=key))
+
+    async def holder(self, keys: Keys, key: bytes) -> tuple[int | None, list[Compare]]:
+        """Return the id of the unfinished job with a deduplication key, if any, and the guards of that result."""
+        marker = keys.marker(key)
+        if (found := await self.client.get(marker, timeout=self.left())) is None:
+            return None, [absent(marker)]
+        guard, job = value(marker) == found.value, found.value
+        if await self.client.txn([exists(job)], timeout=self.left()):
+            return keys.entry(job).id, [guard, exists(job)]
+        return None, [guard, absent(job)]
+
+
+def enqueued(operations: Iterable[Operation[Any]]) -> Iterator[Enqueue]:
+    """Yield each `Enqueue` among the operations, including those of nested transactions."""
+    for operation in operations:
+        if isinstance(operation, Enqueue):
+            yield operation
+        elif isinstance(operation, Txn) and operation.enqueues:
+            yield from enqueued(operation.then + operation.otherwise)
+
+
+async def execute(
+    client: KeyStore, txn: Txn, fence: Fence | Iterable[Fence] | None, timeout: Duration | None, *, freed: bytes = b""
+) -> TxnResult:
+    """Execute a transaction that adds jobs. `freed` is the marker of a job that the same transaction acknowledges."""
+    call, jobs = Call(client, timeout), list(enqueued([txn]))
+    fence = list(fence) if isinstance(fence, Iterator) else fence  # Every attempt iterates over it.
+    while True:
+        plan = _Plan(call, freed)
+        await plan.read(jobs)
+        resolved, guards = await plan.resolve(txn), plan.guards
+        is_nested = bool(guards and (txn.compares or txn.otherwise))
+        sent = Txn(guards, then=[resolved] if is_nested else resolved.then) if guards else resolved
+        try:
+            done = await client.txn(
+                sent.compares, then=sent.then, otherwise=sent.otherwise, fence=fence, timeout=call.left()
+            )
+        except AnswerLost as lost:
+            if guards:  # The transaction was applied, but a guard may have been false.
+                raise OutcomeUnknown(f"the response to the write that adds a job was lost: {lost.why}") from None
+            raise
+        if done or not guards:
+            return plan.result(txn, done[resolved] if is_nested else done, done.revision)
+
+
+class _Plan:
+    """One attempt to execute a transaction that adds jobs."""
+
+    def __init__(self, call: Call, freed: bytes) -> None:
+        self.guards: list[Compare] = []
+        self._call = call
+        self._holders: dict[bytes, int | None] = {freed: None}
+        """The id of the unfinished job for each marker."""
+        self._ids: dict[bytes, Iterator[int]] = {}
+        """The reserved ids for each queue."""
+        self._results: dict[tuple[Txn, bool], list[tuple[int, int]]] = {}
+        """For each `Enqueue` of each branch, the id of its job and the number of operations that replace it."""
+
+    async def read(self, jobs: Sequence[Enqueue]) -> None:
+        """Look up the deduplication keys, and reserve an id for each job that may be new."""
+        new = Counter[bytes]()
+        for job in jobs:
+            keys = Keys(job.queue)
+            if job.key is not None and (marker := keys.marker(job.key)) not in self._holders:
+                self._holders[marker], guards = await self._call.holder(keys, job.key)
+                self.guards += guards
+            if job.key is None or self._holders[keys.marker(job.key)] is None:
+                new[job.queue] += 1
+        for name, count in new.items():
+            self._ids[name] = itertools.count(await self._call.assign(Keys(name), count))
+
+    async def resolve(self, txn: Txn) -> Txn:
+        """Return the transaction with puts in place of each `Enqueue`."""
+        return Txn(txn.compares, then=await self._branch(txn, True), otherwise=await self._branch(txn, False))
+
+    async def _branch(self, txn: Txn, succeeded: bool) -> list[Operation[Any]]:
+        operations, holders, results = list[Operation[Any]](), dict(self._holders), list[tuple[int, int]]()
+        for each in txn.then if succeeded else txn.otherwise:
+            if not isinstance(each, Enqueue):
+                operations.append(await self.resolve(each) if isinstance(each, Txn) and each.enqueues else each)
+                continue
+            keys, puts = Keys(each.queue), []
+            marker = keys.marker(each.key) if each.key else None
+            if marker is None or (job_id := holders[marker]) is None:
+                place = await self._call.place(keys, each, job_id := next(self._ids[each.queue]))
+                puts.append(Put(place, each.value))
+                if marker is not None:
+                    puts.append(Put(marker, place))
+                    holders[marker] = job_id
+            operations += puts
+            results.append((job_id, len(puts)))
+        self._results[txn, succeeded] = results
+        return operations
+
+    def result(self, txn: Txn, done: TxnResult, revision: int) -> TxnResult:
+        """Convert the result of the resolved transaction to that of the original one."""
+        branch, jobs = txn.then if done else txn.otherwise, iter(self._results[txn, done.succeeded])
+        results, resolved = list[Any](), list[Any](reversed(done.results))
+        for each in branch:
+            if isinstance(each, Enqueue):
+                job_id, puts = next(jobs)
+                results.append(job_id)
+                del resolved[len(resolved) - puts :]
+            elif isinstance(each, Txn) and each.enqueues:
+                results.append(self.result(each, resolved.pop(), revision))
+            else:
+                results.append(resolved.pop())
+        return TxnResult(revision, done.succeeded, tuple(results), branch)

@@ -1,0 +1,49 @@
+"""Reads the cluster's time, by which jobs are delayed. No function here uses the wall clock of this process."""
+
+from __future__ import annotations
+
+import math
+from typing import Final
+
+from ostraka._client.core import Core
+from ostraka._shared.waiting import Backoff, Retry
+from ostraka.errors import NotUpgraded, Retryable
+from ostraka.transport import MEMBERS
+from ostraka.v1.cluster_pb2 import MembersRequest
+
+READING_AGE_S_MAX: Final = 30.0
+"""The age up to which a reading is used to compute the end of a delay. The client's discovery renews it sooner."""
+OLD_NODES_MAX: Final = 3
+"""The number of responses from nodes of an older release after which the cluster counts as not upgraded."""
+_BACKOFF: Final = Backoff(0.05)
+
+
+async def read_ms(core: Core, timeout: float) -> int:
+    """Request the cluster's time, and return a time that has passed. Raises NotUpgraded or Retryable."""
+    deadline, old_nodes = core.clock.now() + timeout, 0
+    retry = Retry(core.clock, _BACKOFF, deadline)
+    while (sent_at := core.clock.now()) < deadline:
+        response = await core.call(MEMBERS, MembersRequest(), deadline - sent_at)
+        if response.unix_ms:
+            core.caller.router.time_reading = response.unix_ms, sent_at
+            return response.unix_ms
+        old_nodes += not response.HasField("unix_ms")
+        if old_nodes == OLD_NODES_MAX:
+            raise NotUpgraded(f"node {response.header.node} does not support delayed jobs (available since 0.4)")
+        if not await retry.pause():
+            break
+    raise Retryable("the nodes could not confirm the cluster's time: run `ostraka health` to check their clocks")
+
+
+def estimate_ms(core: Core) -> int:
+    """Return an upper bound on the cluster's time without a request, or 0 if no node has reported the time."""
+    unix_ms, sent_at = core.caller.router.time_reading
+    return unix_ms and unix_ms + 1 + math.ceil(1000 * (core.clock.now() - sent_at))
+
+
+async def after_ms(core: Core, delay: float, timeout: float, *, age_max: float = READING_AGE_S_MAX) -> int:
+    """Return the cluster's time `delay` seconds from now, rounded up. Raises NotUpgraded or Retryable."""
+    unix_ms, sent_at = core.caller.router.time_reading
+    if not unix_ms or core.clock.now() - sent_at > age_max:
+        await read_ms(core, timeout)
+    return estimate_ms(core) + math.ceil(1000 * delay)

@@ -1,0 +1,68 @@
+"""Tests the `ostraka queue` commands that inspect and change jobs, against a real node in memory."""
+
+import json
+
+import pytest
+
+
+@pytest.fixture
+def mail(shell):
+    """A queue whose jobs 1 to 4 are failed, running, ready and delayed."""
+    queue = shell.client.queue("mail/out", ttl=3600, max_deliveries=1)
+
+    async def fill():
+        for value in (b"bad\x1b\xff", b"busy", b"x" * 100):
+            await queue.put(value)
+        await (await queue.take(0)).release(error="no\nroute")
+        return await queue.take(0)
+
+    running = shell.runner.run(fill())
+    assert shell("queue put mail/out soon --delay 1h --dedup-key k").out == b"4\n"
+    yield queue
+    del running
+
+
+def states(shell):
+    return {job["id"]: job["state"] for job in json.loads(shell("queue jobs mail/out --json").out)["jobs"]}
+
+
+def test_list_counts_the_jobs_of_each_queue(shell, mail):
+    shell("queue put mail later --delay 5m")
+    shell.advance(150)
+    assert [line.split() for line in shell("queue list").out.decode().splitlines()] == [
+        ["QUEUE", "READY", "RUNNING", "DELAYED", "FAILED", "OLDEST"],
+        ["mail", "0", "0", "1", "0", "-"],
+        ["mail/out", "1", "1", "1", "1", "2", "min"],
+    ]
+    (counts,) = json.loads(shell("queue list mail/out --json").out)["queues"]
+    assert counts.pop("oldest_age") == pytest.approx(150, abs=1)
+    assert counts == {"name": "mail/out", "ready": 1, "running": 1, "delayed": 1, "failed": 1}
+
+
+def test_jobs_are_listed_and_shown_safely(shell, mail):
+    assert shell("queue put mail/out again --dedup-key k").out == b"4\n"
+    assert states(shell) == {1: "failed", 2: "running", 3: "ready", 4: "delayed"}
+    listed = shell("queue jobs mail/out --limit 3")
+    assert rb"bad\x1b\xff" in listed.out and b"x" * 60 + b"..." in listed.out and b"more jobs follow" in listed.err
+    shown = shell("queue show mail/out 1").out
+    assert rb"value:      bad\x1b\xff" in shown and rb"error:      no\nroute" in shown
+    assert json.loads(shell("queue show mail/out 4 --json").out)["key"] == "k"
+    assert shell("queue show mail/out 5").code == 1
+
+
+def test_retry_and_purge_change_only_the_chosen_jobs(shell, mail):
+    assert shell("queue retry mail/out --all --json").out == b'{"retried":1}\n'
+    partly = shell("queue purge mail/out 2 3")
+    assert (partly.code, partly.out) == (1, b"deleted 1 job\n")
+    assert states(shell) == {1: "ready", 2: "running", 4: "delayed"}
+    assert shell("queue retry mail/out 4 4") == (0, b"retried 1 job\n", b"")
+    assert shell("queue purge mail/out --state ready").out == b"deleted 2 jobs\n"
+    assert states(shell) == {2: "running"}
+
+
+@pytest.mark.parametrize(
+    "line",
+    ["retry q", "retry q 1 --all", "purge q", "purge q 1 --state failed", "purge q --state running", "show q 0"],
+)
+def test_an_unclear_selection_is_rejected(ostraka, client, line):
+    assert (ostraka("queue", *line.split()).code, client.calls) == (2, [])

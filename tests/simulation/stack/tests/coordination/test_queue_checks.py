@@ -1,0 +1,53 @@
+"""The workload of failing jobs passes on its own, and each of its checks detects a seeded bug."""
+
+from random import Random
+from types import SimpleNamespace
+
+import pytest
+
+from tests.simulation.mutants.registry import MUTANTS
+from tests.simulation.stack.simulator.cluster import run
+from tests.simulation.stack.workloads.recipes.context import Scene
+from tests.simulation.stack.workloads.recipes.failing_jobs import FailingJobs
+from tests.simulation.violation import Violation
+
+pytestmark = [pytest.mark.simulation, pytest.mark.long]
+
+STEPS = 12
+PATHS = ("job failed", "job abandoned", "job retried", "job deduplicated")
+
+
+async def scenario(cluster):
+    scene = Scene(SimpleNamespace(injections=(), keys=1, random=Random), cluster)
+    workload = FailingJobs(scene)
+
+    async def repeat(client):
+        for _ in range(STEPS):
+            await workload.step(client, Random(0))
+
+    for task in [client.process.start(repeat(client)) for client in [cluster.client() for _ in range(3)]]:
+        await task
+    scene.is_stopped = True
+    await workload.finish()
+    await cluster.sleep(0.01)  # A violation ends the run in the next iteration.
+    assert [path for path in PATHS if not cluster.trace.counts[path]] == []
+
+
+def test_the_workload_passes_and_reaches_every_path():
+    run(scenario, size=1)
+
+
+@pytest.mark.parametrize(
+    ("name", "rule"),
+    [
+        ("delay ends early", "Q5"),
+        ("limit is ignored", "Q6"),
+        ("death is not counted", "Q5|Q6"),
+        ("stale marker blocks", "Q7"),
+        ("marker is ignored", "Q7"),
+        ("enqueue precedes commit", "Q8"),
+    ],
+)
+def test_a_seeded_bug_is_detected(name, rule):
+    with MUTANTS[name].alive(), pytest.raises(Violation, match=rule):
+        run(scenario, size=1)
