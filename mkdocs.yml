@@ -85,6 +85,9 @@ nav:
           - recipes.md
           - queues.md
           - lock-command.md
+      - Frameworks:
+          - celery.md
+          - rate-limits.md
       - Integrate:
           - processes.md
           - balancing.md

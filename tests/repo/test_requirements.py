@@ -35,12 +35,12 @@ def test_every_pin_has_a_version_and_hashes(locked: Path) -> None:
     assert loose == []
 
 
-@pytest.mark.parametrize("locked", [RUN, DEV], ids=sources.name)
-def test_every_dependency_of_the_project_is_pinned(locked: Path) -> None:
+@pytest.mark.parametrize(("locked", "omitted"), [(RUN, {"celery", "limits"}), (DEV, set())], ids=["run", "dev"])
+def test_every_dependency_is_pinned_except_that_a_cluster_needs_no_framework(locked: Path, omitted: set[str]) -> None:
     project = tomllib.loads((sources.ROOT / "pyproject.toml").read_text())["project"]
     extras = project["optional-dependencies"].values()
     wanted = {_name(text) for text in [*project["dependencies"], *(each for extra in extras for each in extra)]}
-    assert wanted - {_name(pin) for pin in _pins(locked)} == set()
+    assert wanted - {_name(pin) for pin in _pins(locked)} == omitted
 
 
 def test_a_cluster_and_its_tests_have_the_same_packages() -> None:

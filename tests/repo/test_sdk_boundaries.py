@@ -18,7 +18,17 @@ NEVER_EXPORTED = {
 }
 """The helpers for type annotations that these modules define, but that no release had in `__all__`."""
 
-OUTSIDE_THE_CORE = ("_devcluster", "access.py", "backup", "checking", "cli", "prometheus.py", "recipes", "testing")
+OUTSIDE_THE_CORE = (
+    "_devcluster",
+    "access.py",
+    "backup",
+    "checking",
+    "cli",
+    "integrations",
+    "prometheus.py",
+    "recipes",
+    "testing",
+)
 STANDARD_NAMES = {"_asdict", "_exit", "_fields", "_make", "_replace"}
 """The public names of the standard library that start with an underscore."""
 

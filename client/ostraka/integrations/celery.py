@@ -1,0 +1,286 @@
+"""A Celery beat scheduler that can run in any number of processes. It needs `pip install 'ostraka[celery]'`.
+
+    celery -A shop beat -S ostraka.integrations.celery:Scheduler
+
+The process that holds a lock sends the tasks. It records each run in the cluster before it sends the task, so no run is
+sent twice. DESIGN.md states the invariants.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import signal
+import threading
+import uuid
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass, field
+from datetime import UTC, datetime, timedelta
+from typing import Any, Final
+
+from celery import Celery, beat
+from celery.utils.time import maybe_make_aware
+
+from ostraka import Client, KeyValue, Lock, OstrakaError, Permanent, Retryable
+from ostraka.txn import Get, Put, held, mod_revision
+
+__all__ = ["Scheduler"]
+
+_logger: Final = logging.getLogger("celery.beat.ostraka")
+
+_RETRY_S: Final = 1.0
+_WAIT_S_MAX: Final = 5.0
+_SLEEP_S_MIN: Final = 0.01
+_SKEW_MAX: Final = timedelta(minutes=1)
+"""A last run that is further in the future than this is reported."""
+
+
+class _BrokerUnavailable(Exception):
+    """No connection to the broker could be opened, so no run was recorded."""
+
+
+@dataclass(frozen=True)
+class _Run:
+    """A write of an entry's record. Repeating it is harmless, and reveals whether it has been applied."""
+
+    entry: beat.ScheduleEntry
+    count: int
+    revision: int
+    """The revision of the record that it replaces, or 0 if there is none."""
+    fence: tuple[Any, int]
+    id: str = field(default_factory=lambda: uuid.uuid4().hex)
+
+
+class Scheduler(beat.Scheduler):  # type: ignore[misc]
+    """Sends the tasks of `beat_schedule` from one of any number of beat processes.
+
+    It reads these settings of the Celery application:
+
+    - `ostraka_url`: A URL for `Client.from_url`. Without it, the scheduler uses `Client.from_env`.
+    - `ostraka_beat_prefix`: The prefix of the lock and the keys. The default is "celery-beat/NAME/", where NAME is the
+      name of the application.
+    - `ostraka_beat_lock_timeout`: The seconds after which a standby replaces an unresponsive process, 10 by default.
+    """
+
+    max_interval = _WAIT_S_MAX
+
+    def __init__(self, app: Celery, *args: Any, **kwargs: Any) -> None:
+        self._prefix: str = app.conf.get("ostraka_beat_prefix") or f"celery-beat/{app.main or 'celery'}/"
+        url = app.conf.get("ostraka_url")
+        self._client = Client.from_url(url) if url else Client.from_env()
+        self._lock = self._new_lock(app)
+        self._unresolved: _Run | None = None
+        """The run that may have been recorded, and whose task has not been sent."""
+        self._producer: Any = None
+        self._reported: dict[str, str] = {}
+        super().__init__(app, *args, **kwargs)
+
+    def _new_lock(self, app: Celery) -> Lock:
+        timeout = app.conf.get("ostraka_beat_lock_timeout")
+        return self._client.lock(self._prefix + "lock", timeout=timeout, thread_local=False)
+
+    @property
+    def info(self) -> str:
+        """The scheduler's line in the banner of `celery beat`."""
+        return f"    . ostraka -> {self._client!r}, prefix {self._prefix}"
+
+    def setup_schedule(self) -> None:
+        """Load `beat_schedule`, and then add `celery.backend_cleanup`, which the opposite order would remove."""
+        self.merge_inplace(self.app.conf.beat_schedule)
+        self.install_default_entries(self.schedule)
+
+    def tick(self, *args: Any, **kwargs: Any) -> float:
+        """Wait briefly for the lock or send the due tasks, and return the seconds until the next call."""
+        try:
+            if self._unresolved is not None:
+                self._send(self._unresolved)
+            delay = self._send_due_tasks() if self._is_active() else _SLEEP_S_MIN
+        except (OstrakaError, _BrokerUnavailable) as error:
+            self._report("outage", type(error).__name__, f"No tasks can be sent; retrying. {error}")
+            if isinstance(error, Permanent | _BrokerUnavailable):  # Another process may not have this problem.
+                self._resign()
+            return _RETRY_S
+        finally:
+            self._disconnect()
+        if self._reported.pop("outage", None) not in (None, _BrokerUnavailable.__name__):
+            _logger.info("beat: Ostraka is available again.")
+        return delay
+
+    def close(self) -> None:
+        """Release the lock, so that a standby takes over immediately."""
+        try:
+            self._resign()
+            self._client.close()
+        finally:
+            super().close()
+
+    def _is_active(self) -> bool:
+        if self._lock:
+            return True
+        self._resign()
+        if self._lock.acquire(blocking_timeout=min(self.max_interval, _WAIT_S_MAX)):
+            self._report("role", "active", f"This process now sends the tasks of {self._prefix}", logging.INFO)
+            return True
+        self._report("role", "standby", f"Standing by, because another process holds {self._lock.name}", logging.INFO)
+        return False
+
+    def _resign(self) -> None:
+        lock, self._lock = self._lock, self._new_lock(self.app)
+        with suppress(OstrakaError):  # The lock was not held, or it is no longer renewed and expires.
+            lock.release()
+
+    def _send_due_tasks(self) -> float:
+        fence = self._lock.fence
+        records = {record.key: record for record in self._client.range(prefix=self._prefix + "runs/")}
+        delay: float = self.max_interval
+        for entry in list(self.schedule.values()):
+            record = records.get(self._key(entry))
+            revision = record.mod_revision if record else 0
+            if record is None or not self._load(entry, record):
+                is_recorded = self._record(_Run(entry, 0, revision, fence))
+            elif (wait := self._wait_for(entry)) is None:
+                is_recorded = self._send(_Run(entry, entry.total_run_count + 1, revision, fence))
+            else:
+                delay = min(delay, wait)
+                continue
+            if not is_recorded:
+                self._resign()
+                return _RETRY_S
+            delay = 0
+        return delay
+
+    def _key(self, entry: beat.ScheduleEntry) -> bytes:
+        return f"{self._prefix}runs/{entry.name}".encode()
+
+    def _now(self, entry: beat.ScheduleEntry) -> datetime:
+        now: datetime = maybe_make_aware(entry.default_now(), self.app.timezone)
+        return now
+
+    def _load(self, entry: beat.ScheduleEntry, record: KeyValue) -> bool:
+        """Set the entry's last run from its record. Return False if the record is invalid."""
+        now = self._now(entry)
+        try:
+            fields = record.json()
+            last_run_at, entry.total_run_count = datetime.fromisoformat(fields["at"]), int(fields["count"])
+            lead = last_run_at - now
+            entry.last_run_at = last_run_at.astimezone(now.tzinfo)  # Before Celery 5.6, crontab does not convert it.
+        except (ValueError, TypeError, KeyError, OverflowError):
+            _logger.warning("beat: The key %r is invalid, so its entry starts again as a new one.", record.key)
+            return False
+        if lead > _SKEW_MAX:
+            self._report(
+                f"clock of {entry.name}",
+                fields["at"],
+                f"{entry.name} is delayed, because its last run, {fields['at']}, is in the future. Correct the clocks "
+                f"of the beat processes. If that time is wrong, delete the key {record.key.decode()!r}.",
+            )
+        return True
+
+    def _wait_for(self, entry: beat.ScheduleEntry) -> float | None:
+        """Return None if the entry is due, or else the seconds after which to check it again."""
+        try:
+            is_due, wait = self.is_due(entry)
+            if is_due and entry.schedule.is_due(now := self._now(entry))[0]:  # Recording a run would change nothing.
+                if not wait:
+                    raise ValueError("the entry would be due again immediately after each run")
+                wait -= now.timestamp() - entry.last_run_at.timestamp()
+                is_due = wait <= 0
+            return None if is_due else max(float(self.max_interval if wait is None else wait), _SLEEP_S_MIN)
+        except Exception as error:
+            self._report(f"schedule of {entry.name}", repr(error), f"Check the schedule of {entry.name}: {error!r}")
+            return float(self.max_interval)
+
+    def _record(self, run: _Run) -> bool:
+        """Write the record, and return whether it now contains this run. If not, no earlier attempt can succeed."""
+        key = self._key(run.entry)
+        fields = {"at": self._now(run.entry).astimezone(UTC).isoformat(), "count": run.count, "id": run.id}
+        current = Get(key)
+        result = self._client.txn(
+            [held(run.fence), mod_revision(key) == run.revision],
+            then=[Put(key, json.dumps(fields))],
+            otherwise=[current],
+        )
+        return result.succeeded or ((found := result[current]) is not None and run.id.encode() in found.value)
+
+    def _send(self, run: _Run) -> bool:
+        """Record the run, and send its task if that succeeded. Return whether it did."""
+        with _released_if_stuck(self._lock), ExitStack() as critical:
+            self._connect()
+            critical.enter_context(_deferred_shutdown())
+            earlier, self._unresolved = self._unresolved, run
+            try:
+                is_recorded = self._record(run)
+            except (Retryable, Permanent):  # This attempt had no effect, but an earlier one may have had.
+                self._unresolved = earlier
+                raise
+            self._unresolved = None
+            if is_recorded:
+                self._publish(run.entry)
+        return is_recorded
+
+    def _publish(self, entry: beat.ScheduleEntry) -> None:
+        _logger.info("Scheduler: Sending due task %s (%s)", entry.name, entry.task)
+        try:
+            self.apply_async(entry, producer=self._producer, advance=False)
+        except Exception:
+            _logger.exception("beat: This run of %s may not have reached the broker, and is not repeated.", entry.name)
+            self._disconnect()
+
+    def _connect(self) -> None:
+        """Open a connection for this tick. An older one could have broken unnoticed, which would lose a run."""
+        if self._producer is not None:
+            return
+        connection = self.app.connection_for_write()
+        try:
+            connection.ensure_connection(max_retries=len(connection.alt), interval_start=0)  # Try each broker URL.
+            self._producer = self.Producer(connection.default_channel, auto_declare=False)
+        except Exception as error:
+            connection.collect()
+            raise _BrokerUnavailable(f"The broker {connection.as_uri()} is unavailable: {error}") from error
+
+    def _disconnect(self) -> None:
+        producer, self._producer = self._producer, None
+        if producer is not None:
+            with suppress(Exception):  # Each transport has its own errors, and the connection is not used again.
+                producer.connection.release()
+
+    def _report(self, subject: str, state: str, message: str, level: int = logging.WARNING) -> None:
+        """Log the message, unless the subject was already in this state."""
+        if self._reported.get(subject) != state:
+            self._reported[subject] = state
+            _logger.log(level, "beat: %s", message)
+
+
+@contextmanager
+def _released_if_stuck(lock: Lock) -> Iterator[None]:
+    """Release the lock if the block outlasts its timeout. It would otherwise be renewed while a broker call hangs."""
+
+    def release() -> None:
+        _logger.warning("beat: Sending a task takes more than %g s, so another process takes over.", lock.timeout)
+        with suppress(OstrakaError):
+            lock.release()
+
+    timer = threading.Timer(lock.timeout, release)
+    timer.daemon = True
+    try:
+        timer.start()
+        yield
+    finally:
+        timer.cancel()
+
+
+@contextmanager
+def _deferred_shutdown() -> Iterator[None]:
+    """Delay SIGTERM and SIGINT until the block ends. Celery's handlers would exit between recording and sending."""
+    received: list[int] = []
+    try:
+        with ExitStack() as handlers:
+            for number in (signal.SIGTERM, signal.SIGINT):
+                if threading.current_thread() is threading.main_thread() and signal.getsignal(number) is not None:
+                    previous = signal.signal(number, lambda caught, _frame: received.append(caught))
+                    handlers.callback(signal.signal, number, previous)
+            yield
+    finally:
+        for caught in received:
+            signal.raise_signal(caught)

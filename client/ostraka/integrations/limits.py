@@ -1,0 +1,292 @@
+"""A storage for the `limits` library, which Flask-Limiter and slowapi use. It needs `pip install 'ostraka[limits]'`.
+
+Importing this module registers the schemes `ostraka` and `ostrakas`, and both with the prefix `async+`:
+
+    import ostraka.integrations.limits
+
+    storage = limits.storage.storage_from_string("ostraka://db1:7401,db2:7401")
+
+Windows are measured by the TTLs of keys, so no decision depends on a caller's clock. DESIGN.md explains the keys.
+"""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+import uuid
+from collections.abc import Callable, Coroutine
+from datetime import UTC, datetime
+from typing import Any, Concatenate, Final, ParamSpec, TypeVar, cast
+from urllib.parse import parse_qs, quote
+
+import limits.aio.storage as asynchronous
+import limits.storage as blocking
+from limits.errors import ConfigurationError
+
+from ostraka import Client, KeyValue, OstrakaError, aio
+from ostraka.txn import Compare, Get, Increment, Put, Range, Txn, absent, create_revision, mod_revision, value
+
+__all__ = ["AsyncStorage", "Storage"]
+
+_Parameters = ParamSpec("_Parameters")
+_Result = TypeVar("_Result")
+_AnyClient = TypeVar("_AnyClient", Client, aio.Client)
+
+_PREFIX: Final = "rate-limits/"
+_TIMEOUT_S: Final = 1.0
+_TTL_S_MIN: Final = 0.1
+_NAME_LENGTH_MAX: Final = 256
+_RESET_PAGE_KEYS: Final = 10_000
+_ATTEMPTS: Final = 4
+"""A hit is rejected after this many lost races. It loses one only if others fill the window or start a new one."""
+_ZERO: Final = 10**18
+"""The origin of the counters that are compared. The cluster compares bytes, so the numbers need a constant width."""
+_TALLY_EXTRA_S: Final = 10
+"""How much longer than a hit a moving window's tally lives, so that slow callers rarely see it replaced."""
+
+
+class _Windows:
+    """The three strategies, written once for the asyncio client."""
+
+    def __init__(self, client: aio.Client, key_prefix: str) -> None:
+        if not key_prefix:
+            raise ConfigurationError("key_prefix must not be empty, because reset() deletes every key that has it")
+        self._client = client
+        self._prefix = key_prefix
+
+    def _base(self, key: str) -> str:
+        """Return the prefix of the keys of one limit. It is not a prefix of the keys of any other limit."""
+        name = quote(key, safe="/:@", errors="surrogatepass")
+        if len(name) > _NAME_LENGTH_MAX:
+            name = f"{name[:_NAME_LENGTH_MAX]}={hashlib.sha256(name.encode()).hexdigest()}"
+        return f"{self._prefix}{name}#"
+
+    async def _remaining(self, key: str | bytes, seconds_max: float) -> float:
+        return min(await self._client.ttl(key) or 0.0, seconds_max)
+
+    async def check(self) -> bool:
+        try:
+            await self._client.get(self._prefix)
+        except OstrakaError:
+            return False
+        return True
+
+    async def clear(self, key: str) -> None:
+        await self._client.delete(prefix=self._base(key))
+
+    async def reset(self) -> int:
+        page = Range(prefix=self._prefix, limit=_RESET_PAGE_KEYS, keys_only=True, without_count=True)
+        deleted, has_more = 0, True
+        while has_more and (found := (await self._client.txn(then=[page]))[page]).kvs:
+            deleted += (await self._client.delete(found.kvs[0].key, found.kvs[-1].key + b"\0")).deleted
+            has_more = found.more
+        return deleted
+
+    # -- fixed window
+
+    async def incr(self, key: str, expiry: int, amount: int = 1) -> int:
+        return await self._client.increment(self._base(key), amount, ttl=expiry)
+
+    async def get(self, key: str) -> int:
+        found = await self._client.get(self._base(key))
+        return int(found.value) if found else 0
+
+    async def get_expiry(self, key: str) -> float:
+        return (await self._client.ttl(self._base(key)) or 0.0) + _unix_time()
+
+    # -- moving window
+
+    async def _hits(self, base: str) -> tuple[KeyValue | None, KeyValue | None, int]:
+        """Return the tally, the oldest hit and the total cost of the hits. Hits that cost 1 are only counted."""
+        tally, units, others = Get(base + "tally"), Range(prefix=base + "unit/", limit=1), Range(prefix=base + "cost/")
+        read = await self._client.txn(then=[tally, units, others])
+        oldest = min((*read[units].kvs, *read[others].kvs), key=lambda hit: hit.key.rpartition(b"/")[2], default=None)
+        return read[tally], oldest, read[units].count + sum(int(hit.value) for hit in read[others].kvs)
+
+    async def acquire_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
+        if not 0 < amount <= limit:
+            return amount <= limit
+        base = self._base(key)
+        for _ in range(_ATTEMPTS):
+            tally, _oldest, used = await self._hits(base)
+            if used + amount > limit:
+                return False
+            order = f"{tally.mod_revision if tally else 0:016x}{uuid.uuid4().hex[:16]}"
+            hit = Put(f"{base}{'unit' if amount == 1 else 'cost'}/{order}", str(amount), ttl=expiry)
+            if tally:
+                has_room = [create_revision(tally.key) == tally.create_revision, _within(tally, limit - used - amount)]
+                admitted = await self._client.txn(has_room, then=[Increment(tally.key, amount), hit])
+            else:
+                start = Put(base + "tally", str(_ZERO), ttl=expiry + _TALLY_EXTRA_S)
+                admitted = await self._client.txn(
+                    [absent(start.key), absent(prefix=base + "unit/"), absent(prefix=base + "cost/")],
+                    then=[start, hit],
+                    otherwise=[Txn([absent(start.key)], then=[start])],
+                )
+            if admitted:
+                return True
+        return False
+
+    async def get_moving_window(self, key: str, limit: int, expiry: int) -> tuple[float, int]:
+        _tally, oldest, used = await self._hits(self._base(key))
+        age = expiry - await self._remaining(oldest.key, expiry) if oldest else 0.0
+        return _unix_time() - age, used
+
+    # -- sliding window counter
+
+    async def _counters(self, base: str) -> tuple[KeyValue | None, KeyValue | None]:
+        """Return `previous`, which expires when the latest window ends, and `latest`, which expires a window later."""
+        previous, latest = Get(base + "previous"), Get(base + "latest")
+        read = await self._client.txn(then=[previous, latest])
+        return read[previous], read[latest]
+
+    async def acquire_sliding_window_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
+        if not 0 < amount <= limit:
+            return amount <= limit
+        base = self._base(key)
+        for _ in range(_ATTEMPTS):
+            previous, latest = await self._counters(base)
+            is_same_window = mod_revision(base + "previous") == (previous.mod_revision if previous else 0)
+            if previous and latest:
+                room, weighted = limit - _count(latest) - amount, _count(previous)
+                if 0 <= room < weighted:  # Only then does the decision depend on the time.
+                    weighted = int(weighted * await self._remaining(previous.key, expiry) / expiry)
+                if room < weighted:
+                    return False
+                has_room = [is_same_window, _within(latest, room - weighted)]
+                if await self._client.txn(has_room, then=[Increment(latest.key, amount)]):
+                    return True
+            else:
+                remaining = await self._remaining(latest.key, expiry) if latest else 0.0
+                carried, ttl = (_count(latest), max(remaining, _TTL_S_MIN)) if remaining else (0, expiry)
+                fits = int(carried * remaining / expiry) + amount <= limit
+                start = [
+                    Put(base + "previous", str(_ZERO + carried), ttl=ttl),
+                    Put(base + "latest", str(_ZERO + amount), ttl=ttl + expiry),
+                ]
+                is_unchanged = mod_revision(base + "latest") == (latest.mod_revision if latest else 0)
+                if await self._client.txn([is_same_window, is_unchanged], then=start if fits else []):
+                    return fits
+        return False
+
+    async def get_sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:
+        previous, latest = await self._counters(self._base(key))
+        if not latest:
+            return 0, 0.0, 0, 0.0
+        remaining = await self._remaining((previous or latest).key, expiry)
+        if not previous:
+            return _count(latest), remaining, 0, remaining + expiry
+        return _count(previous), remaining, _count(latest), remaining + expiry
+
+    async def clear_sliding_window(self, key: str, expiry: int) -> None:
+        await self._client.delete(prefix=self._base(key))
+
+
+def _count(counter: KeyValue | None) -> int:
+    return int(counter.value) - _ZERO if counter else 0
+
+
+def _within(counter: KeyValue, growth: int) -> Compare:
+    """Return a compare that is true if the counter has grown by at most `growth` since it was read."""
+    return value(counter.key) < str(min(int(counter.value) + growth + 1, 2**63))
+
+
+def _unix_time() -> float:
+    return datetime.now(UTC).timestamp()
+
+
+def _connect(kind: type[_AnyClient], uri: str, options: dict[str, Any]) -> _AnyClient:
+    """Create a client from a storage URI, or from the environment if the URI is only a scheme."""
+    url = uri.removeprefix("async+")
+    if "timeout" not in parse_qs(url.partition("?")[2]):
+        options = {"timeout": _TIMEOUT_S} | options
+    try:
+        return kind.from_env(**options) if url == "ostraka://" else kind.from_url(url, **options)
+    except (TypeError, ValueError) as error:
+        raise ConfigurationError(f"invalid Ostraka storage: {error}") from None
+
+
+class AsyncStorage(
+    _Windows, asynchronous.Storage, asynchronous.MovingWindowSupport, asynchronous.SlidingWindowCounterSupport
+):
+    """The storage `async+ostraka://`, for the strategies in `limits.aio`. Its arguments are those of `Storage`.
+
+    Attributes:
+        client: The `ostraka.aio.Client`. Close it before its event loop ends.
+    """
+
+    STORAGE_SCHEME = ["async+ostraka", "async+ostrakas"]  # noqa: RUF012
+    base_exceptions = OstrakaError
+
+    def __init__(
+        self, uri: str = "ostraka://", wrap_exceptions: bool = False, key_prefix: str = _PREFIX, **options: Any
+    ) -> None:
+        self.client = _connect(aio.Client, uri, options)
+        _Windows.__init__(self, self.client, key_prefix)
+        asynchronous.Storage.__init__(self, uri, wrap_exceptions)
+
+
+class _NeverSuspending:
+    """Gives the blocking client's methods the form of coroutines, which finish in their first step."""
+
+    def __init__(self, client: Client) -> None:
+        self._client = client
+
+    def __getattr__(self, name: str) -> Callable[..., Coroutine[Any, Any, Any]]:
+        async def call(*args: Any, **kwargs: Any) -> Any:
+            return getattr(self._client, name)(*args, **kwargs)
+
+        return call
+
+
+def _blocking(
+    method: Callable[Concatenate[_Windows, _Parameters], Coroutine[Any, Any, _Result]],
+) -> Callable[Concatenate[Storage, _Parameters], _Result]:
+    @functools.wraps(method)
+    def call(self: Storage, /, *args: _Parameters.args, **kwargs: _Parameters.kwargs) -> _Result:
+        try:
+            method(self._windows, *args, **kwargs).send(None)
+        except StopIteration as finished:
+            return cast(_Result, finished.value)
+        raise AssertionError(f"{method.__name__} waited for something other than the client")
+
+    return call
+
+
+class Storage(blocking.Storage, blocking.MovingWindowSupport, blocking.SlidingWindowCounterSupport):
+    """The storage `ostraka://`. Threads can share it, and it keeps working after a fork.
+
+    Args:
+        uri: A URL for `Client.from_url`, or just "ostraka://" for `Client.from_env`.
+        wrap_exceptions: If true, raise `limits.errors.StorageError` instead of an `OstrakaError`.
+        key_prefix: The prefix of all keys. `reset` deletes every key that has it.
+        options: Arguments of `Client`, such as `token`. The default `timeout` is 1 second.
+
+    Attributes:
+        client: The `ostraka.Client`.
+
+    Raises:
+        limits.errors.ConfigurationError: An argument is invalid.
+    """
+
+    STORAGE_SCHEME = ["ostraka", "ostrakas"]  # noqa: RUF012
+    base_exceptions = OstrakaError
+
+    def __init__(
+        self, uri: str = "ostraka://", wrap_exceptions: bool = False, key_prefix: str = _PREFIX, **options: Any
+    ) -> None:
+        self.client = _connect(Client, uri, options)
+        self._windows = _Windows(cast(aio.Client, _NeverSuspending(self.client)), key_prefix)
+        super().__init__(uri, wrap_exceptions)
+
+    check = _blocking(_Windows.check)
+    clear = _blocking(_Windows.clear)
+    reset = _blocking(_Windows.reset)
+    incr = _blocking(_Windows.incr)
+    get = _blocking(_Windows.get)
+    get_expiry = _blocking(_Windows.get_expiry)
+    acquire_entry = _blocking(_Windows.acquire_entry)
+    get_moving_window = _blocking(_Windows.get_moving_window)
+    acquire_sliding_window_entry = _blocking(_Windows.acquire_sliding_window_entry)
+    get_sliding_window = _blocking(_Windows.get_sliding_window)
+    clear_sliding_window = _blocking(_Windows.clear_sliding_window)

@@ -1,0 +1,227 @@
+"""The beat scheduler against the real state machine, with a manual calendar. test_celery_processes.py runs Celery."""
+
+import signal
+from datetime import UTC, datetime, timedelta
+from types import SimpleNamespace
+
+import pytest
+from celery import Celery
+from celery.schedules import crontab
+from kombu import Connection
+
+from ostraka import Client, NoLeader, OutcomeUnknown, PermissionDenied
+from ostraka.clock import BootClock
+from ostraka.integrations import celery as integration
+from tests.rigs.transport.real_node import ADDRESS, NodeTransport
+
+RECORD = "celery-beat/shop/runs/report"
+
+
+class Site:
+    """Schedulers that share a cluster and a calendar. They share one client, so that one thread runs the node."""
+
+    def __init__(self, client):
+        self.client = client
+        self.now = datetime(2030, 11, 2, 11, 30, tzinfo=UTC)
+        self.sent = []
+
+    def beat(self, schedule=None, *, name="shop", skew=timedelta(), **settings):
+        app = Celery(name, broker="memory://", set_as_current=False)
+        entries = {"report": crontab(minute=0)} if schedule is None else schedule
+        app.conf.update(result_expires=None, ostraka_beat_lock_timeout=3600)
+        app.conf.update(settings, beat_schedule={key: {"task": key, "schedule": when} for key, when in entries.items()})
+        app.now = lambda: (self.now + skew).astimezone(app.timezone)
+        scheduler = integration.Scheduler(app)
+        scheduler.send_task = lambda task, *_, **__: self.sent.append(task)
+        return scheduler
+
+    def started(self, *args, **kwargs):
+        scheduler = self.beat(*args, **kwargs)
+        assert self.tick(scheduler) == []
+        return scheduler
+
+    def tick(self, scheduler, **later):
+        """Advance the calendar, let the scheduler tick until it sleeps, and return the tasks that it sent."""
+        self.now += timedelta(**later)
+        self.sent = []
+        assert any(scheduler.tick() > 0 for _ in range(3))
+        return self.sent
+
+    def intercept_write(self, function):
+        """Call `function(write)` in place of the next write of a record."""
+
+        def txn(*args, **kwargs):
+            del self.client.txn
+            return function(lambda: self.client.txn(*args, **kwargs))
+
+        self.client.txn = txn
+
+    def is_locked(self):
+        return self.client.lock("celery-beat/shop/lock").locked()
+
+
+@pytest.fixture
+def site(monkeypatch):
+    with Client(ADDRESS, timeout=60, _transport=NodeTransport(BootClock())) as client:
+        monkeypatch.setattr(integration, "Client", SimpleNamespace(from_env=lambda: client))
+        monkeypatch.setattr(integration, "_WAIT_S_MAX", 0)
+        yield Site(client)
+
+
+def expire(scheduler):
+    """End a scheduler's lock in the cluster, without its knowledge."""
+    lock, fence = scheduler._lock, scheduler._lock.fence
+    lock.release()
+    scheduler._lock = SimpleNamespace(fence=fence, timeout=3600, release=lambda: None)
+
+
+def fail(error, *, after=lambda write: None):
+    def function(write):
+        after(write)
+        raise error
+
+    return function
+
+
+def test_only_the_active_process_sends_and_its_successor_catches_up_once(site):
+    active, standby = site.started(), site.started()
+    assert site.tick(standby, minutes=31) == []
+    assert site.tick(active) == ["report"]
+    expire(active)
+    assert site.tick(standby) == []
+    assert site.tick(active, hours=5) == []
+    assert site.tick(standby) == ["report"]
+    assert site.client.get(RECORD).json()["count"] == 2
+
+
+@pytest.mark.parametrize("is_recorded", [False, True])
+def test_a_process_that_pauses_at_its_write_does_not_cause_a_second_send(site, is_recorded):
+    active, standby = site.started(), site.started()
+
+    def pause(write):
+        result = write() if is_recorded else None
+        expire(active)
+        standby.tick()
+        return result or write()
+
+    site.intercept_write(pause)
+    assert site.tick(active, hours=1) == ["report"]
+
+
+@pytest.mark.parametrize("is_applied", [False, True])
+@pytest.mark.parametrize("fails_over", [False, True])
+def test_a_write_with_an_unknown_outcome_leads_to_exactly_one_send(site, is_applied, fails_over):
+    active, standby = site.started(), site.started()
+    site.intercept_write(fail(OutcomeUnknown("timed out"), after=lambda write: is_applied and write()))
+    assert site.tick(active, hours=1) == []
+    site.intercept_write(fail(NoLeader("still down")))
+    assert site.tick(active) == []
+    if fails_over:
+        expire(active)
+    assert site.tick(standby) + site.tick(active) + site.tick(standby) == ["report"]
+
+
+@pytest.mark.parametrize(("error", "keeps_lock"), [(NoLeader("down"), True), (PermissionDenied("no grant"), False)])
+def test_a_failed_write_is_logged_once_and_retried_after_a_pause(site, caplog, error, keeps_lock):
+    active = site.started()
+    site.now += timedelta(hours=1)
+    for _ in range(3):
+        site.intercept_write(fail(error))
+        assert active.tick() == 1
+    assert (site.sent, site.is_locked(), caplog.text.count("No tasks can be sent")) == ([], keeps_lock, 1)
+    assert site.tick(active) == ["report"]
+
+
+def test_a_process_without_a_broker_records_nothing_and_hands_over(site, monkeypatch, caplog):
+    active, standby = site.started(broker_url="memory://user:secret@"), site.started()
+    with monkeypatch.context() as patch:
+        patch.setattr(Connection, "_establish_connection", fail(ConnectionRefusedError()))
+        assert site.tick(active, hours=1) == []
+    assert site.tick(standby) == ["report"]
+    assert "The broker" in caplog.text and "secret" not in caplog.text
+
+
+def test_a_failed_send_is_not_repeated_and_does_not_affect_other_entries(site, caplog):
+    active = site.started({"a": 60, "b": 60})
+    first, second = active.schedule
+    active.send_task = lambda task, *_, **__: site.sent.append({second: task}[task])
+    assert site.tick(active, minutes=1) == [second]
+    assert caplog.text.count(f"This run of {first} may not have reached the broker") == 1
+
+
+def test_a_process_whose_broker_hangs_hands_over(site):
+    active, successor = site.started(), site.client.lock("celery-beat/shop/lock")
+    active._lock.timeout = 0.1  # The lock keeps the hour with which it was acquired.
+    active._connect = lambda: site.sent.append(successor.acquire(blocking_timeout=60))
+    assert site.tick(active, hours=1) == [True]
+
+
+def test_sigterm_between_the_write_and_the_send_does_not_lose_the_run(site):
+    active = site.started()
+    site.intercept_write(lambda write: (write(), signal.raise_signal(signal.SIGTERM))[0])
+    previous = signal.signal(signal.SIGTERM, lambda *_: fail(SystemExit())(None))
+    try:
+        with pytest.raises(SystemExit):
+            site.tick(active, hours=1)
+    finally:
+        signal.signal(signal.SIGTERM, previous)
+    assert site.sent == ["report"]
+
+
+def test_a_successor_with_a_slow_clock_repeats_nothing_and_reports_the_clock(site, caplog):
+    active, standby = site.started(), site.started(skew=timedelta(minutes=-10))
+    assert site.tick(active, minutes=31) == ["report"]
+    expire(active)
+    assert site.tick(standby) + site.tick(standby, minutes=10) == []
+    assert caplog.text.count("is in the future") == 1
+    assert site.tick(standby, hours=1) == ["report"]
+
+
+@pytest.mark.parametrize("start", [datetime(2030, 11, 3, tzinfo=UTC), datetime(2030, 3, 10, tzinfo=UTC)])
+@pytest.mark.parametrize("enable_utc", [True, False])
+def test_a_daily_entry_runs_once_when_daylight_saving_time_changes(site, start, enable_utc):
+    site.now = start
+    entries = {f"at {hour}:30": crontab(hour=hour, minute=30) for hour in (1, 2, 4)}
+    active = site.started(entries, timezone="America/New_York", enable_utc=enable_utc)
+    assert [task for _ in range(24) for task in site.tick(active, minutes=30)] == list(entries)
+
+
+def test_a_rolling_deployment_keeps_the_last_runs_of_both_schedules(site):
+    old, new = site.started({"kept": 60, "removed": 600}), site.started({"kept": 120, "added": 60})
+    assert site.tick(old, minutes=1) == ["kept"]
+    old._resign()
+    assert site.tick(new, minutes=1) == []
+    assert sorted(site.tick(new, minutes=1)) == ["added", "kept"]
+    expire(new)
+    assert site.tick(old) == []
+    assert sorted(site.tick(old, minutes=7)) == ["kept", "removed"]
+
+
+def test_applications_and_prefixes_are_independent(site):
+    schedulers = [site.started(), site.started(name="blog"), site.started(ostraka_beat_prefix="staging/")]
+    site.now += timedelta(hours=1)
+    assert [site.tick(each) for each in schedulers] == [["report"]] * 3
+
+
+def test_the_cleanup_of_the_result_backend_is_scheduled(site):
+    assert "celery.backend_cleanup" in site.beat(result_expires=60).schedule
+
+
+@pytest.mark.parametrize("value", ["", "[]", '{"at": "2030-01-01T00:00:00", "count": 1}', b"\xff"])
+def test_an_invalid_record_is_replaced_without_a_send(site, value):
+    site.client.put(RECORD, value)
+    assert site.tick(site.started(), hours=1) == ["report"]
+
+
+def test_a_schedule_that_raises_does_not_stop_the_others(site, caplog):
+    active = site.started({"broken": crontab(), "report": 60})
+    active.schedule["broken"].schedule.is_due = fail(RuntimeError("no such day"))
+    assert site.tick(active, minutes=1) == ["report"]
+    assert caplog.text.count("no such day") == 1
+
+
+@pytest.mark.parametrize(("pause_s", "sends"), [(20, 3), (0, 0)])
+def test_a_schedule_that_is_always_due_is_paced_by_its_own_delay(site, pause_s, sends):
+    active = site.started()
+    active.schedule["report"].schedule.is_due = lambda last_run_at: (True, pause_s)
+    assert sum(len(site.tick(active, seconds=10)) for _ in range(6)) == sends
