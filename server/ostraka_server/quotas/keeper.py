@@ -27,7 +27,7 @@ from ostraka_server.wire.replica_pb2 import Report
 REFRESH_INTERVAL_S = 0.1
 """How often a node compares the usage with the quotas, if there are any."""
 
-STEPS_PER_REFRESH = 4
+STEPS_PER_REFRESH = 2
 """The number of entries with which a node measures existing keys in that time, in all shards that it leads."""
 
 

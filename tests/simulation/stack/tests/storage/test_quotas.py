@@ -72,6 +72,9 @@ def test_a_quota_contains_a_runaway_writer_while_another_application_keeps_worki
         await cluster.sleep(SETTLED_S)
         await runaway.put("logs/again", "accepted")
         assert not (await other.status(cluster.nodes[0].address)).problems
+        await cluster.sleep(5.0)
+        events = " ".join(event.message for event in await other.events())
+        assert 'set the quota of the prefix "logs/"' in events and "has reached its quota" in events
 
     run(scenario)
 
@@ -158,16 +161,36 @@ def test_a_queue_above_its_quota_can_be_drained(split_at: str) -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client()
         await client.split(split_at)
-        queue = client.queue("q")
-        for number in range(3):
-            await queue.put(str(number))
+        queue = client.queue("q", backoff=(0.5, 0.5), max_deliveries=2)
+        await queue.put("fails", key="deduplicated")
+        await queue.put("delayed", delay=10)
         await limit(cluster, client, "_recipes/queue/q/", 1)
-        with pytest.raises(QuotaExceeded):
-            await queue.put("more")
-        await (await queue.take()).release()
-        for _ in range(3):
-            await (await queue.take()).ack()
-        assert await queue.size() == 0
+        for options in {}, {"delay": 1}, {"key": "other"}:
+            with pytest.raises(QuotaExceeded):
+                await queue.put("more", **options)
+        for _ in range(2):
+            with pytest.raises(ZeroDivisionError):
+                async with queue.take(5):
+                    raise ZeroDivisionError
+        assert await queue.retry_failed() == 1
+        for expected in "fails", "delayed":
+            async with queue.take(15) as job:
+                assert job.text == expected
+        assert await queue.jobs() == []
+
+    run(scenario, size=1)
+
+
+def test_an_existing_semaphore_can_be_joined_above_the_quota() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        client = cluster.client()
+        await client.put("data", bytes(1000))
+        async with client.semaphore("s", 2):
+            pass
+        await limit(cluster, client, "", 1000)
+        async with client.semaphore("s", 2):
+            with pytest.raises(QuotaExceeded):
+                await client.semaphore("new", 2).acquire()
 
     run(scenario, size=1)
 
