@@ -2,10 +2,11 @@
 
 The guide to the etcd API starts its own cluster with its first block, and runs after the others.
 
-Each block runs in a new process, with two conventions:
+Each block runs in a new process, with these conventions:
 
 - A block that follows a `<!-- setup -->` line is prepended to the later blocks of its page in the same language.
 - An `output` block lists lines that the preceding block must print, in that order. `...` matches any text in a line.
+- A `py` block is only parsed. It is Python that needs other packages or hosts.
 """
 
 from __future__ import annotations
@@ -47,6 +48,7 @@ Config.from_sources(Path("node.toml"), {}, missing)
 INTERPRETER = {
     "sh": ["bash", "-euo", "pipefail", "-s"],
     "python": [".venv/bin/python", "-"],
+    "py": [".venv/bin/python", "-m", "ast"],
     "toml": [".venv/bin/python", "-c", _READ_SETTINGS],
     "json": [".venv/bin/python", "-m", "json.tool"],
 }
