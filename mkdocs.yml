@@ -107,6 +107,7 @@ nav:
           - capacity.md
       - Run:
           - operations.md
+          - verify.md
           - events.md
           - nodes.md
           - scaling.md

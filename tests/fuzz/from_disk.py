@@ -11,8 +11,11 @@ from random import Random
 
 from ostraka import checking
 from ostraka._devcluster.plan import Node, node_toml, nodes_in, write_cluster_json
+from ostraka._verify.checks import check_saved
+from ostraka._verify.history import Change, Circumstances, LockCall, Round, dump
 from ostraka.checking import dump_operations
 from ostraka.checking.jsonl import load_operations
+from ostraka.checking.transactions import ReadValue, Transaction, Write
 from ostraka.cli.formats.reader import read_records
 from ostraka.cli.formats.records import BadFile, BadRecord, encode_record
 from ostraka.position import Position
@@ -121,6 +124,7 @@ def decoders(directory: Path) -> list[Decoder]:
             "history", ("ostraka.checking.jsonl:load_operations",),
             lambda data: load_operations(data.decode("utf-8", "replace").splitlines()), _history(), (ValueError,),
         ),
+        Decoder("history of verify", ("ostraka._verify.history:load",), _check_rounds, _rounds(), (ValueError,)),
         Decoder(
             "cluster.json", ("ostraka._devcluster.plan:nodes_in",), _in_file(cluster, nodes_in), [cluster.read_bytes()],
             (ValueError,), share=2,
@@ -271,6 +275,18 @@ def _cli_record(line: bytes) -> None:
 def _cli_file(data: bytes) -> None:
     for record in read_records(io.BytesIO(data), None, lambda message: None):
         assert decode_record(encode_record(record.key, record.value)) == (record.key, record.value)
+
+
+def _check_rounds(data: bytes) -> None:
+    check_saved(data.decode("utf-8", "replace").splitlines())
+
+
+def _rounds() -> list[bytes]:
+    operations = load_operations(line.decode() for line in _history())
+    transfer = Transaction(1, 1.0, 2.0, checking.Outcome.OK, (ReadValue("a0", None), Write("a0", "$1 #1")))
+    grant = LockCall(1, 1.0, 2.0, checking.Outcome.OK, 5)
+    parts = Round(1, operations, [transfer], [grant], [Change(3.0, b"k\xff", b"v", 2)]), Circumstances(2, [("", "why")])
+    return ["".join(line for part in parts for line in dump(part)).encode()]
 
 
 def _history() -> list[bytes]:

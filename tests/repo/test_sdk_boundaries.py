@@ -20,6 +20,7 @@ NEVER_EXPORTED = {
 
 OUTSIDE_THE_CORE = (
     "_devcluster",
+    "_verify",
     "access.py",
     "backup",
     "checking",

@@ -58,6 +58,7 @@ TOPICS = {
         "health": "operations.status:health",
         "events": "operations.events:events",
         "check": "operations.check:check",
+        "verify": "operations.verify:verify",
         "members": "operations.cluster:members",
         "shards": "operations.cluster:shards",
         "placement": "operations.placement:placement",

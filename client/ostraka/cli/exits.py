@@ -18,6 +18,8 @@ class Exit(IntEnum):
     DEGRADED = 7
     CONDITION_FALSE = 8
     DIVERGED = 9
+    VIOLATED = 10
+    INCONCLUSIVE = 11
     FAULT = 70
     INTERRUPTED = 130
     BROKEN_PIPE = 141
@@ -34,6 +36,8 @@ MEANINGS = {
     Exit.DEGRADED: "`ostraka health` found a problem, but every shard has a leader",
     Exit.CONDITION_FALSE: "not applied: the condition of `put` or `del`, such as --if-absent, was false",
     Exit.DIVERGED: "`ostraka check` or a backup found replicas that differ",
+    Exit.VIOLATED: "`ostraka verify` found a violation of a guarantee",
+    Exit.INCONCLUSIVE: "`ostraka verify` found no violation, but has too little evidence to pass",
     Exit.FAULT: "internal error in this command; please report the traceback",
     Exit.INTERRUPTED: "interrupted (Ctrl-C)",
     Exit.BROKEN_PIPE: "broken pipe: the program reading the output has exited",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import signal
 from collections.abc import Mapping
 from functools import partial
@@ -78,6 +79,15 @@ class Node:
             self._process.kill()
             self._process.wait()
             self._enter("killed")
+
+    def wipe(self) -> None:
+        """Kill the node and delete its data, as if its disk were lost. Available since 0.4.
+
+        After `restart`, the node is pending until `Client.replace_node` admits it.
+        """
+        self.kill()
+        shutil.rmtree(self._planned.data)
+        self._record(f"the data of {self.name} was deleted")
 
     def pause(self) -> None:
         """Freeze the node with SIGSTOP, and wait until it has stopped. Its connections stay open but do not respond.

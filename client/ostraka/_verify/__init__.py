@@ -1,0 +1,1 @@
+"""`ostraka verify`: runs workloads against a cluster and checks their history. DESIGN.md has the rules."""

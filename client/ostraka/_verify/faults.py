@@ -1,0 +1,105 @@
+"""The faults that `ostraka verify --dev` injects into its throwaway cluster."""
+
+from __future__ import annotations
+
+from collections import Counter
+from itertools import cycle
+from typing import Final
+
+from ostraka._client.base import core_of
+from ostraka._shared.phrases import counted
+from ostraka._shared.waiting import until
+from ostraka._verify.verifier import Verifier
+from ostraka.aio import Client
+from ostraka.errors import OstrakaError
+from ostraka.testing import Cluster, ClusterError, Node
+from ostraka.v1 import cluster_pb2
+
+CALM_S: Final = 3.0
+FAULT_S: Final = 3.0
+RECOVERY_S: Final = 120.0
+POLL_S: Final = 0.25
+
+
+class Faults:
+    """Injects one fault at a time, and waits until the cluster has recovered from it."""
+
+    def __init__(self, cluster: Cluster, client: Client, verifier: Verifier) -> None:
+        self.injected = Counter[str]()
+        self._cluster, self._client, self._verifier = cluster, client, verifier
+        self._clock = core_of(client).clock
+
+    async def run(self) -> None:
+        """Inject faults until the verifier stops. If the cluster does not recover, the run is inconclusive."""
+        try:
+            for fault in cycle((self._kill, self._freeze, self._replace, self._kill_all)):
+                await self._clock.sleep(CALM_S)
+                node, role = await self._leader()
+                if self._verifier.is_stopping:
+                    return
+                await fault(node, role)
+                if not await until(self._clock, self._is_healthy, self._clock.now() + RECOVERY_S, poll_s=POLL_S):
+                    raise ClusterError(f"not every node was ready after {RECOVERY_S:.0f} s")
+        except (ClusterError, OSError, OstrakaError) as error:
+            self._verifier.doubt(f"The cluster did not recover from a fault: {error}")
+
+    def description(self) -> str:
+        """Return a sentence that counts the faults so far."""
+        counts = ", ".join(counted(number, kind) for kind, number in self.injected.items())
+        return f"Injected faults: {counts or 'none, because the run was too short'}."
+
+    async def _leader(self) -> tuple[Node, str]:
+        """Return the leader of another shard each time, and a description of it."""
+        shards = (await self._client.shards(timeout=RECOVERY_S)).shards
+        shard = shards[self.injected.total() % len(shards)]
+        for node in self._cluster.nodes:
+            if node.name == shard.leader_node:
+                return node, f"{node.name}, the leader of shard {shard.shard}"
+        return self._cluster.nodes[0], self._cluster.nodes[0].name
+
+    def _note(self, text: str, kind: str = "") -> None:
+        self.injected.update([kind] if kind else [])
+        self._verifier.timeline.note("fault" if kind else "verifier", text)
+
+    async def _kill(self, node: Node, role: str) -> None:
+        self._note(f"Killed {role}.", "kill")
+        node.kill()
+        await self._clock.sleep(FAULT_S)
+        node.restart()
+        self._note(f"Restarted {node.name}.")
+
+    async def _freeze(self, node: Node, role: str) -> None:
+        self._note(f"Froze {role}.", "freeze")
+        node.pause()
+        await self._clock.sleep(FAULT_S)
+        node.resume()
+        self._note(f"Resumed {node.name}.")
+
+    async def _replace(self, node: Node, role: str) -> None:
+        async def is_pending() -> bool:
+            nodes = (await self._client.nodes(timeout=RECOVERY_S)).nodes
+            return any(n.node == node.name and n.state == cluster_pb2.Node.PENDING and not n.problem for n in nodes)
+
+        self._note(f"Wiped {role}.", "replacement")
+        node.wipe()
+        node.restart()
+        await until(self._clock, is_pending, self._clock.now() + RECOVERY_S, poll_s=POLL_S)
+        await self._client.replace_node(node.name, wait_timeout=RECOVERY_S, timeout=RECOVERY_S)
+        self._note(f"Replaced {node.name}.")
+
+    async def _kill_all(self, node: Node, role: str) -> None:
+        self._note("Killed all nodes, and restarted them.", "full restart")
+        for action in (Node.kill, Node.restart):
+            for each in self._cluster.nodes:
+                action(each)
+
+    async def _is_healthy(self) -> bool:
+        for node in self._cluster.nodes:
+            if node.state == "crashed":
+                raise ClusterError(f"{node.name} exited unexpectedly. Its log ends with: {node.log(5)}")
+            try:
+                if not (await self._client.status(node.endpoint)).ready:
+                    return False
+            except OstrakaError:
+                return False
+        return True

@@ -1,0 +1,120 @@
+"""The HTML report: one page without scripts or external resources."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from datetime import UTC, datetime
+from html import escape
+from importlib.resources import files
+from math import log10
+from typing import Final
+
+from ostraka._shared.phrases import duration
+from ostraka._verify.checks import Violation
+from ostraka._verify.summary import COLUMNS, Summary, times_of
+from ostraka._verify.timeline import Event, Timeline
+
+_LATENCIES: Final = ("0.1 ms", "1 ms", "10 ms", "100 ms", "1 s", "10 s")
+"""The labels of the logarithmic axis, from its bottom to its top."""
+_TICKS_S: Final = (1, 2, 5, 10, 20, 30, 60, 120, 300, 600, 1200, 1800, 3600, 7200, 21_600, 43_200, 86_400, 604_800)
+_SOURCES: Final = {"fault": "Injected fault", "cluster": "Cluster event", "verifier": "Verifier"}
+
+
+def page(summary: Summary, timeline: Timeline, events: Iterable[Event], started_ms: int) -> str:
+    """Return the report of a run that began at the Unix time `started_ms`."""
+    events = sorted(events)
+    span_s = max([len(timeline.intervals) * timeline.interval_s, *(event.at for event in events)])
+    started = datetime.fromtimestamp(started_ms / 1000, UTC)
+    verdicts = [(line.result.replace(" ", "-"), line.cells()) for line in summary.lines]
+    errors = [("", (name, f"{count:,}", last)) for name, (count, last) in sorted(timeline.errors.items())]
+    happened = [(event.source, (f"{event.at:.1f} s", _SOURCES[event.source], event.text)) for event in events]
+    parts = [
+        '<!doctype html><html lang="en"><meta charset="utf-8">',
+        '<meta name="viewport" content="width=device-width, initial-scale=1"><link rel="icon" href="data:,">',
+        f"<title>ostraka verify: {summary.result}</title>",
+        f"<style>{files('ostraka._verify').joinpath('report.css').read_text('utf-8')}</style>",
+        f"<h1>ostraka verify <small>{started:%Y-%m-%d %H:%M:%S} UTC, {duration(round(span_s))}</small></h1>",
+        f'<div id="verdict" class="{summary.result}"><strong>{escape(summary.headline)}</strong>',
+        *_paragraphs(summary.doubts),
+        "</div>",
+        *_table("guarantees", COLUMNS, verdicts),
+        *_paragraphs(summary.notes, "quiet"),
+        *(part for title, violation in summary.violations.items() for part in _violation(title, violation)),
+        "<h2>Timeline</h2>",
+        *_chart(timeline, events, summary.violations.values(), span_s),
+        *(["<h2>Errors</h2>", *_table("errors", ("Error", "Count", "Last message"), errors)] if errors else ()),
+        *(["<h2>Events</h2>", *_table("events", ("Time", "Source", "Event"), happened)] if events else ()),
+        "</html>\n",
+    ]
+    return "\n".join(parts)
+
+
+def _paragraphs(texts: Iterable[str], kind: str = "") -> list[str]:
+    return [f'<p class="{kind}">{escape(text)}</p>' for text in texts]
+
+
+def _table(name: str, columns: Sequence[str], rows: Iterable[tuple[str, Sequence[str]]]) -> Iterator[str]:
+    yield f'<table id="{name}"><tr>' + "".join(f"<th>{column}</th>" for column in columns) + "</tr>"
+    for kind, cells in rows:
+        yield f'<tr class="{kind}">' + "".join(f"<td>{escape(cell)}</td>" for cell in cells) + "</tr>"
+    yield "</table>"
+
+
+def _violation(title: str, violation: Violation) -> Iterator[str]:
+    """Draw each operation as a bar. Distances show the order of the starts and ends, not durations."""
+    times = sorted({time for row in violation.rows for time in (row.start, row.end) if time is not None})
+    yield f'<h2>Violation: {title}</h2><section class="violation">'
+    yield from _paragraphs(violation.reasons)
+    for row in violation.rows:
+        first, last = times.index(row.start), len(times) if row.end is None else times.index(row.end)
+        place = f"margin-left:{first / len(times):.1%};width:{(last - first) / len(times):.1%}"
+        yield f'<div class="operation{" culprit" * row.is_culprit}"><code>{escape(row.text)}</code>'
+        yield f'<div><i style="{place}"></i></div><small>{" to ".join(dict.fromkeys(times_of(row)))}</small></div>'
+    yield '<p class="quiet">The bars show the order of requests and responses. Times are seconds of the run.</p>'
+    yield "</section>"
+
+
+def _chart(timeline: Timeline, events: Sequence[Event], violations: Iterable[Violation], span_s: float) -> list[str]:
+    width = timeline.interval_s / span_s
+    errors_max = max(each.errors for each in timeline.intervals)
+    slowest, median, errors = [], [], []
+    for index, each in enumerate(timeline.intervals):
+        box = f'<rect x="{index * width:.3%}" width="{width:.3%}"'
+        if (longest_s := each.latency_s(1)) and (median_s := each.latency_s(0.5)):
+            slowest.append(f'{box} y="{_depth(longest_s):.1%}" height="100%"/>')
+            median.append(f'{box} y="{_depth(median_s):.1%}" height="100%"/>')
+        if each.errors:
+            errors.append(f'{box} y="{0.9 * (1 - each.errors / errors_max):.1%}" height="100%"/>')
+    marks: list[tuple[float, str, str]] = [(event.at, event.source, event.text) for event in events]
+    marks += [(max(row.start for row in each.rows), "violated", each.reasons[0]) for each in violations]
+    lines = "".join(
+        f'<i class="{kind}" style="left:{min(1, max(0, at / span_s)):.2%}" title="{at:.1f} s: {escape(text)}">'
+        f"{'Violation' if kind == 'violated' else escape(text.split()[0]) if kind == 'fault' else ''}</i>"
+        for at, kind, text in marks
+    )
+    levels = "".join(
+        f'<b style="bottom:{index / (len(_LATENCIES) - 1):.0%}"><span>{label}</span></b>'
+        for index, label in enumerate(_LATENCIES)
+    )
+    tick_s = next((each for each in _TICKS_S if span_s / each < 7), _TICKS_S[-1])
+    unit, unit_s = ("h", 3600) if tick_s >= 3600 else ("min", 60) if tick_s >= 60 else ("s", 1)
+    ticks = (
+        f'<span style="left:{at / span_s:.2%}">{at // unit_s} {unit}</span>' for at in range(0, int(span_s), tick_s)
+    )
+    legend = {"median": "Median latency", "slowest": "Slowest operation", "errors": "Errors"}
+    legend |= {kind: _SOURCES.get(kind, "Violation") for _, kind, _ in marks}
+    return [
+        '<figure><figcaption class="quiet">',
+        *(f'<span><i class="{kind}"></i>{label}</span>' for kind, label in legend.items()),
+        f'</figcaption><div id="chart"><div id="latency">{levels}<svg role="img" aria-label="Latency over time">',
+        f'<g class="slowest">{"".join(slowest)}</g><g class="median">{"".join(median)}</g></svg></div>',
+        f'<div class="strip"><span>Errors</span><svg role="img" aria-label="Errors" class="errors">{"".join(errors)}',
+        f'</svg></div><div class="strip"><span>Events</span></div>{lines}<div id="axis">{"".join(ticks)}</div></div>',
+        f'<p class="quiet">Each bar covers {timeline.interval_s:g} s. Where there is none, no operation succeeded.</p>',
+        "</figure>",
+    ]
+
+
+def _depth(latency_s: float) -> float:
+    """Return the distance of a latency from the top of the axis, as a fraction of its length."""
+    return min(0.99, max(0.0, (1 - log10(latency_s)) / (len(_LATENCIES) - 1)))

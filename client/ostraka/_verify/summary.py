@@ -1,0 +1,79 @@
+"""The result of a run in words. The terminal, the JSON output and the HTML report show the same summary."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+from ostraka._shared.phrases import counted
+from ostraka._verify.checks import GUARANTEES, Findings, Result, Row, Violation
+
+COLUMNS = ("Guarantee", "Result", "Checked", "Longest pause")
+
+
+class Line(NamedTuple):
+    """The verdict on one guarantee."""
+
+    name: str
+    title: str
+    result: str
+    checked: int = 0
+    longest_pause_s: float | None = None
+
+    def cells(self) -> tuple[str, str, str, str]:
+        """Return the text for each of `COLUMNS`."""
+        checked = counted(self.checked, GUARANTEES[self.name][1]) if self.name in GUARANTEES else ""
+        return self.title, self.result, checked, "" if self.longest_pause_s is None else f"{self.longest_pause_s:.2f} s"
+
+
+class Summary(NamedTuple):
+    """Everything that is reported at the end of a run. `violations` is keyed by the titles of the guarantees."""
+
+    result: Result
+    headline: str
+    lines: Sequence[Line]
+    doubts: Sequence[str]
+    violations: Mapping[str, Violation]
+    notes: Sequence[str]
+
+    def document(self) -> dict[str, object]:
+        """Return the summary for JSON."""
+        violations = [
+            {"guarantee": title, "reasons": reasons, "operations": [row._asdict() for row in rows]}
+            for title, (reasons, rows) in self.violations.items()
+        ]
+        lines = [line._asdict() for line in self.lines]
+        return {
+            "result": self.result,
+            "guarantees": lines,
+            "doubts": self.doubts,
+            "violations": violations,
+            "notes": self.notes,
+        }
+
+
+def summarize(findings: Findings, pauses: Mapping[str, float], notes: Sequence[str]) -> Summary:
+    """Return the summary of a run, or of a saved history, which has no pauses."""
+    lines = [
+        Line(name, findings.title(name), findings.result(name), findings.checked[name], pauses.get(name))
+        for name in GUARANTEES
+    ]
+    if is_partial := findings.circumstances.shards == 1:
+        lines.append(Line("cross_shard", GUARANTEES["transactions"][0], "not checked"))
+    violations = {line.title: findings.violations[line.name] for line in lines if line.result == "violated"}
+    headline = {
+        "passed": f"Passed: every guarantee {'that could be checked ' if is_partial else ''}held.",
+        "violated": f"Failed: the history violates {counted(len(violations), 'guarantee')}.",
+        "inconclusive": "Inconclusive: no violation was found, but the evidence is insufficient.",
+    }[result := findings.result()]
+    titles: dict[str, list[str]] = {}
+    for name, why in findings.doubts():
+        if name not in findings.violations:
+            titles.setdefault(why, []).extend([findings.title(name)] if name in GUARANTEES else [])
+    doubts = [f"{', '.join(each)}: {why}" if 0 < len(each) < len(GUARANTEES) else why for why, each in titles.items()]
+    return Summary(result, headline, lines, doubts, violations, notes)
+
+
+def times_of(row: Row) -> tuple[str, str]:
+    """Format the start and the end of an operation, in seconds since the start of the run."""
+    return f"{row.start:.4f}", "unknown" if row.end is None else f"{row.end:.4f}"

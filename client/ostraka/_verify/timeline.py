@@ -1,0 +1,121 @@
+"""Measures the latency, errors and pauses of a run of any length in a fixed amount of memory."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, deque
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from itertools import zip_longest
+from typing import Final, Literal, NamedTuple
+
+from ostraka.clock import Clock
+from ostraka.errors import OstrakaError
+
+INTERVALS_MAX: Final = 240
+EVENTS_MAX: Final = 300
+SUSPENDED_S: Final = 1.0
+"""If `Timeline.running_s` is not called for this long, the process counts as having been suspended."""
+_STEPS_PER_DOUBLING: Final = 8
+
+
+class Event(NamedTuple):
+    """Something that happened `at` seconds after the start of the run."""
+
+    at: float
+    source: Literal["fault", "cluster", "verifier"]
+    text: str
+
+
+@dataclass
+class Interval:
+    """The requests that ended in one interval of the run."""
+
+    latencies: Counter[int] = field(default_factory=Counter)
+    """The number of successful requests, by the logarithm of their latency."""
+    errors: int = 0
+
+    def __add__(self, other: Interval) -> Interval:
+        return Interval(self.latencies + other.latencies, self.errors + other.errors)
+
+    def latency_s(self, quantile: float) -> float | None:
+        """Return a quantile of the latency to within 5 %, or None if no request succeeded."""
+        left = quantile * self.latencies.total()
+        for step in sorted(self.latencies):
+            if (left := left - self.latencies[step]) <= 0:
+                return float(2 ** (step / _STEPS_PER_DOUBLING))
+        return None
+
+
+class Timeline:
+    """The measurements of a run. When there are too many intervals, neighbors are merged."""
+
+    def __init__(self, clock: Clock) -> None:
+        self.intervals = [Interval()]
+        self.interval_s = 0.25
+        self.events = deque[Event](maxlen=EVENTS_MAX)
+        self.succeeded, self.failed = Counter[str](), Counter[str]()
+        """The number of requests, by the guarantee that they test."""
+        self.errors: dict[str, tuple[int, str]] = {}
+        """The number of errors of each class, and the last message."""
+        self.pauses: dict[str, float] = {}
+        """For each guarantee, the longest time from a request until the next success of that kind in the same shard."""
+        self._clock = clock
+        self._started = clock.now()
+        self._waiting_since: dict[tuple[str, int], float] = {}
+        self._seen_at = self._excluded_s = 0.0
+
+    def elapsed_s(self) -> float:
+        """Return the time since the start."""
+        return self._clock.now() - self._started
+
+    def running_s(self) -> float:
+        """Return the time since the start, without the time in which this process was suspended or checking."""
+        before, self._seen_at = self._seen_at, self.elapsed_s()
+        if (gap_s := self._seen_at - before) > SUSPENDED_S:
+            self._excluded_s += gap_s
+            self.events.append(Event(before, "verifier", f"The verifier did not run for {gap_s:.1f} s."))
+        return self._seen_at - self._excluded_s
+
+    @contextmanager
+    def excluded(self) -> Iterator[None]:
+        """Keep the time of a computation out of the latencies and pauses."""
+        began_s = self.running_s()
+        yield
+        self._seen_at = self.elapsed_s()
+        self._excluded_s = self._seen_at - began_s
+
+    def note(self, source: Literal["fault", "verifier"], text: str) -> None:
+        """Record that something happens now."""
+        self.events.append(Event(self.elapsed_s(), source, text))
+
+    def pause(self, guarantee: str, seconds: float) -> None:
+        """Record a pause."""
+        self.pauses[guarantee] = max(seconds, self.pauses.get(guarantee, 0.0))
+
+    @contextmanager
+    def request(self, guarantee: str, shard: int = 0) -> Iterator[None]:
+        """Measure the request that the block makes."""
+        began_s = self.running_s()
+        self._waiting_since.setdefault((guarantee, shard), began_s)
+        try:
+            yield
+        except OstrakaError as error:
+            name = next(kind.__name__ for kind in type(error).__mro__ if not kind.__name__.startswith("_"))
+            self.errors[name] = self.errors.get(name, (0, ""))[0] + 1, str(error)
+            self.failed[guarantee] += 1
+            self._current().errors += 1
+            self.pause(guarantee, self.running_s() - self._waiting_since.get((guarantee, shard), math.inf))
+            raise
+        now_s = self.running_s()
+        self.succeeded[guarantee] += 1
+        self._current().latencies[round(_STEPS_PER_DOUBLING * math.log2(max(now_s - began_s, 1e-5)))] += 1
+        self.pause(guarantee, now_s - self._waiting_since.pop((guarantee, shard), began_s))
+
+    def _current(self) -> Interval:
+        while (index := int(self.elapsed_s() / self.interval_s)) >= INTERVALS_MAX:
+            pairs = zip_longest(self.intervals[::2], self.intervals[1::2], fillvalue=Interval())
+            self.intervals, self.interval_s = [first + second for first, second in pairs], 2 * self.interval_s
+        self.intervals += [Interval() for _ in range(index + 1 - len(self.intervals))]
+        return self.intervals[index]

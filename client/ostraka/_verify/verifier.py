@@ -1,0 +1,261 @@
+"""Runs the workloads on one round after another, and reads back, checks and deletes the earlier rounds meanwhile."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
+from functools import partial
+from math import inf
+from random import Random
+from typing import Final, NamedTuple
+
+from ostraka._client.base import core_of
+from ostraka._shared.waiting import until
+from ostraka._verify.checks import Findings, is_delivered
+from ostraka._verify.history import READER, Change, Round
+from ostraka._verify.timeline import Timeline
+from ostraka._verify.workloads import Area, OpenRound, Workloads
+from ostraka.aio import Client, Watch
+from ostraka.errors import NoSuchLease, OstrakaError
+from ostraka.v1.cluster_pb2 import Shard
+
+SHARDS_MAX: Final = 8
+ROUND_S: Final = 5.0
+ROUND_STEPS: Final = 1_000
+"""A round ends after `ROUND_S` or this many steps."""
+ROUND_STEPS_MAX: Final = 5_000
+"""The callers wait when a round has this many steps, because an earlier round cannot be checked yet."""
+LEASE_TTL_S: Final = 900.0
+RECOVERY_S: Final = 60.0
+"""The time that the cluster gets to recover at the end of the run, and that a watch gets to catch up."""
+POLL_S: Final = 0.1
+RETRY_S: Final = 0.5
+
+Step = Callable[[OpenRound, int], Awaitable[None]]
+
+
+class Options(NamedTuple):
+    """The parameters of a run. `rate` is the average number of requests per second."""
+
+    prefix: bytes
+    duration_s: float
+    rate: float
+    stale_reads: bool = False
+
+
+class _Abandoned(Exception):
+    """The run cannot continue. The message is a sentence for the user."""
+
+
+_LEASE_ENDED: Final = (
+    "The lease of the verifier's keys has ended, so missing keys prove nothing. Either the verifier was suspended or "
+    f"cut off for {LEASE_TTL_S / 60:.0f} minutes, or the lease was revoked, or the cluster has lost it."
+)
+
+
+def prefixes_in(shards: Iterable[Shard], prefix: bytes, name: bytes) -> dict[int, bytes]:
+    """Return, by shard, a prefix that starts with `prefix`, contains `name`, and lies entirely in that shard."""
+    found: dict[int, bytes] = {}
+    for shard in sorted(shards, key=lambda each: each.start):
+        start = max(shard.start, prefix)
+        for own in (start + separator + name + b"/" for separator in (b"-", b"\0")):
+            if own.startswith(prefix) and (not shard.end or own + b"\xff" < shard.end):
+                found.setdefault(shard.shard, own)
+    return dict(list(found.items())[:SHARDS_MAX])
+
+
+class Verifier:
+    """One run. `save` is called with each round that has been checked, and whether it is free of violations."""
+
+    def __init__(self, client: Client, options: Options, rng: Random, save: Callable[[Round, bool], object]) -> None:
+        self.name = f"{rng.getrandbits(40):010x}"
+        self._client, self._options, self._rng, self._save = client, options, rng, save
+        self._clock = core_of(client).clock
+        self.findings, self.timeline = Findings(), Timeline(self._clock)
+        self.shards = 0
+        """The number of shards that the cluster had at the start."""
+        self.has_cleaned_up = True
+        self._lock = options.prefix + b"lock"
+        self._workloads = Workloads(client, self.timeline, rng, self._lock, stale_reads=options.stale_reads)
+        self._areas: list[Area] = []
+        self._rounds: list[OpenRound] = []
+        """The rounds that have not been checked, oldest first. The callers use the last one."""
+        self._gives_up_s = inf
+        self._is_watch_stalled = False
+
+    @property
+    def is_stopping(self) -> bool:
+        """Whether `stop` has been called."""
+        return self._gives_up_s < inf
+
+    def stop(self, wait_s: float = RECOVERY_S) -> None:
+        """End the workloads. The remaining rounds are checked if the cluster responds within `wait_s`."""
+        self._gives_up_s = min(self._gives_up_s, self.timeline.running_s() + wait_s)
+
+    def doubt(self, why: str, guarantee: str = "") -> None:
+        """Stop the run, and prevent a guarantee from passing, by default all of them."""
+        self.findings.circumstances.doubts.append((guarantee, why))
+        self.stop()
+
+    async def run(self, on_tick: Callable[[], object] = lambda: None) -> None:
+        """Run until the duration has passed, `stop` is called or a violation is found, and then delete the keys.
+
+        Raises:
+            OstrakaError: The run could not start, for example because a permission is missing.
+        """
+        workloads = self._workloads
+        # Each caller's step, and the number of requests in it.
+        callers = [(workloads.register, 2)] * 5 + [(workloads.transfer, 3)] * 3 + [(workloads.lock, 4)] * 2
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                helpers = [tasks.create_task(self._tick(on_tick))]
+                helpers.append(tasks.create_task(self._follow(await self._prepare())))
+                for process, (step, requests) in enumerate(callers, start=READER + 1):
+                    pause_s = requests * len(callers) / self._options.rate
+                    helpers.append(tasks.create_task(self._call(step, process, pause_s)))
+                await self._check_rounds()
+                for task in helpers:
+                    task.cancel()
+        except ExceptionGroup as errors:
+            raise errors.exceptions[0] from None
+        finally:
+            revoked = await asyncio.gather(*(area.lease.revoke() for area in self._areas), return_exceptions=True)
+            self.has_cleaned_up = not any(isinstance(each, Exception) for each in revoked)
+        for name, failed in self.timeline.failed.items():
+            if failed > self.timeline.succeeded[name]:
+                self.doubt("More operations failed than succeeded.", name)
+
+    async def _prepare(self) -> Watch:
+        """Grant the leases, try each permission, and start the watch and the first round."""
+        client = self._client
+        self.shards = len(shards := (await client.shards()).shards)
+        for shard, own in prefixes_in(shards, self._options.prefix, self.name.encode()).items():
+            self._areas.append(area := Area(shard, own, client.lease(LEASE_TTL_S, near=own)))
+            await area.lease.grant(renew=False)
+            await client.delete(own)
+        await client.lock(self._lock).locked()
+        self.findings.circumstances.shards = len(self._areas)
+        self._rounds.append(OpenRound(1, self._areas, self.timeline))
+        return await client.watch(prefix=self._options.prefix)
+
+    async def _tick(self, on_tick: Callable[[], object]) -> None:
+        while True:
+            self.timeline.running_s()
+            if self.timeline.elapsed_s() >= self._options.duration_s:
+                self.stop()
+            on_tick()
+            await self._clock.sleep(POLL_S)
+
+    async def _call(self, step: Step, process: int, pause_s: float) -> None:
+        due = self._clock.now()
+        while True:
+            due = max(due + self._rng.uniform(0, 2 * pause_s), self._clock.now())
+            await self._clock.sleep(max(0.0, due - self._clock.now()))
+            if self.is_stopping:
+                return
+            if (round := self._rounds[-1]).steps >= ROUND_STEPS_MAX:
+                due += POLL_S
+                continue
+            round.steps += 1
+            round.steps_in_flight += 1
+            with suppress(OstrakaError):  # The step has recorded it.
+                await step(round, process)
+            round.steps_in_flight -= 1
+
+    async def _follow(self, watch: Watch) -> None:
+        """Add each event to its round. A watch may fail with `Compacted`, after which another one takes over."""
+        while True:
+            try:
+                async with watch:
+                    async for event in watch:
+                        value = event.value if event.kind == "put" else None
+                        self._deliver(Change(self.timeline.elapsed_s(), event.key, value, event.revision))
+            except OstrakaError as error:
+                self.timeline.note("verifier", f"The watch is started again after an error: {error}")
+            self._forget_events()
+            while watch.closed:
+                await self._clock.sleep(RETRY_S)
+                with suppress(OstrakaError):
+                    watch = await self._client.watch(prefix=self._options.prefix)
+            self._forget_events()
+
+    def _deliver(self, change: Change) -> None:
+        for round in self._rounds:
+            if round.changes is not None and change.key in round.registers:
+                round.changes.append(change)
+                acknowledged_s = round.acknowledged_s.get(change.value or b"", inf)
+                self.timeline.pause("watch", self.timeline.running_s() - acknowledged_s)
+
+    def _forget_events(self) -> None:
+        for round in self._rounds:
+            round.changes = None
+
+    async def _check_rounds(self) -> None:
+        """Check each round after the next one has ended. The first round stays until the end, to test old data."""
+        try:
+            while True:
+                await until(self._clock, self._is_round_over, self._clock.now() + ROUND_S, poll_s=POLL_S)
+                if self.is_stopping:
+                    break
+                self._rounds.append(OpenRound(self._rounds[-1].number + 1, self._areas, self.timeline))
+                if len(self._rounds) > 3:
+                    await self._check(round := self._rounds[1])
+                    for prefix in round.prefixes:
+                        with suppress(OstrakaError):  # The end of the lease deletes whatever remains.
+                            await self._client.delete(prefix=prefix)
+            while self._rounds:
+                await self._check(self._rounds[0])
+        except _Abandoned as why:
+            self.doubt(str(why))
+
+    def _is_round_over(self) -> bool:
+        return self.is_stopping or self._rounds[-1].steps >= ROUND_STEPS
+
+    async def _check(self, round: OpenRound) -> None:
+        await until(self._clock, lambda: not round.steps_in_flight, poll_s=POLL_S)
+        await self._insist(partial(self._workloads.read_back, round))
+        await self._wait_for_watch(round)
+        recorded = round.recorded()
+        await self._insist(self._renew)  # This proves that no key of the round has expired before it was observed.
+        self._rounds.remove(round)
+        with self.timeline.excluded():
+            is_correct = self.findings.check(recorded)
+            self._save(recorded, is_correct)
+        if not is_correct:
+            self.stop()
+
+    async def _wait_for_watch(self, round: OpenRound) -> None:
+        """Wait until the watch has caught up. Only the time in which every shard accepts writes counts."""
+        operations = round.history.operations()
+        for _ in range(int(RECOVERY_S / RETRY_S)):
+            if round.changes is None or self._is_watch_stalled or is_delivered(operations, round.changes):
+                return
+            if self.timeline.running_s() > self._gives_up_s:
+                break
+            await self._clock.sleep(RETRY_S)
+            await self._insist(self._renew)
+        self._is_watch_stalled = True
+        self.doubt("The watch stopped delivering changes, although the cluster accepted writes.", "watch")
+
+    async def _renew(self) -> bool:
+        for area in self._areas:
+            if not await area.lease.renew():
+                raise _Abandoned(_LEASE_ENDED)
+        return True
+
+    async def _insist(self, attempt: Callable[[], Awaitable[bool]]) -> None:
+        """Repeat `attempt` until it returns True, for as long as the leases can last and the run is not over."""
+        deadline_s = self.timeline.running_s() + LEASE_TTL_S
+        while True:
+            try:
+                if await attempt():
+                    return
+                problem = "the accounts kept changing"
+            except NoSuchLease:
+                raise _Abandoned(_LEASE_ENDED) from None
+            except OstrakaError as error:
+                problem = str(error)
+            if self.timeline.running_s() >= min(deadline_s, self._gives_up_s):
+                raise _Abandoned(f"The last writes could not be read back: {problem.rstrip('.')}.")
+            await self._clock.sleep(RETRY_S)

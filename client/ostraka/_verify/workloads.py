@@ -1,0 +1,179 @@
+"""The requests of the workloads. Each step makes a few requests on the keys of one round, and records them."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from itertools import count, permutations
+from random import Random
+from typing import Final, NamedTuple
+
+from ostraka._verify.history import READER, Change, LockCall, Round
+from ostraka._verify.timeline import Timeline
+from ostraka.aio import Client, Lease
+from ostraka.checking import Call, History, Outcome
+from ostraka.checking.calls import Stamps
+from ostraka.checking.transactions import ReadValue, Step, Transaction, Write
+from ostraka.errors import Fenced, Retryable
+from ostraka.txn import Get, Put, mod_revision
+from ostraka.values import KeyValue
+
+REGISTERS_PER_SHARD: Final = 2
+ACCOUNTS_MIN: Final = 4
+OPENING_BALANCE: Final = 100
+"""The balance of an account whose key does not exist yet."""
+LOCK_TTL_S: Final = 3.0
+
+
+class Area(NamedTuple):
+    """A prefix that lies in one shard and belongs to this run, and the lease of all its keys."""
+
+    shard: int
+    prefix: bytes
+    lease: Lease
+
+
+class OpenRound:
+    """The keys of a round that has not been checked yet, and what has been observed on them."""
+
+    def __init__(self, number: int, areas: Sequence[Area], timeline: Timeline) -> None:
+        def keys(kind: bytes, size: int) -> dict[bytes, Area]:
+            owners = (areas[(number + index) % len(areas)] for index in range(size))
+            return {b"%s%d/%s%d" % (area.prefix, number, kind, index): area for index, area in enumerate(owners)}
+
+        self.number = number
+        self.prefixes = [b"%s%d/" % (area.prefix, number) for area in areas]
+        self.registers = keys(b"r", REGISTERS_PER_SHARD * len(areas))
+        self.accounts = keys(b"a", max(ACCOUNTS_MIN, len(areas)))
+        self.guarded = keys(b"g", 1)
+        self.history = History(timeline.elapsed_s)
+        self.transfers: list[Transaction] = []
+        self.locks: list[LockCall] = []
+        self.changes: list[Change] | None = []
+        self.acknowledged_s: dict[bytes, float] = {}
+        """The running time at which each value of a register was acknowledged."""
+        self.steps = self.steps_in_flight = 0
+
+    def recorded(self) -> Round:
+        """Return a copy of what has been observed so far."""
+        changes = None if self.changes is None else self.changes[:]
+        return Round(self.number, self.history.operations(), self.transfers[:], self.locks[:], changes)
+
+
+class Workloads:
+    """Makes and records requests. A step ends at the first request that fails, and raises its error."""
+
+    def __init__(self, client: Client, timeline: Timeline, rng: Random, lock: bytes, *, stale_reads: bool) -> None:
+        self._client, self._timeline, self._rng = client, timeline, rng
+        self._lock = lock
+        self._stale_reads = stale_reads
+        self._stamp = Stamps(timeline.elapsed_s)
+        self._unique = count(1)
+        self._last_grant: LockCall | None = None
+
+    async def register(self, round: OpenRound, process: int) -> None:
+        """Put or delete a register, and read it immediately, usually from another node."""
+        key, area = self._rng.choice(list(round.registers.items()))
+        with self._timeline.request("durability", area.shard):
+            if self._rng.random() < 0.9:
+                value = b"%d" % next(self._unique)
+                with _recording(round.history.put(process, key, value)) as call:
+                    call.ok(revision=(await self._client.put(key, value, lease=area.lease)).revision)
+                round.acknowledged_s[value] = self._timeline.running_s()
+            else:
+                with _recording(round.history.delete(process, key)) as call:
+                    result = await self._client.delete(key)
+                    call.ok(existed=result.deleted > 0, revision=result.revision if result.deleted else None)
+        with self._timeline.request("linearizability", area.shard):
+            await self._get(round, process, key, is_stale=self._stale_reads)
+
+    async def _get(self, round: OpenRound, process: int, key: bytes, *, is_stale: bool = False) -> None:
+        with _recording(round.history.get(process, key)) as call:
+            found = await self._client.get(key, serializable=is_stale)
+            call.ok(value=found.value if found else None, revision=found.mod_revision if found else None)
+
+    async def transfer(self, round: OpenRound, process: int) -> None:
+        """Read all accounts, move money between two shards unless a balance has changed, and read the result."""
+        pairs = list(permutations(round.accounts, 2))
+        apart = [(one, other) for one, other in pairs if round.accounts[one] != round.accounts[other]]
+        (source, target), amount = self._rng.choice(apart or pairs), self._rng.randint(1, 9)
+        with self._timeline.request("transactions"):
+            if await self._book(round, process, {source: -amount, target: amount}):
+                began, key = self._stamp(), max(source, target)  # The shard of the higher key applies its part last.
+                read = _read(key, await self._client.get(key))
+                round.transfers.append(Transaction(process, began, self._stamp(), Outcome.OK, (read,)))
+
+    async def _book(self, round: OpenRound, process: int, amounts: dict[bytes, int]) -> bool:
+        began, gets = self._stamp(), {key: Get(key) for key in round.accounts}
+        result = await self._client.txn(then=gets.values())
+        reads = {key: _read(key, result[get]) for key, get in gets.items()}
+        round.transfers.append(Transaction(process, began, self._stamp(), Outcome.OK, tuple(reads.values())))
+
+        serial = next(self._unique)  # The checker needs every written value to be unique.
+        values = {key: f"${_balance(reads[key]) + amount} #{serial}" for key, amount in amounts.items()}
+        steps: list[Step] = [reads[key] for key in values]
+        steps += [Write(reads[key].key, value) for key, value in values.items()]
+        compares = [mod_revision(key) == (reads[key].revision or 0) for key in values]
+        puts = [Put(key, value, lease=round.accounts[key].lease) for key, value in values.items()]
+        began, outcome = self._stamp(), Outcome.UNKNOWN
+        try:
+            outcome = Outcome.OK if await self._client.txn(compares, then=puts) else Outcome.FAILED
+        except Retryable:
+            outcome = Outcome.FAILED
+            raise
+        finally:
+            returned = None if outcome is Outcome.UNKNOWN else self._stamp()
+            round.transfers.append(Transaction(process, began, returned, outcome, tuple(steps)))
+        return outcome is Outcome.OK
+
+    async def lock(self, round: OpenRound, process: int) -> None:
+        """Acquire the lock, and write with its token and with the previous holder's, which must be rejected."""
+        began = self._stamp()
+        lock = self._client.lock(self._lock, LOCK_TTL_S, blocking_timeout=2 * LOCK_TTL_S, raise_on_release_error=False)
+        with self._timeline.request("locks"):
+            async with lock:
+                previous = self._last_grant
+                grant = self._last_grant = LockCall(process, began, self._stamp(), Outcome.OK, lock.token)
+                round.locks += [each for each in (previous, grant) if each and each not in round.locks]
+                for each in filter(None, (grant, previous)):
+                    await self._fenced_put(round, process, each.token)
+
+    async def _fenced_put(self, round: OpenRound, process: int, token: int) -> None:
+        ((key, area),) = round.guarded.items()
+        began, revision = self._stamp(), None
+        with suppress(Fenced):
+            revision = (await self._client.put(key, str(token), lease=area.lease, fence=(self._lock, token))).revision
+        outcome = Outcome.FAILED if revision is None else Outcome.OK
+        round.locks.append(LockCall(process, began, self._stamp(), outcome, token, True, revision))
+
+    async def read_back(self, round: OpenRound) -> bool:
+        """Read every register, and rewrite every account, which exposes a lost transfer as a lost update.
+
+        Return False if the accounts changed meanwhile, because a transfer with an unknown outcome took effect late.
+        """
+        for key in round.registers:
+            await self._get(round, READER, key)
+        return await self._book(round, READER, dict.fromkeys(round.accounts, 0))
+
+
+@contextmanager
+def _recording(call: Call) -> Iterator[Call]:
+    """Record a call as failed after an error that promises so. After any other error, its outcome stays unknown."""
+    with call:
+        try:
+            yield call
+        except Retryable:
+            call.failed()
+            raise
+
+
+def _read(key: bytes, row: KeyValue | None) -> ReadValue:
+    name = key.rpartition(b"/")[2].decode()
+    return ReadValue(name, row.value.decode("latin-1"), row.mod_revision) if row else ReadValue(name, None)
+
+
+def _balance(read: ReadValue) -> int:
+    """Return the balance that a read has found. A corrupt value is left for the checker to report."""
+    found = re.match(r"\$(-?[0-9]{1,18}) ", str(read.value))
+    return int(found[1]) if found else OPENING_BALANCE

@@ -1,0 +1,256 @@
+"""The `verify` command, which checks the guarantees with concurrent workloads."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import shutil
+import sys
+import textwrap
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack
+from dataclasses import replace
+from pathlib import Path
+from random import Random
+from typing import IO, TYPE_CHECKING, BinaryIO
+
+import click
+from click.core import ParameterSource
+
+from ostraka._shared.extras import unable_to_run_nodes
+from ostraka.cli.exits import Exit
+from ostraka.cli.output.console import printable, warn
+from ostraka.cli.output.files import opened
+from ostraka.cli.output.phrases import counted
+from ostraka.cli.output.printer import Report, Table
+from ostraka.cli.output.progress import status_display
+from ostraka.cli.parameters import FileType, PathType, Seconds
+from ostraka.cli.process.signals import TERMINATING, Signals
+from ostraka.cli.session import Failure, Session, pass_session
+
+if TYPE_CHECKING:
+    from ostraka._verify.history import Circumstances, Round
+    from ostraka._verify.summary import Summary
+    from ostraka._verify.timeline import Event
+    from ostraka._verify.verifier import Options, Verifier
+    from ostraka.aio import Client
+    from ostraka.testing import Cluster
+
+EXITS = {"passed": Exit.OK, "violated": Exit.VIOLATED, "inconclusive": Exit.INCONCLUSIVE}
+_OUTPUT = PathType(dir_okay=False, path_type=Path)
+
+
+@click.command()
+@click.option("--dev", is_flag=True, help="Start a throwaway cluster, and kill, freeze and replace its nodes.")
+@click.option("--duration", type=Seconds(min=0, min_open=True), default=60, metavar="SECONDS", show_default=True,
+              help="How long the workloads run.")  # fmt: skip
+@click.option("--rate", type=click.IntRange(1, 10**6), default=100, metavar="N", show_default=True,
+              help="Average number of requests per second.")  # fmt: skip
+@click.option("--prefix", default="ostraka-verify/", show_default=True, help="Prefix of the keys and the lock.")
+@click.option("--stale-reads", is_flag=True, help="Weaken the reads on purpose, to see how a violation is reported.")
+@click.option("--report", type=_OUTPUT, metavar="FILE", help="Write an HTML page with a timeline.")
+@click.option("--history", type=_OUTPUT, metavar="FILE", help="Save the whole history, and not only a violation's.")
+@click.option("--check", type=FileType("rb"), metavar="FILE", help="Check a saved history again, without a cluster.")
+@pass_session
+def verify(
+    session: Session, dev: bool, duration: float, rate: int, prefix: str, stale_reads: bool, report: Path | None,
+    history: Path | None, check: IO[bytes] | None,
+) -> int:  # fmt: skip
+    """Check the guarantees under a concurrent load.
+
+    The command runs reads, writes, transfers between shards, fenced locks and a watch, and checks their history.
+    Meanwhile, you can restart, disconnect, upgrade or replace nodes. It needs the permissions read, write and lock on
+    its prefix, deletes its keys at the end, and never splits a shard. Ctrl-C ends the run early and shows the results.
+
+    \b
+    Exit codes:
+      0   Every guarantee that the shards allowed to check has held.
+      10  A guarantee was violated.
+      11  The run was inconclusive, for example because too few operations succeeded.
+
+    \b
+    Examples:
+      ostraka verify --dev
+      ostraka verify --dev --stale-reads
+      ostraka verify --duration 1h --report verify.html
+    """
+    if check is not None:
+        return _check_again(session, check)
+    if not prefix:
+        raise click.BadParameter("the prefix must not be empty", param_hint="--prefix")
+    from ostraka._verify.verifier import Options
+
+    run = _Run(session, Options(os.fsencode(prefix), duration, rate, stale_reads))
+    try:
+        code = run.execute(dev, report, history)
+    finally:  # A file that cannot be written must not hide the result.
+        if run.summary is not None:
+            session.print(run.summary.document(), _report(run.summary))
+            sys.stdout.flush()
+    run.signals.reraise_interrupt(code)
+    return code
+
+
+def _dev_cluster(prefix: str) -> Cluster:
+    from ostraka.testing import Cluster, ClusterError
+
+    if problem := unable_to_run_nodes():
+        raise Failure(problem, Exit.NOT_INSTALLED)
+    click.echo("Starting a throwaway cluster of 3 nodes.", err=True)
+    try:
+        return Cluster(split_at=[prefix + "m", prefix + "t"])
+    except (ClusterError, ValueError) as error:
+        raise Failure("\n".join([str(error), *getattr(error, "__notes__", ())]), Exit.UNAVAILABLE) from error
+
+
+class _Run:
+    """Connects a verifier to the terminal, the signals and the output files."""
+
+    def __init__(self, session: Session, options: Options) -> None:
+        self.summary: Summary | None = None
+        self.signals = Signals(has_supervisor=False)
+        self._session, self._options = session, options
+        self._history: BinaryIO | None = None
+        self._violating: list[Round] = []
+
+    def execute(self, dev: bool, report: Path | None, history: Path | None) -> int:
+        """Run the verifier, set `summary`, write the files, and return the exit code."""
+        with ExitStack() as stack:
+            html, self._history = (stack.enter_context(opened(file)) if file else None for file in (report, history))
+            session, cluster = self._session, None
+            if dev:
+                cluster = stack.enter_context(_dev_cluster(os.fsdecode(self._options.prefix)))
+                endpoints = cluster.endpoints.split(",")
+                session = replace(session, endpoints=endpoints, tls={}, token_file=cluster.admin_token_file)
+            with self.signals:
+                return session.run(lambda client: self.signals.run(lambda: self._verify(client, cluster, html)))
+
+    async def _verify(self, client: Client, cluster: Cluster | None, report: BinaryIO | None) -> int:
+        import asyncio
+
+        from ostraka._client.base import core_of
+        from ostraka._verify.faults import Faults
+        from ostraka._verify.report import page
+        from ostraka._verify.summary import summarize
+        from ostraka._verify.verifier import Verifier
+        from ostraka.clock import SystemWallClock
+
+        verifier, started_ms = Verifier(client, self._options, Random(), self._save), SystemWallClock().unix_ms()
+        self.signals.receiver = lambda got: verifier.stop(self._session.timeout) if got.number in TERMINATING else None
+        faults = cluster and Faults(cluster, client, verifier)
+        with status_display(core_of(client).clock) as show, ExitStack() as undo:
+            if faults:
+                undo.callback(asyncio.create_task(faults.run()).cancel)
+            await verifier.run(lambda: show(verifier.timeline.elapsed_s() / self._options.duration_s, _state(verifier)))
+        notes = [*([faults.description()] if faults else ()), *self._notes(verifier), *self._save_history(verifier)]
+        events = await _cluster_events(client, started_ms, notes) if report else []
+        self.summary = summarize(verifier.findings, verifier.timeline.pauses, notes)
+        if report:
+            html = page(self.summary, verifier.timeline, [*verifier.timeline.events, *events], started_ms)
+            report.write(html.encode(errors="backslashreplace"))
+        if (number := self.signals.terminating) and self.summary.result != "violated":
+            return 128 + number
+        return EXITS[self.summary.result]
+
+    def _notes(self, verifier: Verifier) -> Iterator[str]:
+        used, total = verifier.findings.circumstances.shards, verifier.shards
+        if self.signals.terminating:
+            yield f"The run was interrupted after {verifier.timeline.elapsed_s():.0f} s."
+        if self._options.stale_reads:
+            yield "The option --stale-reads weakened the reads, so a violation of linearizability is expected."
+        if used < total:
+            yield f"The keys were in {used} of the cluster's {total} shards. Use --prefix to test the others."
+        if used == 1:
+            key = shlex.quote(os.fsdecode(self._options.prefix) + "m")
+            yield f"To check cross-shard transactions, split the prefix permanently with: ostraka split {key}"
+        if not verifier.has_cleaned_up:
+            yield "The verifier could not delete its keys. They expire within 15 minutes of the cluster's return."
+
+    def _save(self, round: Round, is_correct: bool) -> None:
+        if self._history:
+            _write(self._history, [round])
+        elif not is_correct:
+            self._violating.append(round)
+
+    def _save_history(self, verifier: Verifier) -> Iterator[str]:
+        if self._history:
+            _write(self._history, [verifier.findings.circumstances])
+        elif self._violating:
+            file = Path(f"ostraka-verify-{verifier.name}.jsonl")
+            try:
+                with opened(file) as out:
+                    _write(out, [*self._violating, verifier.findings.circumstances])
+            except click.ClickException as error:
+                warn(f"the history was not saved: {error.message}")
+            else:
+                yield f"The history is saved. To check it again, run: ostraka verify --check {file}"
+
+
+def _write(out: BinaryIO, parts: Iterable[Round | Circumstances]) -> None:
+    from ostraka._verify.history import dump
+
+    out.writelines(line.encode() for part in parts for line in dump(part))
+
+
+def _state(verifier: Verifier) -> str:
+    timeline = verifier.timeline
+    if verifier.is_stopping:
+        return "Reading back the last writes"
+    counts = f"{counted(timeline.succeeded.total(), 'operation')}, {counted(timeline.failed.total(), 'error')}"
+    recent = [
+        each.text.partition(",")[0].rstrip(".")
+        for each in list(timeline.events)[-1:]
+        if timeline.elapsed_s() - each.at < 10
+    ]
+    return ". ".join([counts, *recent])
+
+
+async def _cluster_events(client: Client, started_ms: int, notes: list[str]) -> list[Event]:
+    """Return the cluster's latest events since the start, or add a note on why there are none."""
+    from ostraka._verify.timeline import EVENTS_MAX, Event
+    from ostraka.errors import OstrakaError
+
+    try:
+        logged = [each for each in await client.events() if each.time_ms >= started_ms]
+    except OstrakaError as error:
+        notes.append(f"The report lacks the cluster's events: {error}")
+        return []
+    return [Event((each.time_ms - started_ms) / 1000, "cluster", each.message) for each in logged[-EVENTS_MAX:]]
+
+
+def _check_again(session: Session, file: IO[bytes]) -> int:
+    from ostraka._verify.checks import check_saved
+    from ostraka._verify.summary import summarize
+
+    context = click.get_current_context()
+    for name in context.params.keys() - {"check"}:
+        if context.get_parameter_source(name) is ParameterSource.COMMANDLINE:
+            raise click.UsageError(f"--check starts no run, so it cannot be combined with --{name.replace('_', '-')}")
+    try:
+        summary = summarize(check_saved(line.decode() for line in file), {}, ())
+    except ValueError as error:
+        raise click.ClickException(f"{file.name} is not a history of `ostraka verify`: {error}") from error
+    session.print(summary.document(), _report(summary))
+    return EXITS[summary.result]
+
+
+def _report(summary: Summary) -> Report:
+    from ostraka._verify.summary import COLUMNS, times_of
+
+    for title, (reasons, rows) in summary.violations.items():
+        yield from _wrapped([f"Violation: {title}", *reasons])
+        cells = [("->" * row.is_culprit, *times_of(row), printable(row.text)) for row in rows]
+        yield from (Table(("", "START", "END", "OPERATION"), cells, breakable=("OPERATION",)), "")
+    columns = [column.upper() for column in COLUMNS]
+    has_pauses = any(line.longest_pause_s is not None for line in summary.lines)
+    yield from (Table(columns, [line.cells() for line in summary.lines], hidden=() if has_pauses else columns[-1:]), "")
+    yield from _wrapped([summary.headline, *summary.doubts, *summary.notes])
+
+
+def _wrapped(paragraphs: Iterable[str]) -> Iterator[str]:
+    """Wrap paragraphs between words in a terminal. A command at the end of one gets its own line."""
+    width = shutil.get_terminal_size().columns if sys.stdout.isatty() else sys.maxsize
+    for text in paragraphs:
+        prose, found, command = printable(text).partition(": ostraka ")
+        yield from textwrap.wrap(prose + ":" * bool(found), width, break_long_words=False, break_on_hyphens=False)
+        yield from [f"  ostraka {command}"] if found else ()

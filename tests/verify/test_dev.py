@@ -1,0 +1,56 @@
+"""`ostraka verify --dev` with real processes."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import signal
+import subprocess
+import sys
+from random import Random
+
+import pytest
+
+from ostraka._verify import faults
+from ostraka._verify.verifier import Options, Verifier
+from ostraka.testing import Cluster
+
+pytestmark = [pytest.mark.e2e, pytest.mark.long]
+
+
+def test_every_guarantee_holds_through_each_kind_of_fault(monkeypatch):
+    monkeypatch.setattr(faults, "CALM_S", 0.2)
+    monkeypatch.setattr(faults, "FAULT_S", 0.5)
+    monkeypatch.setattr("ostraka._verify.checks.EVIDENCE_MIN", 1)
+
+    async def verify(cluster):
+        def stop_when_done():
+            succeeded = verifier.timeline.succeeded
+            if injector.injected["full restart"] and min(succeeded["locks"], succeeded["transactions"]) > 10:
+                verifier.stop()
+
+        async with cluster.aio_client(timeout=30) as client:
+            verifier = Verifier(client, Options(b"v/", 500, 100), Random(1), lambda *_: None)
+            injector = faults.Faults(cluster, client, verifier)
+            await asyncio.gather(verifier.run(stop_when_done), injector.run())
+            assert (verifier.findings.violations, verifier.findings.doubts()) == ({}, [])
+            assert len(injector.injected) == 4
+            assert len((await client.nodes()).nodes) == 4  # The erased node is listed as removed.
+
+    with Cluster(split_at=["v/m"]) as cluster:
+        asyncio.run(verify(cluster))
+
+
+def test_sigterm_ends_the_run_with_its_results_and_leaves_nothing_behind(tmp_path):
+    command = [sys.executable, "-m", "ostraka", "verify", "--dev", "--duration", "1h", "--timeout", "30", "--json"]
+    pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
+    with subprocess.Popen(command, cwd=tmp_path, env=os.environ | {"TMPDIR": str(tmp_path)}, **pipes) as process:
+        try:
+            next(line for line in process.stderr if b"operation" in line)
+        finally:
+            process.terminate()
+        out, _ = process.communicate()
+    assert process.returncode == 128 + signal.SIGTERM
+    assert any("interrupted" in note for note in json.loads(out)["notes"])
+    assert not list(tmp_path.iterdir())
