@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterable
 
-from bench.figures import Figures
 from bench.histogram import Histogram
 from bench.workload import Operation
 
@@ -33,12 +31,3 @@ class Interval:
         for latencies in self.latencies.values():
             merged.add(latencies)
         return merged
-
-
-def summarize(intervals: Iterable[Interval]) -> Figures:
-    """Merge consecutive seconds of load."""
-    merged, seconds = Interval(), 0
-    for interval in intervals:
-        merged.add(interval)
-        seconds += 1
-    return Figures.of(merged.all_latencies(), merged.errors.total(), seconds)

@@ -17,12 +17,6 @@ def describe() -> str:
     )
 
 
-def file_system(path: Path) -> str:
-    """Return the type of the file system that contains `path`. On a tmpfs, syncs are free and distort results."""
-    answer = subprocess.run(["stat", "--file-system", "--format=%T", path], capture_output=True, text=True, check=True)
-    return answer.stdout.strip()
-
-
 def _processor() -> str:
     for line in Path("/proc/cpuinfo").read_text().splitlines():
         if line.startswith("model name"):

@@ -1,4 +1,4 @@
-"""Measures the work queue's rate, the cost of a `take` behind other jobs, and increments of one key relative to puts.
+"""Measures the work queue's rate, the cost of a `take` behind other jobs, and increments of one key.
 
 The workers do nothing but take and acknowledge jobs that were put in advance, in a queue with a backoff and a limit on
 deliveries. The last line of the output has the value of each figure in each round.
@@ -7,12 +7,10 @@ deliveries. The last line of the output has the value of each figure in each rou
 from __future__ import annotations
 
 import asyncio
-import itertools
-import json
 import multiprocessing
 import statistics
 import sys
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
@@ -23,6 +21,7 @@ from typing import Any
 
 import ostraka
 from bench import clusters, comparison
+from bench.comparison import OSTRAKA, RATE, Rounds
 from ostraka import aio
 from ostraka.txn import Enqueue
 
@@ -42,18 +41,18 @@ def main() -> None:
     parser.add_argument("--jobs", type=int, default=3000, help="jobs for 100 tasks; default: %(default)s")
     parser.add_argument("--backlog", type=int, default=100_000, help="jobs that wait; default: %(default)s")
     options = parser.parse_args()
-    loads: dict[str, dict[str, dict[str, list[float]]]] = {}
+    loads: dict[str, Rounds] = {}
 
     def record(label: str, figure: str, value: float) -> None:
         print(f"{label}: {value:.2f} {figure}", file=sys.stderr)
-        loads.setdefault(label, {"ostraka": {}})["ostraka"].setdefault(figure, []).append(round(value, 2))
+        comparison.record(loads.setdefault(label, {}), OSTRAKA, {figure: value})
 
     with clusters.temporary() as cluster:
         for _ in range(options.rounds):
             _measure_rates(cluster.endpoints, options.jobs, record)
             asyncio.run(_measure_increments(cluster.endpoints, options.seconds, record))
         asyncio.run(_measure_takes(cluster.endpoints, options.backlog, options.rounds, record))
-    print(json.dumps({"setup": vars(options), "loads": loads}))
+    comparison.publish(options, loads)
 
 
 def _measure_rates(endpoints: str, jobs: int, record: Callable[[str, str, float], None]) -> None:
@@ -166,22 +165,8 @@ async def _measure_takes(endpoints: str, backlog: int, rounds: int, record: Call
 
 async def _measure_increments(endpoints: str, seconds: float, record: Callable[[str, str, float], None]) -> None:
     async with aio.Client(endpoints) as client:
-        keys = itertools.cycle([f"keys/{number}" for number in range(10_000)])
-        record("puts of 10,000 keys", "calls/s", await _rate(lambda: client.put(next(keys), VALUE), seconds))
-        record("increments of one key", "calls/s", await _rate(lambda: client.increment("counter"), seconds))
-
-
-async def _rate(call: Callable[[], Awaitable[object]], seconds: float) -> float:
-    start = perf_counter()
-
-    async def repeat() -> int:
-        calls = 0
-        while perf_counter() - start < seconds:
-            await call()
-            calls += 1
-        return calls
-
-    return sum(await asyncio.gather(*(repeat() for _ in range(CALLERS)))) / (perf_counter() - start)
+        sample = await comparison.closed_loop(lambda _: client.increment("counter"), CALLERS, seconds)
+        record("increments of one key", "calls/s", sample[RATE])
 
 
 if __name__ == "__main__":

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
@@ -23,7 +23,7 @@ class Result:
     setup: dict[str, Any]
     """The benchmark's options."""
     loads: dict[str, Rounds]
-    versions: dict[str, str] = field(default_factory=dict)
+    versions: dict[str, str]
     """The versions of the other programs that took part."""
 
     @classmethod

@@ -19,7 +19,7 @@ PARTS = [Part("crashes", "demo 0 1", "Fails."), Part("works", "demo 7 0", "Works
 @pytest.fixture
 def demo(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Replace the parts with a program that prints a figure and then exits with the given status."""
-    result = "json.dumps({'setup': {'rate': sys.argv[1]}, 'loads': {}})"
+    result = "json.dumps({'setup': {'rate': sys.argv[1]}, 'loads': {}, 'versions': {}})"
     program = f"import json, sys; print('working'); print({result}); sys.exit(int(sys.argv[2]))"
     (tmp_path / "demo.py").write_text(program)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
@@ -34,7 +34,8 @@ def demo(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def test_the_soak_continues_after_a_failure_and_then_fails(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit, match=r"^Failed: crashes$"):
         soak.main()
-    assert capsys.readouterr().out.endswith('== works: Works.\nworking\n{"setup": {"rate": "7"}, "loads": {}}\n')
+    result = '{"setup": {"rate": "7"}, "loads": {}, "versions": {}}'
+    assert capsys.readouterr().out.endswith(f"== works: Works.\nworking\n{result}\n")
 
 
 @pytest.mark.usefixtures("demo")
@@ -50,7 +51,7 @@ def test_only_the_named_parts_run(capsys: pytest.CaptureFixture[str]) -> None:
 
 @pytest.mark.usefixtures("demo")
 def test_the_report_keeps_the_previous_figures_of_a_failed_run(tmp_path: Path) -> None:
-    Result("crashes", "old", "2026-01-31", "2 cores", {"rate": "5"}, {}).write(tmp_path)
+    Result("crashes", "old", "2026-01-31", "2 cores", {"rate": "5"}, {}, {}).write(tmp_path)
     with pytest.raises(SystemExit, match=r": crashes$"):
         report.main()
     stored = {name: (each.commit, each.setup) for name, each in Result.read_all(tmp_path).items()}
