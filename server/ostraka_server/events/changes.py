@@ -114,10 +114,6 @@ class Comparison:
         for subject, value in changed.items():
             type_, _, name = subject.partition("/")
             by_type[type_][name] = value
-        if "log" not in self.known:
-            if by_type["member"]:
-                yield self._beginning()
-            return
         for node in self.view.directory.nodes:
             if (role := by_type["member"].get(tag(node.id))) is not None:
                 yield from self._membership(node, role)
@@ -139,7 +135,8 @@ class Comparison:
         """A recovery may have lost the admission of a node, which then has no name."""
         return sorted(node.name if (node := self._record(each)) else each for each in tags)
 
-    def _beginning(self) -> Change:
+    def beginning(self) -> Change:
+        """Describe the cluster for a log that has no states yet."""
         view = self.view
         states = {f"voters/{number}": "-1" for number in view.unreported}
         states |= {name: value for name, value in self.states().items() if name.startswith(("member/", "voters/"))}

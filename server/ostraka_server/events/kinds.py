@@ -11,6 +11,9 @@ from ostraka.v1.events_pb2 import ClusterEvent
 MESSAGE_MAX: Final = 1000
 """A longer message is cut off after this many characters."""
 
+NAMES_MAX, NAME_MAX = 64, 128
+"""The limits on the nodes that an event names. Those of an interrupted request have not been validated."""
+
 INFO, WARNING, ERROR = ClusterEvent.INFO, ClusterEvent.WARNING, ClusterEvent.ERROR
 
 
@@ -54,7 +57,7 @@ class Kind(StrEnum):
         """Build an event of this kind, which has no ID and no time yet."""
         if len(message) > MESSAGE_MAX:
             message = message[:MESSAGE_MAX] + "..."
-        names = dict.fromkeys(filter(None, nodes))
+        names = list(dict.fromkeys(name[:NAME_MAX] for name in nodes if name))[:NAMES_MAX]
         return ClusterEvent(kind=self, severity=severity, message=message, nodes=names, shards=sorted(set(shards)))
 
 

@@ -101,6 +101,7 @@ class Recorder:
         peers.loss_listeners.append(lambda *_: self._news.set())
         serving.replicas.local.table.subscribe(lambda _: self._news.set())
         serving.control.splitter.listeners.append(self._record_split)
+        status.roster.listeners.append(self._news.set)
         board.listeners.append(self._note_moves)
         with suppress(NoStore):
             self._outbox.acknowledge(self._log.head()[1])
@@ -236,8 +237,11 @@ class Recorder:
         comparison = Comparison(view, known, self._own.name, self._peers.is_reachable, relayed, self._move_reasons)
         states = comparison.states() | _problem_states("cluster", problems, known)
         is_sure = self._system.leads and now >= self._serving.since + STEADY_WITHOUT_LEADER_S
-        if changed := self._of_cluster.changed(states, known, now, STEADY_S if is_sure else STEADY_WITHOUT_LEADER_S):
-            time_of = partial(self._time_of, self._of_cluster, known)
+        changed = self._of_cluster.changed(states, known, now, STEADY_S if is_sure else STEADY_WITHOUT_LEADER_S)
+        time_of = partial(self._time_of, self._of_cluster, known)
+        if "log" not in known:
+            self._queue([comparison.beginning()], time_of, follows)
+        else:
             self._queue(comparison.changes(changed, time_of), time_of, follows)
             self._queue(_problem_changes(changed, problems, known, time_of, ""), time_of, follows)
 

@@ -85,8 +85,9 @@ def test_the_page_fits_a_phone_and_is_labelled_for_screen_readers(tmp_path: Path
                 await until_shown(page, "Healthy")
                 assert page.execute_script("return document.documentElement.scrollWidth") <= PHONE[0]
                 assert page.find_element(By.ID, "summary").get_attribute("role") == "status"
+                await until_shown(page, "The event log begins.")
                 regions = page.find_elements(By.CSS_SELECTOR, "[role=region]")
-                assert [each.accessible_name for each in regions if each.is_displayed()] == ["Shards"]
+                assert [each.accessible_name for each in regions if each.is_displayed()] == ["Recent events", "Shards"]
                 for column in page.find_elements(By.CSS_SELECTOR, ".scroll th"):
                     assert column.get_attribute("scope") == "col"
 
@@ -269,7 +270,7 @@ def test_charts_have_a_scale_and_lag_has_a_unit(scripted: Chrome) -> None:
 
 def test_no_table_needs_horizontal_scrolling_on_a_phone(scripted: Chrome) -> None:
     overflow = "return [...document.querySelectorAll('html, .scroll')].map((e) => e.scrollWidth - e.clientWidth)"
-    assert scripted.execute_script(overflow) == [0] * 6
+    assert scripted.execute_script(overflow) == [0] * 7
 
 
 def test_the_page_is_small_and_loads_no_external_resources(tmp_path: Path) -> None:
@@ -316,6 +317,7 @@ def test_the_map_groups_nodes_by_zone_and_marks_their_roles_in_a_shard(scripted:
         ["n2", "down"],
         ["n4", "target"],
     ]
+    scripted.execute_script("document.getElementById('map').scrollIntoView()")
     scripted.find_element(By.CSS_SELECTOR, "#map .leader").click()
     detail = scripted.find_element(By.ID, "map-detail").text
     assert detail.endswith("Voters: n1 (leader), n2 (unreachable), n3. Move from n3 to n4: Copying")

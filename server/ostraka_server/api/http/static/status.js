@@ -130,8 +130,7 @@ function data(node) {
 
 function certificate({ certificate_expires_ms: expiry }) {
   if (!expiry) return "";
-  const day = dateTime(expiry).slice(0, 10);
-  return expiry > Date.now() ? `expires in ${duration(expiry - Date.now())} (${day})` : `expired on ${day}`;
+  return expiry > Date.now() ? `expires in ${duration(expiry - Date.now())}` : `expired ${duration(Date.now() - expiry)} ago`;
 }
 
 function showNode(card, node) {
@@ -200,7 +199,7 @@ function totals({ nodes, shards, last_backup_ms: backup }) {
     return [`${missing ? "\u2265 " : ""}${format(sum(shards, (shard) => shard[field]))}`, missing ? `omits ${counted(missing, "shard")}` : remark];
   };
   const outOf = (items, test, remark) => [`${items.filter(test).length} of ${items.length}`, remark, !items.every(test)];
-  const lastBackup = backup ? [`${duration(Math.max(0, Date.now() - backup))} ago`, dateTime(backup)] : [backup === 0 ? "never" : "unknown", ""];
+  const lastBackup = backup ? [`${duration(Math.max(0, Date.now() - backup))} ago`, dateTime(backup).slice(0, 16)] : [backup === 0 ? "never" : "unknown", ""];
   return [
     ["Nodes", ...outOf(nodes, (node) => node.state === "serving", "serving")],
     ["Shards", ...outOf(shards, (shard) => shard.leader, "with a leader")],

@@ -231,6 +231,15 @@ def test_ids_jump_after_a_recovery_so_that_a_follower_misses_nothing() -> None:
     recovery.run(scenario)
 
 
+def test_a_split_in_the_first_seconds_of_a_cluster_is_recorded() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.sleep(0.5)
+        await cluster.client().split("m")
+        assert len(of_kind(await Reader(cluster).news(), "shard_split")) == 1
+
+    recovery.run(scenario)
+
+
 def test_a_key_count_after_a_split_is_correct_or_marked() -> None:
     async def scenario(cluster: Cluster) -> None:
         client, host = cluster.client(), cluster.nodes[0]
