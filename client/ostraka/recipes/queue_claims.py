@@ -14,6 +14,7 @@ from ostraka._leases.acquisition import CONFIRMED_BELOW
 from ostraka._leases.validity import HeldLease
 from ostraka.errors import AnswerLost, JobLost, OstrakaError, OutcomeUnknown, Permanent, Retryable
 from ostraka.recipes import queue_puts
+from ostraka.recipes.queue_combiner import Combiner
 from ostraka.recipes.queue_keys import CLAIM
 from ostraka.recipes.queue_moves import CLOSED, UNUSED, Ending, Mover, describe
 from ostraka.recipes.store import Store
@@ -29,7 +30,7 @@ class Claim:
     The lease is not renewed once nothing references the claim, because no code could finish the job any more.
     """
 
-    def __init__(self, mover: Mover, job: KeyValue, owner: bytes, held: HeldLease) -> None:
+    def __init__(self, mover: Mover, combiner: Combiner, job: KeyValue, owner: bytes, held: HeldLease) -> None:
         """Create a claim. `job` is the job's row after the claim has updated it."""
         self.job = job
         self.entry = mover.keys.entry(job.key).delivered(job.version - 1)
@@ -41,6 +42,7 @@ class Claim:
         self.ack_error = ""
         """The description of the error with which the latest acknowledgement failed."""
         self._mover = mover
+        self._combiner = combiner
         self._leasing = core_of(mover.client).leasing
         self._keeper = self._leasing.keeper
         self._owner = owner
@@ -111,7 +113,9 @@ class Claim:
                 txn = Txn(compares, then=then, otherwise=otherwise)  # The job passes its key on to its successor.
                 return await queue_puts.execute(client, txn, None, timeout, freed=keys.marker(key))
             then.append(Delete(keys.marker(key)))
-        return await client.txn(compares, then=then, otherwise=otherwise, timeout=timeout)
+        if operations or timeout is not None:
+            return await client.txn(compares, then=then, otherwise=otherwise, timeout=timeout)
+        return await self._combiner.execute(Txn(compares, then=then, otherwise=otherwise), self.job.key)
 
     def release(self, ending: Ending) -> asyncio.Task[Any] | None:
         """Stop renewing the claim, and start to return the job. Return None if there is nothing to release."""
@@ -124,7 +128,7 @@ class Claim:
         return self._leasing.begin(_execute(self._mover.client, _releasing(self.job.key, self._owner)))
 
 
-async def claim_first(mover: Mover, jobs: Sequence[bytes], ttl: float) -> Claim | None:
+async def claim_first(mover: Mover, combiner: Combiner, jobs: Sequence[bytes], ttl: float) -> Claim | None:
     """Claim the first of the jobs with these keys that is still available. Return None if there is none.
 
     The claim is not renewed yet. If the outcome is unknown, the claim is deleted, or else it expires.
@@ -132,7 +136,7 @@ async def claim_first(mover: Mover, jobs: Sequence[bytes], ttl: float) -> Claim 
     leasing = core_of(mover.client).leasing
     owner, sent_at = b"%d" % leasing.draw(), leasing.clock.now()
     try:
-        done = await _execute(mover.client, _claiming(jobs, owner, ttl, only_new=bool(mover.policy)))
+        done = await combiner.execute(_claiming(jobs, owner, ttl, only_new=bool(mover.policy)), jobs[0])
     except (Retryable, Permanent):
         raise
     except OstrakaError as error:
@@ -151,7 +155,7 @@ async def claim_first(mover: Mover, jobs: Sequence[bytes], ttl: float) -> Claim 
             await leasing.call(ttl).renew(held)
     job = job._replace(version=job.version + 1)
     if not leasing.is_closed and held.is_valid(leasing.clock.now()):
-        return Claim(mover, job, owner, held)
+        return Claim(mover, combiner, job, owner, held)
     with suppress(OstrakaError):
         await (mover.put_back(job, UNUSED) if mover.policy else _withdraw(mover, [job.key], owner, ttl))
     return None

@@ -18,6 +18,7 @@ from ostraka._leases.lease import RETRY_PAUSE_S
 from ostraka.errors import Compacted, NotUpgraded, OstrakaError, QueueEmpty, Retryable
 from ostraka.position import Position
 from ostraka.recipes.queue_claims import Claim, claim_first
+from ostraka.recipes.queue_combiner import Combiner
 from ostraka.recipes.queue_head import Head
 from ostraka.recipes.queue_keys import CLAIM
 from ostraka.recipes.queue_moves import UNUSED, Mover, Promotion
@@ -53,6 +54,7 @@ class Dispatcher:
 
     def __init__(self, mover: Mover, ttl: float) -> None:
         self._mover = mover
+        self._combiner = Combiner(mover.client)
         self._client = client = mover.client
         self._leasing = core_of(client).leasing
         self._watching = core_of(client).watching
@@ -184,7 +186,7 @@ class Dispatcher:
             task.result()
 
     async def _claim_one(self, jobs: Sequence[bytes]) -> None:
-        claim = await claim_first(self._mover, jobs, self._ttl)
+        claim = await claim_first(self._mover, self._combiner, jobs, self._ttl)
         if claim is None or claim.held.key != jobs[0] + CLAIM:
             self._contended_rounds = CONTENDED_ROUNDS
         if claim is None:

@@ -14,7 +14,7 @@ from urllib.parse import unquote_to_bytes
 from ostraka._calls.scan import PAGE_KEYS
 from ostraka._client.base import core_of
 from ostraka._codec import prefix_end
-from ostraka.errors import AnswerLost, NotUpgraded, OutcomeUnknown
+from ostraka.errors import AnswerLost, NotUpgraded, OutcomeUnknown, Retryable
 from ostraka.position import Position
 from ostraka.recipes.keys import ROOT
 from ostraka.recipes.queue_keys import CLAIM, ID_DIGITS, Entry, Keys
@@ -82,7 +82,7 @@ class QueueStats:
     failed: int
     """The jobs that have reached `max_deliveries`."""
     oldest_age: float | None
-    """The seconds since the oldest unfinished job became due, or None if there is none with a recorded time."""
+    """The seconds since the oldest unfinished job became due, or None if there is none or its age is unknown."""
 
 
 async def names(client: Store) -> list[bytes]:
@@ -108,17 +108,20 @@ class Inspector:
 
     async def stats(self) -> QueueStats:
         """Count the jobs in each state."""
-        core, counts, times = core_of(self._client), Counter[State](), set[int]()
+        core, counts, oldest = core_of(self._client), Counter[State](), dict[State, int]()
         async for page in self._pages(None, keys_only=True):
-            counts.update(state for state, _ in page)
-            if known := [ms for state, row in page if state != "failed" and (ms := self._keys.entry(row.key).time_ms)]:
-                times.add(min(known))
+            for state, row in page:
+                counts[state] += 1
+                if state != "failed" and (time_ms := self._keys.entry(row.key).time_ms):
+                    oldest[state] = min(time_ms, oldest.get(state, time_ms))
         age = None
-        with suppress(NotUpgraded):
-            if times:
+        if oldest:
+            with suppress(NotUpgraded, Retryable):  # The counts are useful even if the time is unknown.
                 now_ms = await read_ms(core, core.timeout)
-                if min(times) <= now_ms or counts["ready"] or counts["running"]:
-                    age = max(0, now_ms - min(times)) / 1000
+                ages = [
+                    max(0, now_ms - ms) / 1000 for state, ms in oldest.items() if state != "delayed" or ms <= now_ms
+                ]
+                age = max(ages, default=None)
         return QueueStats(counts["ready"], counts["running"], counts["delayed"], counts["failed"], age)
 
     async def jobs(self, state: State | None, limit: int | None) -> list[JobInfo]:

@@ -164,3 +164,18 @@ def test_the_blocking_classes_delay_fail_retry_and_enqueue(client, queue):
     assert limited.retry_failed() == 1
     limited.take(timeout=0).ack(Enqueue(limited, "next", delay=3600))
     assert [(each.text, each.state) for each in limited.jobs()] == [("next", "delayed")]
+
+
+@pytest.mark.long
+def test_jobs_of_the_largest_size_are_claimed_delayed_and_retried_concurrently(cluster):
+    async def run():
+        async with cluster.client(timeout=HANG_S) as client:
+            queue = client.queue("large", ttl=LONG_TTL_S, backoff=(0.01, 0.01), max_deliveries=2)
+            for number in range(5):
+                await queue.put(bytes(1 << 20), key=str(number) * 512)
+            for _ in range(2):
+                jobs = await asyncio.gather(*(queue.take() for _ in range(5)))
+                await asyncio.gather(*(job.release() for job in jobs))
+            assert await queue.retry_failed() == 5
+
+    asyncio.run(run())

@@ -14,6 +14,7 @@ from ostraka.errors import ClientClosed, Fenced, JobLost, NotACounter, OutcomeUn
 from ostraka.transport.connection import Connection
 from ostraka.txn import Increment, Put
 from ostraka.v1.exchange_pb2 import Command
+from ostraka.values import TxnResult
 from tests.simulation.stack.simulator.cluster import run
 
 pytestmark = pytest.mark.simulation
@@ -284,7 +285,8 @@ def test_splits_between_jobs_and_their_claims_change_nothing():
     async def scenario(cluster):
         client, queue = await filled(cluster, 4)
         running = await queue.take()
-        for key in (queue._keys.jobs, queue._keys.job(1) + b"/", queue._keys.job(3) + b"/"):
+        first, _, _, third, _ = [row.key async for row in client.range(prefix=queue._keys.jobs)]
+        for key in (queue._keys.jobs, first + b"/", third + b"/"):
             await cluster.client().split(key)
         await cluster.sleep(2 * TTL_S)
         await queue.put("4")
@@ -345,5 +347,33 @@ def test_an_invalid_timeout_is_rejected(timeout, error):
     async def scenario(cluster):
         with pytest.raises(error, match="timeout must be"):
             cluster.client().queue("work").take(timeout)
+
+    run(scenario, size=1)
+
+
+def test_concurrent_acknowledgements_share_a_transaction_unless_one_is_lost():
+    async def scenario(cluster):
+        client, queue = await filled(cluster, 6)
+        jobs = await asyncio.gather(*(queue.take() for _ in range(6)))
+        *merged, repeated = await asyncio.gather(*(job.ack() for job in (*jobs[:3], jobs[2])), return_exceptions=True)
+        assert merged[0].revision == merged[1].revision
+        assert [type(each) for each in (merged[2], repeated)].count(TxnResult) == 1
+        await expire(client, jobs[3])
+        outcomes = await asyncio.gather(*(job.ack() for job in jobs[3:]), return_exceptions=True)
+        assert [type(each) for each in outcomes] == [JobLost, TxnResult, TxnResult]
+        assert await drain(queue) == ["3"]
+
+    run(scenario, size=1)
+
+
+def test_an_unknown_outcome_of_merged_transactions_reaches_every_caller():
+    async def scenario(cluster):
+        _, queue = await filled(cluster, 3)
+        with losing_one_response("txn"):
+            jobs = await asyncio.gather(*(queue.take(0) for _ in range(3)))
+        with losing_one_response("txn"):
+            outcomes = await asyncio.gather(*(job.ack() for job in jobs), return_exceptions=True)
+        assert [type(each) for each in outcomes] == [OutcomeUnknown] * 3
+        assert await queue.size() == 0
 
     run(scenario, size=1)

@@ -15,7 +15,7 @@ from random import Random
 
 from ostraka.errors import OstrakaError, Permanent, QueueEmpty, Retryable
 from ostraka.recipes.queue import Job, Queue
-from ostraka.recipes.queue_keys import Keys
+from ostraka.recipes.queue_keys import Entry, Keys
 from ostraka.txn import Increment, Put
 from tests.simulation.stack.simulator.cluster import SimulatedClient
 from tests.simulation.stack.workloads.recipes.context import Scene
@@ -54,6 +54,7 @@ class Queues:
     async def step(self, client: SimulatedClient, random: Random) -> None:
         if client not in self._queues:
             self._queues[client] = client.queue(NAME, ttl=random.choice(TTLS_S))
+            self._queues[client]._keys.ready = self._ready_key  # type: ignore[method-assign]
         queue = self._queues[client]
         self._steps.append(client)
         try:
@@ -67,6 +68,10 @@ class Queues:
         client = self._scene.cluster.client(timeout=30.0)
         await client.process.start(self._drain(client))
         await client.process.start(self._check_records(client))
+
+    def _ready_key(self, entry: Entry) -> bytes:
+        """Give every third job the key of release 0.3, which is known in advance, so that a split can follow it."""
+        return self._keys.ready(entry if entry.id % 3 else Entry(entry.id))
 
     async def _put(self, queue: Queue) -> None:
         self._jobs.append(history := _History())
