@@ -17,12 +17,13 @@ from ostraka._codec import prefix_end
 from ostraka.errors import AnswerLost, NotUpgraded, OutcomeUnknown, Retryable
 from ostraka.position import Position
 from ostraka.recipes.keys import ROOT
+from ostraka.recipes.queue_combiner import Combiner
 from ostraka.recipes.queue_keys import CLAIM, ID_DIGITS, Entry, Keys
 from ostraka.recipes.queue_moves import Mover, Policy, all_of
 from ostraka.recipes.queue_puts import Call
 from ostraka.recipes.queue_time import estimate_ms, read_ms
 from ostraka.recipes.store import Store
-from ostraka.txn import Delete, absent, version
+from ostraka.txn import Delete, Txn, absent, version
 from ostraka.values import KeyValue
 
 __all__ = ["JobInfo", "QueueStats"]
@@ -150,7 +151,7 @@ class Inspector:
     async def delete(self, job_id: int) -> bool:
         """Delete a job unless it is running, and return whether it was deleted."""
         while (found := await self._find(job_id)) and found[0] != "running":
-            if await self._delete(*found):
+            if await self._delete(Combiner(self._client), *found):
                 return True
         return False
 
@@ -165,9 +166,9 @@ class Inspector:
         """Delete the jobs that are in a state now, and return their number."""
         if state not in ("ready", "delayed", "failed"):
             raise ValueError(f"state must be 'ready', 'delayed' or 'failed'; got {state!r:.100}")
-        count = 0
+        count, combiner = 0, Combiner(self._client)
         async for page in self._pages(state, keys_only=True, size=CHANGED_TOGETHER):
-            count += sum(await all_of(self._delete(*each) for each in page))
+            count += sum(await all_of(self._delete(combiner, *each) for each in page))
         return count
 
     async def _pages(
@@ -249,13 +250,13 @@ class Inspector:
                 return True
         return await self._mover.make_ready(job, entry._replace(key=b""))  # A newer job keeps the deduplication key.
 
-    async def _delete(self, state: State, job: KeyValue) -> bool:
+    async def _delete(self, combiner: Combiner, state: State, job: KeyValue) -> bool:
         keys, entry = self._keys, self._keys.entry(job.key)
         operations = [Delete(job.key)] if state == "ready" else [Delete(job.key), Delete(keys.error(entry.id))]
         if entry.key and state != "failed":  # The key of a failed job may belong to a newer one.
             operations.append(Delete(keys.marker(entry.key)))
         unchanged = [version(job.key) == job.version, absent(job.key + CLAIM)]
         try:
-            return bool(await self._client.txn(unchanged, then=operations))
+            return bool(await combiner.execute(Txn(unchanged, then=operations), job.key))
         except AnswerLost as lost:  # The transaction was applied, but its condition may have been false.
             raise OutcomeUnknown(f"the response to the deletion of a job of {keys} was lost: {lost.why}") from None

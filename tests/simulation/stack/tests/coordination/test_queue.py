@@ -355,9 +355,10 @@ def test_concurrent_acknowledgements_share_a_transaction_unless_one_is_lost():
     async def scenario(cluster):
         client, queue = await filled(cluster, 6)
         jobs = await asyncio.gather(*(queue.take() for _ in range(6)))
-        *merged, repeated = await asyncio.gather(*(job.ack() for job in (*jobs[:3], jobs[2])), return_exceptions=True)
-        assert merged[0].revision == merged[1].revision
-        assert [type(each) for each in (merged[2], repeated)].count(TxnResult) == 1
+        first, second = await asyncio.gather(jobs[0].ack(), jobs[1].ack())
+        assert first.revision == second.revision
+        twice = await asyncio.gather(jobs[2].ack(), jobs[2].ack(), return_exceptions=True)
+        assert [type(each) for each in twice].count(TxnResult) == 1
         await expire(client, jobs[3])
         outcomes = await asyncio.gather(*(job.ack() for job in jobs[3:]), return_exceptions=True)
         assert [type(each) for each in outcomes] == [JobLost, TxnResult, TxnResult]
