@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from functools import partial
 from itertools import islice
 from typing import Final
 
@@ -40,11 +41,12 @@ class Combiner:
         core, timeout = core_of(self._client), None
         if not txn.otherwise:
             deadline, shard = core.deadline(None), core.caller.router.shard_of(job)
+            result: asyncio.Future[TxnResult | None] = core.caller.check_loop().create_future()
             members = self._waiting.get(shard)
             if members is None or len(members) >= self._members_max:
                 members = self._waiting[shard] = []
-                core.leasing.begin(self._send(shard, members))
-            members.append((txn, result := core.caller.check_loop().create_future()))
+                core.leasing.begin(self._send(shard, members)).add_done_callback(partial(self._end, shard, members))
+            members.append((txn, result))
             if (done := await result) is not None:
                 return done
             if (timeout := deadline - core.clock.now()) <= 0:
@@ -52,20 +54,25 @@ class Combiner:
         return await self._client.txn(txn.compares, then=txn.then, otherwise=txn.otherwise, timeout=timeout)
 
     async def _send(self, shard: int, members: list[_Member]) -> None:
+        self._close(shard, members)
+        members = [(txn, result) for txn, result in members if not result.cancelled()]
+        for (_, result), done in zip(members, await self._merged([txn for txn, _ in members]), strict=True):
+            if not result.done():
+                result.set_result(done)
+
+    def _close(self, shard: int, members: list[_Member]) -> None:
         if self._waiting.get(shard) is members:
             del self._waiting[shard]
-        members = [(txn, result) for txn, result in members if not result.cancelled()]
-        error: Exception = OutcomeUnknown("the task that carried this call was cancelled")
-        try:
-            for (_, result), done in zip(members, await self._merged([txn for txn, _ in members]), strict=True):
-                if not result.done():
-                    result.set_result(done)
-        except Exception as failure:  # Even a bug must reach the callers, or they would wait forever.
-            error = failure
-        finally:
-            for _, result in members:
-                if not result.done():
-                    result.set_exception(error.again() if isinstance(error, OstrakaError) else error)
+
+    def _end(self, shard: int, members: list[_Member], task: asyncio.Task[None]) -> None:
+        """Pass the task's failure on to the callers. The task may have been cancelled before it began."""
+        self._close(shard, members)
+        error = (
+            OutcomeUnknown("the task that carried this call was cancelled") if task.cancelled() else task.exception()
+        )
+        for _, result in members:
+            if error is not None and not result.done():
+                result.set_exception(error.again() if isinstance(error, OstrakaError) else error)
 
     async def _merged(self, txns: Sequence[Txn]) -> Sequence[TxnResult | None]:
         """Return the result of each transaction, or None for each if they must be sent separately."""
