@@ -32,6 +32,7 @@ TRANSIENT: Mapping[str, Set[str]] = {
     "Lease": {"due_ms"},
     "Locks": {"_touched", "changes"},
     "Restore": {"_is_changed", "_layers", "_key_range", "_lessor", "_staging", "_compact"},
+    "Usage": {"_is_changed", "_layers", "_key_range"},
     "Reader": {"_directory", "_opened"},
     "Acceptor": {"promised_durably", "_marked_through"},
 }
