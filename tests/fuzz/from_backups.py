@@ -9,6 +9,8 @@ from random import Random
 from ostraka.backup.errors import BackupFileError
 from ostraka.backup.reader import BackupReader
 from ostraka.backup.verification import verify
+from ostraka_server.quotas import stored
+from ostraka_server.wire.quota_pb2 import StoredQuotas
 from tests.backup.files import shop
 from tests.fuzz.decoder import Decoder
 
@@ -19,7 +21,11 @@ def decoders(directory: Path) -> list[Decoder]:
     original = path.read_bytes()
     used = [offset for offset in range(len(original)) if any(original[max(offset - 2, 0) : offset + 3])]
     decode = partial(_damaged, path, original, used, _contents(path))
-    return [Decoder("backup file", (), decode, [original[:100]], (BackupFileError,), share=1)]
+    quotas = StoredQuotas(quotas=[{"prefix": b"orders/", "id": 7, "limit_bytes": 1 << 30}]).SerializeToString()
+    return [
+        Decoder("backup file", (), decode, [original[:100]], (BackupFileError,), share=1),
+        Decoder("restored quotas", ("quotas.stored:decode",), stored.decode, [quotas], shape=StoredQuotas, share=1),
+    ]
 
 
 def _damaged(path: Path, original: bytes, used: list[int], expected: object, data: bytes) -> None:

@@ -19,6 +19,7 @@ from ostraka._routing.router import Router
 from ostraka.aio import Client
 from ostraka.errors import OstrakaError, Status, from_wire, to_wire
 from ostraka.recipes.queue import Job
+from ostraka.recipes.queue_inspection import JobInfo
 from ostraka.transport import DETAIL_KEY, EXCHANGE, TransportError
 from ostraka.transport.http2 import Http2, status_of
 from ostraka.v1.cluster_pb2 import MembersResponse, ShardsResponse, StatusResponse
@@ -59,6 +60,10 @@ def decoders(traffic: Traffic) -> list[Decoder]:
         Decoder("HTTP/2 from a node", frames, _http2, _http2_samples()),
         Decoder("value as JSON", ("ostraka.values:_json",), _value_as_json, documents, (ValueError,), share=1),
         Decoder("job as JSON", ("ostraka.recipes.queue:Job.json",), _job_as_json, documents, (ValueError,), share=1),
+        Decoder(
+            "listed job as JSON", ("ostraka.recipes.queue_inspection:JobInfo.json",), _listed_job_as_json, documents,
+            (ValueError,), share=1,
+        ),
     ]  # fmt: skip
 
 
@@ -67,7 +72,11 @@ def _value_as_json(data: bytes) -> object:
 
 
 def _job_as_json(data: bytes) -> object:
-    return Job(Mock(value=data)).json()
+    return Job(Mock(job=Mock(value=data))).json()
+
+
+def _listed_job_as_json(data: bytes) -> object:
+    return JobInfo(1, "ready", data, 0, 0, None, None, None).json()
 
 
 class _Stream:

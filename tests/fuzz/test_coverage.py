@@ -41,6 +41,8 @@ OWN_BYTES = {
     "disk.store.versions:resolved",
     "calls.lease_responses:_fill_owner",
     "cluster.etcd_addresses:EtcdAddressStore.current",
+    "events.log:EventLog._read",
+    "events.log:EventLog.head",
     "machine.mvcc.write_order:_index_finder",
     "status.locks:contended_locks",
     "status.node_load:OrcaLoad.report",
