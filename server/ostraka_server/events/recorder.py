@@ -19,7 +19,7 @@ from ostraka_server.cluster.leader_tasks import run_while_leading
 from ostraka_server.disk.directory.storage import Storage
 from ostraka_server.events.changes import STOPPED, Change, Comparison, lasted, tag
 from ostraka_server.events.kinds import ERROR, INFO, WARNING, Kind
-from ostraka_server.events.log import EventLog, NoStore
+from ostraka_server.events.log import EventLog, NoStore, is_current
 from ostraka_server.events.outbox import Outbox
 from ostraka_server.events.writer import Writer
 from ostraka_server.gateway.routing import SYSTEM_GROUP
@@ -32,7 +32,7 @@ from ostraka_server.peers.links import Links
 from ostraka_server.status.node_status import NodeStatus
 from ostraka_server.status.problems import OF_THE_CLUSTER
 from ostraka_server.status.serving import Serving
-from ostraka_server.wire.events_pb2 import SubjectState
+from ostraka_server.wire.events_pb2 import EventHead, SubjectState
 from ostraka_server.wire.membership_pb2 import Notices
 
 IDLE_INTERVAL_S, BUSY_INTERVAL_S = 1.0, 0.25
@@ -186,7 +186,7 @@ class Recorder:
             return
         if self._system.leads:
             self._writer.receive(self._own.id, self._outbox.batch())
-        else:
+        if not self._system.leads or self._outbox.has_stopped:
             report = self._links.report()
             report.observations.extend(self._outbox.batch())
             self._peers.send_report(report)
@@ -227,9 +227,15 @@ class Recorder:
         self._queue(_problem_changes(changed, own, known, time_of, self._own.name), time_of, None)
         if (self._system.leads or not self._can_write) and status.roster.directory.version:
             of_cluster = [each for each in problems if each.kind in OF_THE_CLUSTER]
-            self._observe_cluster(known, of_cluster, head.cluster_observations)
+            self._observe_cluster(known | self._unwritten_processes(head), of_cluster, head.cluster_observations)
         else:
             self._of_cluster.since.clear()
+
+    def _unwritten_processes(self, head: EventHead) -> dict[str, SubjectState]:
+        """Return the starts and stops that other nodes have announced, and that the log does not have yet."""
+        batches = self._writer.batches.items()
+        unwritten = (each for node, batch in batches for each in batch if is_current(head, node, each))
+        return {new.subject: new for each in unwritten for new in each.states if new.subject.startswith("process/")}
 
     def _observe_cluster(self, known: Mapping[str, SubjectState], problems: list[Problem], follows: int) -> None:
         view, now = self._serving.control.view(), self._clock.now()

@@ -13,7 +13,6 @@ from ostraka.v1.kv_pb2 import CompactRequest
 from ostraka_server.calls.errors import RequestFailed
 from ostraka_server.events.log import HEAD_KEY, EventLog, NoStore, append
 from ostraka_server.gateway.system_store import SystemStore
-from ostraka_server.levels import Level
 from ostraka_server.membership.directory import NodeId
 from ostraka_server.membership.roster import Roster
 from ostraka_server.shard.group import Group
@@ -35,13 +34,14 @@ class Writer:
     def __init__(self, system: Group, log: EventLog, roster: Roster, clock: Clock) -> None:
         self._system, self._store, self._log = system, SystemStore(system), log
         self._roster, self._clock = roster, clock
-        self._batches: dict[NodeId, Sequence[Observation]] = {}
+        self.batches: dict[NodeId, Sequence[Observation]] = {}
+        """The latest batch of each node. The log may already have its observations."""
         self._arrived = asyncio.Event()
 
     def receive(self, node: NodeId, batch: Sequence[Observation]) -> None:
-        """Take the oldest pending observations of a node, if this node leads."""
-        if batch and self._system.leads and self._system.machine.level >= Level.EVENTS:
-            self._batches[node] = batch
+        """Keep the oldest pending observations of a node. A follower does too, because a leader may be stopping."""
+        if batch:
+            self.batches[node] = list(batch)
             self._arrived.set()
 
     async def run(self) -> None:
@@ -50,7 +50,7 @@ class Writer:
         while True:
             await self._arrived.wait()
             self._arrived.clear()
-            batches, self._batches = self._batches, {}
+            batches, self.batches = self.batches, {}
             with suppress(RequestFailed, NoStore):
                 await self._write(batches, self._clock.now() + WRITE_TIMEOUT_S)
             await self._clock.sleep(WRITE_INTERVAL_S)

@@ -231,6 +231,22 @@ def test_ids_jump_after_a_recovery_so_that_a_follower_misses_nothing() -> None:
     recovery.run(scenario)
 
 
+@pytest.mark.long
+def test_a_shutdown_of_the_system_leader_is_not_reported_as_a_failure() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        reader, leader = await started(cluster), system_leader(cluster)
+        await cluster.client().configure_placement(paused=True, wait=False)
+        await cluster.client_through(leader).configure_placement(paused=False, wait=False)
+        await cluster.sleep(0.01)
+        await leader.stop()
+        events = await reader.news()
+        assert story(events, leader) == ["node_stopped", "node_down"]
+        assert of_kind(events, "node_down")[0].message == f"{leader.name} is down, because it has stopped."
+        assert len(of_kind(events, "change_requested")) == 2
+
+    recovery.run(scenario)
+
+
 def test_a_split_in_the_first_seconds_of_a_cluster_is_recorded() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.sleep(0.5)
