@@ -99,6 +99,7 @@ class Queue(Wrapper[queue.Queue]):
     delete = blocking_method(queue.Queue.delete)
     purge = blocking_method(queue.Queue.purge)
     cancel = cancelling(queue.Queue.cancel)
+    stop = cancelling(queue.Queue.stop)
 
     def __repr__(self) -> str:
         return repr(self._inner)

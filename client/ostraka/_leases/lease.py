@@ -211,14 +211,14 @@ async def await_callback(result: Awaitable[object], name: str) -> None:
 
 
 @contextmanager
-def logging_failure(*, unless: bool) -> Iterator[None]:
+def logging_failure(*, unless: bool, what: str = "a lock or lease") -> Iterator[None]:
     """Log a failure to release a lock or lease after a `with` block, so that it cannot hide the block's exception."""
     try:
         yield
     except OstrakaError as failure:
         if unless:
             raise
-        _logger.warning("releasing a lock or lease at the end of a `with` block failed: %s", failure)
+        _logger.warning("releasing %s at the end of a `with` block failed: %s", what, failure)
 
 
 def _held_or_id(lease: Any) -> HeldLease | int:

@@ -26,6 +26,7 @@ from ostraka._codec import Bytes, Duration, Fence, delay_of, seconds_of, ttl_of
 from ostraka._leases.lease import logging_failure
 from ostraka._leases.waits import Waits
 from ostraka._shared.background import shielded
+from ostraka.errors import WaitCancelled
 from ostraka.recipes import queue_puts
 from ostraka.recipes.queue_claims import Claim
 from ostraka.recipes.queue_dispatcher import Dispatcher
@@ -79,6 +80,7 @@ class Queue:
         self._dispatcher = Dispatcher(self._mover, self._ttl)
         self._inspector = Inspector(client, self._keys.raw_name)
         self._waits = Waits()
+        self._is_stopped = False
 
     def __repr__(self) -> str:
         return f"<ostraka {self._keys}>"
@@ -106,7 +108,7 @@ class Queue:
 
         Args:
             value: The content of the job.
-            delay: Deliver the job only after this many seconds. Available since 0.4.
+            delay: Deliver the job only after this many seconds, at most 100 years. Available since 0.4.
             at: Deliver the job only when the cluster's clock has reached this time, which must have a time zone.
                 Available since 0.4.
             key: If a ready, running or delayed job has this deduplication key, return its id and add nothing.
@@ -147,7 +149,7 @@ class Queue:
 
         Raises:
             QueueEmpty: No job became available in time.
-            WaitCancelled: `cancel` was called.
+            WaitCancelled: `cancel` or `stop` was called.
             NotUpgraded: The queue has a `backoff`, and a node runs a release before 0.4.
             Retryable: The cluster was unavailable when the time ran out.
 
@@ -159,6 +161,14 @@ class Queue:
 
     def cancel(self) -> None:
         """Make the calls of `take` that are waiting on this object raise `WaitCancelled`, as `Lock.cancel` does."""
+        self._waits.cancel()
+
+    def stop(self) -> None:
+        """Make the waiting and all later calls of `take` on this object raise `WaitCancelled`. Available since 0.4.
+
+        Running jobs can still be finished, so a handler of SIGTERM can call this to stop a worker gracefully.
+        """
+        self._is_stopped = True
         self._waits.cancel()
 
     async def size(self, *, timeout: Duration | None = None) -> int:
@@ -229,6 +239,8 @@ class Queue:
             process.retain(self._dispatcher)
             self._dispatcher = Dispatcher(self._mover, self._ttl)
         async with self._waits.cancellable("queue", self.name):
+            if self._is_stopped:
+                raise WaitCancelled(f"stop() was called on {self._keys}", lock_name=self.name)
             claim = await self._dispatcher.take(seconds)
         if claim.job.version > 2:  # The job has returned to its place without a wait or a limit.
             _loops.setdefault(self._client, {}).setdefault(self.name, _LoopWarning()).note(claim, self._client)
@@ -377,7 +389,7 @@ class Job:
         if claim.is_finished or claim.is_inherited:
             return
         if error is not None or claim.ack_was_tried:
-            with logging_failure(unless=False):
+            with logging_failure(unless=False, what=claim.name):
                 await self._release(Ending.of(claim.ack_error if error is None else error))
             return
         try:

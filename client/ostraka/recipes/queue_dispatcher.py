@@ -7,8 +7,9 @@ from __future__ import annotations
 
 import asyncio
 import math
+import weakref
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
@@ -35,7 +36,10 @@ TAKERS_MAX: Final = 256
 LAST_ATTEMPT_S: Final = 1.0
 """The time by which a `take` may exceed its timeout, in order to find out whether the queue is empty."""
 DELAYED_CHECK_S: Final = 0.5
-"""The time between two checks for delayed jobs that are due, while there are ready jobs to take."""
+"""The time between two checks for delayed jobs that are due, while there are ready jobs to take.
+
+While a suspect runs, it is also the time between two checks for the end of that job.
+"""
 SLEEP_S_MAX: Final = 600.0
 """The longest wait for a delayed job. It bounds the effect of a clock that drifts or is corrected."""
 
@@ -69,6 +73,8 @@ class Dispatcher:
         self._head = Head(client, mover.keys)
         self._next_check_at = -math.inf
         """When a round that finds ready jobs must next look for delayed ones."""
+        self._suspect: Callable[[], Claim | None] = lambda: None
+        """A weak reference to the latest claim on a suspect (`Policy.is_suspect`)."""
 
     @property
     def is_inherited(self) -> bool:
@@ -135,6 +141,7 @@ class Dispatcher:
         wanted = min(len(self._takers), TAKERS_MAX) + CANDIDATES_MAX
         if self._mover.policy.backoff and not estimate_ms(core := core_of(self._client)):
             await read_ms(core, core.timeout)  # An older cluster is rejected before a job has been claimed.
+        self._head.skips = self._is_suspect if self._runs_suspect else None
         found = await self._head.available(wanted)
         self._failure = None
         if not isinstance(found, Position):
@@ -150,6 +157,13 @@ class Dispatcher:
             await self._wait_for_a_job(found, due)
         return None
 
+    @property
+    def _runs_suspect(self) -> bool:
+        return (claim := self._suspect()) is not None and not (claim.is_finished or claim.is_lost)
+
+    def _is_suspect(self, job: KeyValue) -> bool:
+        return job.version == 1 and self._mover.policy.is_suspect(self._keys.entry(job.key))
+
     async def _serve(self, found: Sequence[KeyValue], wanted: int) -> None:
         """Claim the jobs that a read has found, unless some of them were abandoned and must be moved first."""
         if self._mover.policy and (abandoned := [job for job in found if job.version > 1]):
@@ -159,7 +173,9 @@ class Dispatcher:
         elif self._leasing.clock.now() >= self._next_check_at:
             with suppress(Retryable):  # The ready jobs can still be claimed.
                 await self._promote(wanted)
-        jobs, candidates = [job.key for job in found], CANDIDATES_MAX if self._contended_rounds else 1
+        suspects = [job.key for job in found if self._is_suspect(job)] if self._mover.policy.max_deliveries else []
+        jobs = [job.key for job in found if job.key not in suspects[1:]]
+        candidates = CANDIDATES_MAX if self._contended_rounds else 1
         if count := min(len(jobs), len(self._takers)):
             await self._claim([jobs[at : at + candidates] for at in range(count)])
         return None
@@ -195,12 +211,15 @@ class Dispatcher:
             claim.release(UNUSED)
             return
         claim.keep()
+        if self._mover.policy.is_suspect(claim.entry.delivered(-1)):
+            self._suspect = weakref.ref(claim)
         self._takers.popleft().result.set_result(claim)
 
     async def _wait_for_a_job(self, position: Position, due: Promotion) -> None:
         """Wait until a job may have become available after `position`, or until `_stop_watching` is called."""
         clock = self._leasing.clock
-        until = clock.now() + min(due.wait_s, SLEEP_S_MAX) if due.wait_s < math.inf else None
+        wait_s = due.wait_s if self._head.skips is None else min(due.wait_s, DELAYED_CHECK_S)
+        until = clock.now() + min(wait_s, SLEEP_S_MAX) if wait_s < math.inf else None
         self._watch = watch = self._client.watch(self._keys.jobs, self._keys.end, after=position)
         try:
             while events := await watch.poll_revision(until and max(0.0, until - clock.now())):

@@ -8,6 +8,7 @@ job that must precede such a job was added before that read, and is therefore no
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final
 
 from ostraka._calls.scan import Scan
@@ -35,6 +36,8 @@ class Head:
         """The number of claimed jobs that the latest read passed. It sizes the next read."""
         self._is_short = False
         """Whether the latest read has passed the last ready job."""
+        self.skips: Callable[[KeyValue], bool] | None = None
+        """Selects unclaimed jobs that are not to be offered."""
         self.has_delayed: bool | None = None
         """Whether the queue has delayed jobs, or None if the latest call of `available` has not found out."""
 
@@ -83,7 +86,8 @@ class Head:
                     break
                 floor = floor or row.key[: len(self._keys.jobs) + ID_DIGITS]  # A move changes the rest of the key.
                 if not row.key.endswith(CLAIM):
-                    jobs.append(row)
+                    if self.skips is None or not self.skips(row):
+                        jobs.append(row)
                 elif jobs and jobs[-1].key + CLAIM == row.key:
                     jobs.pop()
                     claimed += 1

@@ -243,7 +243,7 @@ class Inspector:
         entry = self._keys.entry(job.key)._replace(time_ms=estimate_ms(core_of(self._client)))
         if state == "delayed":
             return await self._mover.make_ready(job, entry)
-        entry, call = entry._replace(attempts=0, interruptions=0), Call(self._client, None)
+        entry, call = entry._replace(attempts=0, interruptions=0, deaths=0), Call(self._client, None)
         if entry.key:
             holder, guards = await call.holder(self._keys, entry.key)
             if holder is None and await self._mover.make_ready(job, entry, guards):

@@ -25,13 +25,15 @@ class Entry(NamedTuple):
     """The deliveries that count toward the backoff and the limit."""
     interruptions: int = 0
     """The deliveries that did not count because their worker was shutting down."""
+    deaths: int = 0
+    """The deliveries that ended without a release, usually because their worker died."""
     key: bytes = b""
     """The deduplication key, or b"" if there is none."""
 
     def encode(self) -> bytes:
         """Return the end of the job's key. A job about which only the id is known has the key that 0.3 gives it."""
         padded = b"%0*d" % (ID_DIGITS, self.id)
-        return b"%b/%d.%d.%d.%d/%b/%b" % (padded, *self[1:], padded) if any(self[1:]) else padded
+        return b"%b/%d.%d.%d.%d.%d/%b/%b" % (padded, *self[1:], padded) if any(self[1:]) else padded
 
     def delivered(self, times: int) -> Entry:
         """Return the entry with further deliveries, all of which count."""
@@ -80,5 +82,5 @@ class Keys:
         """Parse the key of a job in any state."""
         start = job.index(b"/", len(self._prefix)) + 1 + (TIME_DIGITS + 1 if job.startswith(self.later) else 0)
         numbers, _, key = job[start + ID_DIGITS + 1 : -ID_DIGITS - 1].partition(b"/")
-        time_ms, deliveries, attempts, interruptions = map(int, (numbers or b"0.0.0.0").split(b"."))
-        return Entry(int(job[-ID_DIGITS:]), time_ms, deliveries, attempts, interruptions, key)
+        time_ms, deliveries, attempts, interruptions, deaths = map(int, (numbers or b"0.0.0.0.0").split(b"."))
+        return Entry(int(job[-ID_DIGITS:]), time_ms, deliveries, attempts, interruptions, deaths, key)

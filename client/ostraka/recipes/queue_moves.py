@@ -59,6 +59,10 @@ class Policy:
     def __bool__(self) -> bool:
         return self.backoff is not None or self.max_deliveries is not None
 
+    def is_suspect(self, entry: Entry) -> bool:
+        """Return whether an unclaimed job has only one attempt left, and may be the reason why a worker has died."""
+        return entry.deaths > 0 and entry.attempts + 1 >= (self.max_deliveries or math.inf)
+
     def wait(self, attempts: int, random: Random) -> float:
         """Return the seconds that a job waits after this many failed attempts."""
         if self.backoff is None:
@@ -71,7 +75,7 @@ class Policy:
 class Ending(NamedTuple):
     """How a delivery ended without an acknowledgement."""
 
-    kind: Literal["failed", "interrupted", "unused"] = "failed"
+    kind: Literal["failed", "abandoned", "interrupted", "unused"] = "failed"
     """A job is unused if the program never received it, and interrupted if its worker is shutting down."""
     error: str = ""
     delay: float | None = None
@@ -96,7 +100,7 @@ class Promotion(NamedTuple):
 
 UNUSED: Final = Ending("unused")
 CLOSED: Final = Ending("interrupted", "the worker's client was closed")
-ABANDONED: Final = Ending("failed", "the worker died, lost its claim, or released the job without recording an error")
+ABANDONED: Final = Ending("abandoned", "the worker died, lost its claim, or released the job without an error")
 
 
 def describe(error: BaseException | str | None) -> str:
@@ -132,6 +136,7 @@ class Mover:
         if is_excused or ending.kind == "unused":
             entry = entry._replace(attempts=entry.attempts - 1, interruptions=entry.interruptions + is_excused)
             return await self._move(job, keys.ready(entry), conditions)
+        entry = entry._replace(deaths=entry.deaths + (ending.kind == "abandoned"))
         if entry.attempts >= limit:
             target = keys.failed + entry._replace(time_ms=estimate_ms(core)).encode()
         elif delay := self.policy.wait(entry.attempts, core.ids) if ending.delay is None else ending.delay:

@@ -49,7 +49,9 @@ class Call:
             return keys.ready(Entry(job_id, estimate_ms(self.core), key=key))
         due_ms = await after_ms(self.core, delay, self.left())  # With `at`, this rejects a cluster that has no time.
         if job.at is not None:
-            due_ms = unix_ms_of(job.at) + bool(job.at.microsecond % 1000)
+            now_ms, due_ms = due_ms, unix_ms_of(job.at) + bool(job.at.microsecond % 1000)
+            if due_ms <= self.core.caller.router.time_reading[0]:  # A node has reported that the time has passed.
+                return keys.ready(Entry(job_id, now_ms, key=key))
         return keys.delayed(Entry(job_id, due_ms, key=key))
 
     async def holder(self, keys: Keys, key: bytes) -> tuple[int | None, list[Compare]]:

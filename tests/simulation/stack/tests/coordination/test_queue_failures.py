@@ -9,7 +9,7 @@ from random import Random
 import pytest
 
 from ostraka import QueueStats
-from ostraka.errors import OstrakaError
+from ostraka.errors import OstrakaError, QueueEmpty, WaitCancelled
 from ostraka.recipes.queue_moves import ERROR_CHARACTERS_MAX, INTERRUPTIONS_MAX, Policy, describe
 from ostraka.txn import Enqueue, Increment
 from tests.simulation.stack.helpers.lease_owners import secure
@@ -77,6 +77,83 @@ def test_a_job_that_kills_its_worker_backs_off_and_ends_as_failed():
         failed = await queue.job(job_id)
         assert (failed.state, failed.attempts) == ("failed", 2)
         assert "the worker died" in failed.error
+
+    run(scenario, size=1)
+
+
+@pytest.mark.parametrize("fatal_at", [0, 2, 4])
+def test_the_jobs_that_run_next_to_one_that_kills_its_worker_do_not_fail(fatal_at):
+    async def scenario(cluster):
+        client, done = cluster.client(), []
+        texts = ["fatal" if number == fatal_at else f"good {number}" for number in range(5)]
+        for text in texts:
+            await client.queue("work").put(text)
+        for _process in range(4):
+            queue = client.queue("work", max_deliveries=3)
+            while jobs := await take_all(queue):
+                if any(job.text == "fatal" for job in jobs):
+                    for job in jobs:
+                        await expire(client, job)
+                    break
+                for job in jobs:
+                    await job.ack()
+                    done.append(job.text)
+        assert sorted(done) == [text for text in texts if text != "fatal"]
+        assert [(job.state, job.text) for job in await queue.jobs()] == [("failed", "fatal")]
+
+    async def take_all(queue):
+        taken = await asyncio.gather(*(queue.take(0) for _ in range(5)), return_exceptions=True)
+        return [job for job in taken if not isinstance(job, QueueEmpty)]
+
+    run(scenario, size=1)
+
+
+def test_a_suspect_that_waits_for_its_turn_blocks_no_other_job():
+    async def scenario(cluster):
+        client = cluster.client()
+        queue = client.queue("work", max_deliveries=2)
+        for text in ("first", "second"):
+            await queue.put(text)
+        for job in [await queue.take(0), await queue.take(0)]:
+            await expire(client, job)
+        first = await queue.take(0)
+        await queue.put("new")
+        assert (first.text, await drain(queue)) == ("first", ["new"])
+        waiting = asyncio.create_task(queue.take())
+        await cluster.sleep(2)
+        assert not waiting.done()
+        await first.ack()
+        await cluster.until(waiting.done, 1.0)
+        assert waiting.result().text == "second"
+
+    run(scenario, size=1)
+
+
+def test_a_stopped_queue_object_takes_no_more_jobs_but_finishes_its_running_one():
+    async def scenario(cluster):
+        queue = cluster.client().queue("work")
+        await queue.put("running")
+        async with queue.take(0):
+            waiting = asyncio.create_task(queue.take())
+            await cluster.sleep(0.1)
+            queue.stop()
+            with pytest.raises(WaitCancelled):
+                await waiting
+            await queue.put("left")
+        with pytest.raises(WaitCancelled):
+            await queue.take(0)
+        assert await drain(cluster.client().queue("work")) == ["left"]
+
+    run(scenario, size=1)
+
+
+def test_a_job_whose_time_has_long_passed_is_ready_and_new():
+    async def scenario(cluster):
+        queue = cluster.client().queue("work")
+        await queue.put("", at=datetime(1960, 1, 1, tzinfo=UTC))
+        (job,) = await queue.jobs()
+        assert job.state == "ready"
+        assert abs(job.time - wall_time(cluster)) < timedelta(seconds=1)
 
     run(scenario, size=1)
 
