@@ -106,5 +106,5 @@ def test_a_prefix_map_finds_all_prefixes_of_a_key() -> None:
     random = Random(0)
     for _ in range(50):
         prefixes = sorted(random.sample([b"", *KEYS], 12), key=len, reverse=True)
-        found = PrefixMap({each: each for each in prefixes})
+        found = PrefixMap((each, each) for each in prefixes)
         assert all(list(found.covering(key)) == [*filter(key.startswith, prefixes)] for key in KEYS)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Generic, NamedTuple, TypeVar
 
 T = TypeVar("T")
@@ -50,14 +50,17 @@ def prefix_within(prefix: bytes, start: bytes, end: bytes | None) -> Bounds | No
 class PrefixMap(Generic[T]):
     """Finds the values of all prefixes that a key has, with one binary search."""
 
-    def __init__(self, values: Mapping[bytes, T]) -> None:
+    def __init__(self, pairs: Iterable[tuple[bytes, T]]) -> None:
+        values: dict[bytes, list[T]] = {}
+        for prefix, value in pairs:
+            values.setdefault(prefix, []).append(value)
         self._edges = [b""]
         self._values: list[Sequence[T]] = [()]  # Each belongs to the keys from one edge up to the next.
         enclosing: list[bytes] = []
         for edge in sorted({*values, *filter(None, map(after_prefix, values))}):
             enclosing = [prefix for prefix in enclosing if edge.startswith(prefix)] + [edge] * (edge in values)
             self._edges.append(edge)
-            self._values.append([values[prefix] for prefix in reversed(enclosing)])
+            self._values.append([value for prefix in reversed(enclosing) for value in values[prefix]])
 
     def covering(self, key: bytes) -> Sequence[T]:
         """Return the values of the key's prefixes, starting with the longest."""

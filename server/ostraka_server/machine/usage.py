@@ -1,6 +1,6 @@
 """Counts the bytes of the keys and values under the prefixes that have a quota. No result depends on these counts.
 
-Rule 1. A meter covers the keys of its prefix below its `next_key`. Each entry's changes to those keys adjust it.
+Rule 1. A meter covers the keys of its `counted_prefixes` below its `next_key`. Each change to them adjusts it.
 Rule 2. An entry with `metering` either replaces the list of meters, or measures the next `STEP_KEYS` keys.
 Rule 3. A list that is older than the current one is ignored. After a recovery, all meters start again.
 Rule 4. After a split, the parent keeps its sizes and the child starts at 0. Only the sum over all shards is meaningful.
@@ -25,11 +25,20 @@ from ostraka_server.wire.quota_pb2 import Metering, Meters
 STEP_KEYS = 1024
 """The number of keys that one entry measures. It is part of the entry format, like `PREFIX_COST_KEYS`."""
 
-PREFIX_COST_KEYS = 16
-"""Starting to read a prefix counts as this many keys, which bounds an entry that measures many empty prefixes."""
+PREFIX_COST_KEYS = 32
+"""Starting to measure a quota counts as this many keys, which bounds an entry that measures many empty ones."""
+
+QUEUES = b"_recipes/queue/"
+"""The prefix of the keys of the SDK's queues (`ostraka/recipes/QUEUE.md`)."""
 
 _CHANGES_PER_STEP = 2048
 _NAME = b"meters"
+
+
+def counted_prefixes(prefix: bytes) -> Sequence[bytes]:
+    """Return the disjoint prefixes of a quota in order: its own, and that of the queues whose names start with it."""
+    queues = QUEUES + prefix.replace(b"%", b"%25").replace(b"/", b"%2F")
+    return [prefix] if queues.startswith(prefix) else sorted([prefix, queues])
 
 
 @dataclass(slots=True)
@@ -51,7 +60,7 @@ class Usage:
         self.meters: Sequence[Meter] = ()
         self.version = 0, 0
         """The number of recoveries, and the revision of the quotas from which the meters were derived."""
-        self._by_prefix = PrefixMap[Meter]({})
+        self._by_prefix = PrefixMap[Meter](())
         self._is_changed = False
 
     def load(self, records: Mapping[bytes, bytes]) -> None:
@@ -72,9 +81,10 @@ class Usage:
             record.meters.add(prefix=each.prefix, id=each.id, size_bytes=each.size_bytes, next_key=each.next_key)
         return {_NAME: record.SerializeToString()}
 
-    def bounds_of(self, prefix: bytes) -> Bounds | None:
-        """Return the part of a prefix that is in this shard, or None."""
-        return prefix_within(prefix, self._key_range.start, self._key_range.end or None)
+    def bounds_of(self, prefix: bytes, start: bytes = b"") -> list[Bounds]:
+        """Return the ranges of this shard, from `start` on, that count toward the quota of a prefix."""
+        start, end = max(start, self._key_range.start), self._key_range.end or None
+        return [bounds for each in counted_prefixes(prefix) if (bounds := prefix_within(each, start, end))]
 
     def end_entry(self, revision_before: int, metering: Metering | None) -> Steps[None]:
         """Count the changes of the entry that is being applied, and then execute its `metering`."""
@@ -89,8 +99,8 @@ class Usage:
                 yield from self._measure()
 
     def _use(self, meters: Iterable[Meter]) -> None:
-        by_prefix = {each.prefix: each for each in meters}
-        self.meters, self._by_prefix = tuple(by_prefix.values()), PrefixMap(by_prefix)
+        self.meters = tuple({each.prefix: each for each in meters}.values())
+        self._by_prefix = PrefixMap((prefix, each) for each in self.meters for prefix in counted_prefixes(each.prefix))
 
     def _replace(self, wanted: Meters) -> None:
         if (version := (wanted.recoveries, wanted.revision)) >= self.version:
@@ -119,11 +129,12 @@ class Usage:
                 left -= len(keys) + PREFIX_COST_KEYS
 
     def _first_keys(self, prefix: bytes, start: bytes, count: int) -> Steps[list[bytes]]:
-        """Return the shard's first `count` keys that have the prefix and are not below `start`."""
-        bounds = prefix_within(prefix, max(start, self._key_range.start), self._key_range.end or None)
-        walk, keys = Walk(bounds, keys=count), list[bytes]()
-        while walk.rest is not None and len(keys) < count:
-            yield
-            walk.expect(count - len(keys))
-            keys += [row[0] for row in walk.read(self._layers, ScanBudget(count))]
+        """Return the shard's first `count` keys that count toward a quota and are not below `start`."""
+        keys: list[bytes] = []
+        for bounds in self.bounds_of(prefix, start):
+            walk = Walk(bounds, keys=count)
+            while walk.rest is not None and len(keys) < count:
+                yield
+                walk.expect(count - len(keys))
+                keys += [row[0] for row in walk.read(self._layers, ScanBudget(count))]
         return keys[:count]

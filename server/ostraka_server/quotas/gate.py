@@ -16,13 +16,13 @@ from ostraka_server.commands import table
 from ostraka_server.commands.bounds import PrefixMap
 from ostraka_server.commands.growth import MARKER_BYTES_MAX
 from ostraka_server.disk.store import DamagedStore
+from ostraka_server.machine.usage import QUEUES, counted_prefixes
 from ostraka_server.shard.group import Group
 
 LOCK_KEYS_FACTOR = 2
 """The keys with which clients join a lock are accepted until the usage is this multiple of the quota."""
 
-_QUEUES = b"_recipes/queue/"
-_is_job = re.compile(_QUEUES + rb"[^/]+/(jobs|later|failed)/.*(?<!/claim)", re.DOTALL).fullmatch
+_is_job = re.compile(QUEUES + rb"[^/]+/(jobs|later|failed)/.*(?<!/claim)", re.DOTALL).fullmatch
 """Matches the key of a job in the SDK's queue (`ostraka/recipes/QUEUE.md`)."""
 
 
@@ -49,7 +49,7 @@ class Gate:
     """Checks writes against a fixed set of quotas that have been reached."""
 
     def __init__(self, exceeded: Iterable[Exceeded]) -> None:
-        self._exceeded = PrefixMap({each.prefix: each for each in exceeded})
+        self._exceeded = PrefixMap((prefix, each) for each in exceeded for prefix in counted_prefixes(each.prefix))
 
     def check(self, group: Group, call: Call) -> Reply | None:
         """Return the error for a write, or None. A batch whose members would fare differently must be divided."""
@@ -120,7 +120,7 @@ def _transaction_writes(operations: Sequence[tuple[str, Any]], *, is_whole: bool
     only if the whole transaction puts more jobs than it deletes.
     """
     writes = [write for kind, request in operations for write in _writes(kind, request, in_txn=True)]
-    yield from (write for write in writes if not write.key.startswith(_QUEUES))
+    yield from (write for write in writes if not write.key.startswith(QUEUES))
     jobs = [write._replace(is_new_job=True) for write in writes if is_whole and _is_job(write.key)]
     if jobs and len(jobs) > sum(kind == "delete" and bool(_is_job(each.key)) for kind, each in operations):
         yield from jobs

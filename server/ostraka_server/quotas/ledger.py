@@ -9,6 +9,7 @@ from ostraka.v1.quota_pb2 import Quota
 from ostraka_server.commands.bounds import after_prefix
 from ostraka_server.gateway.routing import Layout
 from ostraka_server.machine import Machine
+from ostraka_server.machine.usage import counted_prefixes
 from ostraka_server.quotas.stored import Limit
 from ostraka_server.wire.quota_pb2 import ShardUsage
 
@@ -53,7 +54,8 @@ class Ledger:
             n: {*each.ids} - {*each.measuring} for n, each in self.shards.items() if each.recoveries == recoveries
         }
         for prefix, (quota, limit_bytes) in limits.items():
-            used, shards = max(0, sizes[quota]), layout.within(prefix, after_prefix(prefix))
+            used = max(0, sizes[quota])
+            shards = [shard for part in counted_prefixes(prefix) for shard in layout.within(part, after_prefix(part))]
             each = Quota(prefix=prefix, limit_bytes=limit_bytes, used_bytes=used, exceeded=used >= limit_bytes)
             each.measuring = any(quota not in measured.get(shard.group, ()) for shard in shards)
             quotas.append(each)

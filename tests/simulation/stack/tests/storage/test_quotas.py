@@ -181,6 +181,31 @@ def test_a_queue_above_its_quota_can_be_drained(split_at: str) -> None:
     run(scenario, size=1)
 
 
+@pytest.mark.parametrize("prefix", ["shop/", "Shop/"])  # These sort on both sides of the keys of queues.
+def test_a_quota_includes_the_queues_whose_names_have_its_prefix(prefix: str) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        client = cluster.client()
+        await client.split("a")
+        queue, other = client.queue(f"{prefix}emails"), client.queue(prefix[:-1])
+        await client.put(f"{prefix}data", bytes(100))
+        await queue.put(bytes(1000))
+        await client.set_quota(nested := f"_recipes/queue/{prefix[:-1]}%2F", 1 << 20)
+        await limit(cluster, client, prefix, 2000)
+        await queue.put(bytes(1000))
+        await cluster.sleep(SETTLED_S)
+        jobs = sum([len(kv.key) + len(kv.value) async for kv in client.range(prefix=nested)])
+        used = {each.prefix.decode(): each.used_bytes for each in await client.quotas()}
+        assert used == {nested: jobs, prefix: jobs + len(f"{prefix}data") + 100}
+        with pytest.raises(QuotaExceeded, match=prefix):
+            await queue.put("more")
+        await other.put("accepted")
+        await (await queue.take(0)).ack()
+        await cluster.sleep(SETTLED_S)
+        await queue.put("accepted")
+
+    run(scenario, size=1)
+
+
 def test_an_existing_semaphore_can_be_joined_above_the_quota() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client()
