@@ -13,6 +13,7 @@ from __future__ import annotations
 import enum
 from typing import ClassVar, Final, Self, TypeVar
 
+from ostraka._shared.outcomes import reworded
 from ostraka.v1 import common_pb2 as pb
 from ostraka.v1.exchange_pb2 import Error
 
@@ -102,6 +103,8 @@ class OstrakaError(Exception):
     """True if a server returns this error only for a request that it did not apply."""
 
     def __init__(self, why: str, *, detail: pb.ErrorDetail | None = None) -> None:
+        if isinstance(self, Retryable | Permanent | OutcomeUnknown) and isinstance(why, str):  # Mocks pass anything.
+            why = reworded(why, surely_not_done=not isinstance(self, OutcomeUnknown))
         super().__init__(why)
         self.why = why
         self.detail: Final = detail if detail is not None else pb.ErrorDetail()

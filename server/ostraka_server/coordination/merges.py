@@ -12,6 +12,7 @@ from itertools import islice
 from operator import attrgetter
 from typing import Any, Final, cast
 
+from ostraka._shared.outcomes import set_outcome
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka.v1.kv_pb2 import GetsRequest
 from ostraka.v1.lease_pb2 import LeaseInfo
@@ -118,7 +119,7 @@ async def merge_sessions(scatter: Scatter) -> Reply:
     if failed is None:
         return replies[0]
     whole = Reply(error=failed.error)
-    whole.error.detail.surely_not_done = all(reply.error.detail.surely_not_done for reply in replies)
+    set_outcome(whole.error, surely_not_done=all(reply.error.detail.surely_not_done for reply in replies))
     return whole
 
 

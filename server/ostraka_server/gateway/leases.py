@@ -12,6 +12,7 @@ from contextlib import suppress
 from typing import Any
 
 from ostraka._leases.protocol import FIRST_KEY, Copying, LeaseProtocol
+from ostraka._shared.outcomes import set_outcome
 from ostraka._shared.waiting import Backoff, Retry, within
 from ostraka.clock import Clock, Timer, next_turn
 from ostraka.errors import OstrakaError, from_wire
@@ -110,7 +111,7 @@ class _LeaseCall:
             return await self.shards.send_once(Command(grant=request))
         except OstrakaError as failure:
             error = self.shards.error_of(failure)
-            error.detail.surely_not_done &= not remaining_ms
+            set_outcome(error, surely_not_done=error.detail.surely_not_done and not remaining_ms)
             return Reply(error=error)
 
     async def renew(self, request: RenewRequest) -> Reply:
@@ -161,7 +162,7 @@ class _LeaseCall:
             ).renew
         except OstrakaError as failure:
             error = self.shards.error_of(failure)
-            error.detail.surely_not_done = True
+            set_outcome(error, surely_not_done=True)
             return Reply(error=error)
         reply = await self.shards.send_once(Command(release=request))
         if reply.release.released:
@@ -189,7 +190,7 @@ class _GatewayShards:
         if not isinstance(cause := failure.__cause__, OstrakaError):  # A command inside a batch was rejected.
             return errors.too_large(failure.why).error
         error = Error(code=self.error_of(cause).code, message=f"{failure.why}; repeat the request", detail=cause.detail)
-        error.detail.surely_not_done = False
+        set_outcome(error, surely_not_done=False)
         return error
 
     def starts(self) -> Sequence[bytes]:
@@ -246,7 +247,7 @@ class _GatewayShards:
             if not may_retry or not await retry.pause(after_ms):
                 break
         failed = Reply(error=reply.error)
-        failed.error.detail.surely_not_done = not is_unknown
+        set_outcome(failed.error, surely_not_done=not is_unknown)
         return self._checked(failed, is_write=is_write)
 
     def _checked(self, reply: Reply, *, is_write: bool) -> Reply:
