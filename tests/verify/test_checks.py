@@ -6,7 +6,7 @@ import pytest
 
 from ostraka._verify import checks
 from ostraka._verify.checks import GUARANTEES, Findings, check_saved, is_delivered
-from ostraka._verify.history import Change, Circumstances, LockCall, Round, dump
+from ostraka._verify.history import Change, Circumstances, LockCall, Round, dump, without_possible_expiries
 from ostraka.checking import Kind, Operation, Outcome
 from ostraka.checking.transactions import ReadValue, Transaction, Write
 
@@ -92,6 +92,46 @@ def test_a_watch_has_caught_up_when_it_has_reached_the_highest_known_revision():
 
 TRANSFER = Transaction(1, 1.0, 2.0, OK, (ReadValue("a0", None), Write("a0", "$1 #1")))
 ROUND = Round(1, WRITES, [TRANSFER], [grant(1, 5), write(2, 5, 1)], events((b"a", 1), (b"b", 5)))
+
+
+def absent(at, process=2):
+    return Operation(process, at, at + 0.5, OK, Kind.GET, b"k")
+
+
+def balance(at, value, revision=None):
+    return Transaction(2, at, at + 0.5, OK, (ReadValue("a0", value, revision),))
+
+
+NEXT_TRANSFER = Transaction(1, 5.0, 6.0, OK, (ReadValue("a0", "$1 #1", 1), Write("a0", "$2 #2")))
+
+
+@pytest.mark.parametrize(
+    ("operations", "transfers", "changes", "renewed_s", "expected"),
+    [
+        ([absent(3)], [], [], 0, []),
+        ([absent(3)], [], [], 3.2, []),
+        ([absent(3)], [], [], 4, ["linearizability"]),
+        ([absent(3), put(5, b"b", 5)], [], [], 0, ["linearizability"]),
+        ([absent(3), put(2, b"b", 5)], [], [], 0, []),
+        ([absent(3), put(5, b"b", None, UNKNOWN)], [], [], 0, []),
+        ([absent(3, process=0)], [], [], 0, []),
+        ([absent(3, process=0)], [], [], 4, ["linearizability", "durability"]),
+        ([put(2, b"b", 2), final(b"a", 1)], [], [], 0, ["linearizability", "durability"]),
+        ([Operation(2, 3, 4, OK, Kind.DELETE, b"k", existed=False)], [], [], 0, []),
+        ([], [balance(2.5, "$1 #1", 1), balance(3.2, None)], [], 0, []),
+        ([], [balance(2.5, "$1 #1", 1), balance(3.2, None)], [], 4, ["transactions"]),
+        ([], [balance(3, None), NEXT_TRANSFER], [], 0, ["transactions"]),
+        ([], [NEXT_TRANSFER, balance(7, "$2 #2", 2), balance(8, "$1 #1", 1)], [], 0, ["transactions"]),
+        ([], [], [(b"a", 1), (None, 2)], 0, []),
+        ([], [], [(b"a", 1), (None, 2)], 60, ["watch"]),
+        ([put(5, b"b", 5)], [], [(b"a", 1), (None, 2), (b"b", 5)], 0, ["watch"]),
+    ],
+)
+def test_a_missing_key_counts_only_if_its_lease_was_alive_later(operations, transfers, changes, renewed_s, expected):
+    round = Round(1, [put(1, b"a", 1), *operations], [TRANSFER, *transfers], [], events(*changes))
+    findings = Findings()
+    findings.check(without_possible_expiries(round, renewed_s))
+    assert list(findings.violations) == expected
 
 
 def saved(rounds):

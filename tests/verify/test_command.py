@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
+import signal
 from itertools import count
 from pathlib import Path
 from random import Random
@@ -17,7 +19,8 @@ from ostraka._verify.verifier import Verifier, prefixes_in
 from ostraka._verify.workloads import Workloads
 from ostraka.cli.commands.operations import verify
 from ostraka.cli.exits import Exit
-from ostraka.errors import Overloaded
+from ostraka.cli.process.signals import Received, Signals
+from ostraka.errors import NoLeader, Overloaded, PermissionDenied, Unauthenticated
 from ostraka.v1.cluster_pb2 import Shard
 from tests.cli.in_memory import in_memory
 
@@ -60,6 +63,41 @@ def test_a_guarantee_whose_operations_mostly_fail_is_inconclusive(shell, monkeyp
     assert code == Exit.INCONCLUSIVE
     assert out.count(b"Fenced locks: ") == 1
     assert b"Fenced locks: More operations failed than succeeded." in out
+
+
+def fail_with(error, monkeypatch, name):
+    async def fail(*_):
+        raise error
+
+    monkeypatch.setattr(Workloads, name, fail)
+
+
+@pytest.mark.parametrize("kind", [PermissionDenied, Unauthenticated])
+@pytest.mark.parametrize(("step", "duration"), [("lock", 10), ("read_back", 0.2)])
+def test_an_error_that_retrying_cannot_cure_ends_the_run_and_is_named(shell, monkeypatch, kind, step, duration):
+    fail_with(kind("the cause"), monkeypatch, step)
+    began = shell.clock.now()
+    code, out, _ = shell(f"verify --duration {duration}")
+    assert (code, out.count(b"the cause")) == (Exit.INCONCLUSIVE, 1)
+    assert shell.clock.now() - began < 3
+
+
+def test_an_interrupted_run_that_cannot_read_back_reports_its_violation_and_the_time_of_the_signal(shell, monkeypatch):
+    async def run_with_signal(self, work):
+        loop = asyncio.get_running_loop()
+        loop.call_later(1, self._post, loop, Received(signal.SIGTERM, False))
+        return await work()
+
+    async def read_invented_value(self, round, process, key, is_stale=False):
+        with round.history.get(process, key) as call:
+            call.ok(value=b"invented")
+
+    monkeypatch.setattr(Signals, "run", run_with_signal)
+    monkeypatch.setattr(Workloads, "_get", read_invented_value)
+    fail_with(NoLeader("no quorum"), monkeypatch, "read_back")
+    code, out, _ = shell("verify")
+    assert b"interrupted after 1 s" in out
+    assert (code, out.count(b"Violation: "), out.count(b"Violation: Linearizability")) == (Exit.VIOLATED, 1, 1)
 
 
 @pytest.mark.long

@@ -13,7 +13,7 @@ from ostraka._verify import verifier as module
 from ostraka._verify.checks import GUARANTEES, check_saved
 from ostraka._verify.history import dump
 from ostraka._verify.verifier import Options, Verifier
-from ostraka.errors import PermissionDenied
+from ostraka.errors import PermissionDenied, QuotaExceeded
 from ostraka.v1.access_pb2 import LOCK, READ, WRITE, AccessGrant
 from ostraka.watches import Watch
 from ostraka_server.calls import responses
@@ -79,7 +79,7 @@ def change_dropped():
     [
         (committing.reads_pass_claims, "transactions", 60),
         (locking.fences_unchecked, "locks", 30),
-        (change_dropped, "watch", 30),
+        (change_dropped, "watch", 60),
     ],
 )
 def test_a_seeded_bug_of_the_server_is_detected(bug, guarantee, rate):
@@ -175,18 +175,15 @@ def test_a_watch_that_falls_behind_a_compaction_is_started_again():
     run(scenario)
 
 
-@pytest.mark.parametrize(("seconds", "expected"), [(5.0, {}), (25.0, ALL_INCONCLUSIVE)])
-def test_a_suspended_verifier_passes_unless_its_lease_has_expired(seconds, expected, monkeypatch):
-    monkeypatch.setattr(module, "LEASE_TTL_S", 20.0)
-
+def test_a_suspension_of_the_verifier_is_not_a_pause():
     async def scenario(cluster):
-        verifying = Run(cluster, seconds + 3.0)
+        verifying = Run(cluster, 8.0)
         await cluster.sleep(1.5)
         verifying.client.process.pause()
-        await cluster.sleep(seconds)
+        await cluster.sleep(5.0)
         verifying.client.process.resume()
-        assert await verifying == expected
-        assert expected or max(verifying.verifier.timeline.pauses.values()) < 4.0
+        assert await verifying == {}
+        assert max(verifying.verifier.timeline.pauses.values()) < 4.0
 
     run(scenario)
 
@@ -203,29 +200,34 @@ def test_a_revoked_lease_is_not_mistaken_for_lost_writes():
     run(scenario)
 
 
-def test_the_keys_of_a_killed_verifier_expire(monkeypatch):
-    monkeypatch.setattr(module, "LEASE_TTL_S", 5.0)
+def test_a_cluster_that_goes_down_for_good_does_not_pass_but_its_open_rounds_are_checked(monkeypatch):
+    monkeypatch.setattr(module, "ROUND_S", 5.0)
 
     async def scenario(cluster):
-        admin, verifying = await two_shards(cluster), Run(cluster, 100.0)
-        await cluster.sleep(1.0)
-        verifying.client.process.kill()
-        assert await admin.count() > 0
-        await cluster.sleep(6.0)
-        assert (await admin.count(), await admin.leases()) == (0, [])
+        verifying = Run(cluster, 100.0)
+        await cluster.sleep(2.0)
+        for node in cluster.nodes:
+            node.kill()
+        verifying.verifier.stop(1.0)
+        assert await verifying == ALL_INCONCLUSIVE
+        assert [name for name in GUARANTEES if not verifying.findings.checked[name]] == ["durability"]
+        assert not verifying.verifier.has_cleaned_up
 
     run(scenario)
 
 
-def test_a_cluster_that_goes_down_for_good_does_not_pass():
+def test_a_quota_ends_a_run_promptly_and_prevents_the_next_one():
     async def scenario(cluster):
-        verifying = Run(cluster, 4.0)
-        await cluster.sleep(3.5)
-        for node in cluster.nodes:
-            node.kill()
+        admin, verifying = cluster.client(), Run(cluster, 30.0)
+        await cluster.sleep(0.5)
+        await admin.set_quota("v/", 0)
+        began = cluster.now
         assert await verifying == ALL_INCONCLUSIVE
-        assert min(verifying.findings.checked.values()) >= 3
-        assert not verifying.verifier.has_cleaned_up
+        assert cluster.now - began < 4.0
+        assert ["quota exceeded" in why for name, why in verifying.findings.doubts() if not name] == [True]
+        with pytest.raises(QuotaExceeded):
+            await Run(cluster)
+        assert (await admin.count(), await admin.leases()) == (0, [])
 
     run(scenario)
 

@@ -60,10 +60,11 @@ class Findings:
     def check(self, round: Round) -> bool:
         """Check a round, and return whether it is free of violations."""
         succeeded = [each for each in round.operations if each.outcome is Outcome.OK]
+        read_back = _read_back(round.operations)
         transfers = [each for each in round.transfers if any(isinstance(step, Write) for step in each.steps)]
         self.checked.update(
             linearizability=len(succeeded),
-            durability=sum(each.kind is not Kind.GET for each in succeeded),
+            durability=sum(each.kind is not Kind.GET and each.key in read_back for each in succeeded),
             transactions=sum(each.outcome is Outcome.OK and each.process != READER for each in transfers),
             locks=sum(each.is_write and each.outcome is Outcome.OK for each in round.locks),
             watch=len(round.changes or ()),
@@ -125,9 +126,15 @@ def _row(label: str, call: Recorded, is_culprit: bool = False) -> Row:
     return Row(label, call.call, call.returned, is_culprit)
 
 
+def _read_back(operations: Sequence[Operation]) -> dict[bytes, Operation]:
+    """Return the final read of each key that has been read back."""
+    return {each.key: each for each in operations if each.process == READER and each.outcome is Outcome.OK}
+
+
 def _lost(operations: Sequence[Operation]) -> Iterator[Violation]:
-    reads = {each.key: each for each in operations if each.process == READER and each.outcome is Outcome.OK}
-    for write, _ in lost_writes(operations, {key: read.value for key, read in reads.items()}):
+    reads = _read_back(operations)
+    final = {key: read.value for key, read in reads.items()}
+    for write, _ in lost_writes((each for each in operations if each.key in final), final):
         reason = f"An acknowledged write to key {write.key!r} was missing when the key was read back."
         yield Violation([reason], [_row(describe(write), write), _row(describe(read := reads[write.key]), read, True)])
 

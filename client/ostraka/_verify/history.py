@@ -12,7 +12,7 @@ from dataclasses import asdict, dataclass, field
 from itertools import islice
 from typing import Any, NamedTuple
 
-from ostraka.checking import Operation, Outcome, dump_operations, load_operations
+from ostraka.checking import Kind, Operation, Outcome, dump_operations, load_operations
 from ostraka.checking.calls import Recorded
 from ostraka.checking.transactions import ReadValue, Transaction, Write
 
@@ -55,6 +55,38 @@ class Round(NamedTuple):
     locks: list[LockCall]
     changes: list[Change] | None
     """The events of the registers, or None if the watch ended with an error during the round."""
+
+
+def without_possible_expiries(round: Round, renewed_s: float) -> Round:
+    """Return a round without the observations that the end of a lease could explain.
+
+    An ended lease only deletes keys, and rejects all later puts. The absence of a key therefore counts if it was seen
+    before the start of the last successful renewal, at `renewed_s`, or of a successful put of that key.
+    """
+    puts: list[tuple[object, Recorded]] = [(each.key, each) for each in round.operations if each.kind is Kind.PUT]
+    puts += [(step.key, each) for each in round.transfers for step in each.steps if isinstance(step, Write)]
+    alive_s: dict[object, float] = {}
+    for key, put in puts:
+        if put.outcome is Outcome.OK:
+            alive_s[key] = max(put.call, alive_s.get(key, renewed_s))
+
+    def may_be_gone(key: object, seen_s: float | None) -> bool:
+        return seen_s is not None and seen_s >= alive_s.get(key, renewed_s)
+
+    def is_evidence(each: Operation) -> bool:
+        found_nothing = each.outcome is Outcome.OK and each.value is None and not each.existed
+        return not (found_nothing and may_be_gone(each.key, each.returned))
+
+    transfers = [
+        each
+        for each in round.transfers
+        if any(isinstance(step, Write) for step in each.steps)
+        or not any(step == ReadValue(step.key, None) and may_be_gone(step.key, each.returned) for step in each.steps)
+    ]
+    last = {each.key: each for each in round.changes or ()}
+    expiries = [each for each in last.values() if each.value is None and may_be_gone(each.key, each.at)]
+    changes = round.changes and [each for each in round.changes if each not in expiries]
+    return round._replace(operations=list(filter(is_evidence, round.operations)), transfers=transfers, changes=changes)
 
 
 @dataclass

@@ -13,11 +13,19 @@ from typing import Final, NamedTuple
 from ostraka._client.base import core_of
 from ostraka._shared.waiting import until
 from ostraka._verify.checks import Findings, is_delivered
-from ostraka._verify.history import READER, Change, Round
+from ostraka._verify.history import READER, Change, Round, without_possible_expiries
 from ostraka._verify.timeline import Timeline
 from ostraka._verify.workloads import Area, OpenRound, Workloads
 from ostraka.aio import Client, Watch
-from ostraka.errors import NoSuchLease, OstrakaError
+from ostraka.errors import (
+    InvalidRequest,
+    NoSuchLease,
+    OstrakaError,
+    PermissionDenied,
+    QuotaExceeded,
+    TooLarge,
+    Unauthenticated,
+)
 from ostraka.v1.cluster_pb2 import Shard
 
 SHARDS_MAX: Final = 8
@@ -31,6 +39,8 @@ RECOVERY_S: Final = 60.0
 """The time that the cluster gets to recover at the end of the run, and that a watch gets to catch up."""
 POLL_S: Final = 0.1
 RETRY_S: Final = 0.5
+INCURABLE: Final = (InvalidRequest, PermissionDenied, QuotaExceeded, TooLarge, Unauthenticated)
+"""The errors that end a run. Other permanent errors, such as a lost lock, concern only one step."""
 
 Step = Callable[[OpenRound, int], Awaitable[None]]
 
@@ -83,6 +93,9 @@ class Verifier:
         """The rounds that have not been checked, oldest first. The callers use the last one."""
         self._gives_up_s = inf
         self._is_watch_stalled = False
+        self._renewed_s = 0.0
+        """The time at which the last successful renewal of all leases began."""
+        self._rejection = ""
 
     @property
     def is_stopping(self) -> bool:
@@ -95,14 +108,15 @@ class Verifier:
 
     def doubt(self, why: str, guarantee: str = "") -> None:
         """Stop the run, and prevent a guarantee from passing, by default all of them."""
-        self.findings.circumstances.doubts.append((guarantee, why))
+        if (guarantee, why) not in (doubts := self.findings.circumstances.doubts):
+            doubts.append((guarantee, why))
         self.stop()
 
     async def run(self, on_tick: Callable[[], object] = lambda: None) -> None:
         """Run until the duration has passed, `stop` is called or a violation is found, and then delete the keys.
 
         Raises:
-            OstrakaError: The run could not start, for example because a permission is missing.
+            OstrakaError: The run could not start, for example because of a quota or a missing permission.
         """
         workloads = self._workloads
         # Each caller's step, and the number of requests in it.
@@ -122,17 +136,20 @@ class Verifier:
         finally:
             revoked = await asyncio.gather(*(area.lease.revoke() for area in self._areas), return_exceptions=True)
             self.has_cleaned_up = not any(isinstance(each, Exception) for each in revoked)
+        for round in self._rounds[:]:  # These were abandoned. The cancelled callers have recorded their last requests.
+            self._judge(round, without_possible_expiries(round.recorded(), self._renewed_s))
         for name, failed in self.timeline.failed.items():
             if failed > self.timeline.succeeded[name]:
                 self.doubt("More operations failed than succeeded.", name)
 
     async def _prepare(self) -> Watch:
-        """Grant the leases, try each permission, and start the watch and the first round."""
+        """Grant the leases, try each permission and the quotas, and start the watch and the first round."""
         client = self._client
         self.shards = len(shards := (await client.shards()).shards)
         for shard, own in prefixes_in(shards, self._options.prefix, self.name.encode()).items():
             self._areas.append(area := Area(shard, own, client.lease(LEASE_TTL_S, near=own)))
             await area.lease.grant(renew=False)
+            await client.put(own, b"probe", lease=area.lease)
             await client.delete(own)
         await client.lock(self._lock).locked()
         self.findings.circumstances.shards = len(self._areas)
@@ -159,9 +176,18 @@ class Verifier:
                 continue
             round.steps += 1
             round.steps_in_flight += 1
-            with suppress(OstrakaError):  # The step has recorded it.
+            try:
                 await step(round, process)
+            except INCURABLE as error:
+                self.doubt(self._rejected(error))
+            except OstrakaError:
+                pass  # The step has recorded it.
             round.steps_in_flight -= 1
+
+    def _rejected(self, error: OstrakaError) -> str:
+        """Return the sentence that names the run's first incurable error, so that it is reported only once."""
+        self._rejection = self._rejection or f"The run ended at an error that retrying cannot cure: {error}"
+        return self._rejection
 
     async def _follow(self, watch: Watch) -> None:
         """Add each event to its round. A watch may fail with `Compacted`, after which another one takes over."""
@@ -218,6 +244,9 @@ class Verifier:
         await self._wait_for_watch(round)
         recorded = round.recorded()
         await self._insist(self._renew)  # This proves that no key of the round has expired before it was observed.
+        self._judge(round, recorded)
+
+    def _judge(self, round: OpenRound, recorded: Round) -> None:
         self._rounds.remove(round)
         with self.timeline.excluded():
             is_correct = self.findings.check(recorded)
@@ -239,9 +268,11 @@ class Verifier:
         self.doubt("The watch stopped delivering changes, although the cluster accepted writes.", "watch")
 
     async def _renew(self) -> bool:
+        began_s = self.timeline.elapsed_s()
         for area in self._areas:
             if not await area.lease.renew():
                 raise _Abandoned(_LEASE_ENDED)
+        self._renewed_s = began_s
         return True
 
     async def _insist(self, attempt: Callable[[], Awaitable[bool]]) -> None:
@@ -254,6 +285,8 @@ class Verifier:
                 problem = "the accounts kept changing"
             except NoSuchLease:
                 raise _Abandoned(_LEASE_ENDED) from None
+            except INCURABLE as error:
+                raise _Abandoned(self._rejected(error)) from None
             except OstrakaError as error:
                 problem = str(error)
             if self.timeline.running_s() >= min(deadline_s, self._gives_up_s):

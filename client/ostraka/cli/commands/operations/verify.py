@@ -25,7 +25,7 @@ from ostraka.cli.output.phrases import counted
 from ostraka.cli.output.printer import Report, Table
 from ostraka.cli.output.progress import status_display
 from ostraka.cli.parameters import FileType, PathType, Seconds
-from ostraka.cli.process.signals import TERMINATING, Signals
+from ostraka.cli.process.signals import TERMINATING, Received, Signals
 from ostraka.cli.session import Failure, Session, pass_session
 
 if TYPE_CHECKING:
@@ -112,6 +112,7 @@ class _Run:
         self._session, self._options = session, options
         self._history: BinaryIO | None = None
         self._violating: list[Round] = []
+        self._interrupted_s: float | None = None
 
     def execute(self, dev: bool, report: Path | None, history: Path | None) -> int:
         """Run the verifier, set `summary`, write the files, and return the exit code."""
@@ -136,7 +137,7 @@ class _Run:
         from ostraka.clock import SystemWallClock
 
         verifier, started_ms = Verifier(client, self._options, Random(), self._save), SystemWallClock().unix_ms()
-        self.signals.receiver = lambda got: verifier.stop(self._session.timeout) if got.number in TERMINATING else None
+        self.signals.receiver = lambda received: self._interrupt(verifier, received)
         faults = cluster and Faults(cluster, client, verifier)
         with status_display(core_of(client).clock) as show, ExitStack() as undo:
             if faults:
@@ -152,10 +153,15 @@ class _Run:
             return 128 + number
         return EXITS[self.summary.result]
 
+    def _interrupt(self, verifier: Verifier, received: Received) -> None:
+        if received.number in TERMINATING and self._interrupted_s is None:
+            self._interrupted_s = verifier.timeline.elapsed_s()
+            verifier.stop(self._session.timeout)
+
     def _notes(self, verifier: Verifier) -> Iterator[str]:
         used, total = verifier.findings.circumstances.shards, verifier.shards
-        if self.signals.terminating:
-            yield f"The run was interrupted after {verifier.timeline.elapsed_s():.0f} s."
+        if self._interrupted_s is not None:
+            yield f"The run was interrupted after {self._interrupted_s:.0f} s."
         if self._options.stale_reads:
             yield "The option --stale-reads weakened the reads, so a violation of linearizability is expected."
         if used < total:
