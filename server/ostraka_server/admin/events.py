@@ -92,6 +92,9 @@ def _describe(request: Message) -> ClusterEvent | None:
         case pb.TransferLeaderRequest(shard=shard, node=node):
             message = f"Request to make {node} the leader of {groups_named([shard])}."
             return Kind.TRANSFER_REQUESTED.event(message, nodes=[node], shards=[shard])
+        case RecoverRequest(lost=lost, confirm=plan) if plan:
+            message = f"Request to recover from the permanent loss of {', '.join(lost)}. Writes may have been lost."
+            return Kind.CHANGE_REQUESTED.event(message, WARNING, nodes=lost)
     what, *nodes = _change(request)
     shards = [request.shard] if isinstance(request, pb.MoveReplicaRequest) else []
     return Kind.CHANGE_REQUESTED.event(f"Request to {what}.", nodes=nodes, shards=shards) if what else None
@@ -125,6 +128,4 @@ def _change(request: Message) -> tuple[str, ...]:
             return (f"remove the quota of the prefix {show(prefix)}",)
         case RestoreSettingsRequest():
             return ("restore a backup",)
-        case RecoverRequest(lost=nodes, confirm=plan) if plan:
-            return f"recover from the permanent loss of {', '.join(nodes)}", *nodes
     return ("",)

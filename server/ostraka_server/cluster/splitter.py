@@ -69,8 +69,8 @@ class Splitter:
         self._clock = clock
         self._etcd_prefix = etcd_prefix
         self._rejection = rejection
-        self.listeners: list[Callable[[int, str, float], object]] = []
-        """Called after each automatic split with the parent shard, the reason, and the duration of the split."""
+        self.listeners: list[Callable[[int, int, str, float], object]] = []
+        """Called after each automatic split with the parent shard, the new shard, the reason, and the duration."""
         self._logged: dict[int, str] = {}
         """The reason why each group's last automatic split failed, so that it is logged only once."""
         self._splitting: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
@@ -132,10 +132,10 @@ class Splitter:
             result = await as_reply(self.split(number, at, began + CHECK_INTERVAL_S))
             if not isinstance(result, Reply):
                 limit = f"it exceeds split.above_{'bytes' if is_large else 'operations'}"
-                for listener in self.listeners:
-                    listener(
-                        number, "it contains a configured boundary" if wanted else limit, self._clock.now() - began
-                    )
+                reason = "it contains a configured boundary" if wanted else limit
+                for child in (each.group for each in hosted.group.machine.key_range.children if each.start == result):
+                    for listener in self.listeners:
+                        listener(number, child, reason, self._clock.now() - began)
                 return True
             if self._logged.get(number) != (why := result.error.message):
                 self._logged[number] = why

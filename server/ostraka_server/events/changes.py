@@ -9,7 +9,8 @@ The subjects and their values are:
 - `level`: the lowest feature level of all groups.
 - `log`: set by the first observation.
 - `request/WHAT`: identifies the last request of some kind (`admin/events.py`).
-- `process/NODE` and `problem/NODE/KIND`: set by that node (`recorder.py`), and cleared here when it is removed.
+- `restore`: the run of the last completed restore (`recorder.py`).
+- `process/NODE` and `problem/NODE/...` (`problems.py`): set by that node, and cleared here when it is removed.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
+from math import inf
 from typing import Final, NamedTuple
 
 from ostraka._health.reports import groups_named
@@ -27,7 +29,6 @@ from ostraka.v1.events_pb2 import ClusterEvent
 from ostraka_server.access.text import show
 from ostraka_server.events.kinds import ERROR, INFO, WARNING, Kind
 from ostraka_server.membership.directory import NodeId, NodeRecord, State
-from ostraka_server.membership.notices import EXPIRY_S
 from ostraka_server.placement.view import View
 from ostraka_server.wire.events_pb2 import SubjectState
 
@@ -50,8 +51,8 @@ class Change(NamedTuple):
 
     event: ClusterEvent
     states: Mapping[str, str]
-    delay_s: float = 0.0
-    """How long it takes until such a change can be noticed."""
+    happened_by: float = inf
+    """A time on the observer's clock by which the change had happened, although it may have been noticed later."""
 
 
 def tag(node: NodeId) -> str:
@@ -81,6 +82,8 @@ class Comparison:
     """The running nodes that the observer reaches only through others. The view lacks their replicas."""
     move_reasons: Mapping[tuple[int, int], int]
     """Why each group was asked to end an epoch, by group and epoch."""
+    due: Mapping[NodeId, float]
+    """When the next sign of life of each node is or was due. A node that is down had failed by then."""
 
     def states(self) -> dict[str, str]:
         """Return the current value of each subject that the view can judge."""
@@ -151,9 +154,9 @@ class Comparison:
             nodes.append(self.view.nodes[node.successor].name)
         replaced = f", and {'a new ' * (nodes[1] == name)}{nodes[1]} takes its place" if nodes[1:] else ""
         if not role:
-            for each in self.known:
+            for each, state in self.known.items():
                 if each.startswith(f"problem/{tag(node.id)}/"):
-                    message = f"The problem {each.rpartition('/')[2]} of {name} has ended with the node's removal."
+                    message = f"A problem has ended with the removal of {name}: {state.value}."
                     yield Change(Kind.PROBLEM_ENDED.event(message, nodes=[name]), {each: ""})
             states |= {f"{type_}/{tag(node.id)}": "" for type_ in ("down", "process")}
             event = Kind.NODE_REMOVED.event(f"{name} was removed from the cluster{replaced}.", nodes=nodes)
@@ -165,7 +168,7 @@ class Comparison:
         yield Change(event, states)
 
     def _contact(self, node: NodeRecord, value: str, time_ms: int) -> Change:
-        name, subject, delay_s = node.name, f"down/{tag(node.id)}", 0.0
+        name, subject = node.name, f"down/{tag(node.id)}"
         if not value:
             since = "it was declared dead" if self._was(subject) == "dead" else "it went down"
             message = f"{name} is up again, {lasted(self.known[subject], time_ms)} after {since}."
@@ -178,11 +181,20 @@ class Comparison:
         elif self.is_connected(name):
             why = "it is frozen, its disk hangs, or the network drops its messages"
             event = Kind.NODE_DOWN.event(f"{name} is down: {self.observer} receives nothing from it, so {why}.", ERROR)
-            delay_s = EXPIRY_S
         else:
             event = Kind.NODE_DOWN.event(f"{name} is down: {self.observer} has no connection to it.", ERROR)
         event.nodes.append(name)
-        return Change(event, {subject: value}, delay_s)
+        return Change(event, {subject: value}, self._failed_by(tag(node.id)) if value == "down" else inf)
+
+    def _failed_by(self, tagged: str) -> float:
+        """Return the time by which a node had failed, or infinity if it is running or the time is unknown."""
+        node = self._record(tagged)
+        return inf if node is None or node.id in self.view.live else self.due.get(node.id, inf)
+
+    def _leaderless_by(self, number: int) -> float:
+        """Return the time by which a group had lost its last recorded leader or its quorum."""
+        failures = sorted(map(self._failed_by, self._was(f"voters/{number}").split(" ")[1:])) or [inf]
+        return min(self._failed_by(self._was(f"leader/{number}")), failures[(len(failures) - 1) // 2])
 
     def _has_stopped(self, node: NodeRecord) -> bool:
         return self._was(f"process/{tag(node.id)}") == STOPPED
@@ -243,7 +255,7 @@ class Comparison:
                 event = Kind.LEADER_CHANGED.event(message, INFO, nodes=[former, *sorted(by_leader)], shards=numbers)
             else:
                 event = ClusterEvent()
-            yield Change(event, states)
+            yield Change(event, states, min(map(self._leaderless_by, numbers)) if before == "lost" else inf)
 
     def _why_leaderless(self, number: int) -> str:
         if (group := self.view.groups.get(number)) is None:
@@ -261,6 +273,6 @@ class Comparison:
             return "which stopped responding"
         if node.is_drained:
             return "which is drained"
-        if f"problem/{former}/disk_full" in self.known:
+        if any(each.startswith(f"problem/{former}/disk_full/") for each in self.known):
             return "whose disk is full"
         return "by a transfer or an election"

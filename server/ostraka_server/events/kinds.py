@@ -45,6 +45,7 @@ class Kind(StrEnum):
     TRANSFER_REQUESTED = auto()
     ACCESS_CHANGED = auto()
     BACKUP_COMPLETED = auto()
+    RESTORE_COMPLETED = auto()
 
     def event(
         self,

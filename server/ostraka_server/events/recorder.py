@@ -4,36 +4,43 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
+from math import inf
 from typing import Final
 
 from ostraka._health.reports import groups_named
+from ostraka._shared.etcd_prefix import IMPORT_NAME
 from ostraka._shared.phrases import duration
 from ostraka._shared.waiting import within
 from ostraka.clock import Clock, WallClock
-from ostraka.v1.cluster_pb2 import Problem
 from ostraka.v1.events_pb2 import ClusterEvent, EventsResponse
+from ostraka.v1.restore_pb2 import RestoreResponse
+from ostraka_server.access.text import show
 from ostraka_server.cluster.leader_tasks import run_while_leading
 from ostraka_server.disk.directory.storage import Storage
-from ostraka_server.events.changes import STOPPED, Change, Comparison, lasted, tag
+from ostraka_server.events.changes import STOPPED, Change, Comparison, tag
 from ostraka_server.events.kinds import ERROR, INFO, WARNING, Kind
 from ostraka_server.events.log import EventLog, NoStore, is_current
 from ostraka_server.events.outbox import Outbox
+from ostraka_server.events.problems import CLUSTER, Problems, tracked_quotas
 from ostraka_server.events.writer import Writer
 from ostraka_server.gateway.routing import SYSTEM_GROUP
 from ostraka_server.gateway.system_store import SystemStore
 from ostraka_server.levels import Level
-from ostraka_server.membership.directory import NodeId
+from ostraka_server.membership.directory import NodeId, NodeRecord
 from ostraka_server.membership.notices import NoticeBoard
 from ostraka_server.peers.connections import Peers
-from ostraka_server.peers.links import Links
+from ostraka_server.peers.links import REPORT_EXPIRY_S, Links
 from ostraka_server.status.node_status import NodeStatus
-from ostraka_server.status.problems import OF_THE_CLUSTER
+from ostraka_server.status.problems import OF_THE_CLUSTER, Finding
+from ostraka_server.status.problems import Kind as ProblemKind
+from ostraka_server.status.reporter import REPORT_INTERVAL_S
 from ostraka_server.status.serving import Serving
 from ostraka_server.wire.events_pb2 import EventHead, SubjectState
 from ostraka_server.wire.membership_pb2 import Notices
+from ostraka_server.wire.replica_pb2 import Report
 
 IDLE_INTERVAL_S, BUSY_INTERVAL_S = 1.0, 0.25
 """The longest and the shortest time between two observations."""
@@ -96,13 +103,19 @@ class Recorder:
         self._of_node, self._of_cluster = _Steady(), _Steady()
         self._move_reasons: dict[tuple[int, int], int] = {}
         self._rebuilds: Counter[tuple[int, str]] = Counter()
+        self._restores: dict[int, int] = {}
+        """The run of the finished restore of each local replica at the last observation, or 0."""
+        self._due: dict[NodeId, float] = {}
+        """When the next notices of each node are or were due."""
+        self._relayed_due: dict[NodeId, float] = {}
+        """When the next confirmation by a relay that a node is running is or was due."""
         self._news = asyncio.Event()
-        peers.report_listeners.append(lambda node, report: self._writer.receive(node.id, report.observations))
+        peers.report_listeners.append(self._receive)
         peers.loss_listeners.append(lambda *_: self._news.set())
         serving.replicas.local.table.subscribe(lambda _: self._news.set())
         serving.control.splitter.listeners.append(self._record_split)
         status.roster.listeners.append(self._news.set)
-        board.listeners.append(self._note_moves)
+        board.listeners.append(self._note)
         with suppress(NoStore):
             self._outbox.acknowledge(self._log.head()[1])
         self._record_start()
@@ -146,6 +159,7 @@ class Recorder:
                 if (pause_s := now + BUSY_INTERVAL_S - self._clock.now()) > 0:
                     await self._clock.sleep(pause_s)
                 if (late_s := self._clock.now() - now - IDLE_INTERVAL_S / 2) >= PAUSE_S:
+                    self._due, self._relayed_due = {}, {}  # The silence was this node's own.
                     why = "it was frozen, or its machine was suspended or overloaded"
                     message = f"{self._own.name} did not run for about {duration(round(late_s))}: {why}."
                     self.record(Kind.NODE_PAUSED.event(message, WARNING, nodes=[self._own.name]), age_s=late_s)
@@ -202,11 +216,22 @@ class Recorder:
             message = f"{name} has changed from version {previous.version} to {version}."
             self.record(Kind.NODE_UPGRADED.event(message, nodes=[name]))
 
-    def _record_split(self, shard: int, why: str, age_s: float) -> None:
-        message = f"Shard {shard} is split automatically, because {why}."
-        self.record(Kind.SPLIT_REQUESTED.event(message, shards=[shard]), age_s=age_s)
+    def _record_split(self, shard: int, child: int, why: str, age_s: float) -> None:
+        message = f"Shard {shard} is split automatically to create shard {child}, because {why}."
+        self.record(Kind.SPLIT_REQUESTED.event(message, shards=[shard, child]), age_s=age_s)
 
-    def _note_moves(self, node: NodeId, notices: Notices) -> None:
+    def _receive(self, sender: NodeRecord, report: Report) -> None:
+        self._writer.receive(sender.id, report.observations)
+        now, occupants = self._clock.now(), self._status.roster.directory.occupants
+        relayed = (each.node for each in report.peers if each.is_linked and self._links.relays(each.node))
+        for node in filter(None, map(occupants.get, relayed)):
+            # A relay proves nothing until it has had the time to notice the same silence as this node.
+            if now > self._due.get(node.id, -inf) + REPORT_EXPIRY_S:
+                self._relayed_due[node.id] = now + REPORT_INTERVAL_S
+
+    def _note(self, node: NodeId, notices: Notices) -> None:
+        self._due[node] = self._clock.now() + REPORT_INTERVAL_S
+        self._relayed_due.pop(node, None)
         for move in notices.moves:
             self._move_reasons[move.group, move.epoch] = move.reason
             self._move_reasons.pop((move.group, move.epoch - 2), None)
@@ -216,18 +241,21 @@ class Recorder:
             return
         (_, head), now, status = self._log.head(), self._clock.now(), self._status
         self._outbox.acknowledge(head)
-        known, problems = self._outbox.states(head), status.conditions()
-        own = [each for each in problems if each.kind not in OF_THE_CLUSTER]
+        known, found = self._outbox.states(head), status.conditions()
+        own = Problems(
+            tag(self._own.id), (each for each in found if each.kind not in OF_THE_CLUSTER), known, status.name
+        )
         self._record_rebuilds()
+        self._record_restores()
         # A new process needs a moment to find the problems that the previous one had.
         steady_s = STEADY_S if now >= self._serving.since + STEADY_WITHOUT_LEADER_S else STEADY_WITHOUT_LEADER_S
-        states = _problem_states(tag(self._own.id), own, known)
         time_of = partial(self._time_of, self._of_node, known)
-        changed = self._of_node.changed(states, known, now, steady_s)
-        self._queue(_problem_changes(changed, own, known, time_of, self._own.name), time_of, None)
+        changed = self._of_node.changed(own.states(), known, now, steady_s)
+        self._queue(own.changes(changed, time_of), time_of, None)
         if (self._system.leads or not self._can_write) and status.roster.directory.version:
-            of_cluster = [each for each in problems if each.kind in OF_THE_CLUSTER]
-            self._observe_cluster(known | self._unwritten_processes(head), of_cluster, head.cluster_observations)
+            shared = [each for each in found if each.kind in OF_THE_CLUSTER - {ProblemKind.QUOTA_EXCEEDED}]
+            shared += tracked_quotas(self._serving.quotas.exceeded, known)
+            self._observe_cluster(known | self._unwritten_processes(head), shared, head.cluster_observations)
         else:
             self._of_cluster.since.clear()
 
@@ -237,11 +265,12 @@ class Recorder:
         unwritten = (each for node, batch in batches for each in batch if is_current(head, node, each))
         return {new.subject: new for each in unwritten for new in each.states if new.subject.startswith("process/")}
 
-    def _observe_cluster(self, known: Mapping[str, SubjectState], problems: list[Problem], follows: int) -> None:
+    def _observe_cluster(self, known: Mapping[str, SubjectState], found: list[Finding], follows: int) -> None:
         view, now = self._serving.control.view(), self._clock.now()
         relayed = {node.id for name, node in view.directory.occupants.items() if self._links.relays(name)}
-        comparison = Comparison(view, known, self._own.name, self._peers.is_reachable, relayed, self._move_reasons)
-        states = comparison.states() | _problem_states("cluster", problems, known)
+        due, problems = self._due | self._relayed_due, Problems(CLUSTER, found, known)
+        comparison = Comparison(view, known, self._own.name, self._peers.is_reachable, relayed, self._move_reasons, due)
+        states = comparison.states() | problems.states()
         is_sure = self._system.leads and now >= self._serving.since + STEADY_WITHOUT_LEADER_S
         changed = self._of_cluster.changed(states, known, now, STEADY_S if is_sure else STEADY_WITHOUT_LEADER_S)
         time_of = partial(self._time_of, self._of_cluster, known)
@@ -249,19 +278,19 @@ class Recorder:
             self._queue([comparison.beginning()], time_of, follows)
         else:
             self._queue(comparison.changes(changed, time_of), time_of, follows)
-            self._queue(_problem_changes(changed, problems, known, time_of, ""), time_of, follows)
+            self._queue(problems.changes(changed, time_of), time_of, follows)
 
     def _time_of(
-        self, steady: _Steady, known: Mapping[str, SubjectState], subjects: Iterable[str], delay_s: float = 0.0
+        self, steady: _Steady, known: Mapping[str, SubjectState], subjects: Iterable[str], happened_by: float = inf
     ) -> int:
         """Return when the first of these subjects changed. That is never before the change that the log has."""
         tracked = [each for each in subjects if each in steady.since]
-        first_ms = self._unix_ms(min((steady.since[each][1] for each in tracked), default=self._clock.now()) - delay_s)
+        first_ms = self._unix_ms(min(self._clock.now(), happened_by, *(steady.since[each][1] for each in tracked)))
         return min(self._wall.unix_ms(), max([first_ms, *(known[each].since_ms for each in tracked if each in known)]))
 
     def _queue(self, changes: Iterable[Change], time_of: Callable[..., int], follows: int | None) -> None:
-        for event, states, delay_s in changes:
-            event.time_ms = time_of(states, delay_s)
+        for event, states, happened_by in changes:
+            event.time_ms = time_of(states, happened_by)
             self._outbox.add(event, states, follows)
 
     def _record_rebuilds(self) -> None:
@@ -276,29 +305,14 @@ class Recorder:
             self.record(Kind.REPLICA_REBUILT.event(message, ERROR, nodes=[self._own.name], shards=[number]))
         self._rebuilds = counts
 
-
-def _problem_states(owner: str, problems: Iterable[Problem], known: Mapping[str, SubjectState]) -> dict[str, str]:
-    ended = {subject: "" for subject in known if subject.startswith(f"problem/{owner}/")}
-    return ended | {f"problem/{owner}/{each.kind}": "present" for each in problems}
-
-
-def _problem_changes(
-    changed: Mapping[str, str],
-    problems: list[Problem],
-    known: Mapping[str, SubjectState],
-    time_of: Callable[[Iterable[str]], int],
-    node: str,
-) -> Iterator[Change]:
-    """Describe the problems that have begun or ended. `node` is empty for those of the whole cluster."""
-    for subject, value in changed.items():
-        if not subject.startswith("problem/"):
-            continue
-        kind = subject.rpartition("/")[2]
-        if found := [each for each in problems if each.kind == kind]:
-            severity = WARNING if found[0].warning else ERROR
-            event = Kind.PROBLEM_STARTED.event(" ".join(each.message for each in found), severity, nodes=[node])
-        else:
-            length = lasted(known[subject], time_of([subject]))
-            message = f"The problem {kind} of {node or 'the cluster'} has ended after {length}."
-            event = Kind.PROBLEM_ENDED.event(message, nodes=[node])
-        yield Change(event, {subject: value})
+    def _record_restores(self) -> None:
+        """Record a restore that has opened a local replica. The first shard to open commits it for all shards."""
+        restores = {n: each.machine.restore for n, each in self._serving.replicas.groups.items() if not each.lost}
+        runs = {number: 0 if each.is_closed else each.run for number, each in restores.items()}
+        for number, run in runs.items():
+            if run and run != self._restores.get(number, run):
+                restores[number].describe(state := RestoreResponse())
+                if not state.backup.startswith(IMPORT_NAME):  # An import also opens its shard when it is abandoned.
+                    event = Kind.RESTORE_COMPLETED.event(f"The restore of {show(state.backup)} was completed.")
+                    self.record(event, states={"restore": str(run)})
+        self._restores = runs

@@ -71,6 +71,7 @@ class MachinePorts:
         monitor.watch_rejections(
             f"{config.node} has reached its limit on open files within the last minute, and rejects further "
             f"connections at that limit. Spread the clients over more nodes, or {REMEDY}.",
+            f"{config.node} rejected connections at its limit on open files",
             lambda: self._files.quota.rejected,
         )
         self._certificates = certificates

@@ -25,7 +25,7 @@ from ostraka_server.peers.links import Links
 from ostraka_server.shard.group import Group
 from ostraka_server.status.locks import contended_locks
 from ostraka_server.status.nodes import VoterCount, count_voters, report_nodes
-from ostraka_server.status.problems import ProblemMonitor
+from ostraka_server.status.problems import Finding, ProblemMonitor
 from ostraka_server.status.readiness import (
     Elections,
     replacement_problems,
@@ -155,18 +155,19 @@ class NodeStatus:
         linked = sum(peer.is_linked for peer in self._links.report().peers)
         return bool(self._links.relays(None)) or 2 * (1 + linked) <= len(self.roster.directory.occupants)
 
-    def conditions(self) -> list[pb.Problem]:
+    def conditions(self) -> list[Finding]:
         """Return what the event log tracks: the recent problems, and the lasting reasons why the node cannot serve."""
         found = list(self.monitor.latest)
         if self._is_cut_off() and self._links.report().has_joined:
             message = f"{self.name} is cut off from nodes that it needs: {'; '.join(self._links.problems())}."
-            found.append(pb.Problem(kind="cut_off", message=message))
+            found.append(Finding("cut_off", message, f"{self.name} was cut off from nodes that it needs"))
         if self._access.rejection is not None:
             message = f"{self.name} rejects clients, because its access policy may be outdated."
-            found.append(pb.Problem(kind="access_policy_stale", message=message))
-        if outvoted := [number for number, group in self.groups.items() if group.is_outvoted]:
-            message = f"The data of {groups_named(outvoted)} on {self.name} has diverged from the majority."
-            found.append(pb.Problem(kind="replica_diverged", message=message))
+            found.append(Finding("access_policy_stale", message, f"the access policy of {self.name} was not current"))
+        for name in (groups_named([number]) for number, group in self.groups.items() if group.is_outvoted):
+            data = f"data of {name} on {self.name}"
+            message = f"The {data} has diverged from the majority."
+            found.append(Finding("replica_diverged", message, f"the {data} had diverged", instance=name))
         return found
 
     def votes_in(self, group: int) -> bool:
@@ -292,7 +293,10 @@ class NodeStatus:
             ready=self.ready,
             feature_level=HIGHEST,
             samples=self._samples if with_samples else (),
-            problems=self.monitor.current(),
+            problems=[
+                pb.Problem(kind=each.kind, warning=each.warning, message=each.message)
+                for each in self.monitor.current()
+            ],
             certificate_expires_ms=max(0, int(1000 * self.certificate_expiry())),
             trusts_any_name=self._config.tls.cert is not None and not self._config.tls.node_names,
         )

@@ -7,20 +7,22 @@ from __future__ import annotations
 
 import logging
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from enum import StrEnum, auto
 from math import inf
+from typing import NamedTuple
 
 from ostraka._health.reports import groups_named
 from ostraka._shared.phrases import duration
 from ostraka.clock import Clock, WallClock
-from ostraka.v1.cluster_pb2 import Problem
+from ostraka_server.access.text import show
 from ostraka_server.calls.errors import FREE_SPACE
 from ostraka_server.gateway.routing import SYSTEM_GROUP, RoutingTable
 from ostraka_server.hosting.replicas import Replicas
 from ostraka_server.logging_setup import fields
 from ostraka_server.membership.roster import Roster
 from ostraka_server.peers.clock_offsets import ClockOffsets
+from ostraka_server.quotas.gate import Exceeded
 from ostraka_server.quotas.keeper import QuotaKeeper
 from ostraka_server.tls.certificates import Certificates
 
@@ -34,9 +36,26 @@ EXPIRY_WARNING_S, EXPIRY_WARNING_SHARE = 7 * 86_400, 0.25
 
 QUOTAS_NAMED_MAX = 10
 
+OTHER_QUOTAS = "others"
+"""The instance that stands for all exceeded quotas that are not named."""
+
 log = logging.getLogger("ostraka.node")
 
-Check = Callable[[], Iterable[Problem]]
+
+class Finding(NamedTuple):
+    """One instance of a problem."""
+
+    kind: str
+    message: str
+    """Complete sentences that name the problem and its remedy."""
+    summary: str
+    """A clause in the past tense, with which the event log describes the end. It must not change meanwhile."""
+    instance: bytes | str = ""
+    """Distinguishes the problems of one kind that a node can have at the same time."""
+    warning: bool = False
+
+
+Check = Callable[[], Iterable[Finding]]
 
 
 class Kind(StrEnum):
@@ -50,9 +69,9 @@ class Kind(StrEnum):
     LIMIT_REACHED = auto()
     QUOTA_EXCEEDED = auto()
 
-    def problem(self, message: str) -> Problem:
+    def problem(self, message: str, summary: str, instance: bytes | str = "") -> Finding:
         """Build a problem of this kind. Only those of the disk make the cluster degraded."""
-        return Problem(kind=self, warning=self not in (Kind.DISK_FULL, Kind.DISK_HUNG), message=message)
+        return Finding(self, message, summary, instance, warning=self not in (Kind.DISK_FULL, Kind.DISK_HUNG))
 
 
 OF_THE_CLUSTER = frozenset({Kind.MAJORITY_IN_ONE_ZONE, Kind.QUOTA_EXCEEDED})
@@ -64,14 +83,14 @@ class ProblemMonitor:
 
     def __init__(self, node: str, clock: Clock) -> None:
         self.checks: list[Check] = []
-        self.latest: list[Problem] = []
+        self.latest: list[Finding] = []
         """The problems that `run` has last found."""
         self._node = node
         self._clock = clock
         self._logged: set[str] = set()
         self._messages: set[str] = set()
 
-    def current(self) -> list[Problem]:
+    def current(self) -> list[Finding]:
         """Return the problems that the node has now."""
         return [problem for check in self.checks for problem in check()]
 
@@ -95,49 +114,53 @@ class ProblemMonitor:
         self.watch_rejections(
             f"{self._node} has reached limits.{setting} within the last minute, and rejects further {what} at that "
             "limit. Raise the setting, or spread the clients over more nodes.",
+            f"{self._node} rejected {what} at limits.{setting}",
             rejections,
         )
 
-    def watch_rejections(self, message: str, rejections: Callable[[], int]) -> None:
+    def watch_rejections(self, message: str, summary: str, rejections: Callable[[], int]) -> None:
         """Report a limit with this message for some time after the counter `rejections` has increased."""
         seen, reported_until = 0, -inf
 
-        def check() -> Iterator[Problem]:
+        def check() -> Iterator[Finding]:
             nonlocal seen, reported_until
             if (count := rejections()) != seen:
                 seen, reported_until = count, self._clock.now() + LIMIT_REPORTED_S
             if self._clock.now() < reported_until:
-                yield Kind.LIMIT_REACHED.problem(message)
+                yield Kind.LIMIT_REACHED.problem(message, summary, instance=summary)
 
         self.checks.append(check)
 
 
-def of_disk(node: str, replicas: Replicas) -> Iterator[Problem]:
+def of_disk(node: str, replicas: Replicas) -> Iterator[Finding]:
     """Yield the problems of a node's disk."""
     reserve, disk = replicas.reserve, replicas.disk
     if reserve.refusal is not None:
         yield Kind.DISK_FULL.problem(
             f"The disk of {node} is full: {reserve.free_bytes >> 20:,} MiB are free, and storing new data needs "
-            f"{reserve.needed_bytes >> 20:,} MiB. To create free space, {FREE_SPACE}."
+            f"{reserve.needed_bytes >> 20:,} MiB. To create free space, {FREE_SPACE}.",
+            f"the disk of {node} was full",
         )
     if disk.log_hangs or disk.store_hangs:
         yield Kind.DISK_HUNG.problem(
             f"The disk of {node} hangs: a write to {'its log' if disk.log_hangs else 'a store'} has not returned. "
-            "Check its volume and the kernel log, or run `ostraka node replace` if the disk has failed."
+            "Check its volume and the kernel log, or run `ostraka node replace` if the disk has failed.",
+            f"the disk of {node} was hanging",
         )
 
 
-def of_clock(node: str, clocks: ClockOffsets) -> Iterator[Problem]:
+def of_clock(node: str, clocks: ClockOffsets) -> Iterator[Finding]:
     """Yield a problem if a node's wall clock disagrees with those of the other nodes."""
     if offsets := clocks.disagreements():
         other, offset_ms = min(sorted(offsets.items()), key=lambda each: abs(each[1]))
         distance, direction = duration(round(abs(offset_ms) / 1000)), "behind" if offset_ms > 0 else "ahead of"
         yield Kind.CLOCK_OFFSET.problem(
-            f"The clock of {node} is {distance} {direction} the clock of {other}. Synchronize the clocks with NTP."
+            f"The clock of {node} is {distance} {direction} the clock of {other}. Synchronize the clocks with NTP.",
+            f"the clock of {node} disagreed with those of the other nodes",
         )
 
 
-def of_zones(table: RoutingTable, roster: Roster) -> Iterator[Problem]:
+def of_zones(table: RoutingTable, roster: Roster) -> Iterator[Finding]:
     """Yield a problem for each zone whose loss would cost a group its majority, if there are several zones."""
     zones = {name: roster.contact(node).zone for name, node in roster.directory.occupants.items()}
     if len(set(zones.values()) - {""}) < 2:
@@ -151,26 +174,40 @@ def of_zones(table: RoutingTable, roster: Roster) -> Iterator[Problem]:
     for zone, groups in sorted(dependent.items()):
         yield Kind.MAJORITY_IN_ONE_ZONE.problem(
             f"The loss of zone {zone} would leave {groups_named(groups)} without a majority. Run nodes in at least "
-            "three zones; `ostraka placement` then shows the moves that spread the replicas."
+            "three zones; `ostraka placement` then shows the moves that spread the replicas.",
+            f"a majority of replicas depended on zone {zone}",
+            instance=zone,
         )
 
 
-def of_quotas(quotas: QuotaKeeper) -> Iterator[Problem]:
-    """Yield a problem for each of the first quotas that have been reached, and one for all others."""
-    for each in quotas.exceeded[:QUOTAS_NAMED_MAX]:
+def of_quotas(quotas: QuotaKeeper) -> Iterator[Finding]:
+    """Return the problems of the quotas that have been reached."""
+    return of_exceeded(quotas.exceeded, QUOTAS_NAMED_MAX)
+
+
+def of_exceeded(exceeded: Sequence[Exceeded], named: int) -> Iterator[Finding]:
+    """Yield a problem for each of the first `named` quotas, and one for all others."""
+    for each in exceeded[:named]:
         yield Kind.QUOTA_EXCEEDED.problem(
             f"Writes that add data are rejected, because {each}. Delete keys with that prefix, or raise the quota with "
-            "`ostraka quota set`."
+            "`ostraka quota set`.",
+            f"the prefix {show(each.prefix)} had reached its quota",
+            instance=each.prefix,
         )
-    if len(quotas.exceeded) > QUOTAS_NAMED_MAX:
-        yield Kind.QUOTA_EXCEEDED.problem("More prefixes have reached their quotas. `ostraka quota list` shows them.")
+    if len(exceeded) > named:
+        yield Kind.QUOTA_EXCEEDED.problem(
+            "More prefixes have reached their quotas. `ostraka quota list` shows them.",
+            "more prefixes had reached their quotas than could be named",
+            instance=OTHER_QUOTAS,
+        )
 
 
-def of_certificate(node: str, certificates: Certificates, wall: WallClock) -> Iterator[Problem]:
+def of_certificate(node: str, certificates: Certificates, wall: WallClock) -> Iterator[Finding]:
     """Yield a problem if a node's certificate has expired or soon will."""
     left_s = certificates.expiry() - wall.unix_ms() / 1000
     if left_s < min(EXPIRY_WARNING_S, EXPIRY_WARNING_SHARE * (certificates.expiry() - certificates.start())):
         when = f"expires in {duration(int(left_s))}" if left_s > 0 else "has expired"
         yield Kind.CERTIFICATE_EXPIRING.problem(
-            f"The certificate of {node} {when}. Replace the files in tls.cert and tls.key; no restart is needed."
+            f"The certificate of {node} {when}. Replace the files in tls.cert and tls.key; no restart is needed.",
+            f"the certificate of {node} was near or past its expiry",
         )

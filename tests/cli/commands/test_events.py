@@ -74,3 +74,14 @@ def test_following_continues_after_an_outage_without_repeating_events(ostraka: R
     result = ostraka("events", "--follow", "--json")
     assert [json.loads(line)["id"] for line in result.out.splitlines()] == list(range(1, 33))
     assert result.err.decode().count("still trying") == 1
+
+
+def test_an_unknown_node_or_shard_gets_a_hint(ostraka: Runner) -> None:
+    assert "no event concerns the node n9; the events concern n2" in ostraka("events", "--node", "n9").err.decode()
+    assert "no event concerns shard 99" in ostraka("events", "--shard", "99").err.decode()
+    assert not ostraka("events", "--node", "n2", "--shard", "3").err
+
+
+def test_the_admin_token_file_is_not_shown_as_a_user(ostraka: Runner, script: list[object]) -> None:
+    script.append(EventsResponse(events=[{"id": 1, "message": "Request.", "user": "(admin token file)"}]))
+    assert ostraka("events").out.decode().endswith("Request. (admin token file)\n")

@@ -70,6 +70,17 @@ class Selection:
                 omitted[each.kind] += 1
         return shown[::-1], omitted
 
+    def hint(self, events: Sequence[ClusterEvent]) -> str:
+        """Return what may have been mistyped if none of these events is shown, or ""."""
+        nodes = sorted({name for each in events for name in each.nodes})
+        if self.node is not None and self.node not in nodes:
+            others = ", ".join(map(printable, nodes)) or "no nodes"
+            return f"no event concerns the node {printable(self.node)}; the events concern {others}"
+        if self.shard is not None and not any(self.shard in each.shards for each in events):
+            return f"no event concerns shard {self.shard}; `ostraka shards` lists the shards"
+        kinds = ", ".join(sorted({printable(each.kind) for each in events}))
+        return f"no event matches; the log has the kinds {kinds}" if self.kinds else ""
+
 
 @click.command()
 @click.option("--since", type=moment, metavar="TIME", help="Show events from this time on, such as '8h ago'.")
@@ -124,15 +135,15 @@ def events(session: Session, follow: bool, **options: Any) -> None:
     if follow:
         session.run(lambda client: _follow(session, client, selection))
     response = session.run(lambda client: read_events(core_of(client), selection.after or 0))
-    shown, omitted = selection.history([*response.events, *response.unrecorded])
+    found = [*response.events, *response.unrecorded]
+    shown, omitted = selection.history(found)
     table = Table(("ID", "TIME", "SEVERITY", "KIND", "EVENT"), map(_row, shown), breakable=("EVENT",))
     session.print({"events": list(map(_document, shown)), "omitted": omitted.total(), "stale": response.stale}, [table])
     if omitted:
         kinds = ", ".join(f"{count:,} {printable(kind)}" for kind, count in omitted.most_common())
         click.echo(f"{counted(omitted.total(), 'older event')} not shown ({kinds}): use --all", err=True)
-    if selection.kinds and not shown and response.events:
-        kinds = ", ".join(sorted({printable(each.kind) for each in response.events}))
-        click.echo(f"no event matches; the log has the kinds {kinds}", err=True)
+    if found and not shown and (hint := selection.hint(found)):
+        click.echo(hint, err=True)
     _warn_if_stale(response)
 
 
@@ -174,7 +185,8 @@ def _severity(event: ClusterEvent) -> str:
 
 
 def _row(event: ClusterEvent) -> tuple[str, ...]:
-    text = f"{event.message} (user {event.user})" if event.user else event.message
+    author = event.user if event.user.startswith("(") else f"(user {event.user})"  # Such as "(admin token file)".
+    text = f"{event.message} {author}" if event.user else event.message
     time = f"{_time(event):%Y-%m-%dT%H:%M:%SZ}"
     return str(event.id or "-"), time, _severity(event), printable(event.kind), printable(text)
 

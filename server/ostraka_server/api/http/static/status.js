@@ -216,11 +216,17 @@ function showTotal(item, [name, value, remark, isBad]) {
   item.className = isBad ? "bad" : "";
 }
 
+// A caller that is not a user, such as "(admin token file)", has its own parentheses.
+function author(user) {
+  if (!user) return "";
+  return user.startsWith("(") ? ` ${user}` : ` (user ${user})`;
+}
+
 function showEvents({ events = [] }) {
   const classes = { info: "planned", warning: "waiting", error: "bad" };
   rows("events", events, (event) => `${event.id} ${event.time_ms} ${event.kind}`, (event) => [
     [dateTime(event.time_ms), "time"], [event.severity, `severity ${classes[event.severity]}`],
-    [event.message + (event.user ? ` (user ${event.user})` : "") + (event.id ? "" : " (not recorded yet)"), "prose"],
+    [event.message + author(event.user) + (event.id ? "" : " (not recorded yet)"), "prose"],
   ]);
   byId("events").closest("section").hidden = events.length === 0;
 }

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 from collections.abc import Iterable
 from pathlib import Path
 
@@ -18,7 +19,7 @@ from ostraka_server.events.log import HEAD_KEY, IDS_PER_RECOVERY
 from ostraka_server.gateway.routing import SYSTEM_GROUP
 from ostraka_server.gateway.system_store import SystemStore
 from tests.simulation.stack.helpers.access_setup import new_user, token_of, turn_on
-from tests.simulation.stack.helpers.backups import create
+from tests.simulation.stack.helpers.backups import create, restore_into, write_backup
 from tests.simulation.stack.helpers.membership import replace_node
 from tests.simulation.stack.helpers.upgrades import from_older_releases, replace
 from tests.simulation.stack.scenarios import recovery
@@ -160,6 +161,92 @@ def test_a_problem_has_one_start_and_one_end_despite_restarts() -> None:
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("kills_one", [True, False])
+@pytest.mark.parametrize("keeps_leader", [True, False])
+def test_an_outage_with_a_frozen_node_has_its_real_times(kills_one: bool, keeps_leader: bool) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        reader, leader = await started(cluster), system_leader(cluster)
+        first, second = others(cluster, leader) if keeps_leader else (others(cluster, leader)[0], leader)
+        assert first.process is not None and second.process is not None
+        failed_ms = now_ms(cluster)
+        (first.kill if kills_one else first.process.pause)()
+        second.process.pause()
+        await cluster.sleep(12.0)
+        second.process.resume()
+        events = await reader.news(10.0)
+        assert nodes_of(events, "node_down") == sorted([first.name, second.name])
+        lost = of_kind(events, "shard_unavailable")
+        assert sorted(number for each in lost for number in each.shards) == [0, 1]
+        for each in (*lost, *of_kind(events, "node_down")):
+            assert 0 <= each.time_ms - failed_ms <= 1100, each
+
+    run(scenario)
+
+
+@pytest.mark.long
+def test_a_node_that_was_reached_through_a_relay_is_down_only_from_its_crash() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        reader, leader = await started(cluster), system_leader(cluster)
+        victim = others(cluster, leader)[0]
+        cluster.wires.isolate([victim.number], [leader.number], 60.0)
+        assert not of_kind(await reader.news(15.0), "node_down")
+        killed_ms = now_ms(cluster)
+        victim.kill()
+        (event,) = of_kind(await reader.news(), "node_down")
+        assert 0 <= event.time_ms - killed_ms <= 1100
+
+    run(scenario)
+
+
+@pytest.mark.long
+def test_each_exceeded_quota_has_its_own_start_and_end() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        reader, client = await started(cluster), cluster.client()
+        for prefix in ("B/", "A/"):
+            await client.set_quota(prefix, 0)
+            (event,) = of_kind(await reader.news(), "problem_started")
+            assert f'"{prefix}"' in event.message
+        for prefix in ("B/", "A/"):
+            await client.remove_quota(prefix)
+            (event,) = of_kind(await reader.news(), "problem_ended")
+            assert event.message.endswith(f's: the prefix "{prefix}" had reached its quota.')
+
+    run(scenario, size=1)
+
+
+@pytest.mark.long
+def test_the_completion_of_a_restore_is_recorded_once(tmp_path: Path) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        reader = await started(cluster)
+        await restore_into(cluster, write_backup(tmp_path / "backup"))
+        kinds = [each.kind for each in await reader.news()]
+        assert [each for each in kinds if each.startswith(("change", "restore"))] == [
+            "change_requested",
+            "restore_completed",
+        ]
+        await cluster.nodes[0].stop()
+        cluster.nodes[0].start()
+        assert not of_kind(await reader.news(), "restore_completed")
+
+    run(scenario)
+
+
+@pytest.mark.long
+def test_automatic_splits_of_one_shard_name_their_new_shards_and_no_keys() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        reader, host = await started(cluster), cluster.nodes[0]
+        await host.stop()
+        host.config = dataclasses.replace(host.config, split_at=(b"secret1", b"secret2"))
+        host.start()
+        events = await reader.news(15.0)
+        first, second = of_kind(events, "split_requested")
+        assert first.message != second.message and "secret" not in first.message + second.message
+        assert [first.shards, second.shards] == [each.shards for each in of_kind(events, "shard_split")]
+
+    run(scenario, size=1)
+
+
+@pytest.mark.long
 def test_only_admins_see_users_and_the_policy_and_nobody_sees_a_token() -> None:
     async def scenario(cluster: Cluster) -> None:
         reader = await started(cluster)
@@ -226,7 +313,8 @@ def test_ids_jump_after_a_recovery_so_that_a_follower_misses_nothing() -> None:
         events = await reader.news(8.0)
         assert min(each.id for each in events) > IDS_PER_RECOVERY
         assert nodes_of(events, "node_down") == nodes_of(events, "node_removed") == ["n2", "n3"]
-        assert len(of_kind(events, "change_requested")) == 1
+        (request,) = of_kind(events, "change_requested")
+        assert request.severity == ClusterEvent.WARNING and "may have been lost" in request.message
 
     recovery.run(scenario)
 

@@ -1,0 +1,64 @@
+"""Derives the start and the end of each instance of a problem, without I/O.
+
+The subject of an instance is `problem/OWNER/KIND/DIGEST`, and its value is the summary that describes its end.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from hashlib import blake2b
+from typing import Final
+
+from ostraka_server.events.changes import Change, lasted
+from ostraka_server.events.kinds import ERROR, WARNING, Kind
+from ostraka_server.quotas.gate import Exceeded
+from ostraka_server.status import problems
+from ostraka_server.status.problems import Finding
+from ostraka_server.wire.events_pb2 import SubjectState
+
+CLUSTER: Final = "cluster"
+"""The owner of the problems that every node reports alike. Any other owner is the tag of a node."""
+
+QUOTAS_TRACKED_MAX: Final = 32
+"""The number of exceeded quotas that have a state of their own. All others share one."""
+
+
+class Problems:
+    """Compares the current problems of one owner with the states that the log has."""
+
+    def __init__(self, owner: str, found: Iterable[Finding], known: Mapping[str, SubjectState], node: str = "") -> None:
+        self._found = {_subject(owner, each.kind, each.instance): each for each in found}
+        self._known = {name: each for name, each in known.items() if name.startswith(f"problem/{owner}/")}
+        self._node = node
+
+    def states(self) -> dict[str, str]:
+        """Return the current value of each subject."""
+        return dict.fromkeys(self._known, "") | {subject: each.summary for subject, each in self._found.items()}
+
+    def changes(self, changed: Mapping[str, str], time_of: Callable[[Iterable[str]], int]) -> Iterator[Change]:
+        """Describe the problems that have begun or ended."""
+        for subject, value in changed.items():
+            if (found := self._found.get(subject)) is not None:
+                event = Kind.PROBLEM_STARTED.event(
+                    found.message, WARNING if found.warning else ERROR, nodes=[self._node]
+                )
+                yield Change(event, {subject: value})
+            elif (state := self._known.get(subject)) is not None:
+                message = f"A problem has ended after {lasted(state, time_of([subject]))}: {state.value}."
+                yield Change(Kind.PROBLEM_ENDED.event(message, nodes=[self._node]), {subject: value})
+
+
+def tracked_quotas(exceeded: Sequence[Exceeded], known: Mapping[str, SubjectState]) -> Iterator[Finding]:
+    """Yield the problems of the exceeded quotas. One that the log has keeps its place until its end is recorded."""
+    kind = problems.Kind.QUOTA_EXCEEDED
+    recorded = {subject for subject in known if subject.startswith(f"problem/{CLUSTER}/{kind}/")}
+    recorded.discard(_subject(CLUSTER, kind, problems.OTHER_QUOTAS))
+    old: list[Exceeded] = []
+    new: list[Exceeded] = []
+    for each in exceeded:
+        (old if _subject(CLUSTER, kind, each.prefix) in recorded else new).append(each)
+    return problems.of_exceeded(old + new, len(old) + max(0, QUOTAS_TRACKED_MAX - len(recorded)))
+
+
+def _subject(owner: str, kind: str, instance: bytes | str) -> str:
+    return f"problem/{owner}/{kind}/{blake2b(ascii(instance).encode(), digest_size=8).hexdigest()}"
