@@ -200,4 +200,4 @@ async def _repeatable(moves: Iterable[Coroutine[Any, Any, bool]]) -> None:
     try:
         await all_of(moves)
     except OutcomeUnknown as error:
-        raise Retryable(f"a job may not have been moved: {error.why}") from error
+        raise Retryable(f"a delayed or abandoned job could not be taken: {error.why}") from error
