@@ -100,7 +100,7 @@ async def snapshot_of_the_parent(cluster: Cluster, client: SimulatedClient, foll
     await _move_the_child(cluster, client, follower, outsider)
     behind = follower.up.group.replica.decided_through
     follower.kill()
-    await cluster.write_until_truncated(client, "b", "", beyond=behind)
+    await cluster.write_until_truncated(client, "b", "", beyond=behind + 10)  # It may have accepted further entries.
     follower.start()
 
 
