@@ -365,20 +365,22 @@ def test_jobs_are_listed_counted_and_deleted_by_state():
 
 
 def test_a_tight_loop_is_reported_once(caplog):
+    def warnings():
+        return [record.getMessage() for record in caplog.records if record.name == "ostraka"]
+
     async def scenario(cluster):
         client = cluster.client()
         await client.queue("work").put("")
         for _ in range(7):
             await fail(client.queue("work"))
             await cluster.sleep(1.5)
-        assert not caplog.messages
+        assert not warnings()
         for _ in range(20):
             await fail(client.queue("work"))
-        (message,) = caplog.messages
+        (message,) = warnings()
         assert "job 1 of queue 'work'" in message and "backoff=" in message
 
     caplog.set_level("WARNING", "ostraka")
-    caplog.handler.addFilter(lambda record: record.name == "ostraka")
     run(scenario, size=1)
 
 
