@@ -313,11 +313,17 @@ function verdict(isOutdated) {
 }
 
 // Updates everything that depends on the age of the data.
+// Lets a long list of shards wrap after its commas instead of inside a number.
+function sayWrapped(element, text) {
+  if (element.textContent === text) return;
+  element.replaceChildren(...text.split(/(?<=,)(?=\d)/).flatMap((part) => [part, make("wbr")]));
+}
+
 function showSummary() {
   const isOutdated = latest !== null && (hasFailed || rejection !== "" || msSince(latest.requestedAt) > OUTDATED_MS);
   const [state, sentences] = verdict(isOutdated);
   byId("summary").dataset.state = state;
-  list(byId("summary"), sentences, (text) => text, () => make("p"), say);
+  list(byId("summary"), sentences, (text) => text, () => make("p"), sayWrapped);
   if (!latest) return;
   const { cluster, node } = latest.cluster;
   document.title = `${{ good: "", waiting: "? ", bad: "! " }[state]}${cluster} - Ostraka`;
