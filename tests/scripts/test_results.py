@@ -55,5 +55,5 @@ def test_every_plot_with_results_is_a_valid_picture(tmp_path: Path) -> None:
         assert ElementTree.parse(file).getroot().tag.endswith("svg")
 
 
-def test_exactly_the_benchmarks_have_stored_results_once_they_have_run() -> None:
-    assert sorted(Result.read_all(report.RESULTS)) in ([], sorted(part.name for part in report.PARTS))
+def test_exactly_the_benchmarks_have_stored_results() -> None:
+    assert sorted(Result.read_all(report.RESULTS)) == sorted(part.name for part in report.PARTS)
