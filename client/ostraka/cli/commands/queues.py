@@ -13,6 +13,7 @@ import click
 from ostraka._shared.phrases import counted, duration
 from ostraka.cli.exits import Exit
 from ostraka.cli.formats.records import text_fields
+from ostraka.cli.output import phrases
 from ostraka.cli.output.console import printable
 from ostraka.cli.output.printer import Note, Report, Table
 from ostraka.cli.output.progress import progress
@@ -253,7 +254,7 @@ def _document(job: JobInfo) -> dict[str, object]:
 
 
 def _time(time: datetime | None) -> str | None:
-    return None if time is None else time.strftime("%Y-%m-%dT%H:%M:%SZ")
+    return None if time is None else phrases.timestamp(time)
 
 
 def _age(seconds: float | None) -> str:

@@ -8,6 +8,7 @@ from datetime import UTC, datetime
 from ostraka._codec import END_OF_KEYS, next_key, prefix_end
 from ostraka._shared.tokens import ID_BYTES
 from ostraka.cli.formats.records import text_fields
+from ostraka.cli.output import phrases
 from ostraka.cli.output.console import printable
 from ostraka.cli.output.messages import as_json
 from ostraka.v1 import access_pb2 as pb
@@ -126,4 +127,4 @@ def token_json(token: pb.Token) -> dict[str, object]:
 
 def time_of(unix_ms: int) -> str:
     """Format a time as in ISO 8601, in UTC."""
-    return datetime.fromtimestamp(min(unix_ms, _LAST_UNIX_MS) // 1000, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+    return phrases.timestamp(datetime.fromtimestamp(min(unix_ms, _LAST_UNIX_MS) // 1000, UTC))

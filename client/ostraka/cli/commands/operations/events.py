@@ -15,6 +15,7 @@ from ostraka._client.base import core_of
 from ostraka._client.events import POLL_S, read_events
 from ostraka._shared.phrases import counted
 from ostraka.cli.formats.records import encode_json
+from ostraka.cli.output import phrases
 from ostraka.cli.output.console import escape_json, printable, warn
 from ostraka.cli.output.messages import as_json
 from ostraka.cli.output.printer import Table
@@ -187,7 +188,7 @@ def _severity(event: ClusterEvent) -> str:
 def _row(event: ClusterEvent) -> tuple[str, ...]:
     author = event.user if event.user.startswith("(") else f"(user {event.user})"  # Such as "(admin token file)".
     text = f"{event.message} {author}" if event.user else event.message
-    time = f"{_time(event):%Y-%m-%dT%H:%M:%SZ}"
+    time = phrases.timestamp(_time(event))
     return str(event.id or "-"), time, _severity(event), printable(event.kind), printable(text)
 
 
