@@ -174,7 +174,8 @@ class Dispatcher:
             with suppress(Retryable):  # The ready jobs can still be claimed.
                 await self._promote(wanted)
         suspects = [job.key for job in found if self._is_suspect(job)] if self._mover.policy.max_deliveries else []
-        jobs = [job.key for job in found if job.key not in suspects[1:]]
+        waiting = set(suspects[1:])
+        jobs = [job.key for job in found if job.key not in waiting]
         candidates = CANDIDATES_MAX if self._contended_rounds else 1
         if count := min(len(jobs), len(self._takers)):
             await self._claim([jobs[at : at + candidates] for at in range(count)])
