@@ -109,7 +109,8 @@ class LocalReplicas:
         """Return the error for a call that the replica must not execute, or None."""
         level = group.machine.level
         if level < HIGHEST and (feature := missing_feature(call, level)) is not None:
-            if group.may_soon_have(feature.level):
+            is_new_leader = group.leads and (group.has_changed or not group.replica.serving)
+            if is_new_leader or group.proposer.is_raising_to(feature.level):  # Every new cluster begins like this.
                 return errors.no_leader(group.shard)
             return errors.needs_upgrade(feature.description, feature.level)
         if not call.is_read and call.parsed.HasField("actor") and (denial := self.check_stamped(group, call)):

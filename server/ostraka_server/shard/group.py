@@ -169,11 +169,6 @@ class Group:
         """Whether the gateway may send this replica new reads that need no leader."""
         return not (self.applier.lost or self.is_outvoted or self.is_stalled) and self.replica.is_voter
 
-    def may_soon_have(self, level: int) -> bool:
-        """Return whether this leader is raising the feature level, or is too new to have begun, as in a new cluster."""
-        is_new_leader = self.leads and (self.has_changed or not self.replica.serving)
-        return is_new_leader or self.proposer.is_raising_to(level)
-
     @property
     def cluster(self) -> int:
         """The ID of the cluster."""
