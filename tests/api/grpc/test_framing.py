@@ -6,7 +6,7 @@ The client fails a test if the server exceeds a window or the frame size.
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import nullcontext
+from contextlib import suppress
 
 import pytest
 
@@ -121,17 +121,18 @@ async def test_priorities_are_ignored() -> None:
 @pytest.mark.parametrize("size", [0, 1, 255])
 @on_new_loop
 async def test_padding_is_removed_and_its_window_is_returned(size: int, engine: str) -> None:
-    """grpcio does not support padding, and closes the connection."""
+    """grpcio does not support padding. It closes the connection, and may first end the stream with UNAVAILABLE."""
     request = noise(300)
     async with echo_server() as echo, connect(echo.address) as client:
         stream = client.new_stream()
         client.send(frame(HEADERS, END_HEADERS | PADDED, stream, padded(client.header_block(UNARY), size)))
-        with pytest.raises(ConnectionError) if engine == "grpcio" else nullcontext():
+        with suppress(ConnectionError):
             for piece in (b"", *(bytes([byte]) for byte in message(request))):
                 await client.until(lambda: client.send_window(stream) >= 2 + size)
                 client.send_data(stream, padded(piece, size), PADDED)
-            assert (await client.response(stream)).messages == [request]
-        assert echo.requests == ([] if engine == "grpcio" else [request])
+            await (client.until_closed() if engine == "grpcio" else client.response(stream))
+        served = [] if engine == "grpcio" else [request]
+        assert (echo.requests, client.responses[stream].messages) == (served, served)
 
 
 @pytest.mark.parametrize("piece_bytes", [5, 50, 1000])
