@@ -13,6 +13,8 @@ from random import Random
 import pytest
 
 from ostraka._verify import faults
+from ostraka._verify.checks import check_saved
+from ostraka._verify.history import dump
 from ostraka._verify.verifier import Options, Verifier
 from ostraka.testing import Cluster
 
@@ -39,6 +41,26 @@ def test_every_guarantee_holds_through_each_kind_of_fault(monkeypatch):
             assert len((await client.nodes()).nodes) == 4  # The erased node is listed as removed.
 
     with Cluster(split_at=["v/m"]) as cluster:
+        asyncio.run(verify(cluster))
+
+
+def test_a_cluster_that_loses_all_data_with_the_leases_violates_durability():
+    async def verify(cluster):
+        def wipe_once():
+            if verifier.timeline.succeeded["durability"] > 50 and not wiped:
+                wiped.append(node := cluster.nodes[0])
+                node.wipe()
+                node.restart()
+
+        wiped, saved = [], []
+        async with cluster.aio_client(timeout=30) as client:
+            verifier = Verifier(client, Options(b"v/", 500, 200), Random(1), lambda part, _: saved.extend(dump(part)))
+            await verifier.run(wipe_once)
+        assert verifier.findings.result("durability") == "violated"
+        assert ["lower revision" in why for name, why in verifier.findings.doubts() if not name] == [True]
+        assert "durability" in check_saved(saved).violations
+
+    with Cluster(nodes=1) as cluster:
         asyncio.run(verify(cluster))
 
 

@@ -58,9 +58,17 @@ class _Abandoned(Exception):
     """The run cannot continue. The message is a sentence for the user."""
 
 
+class _LeaseEnded(Exception):
+    """A lease of the run no longer exists."""
+
+
 _LEASE_ENDED: Final = (
     "The lease of the verifier's keys has ended, so missing keys prove nothing. Either the verifier was suspended or "
     f"cut off for {LEASE_TTL_S / 60:.0f} minutes, or the lease was revoked, or the cluster has lost it."
+)
+_ROLLED_BACK: Final = (
+    "The cluster has lost the lease of the verifier's keys, and has a lower revision than it acknowledged before. "
+    "Its data was erased, or has returned to an earlier state."
 )
 
 
@@ -180,6 +188,8 @@ class Verifier:
                 await step(round, process)
             except INCURABLE as error:
                 self.doubt(self._rejected(error))
+            except NoSuchLease:  # The next check finds out why. Further steps would only raise the revisions.
+                self.stop()
             except OstrakaError:
                 pass  # The step has recorded it.
             round.steps_in_flight -= 1
@@ -234,6 +244,19 @@ class Verifier:
                 await self._check(self._rounds[0])
         except _Abandoned as why:
             self.doubt(str(why))
+        except _LeaseEnded:
+            self.stop()
+            self.doubt(_ROLLED_BACK if await self._check_rolled_back_rounds() else _LEASE_ENDED)
+
+    async def _check_rolled_back_rounds(self) -> bool:
+        """Check the open rounds whose missing keys the end of a lease cannot explain. Return whether there are any."""
+        await until(self._clock, lambda: not any(each.steps_in_flight for each in self._rounds), poll_s=POLL_S)
+        rounds = self._rounds[:]
+        with suppress(OstrakaError):
+            for round in rounds:
+                if await self._workloads.is_rolled_back(round):
+                    self._judge(round, round.recorded())
+        return self._rounds != rounds
 
     def _is_round_over(self) -> bool:
         return self.is_stopping or self._rounds[-1].steps >= ROUND_STEPS
@@ -271,7 +294,7 @@ class Verifier:
         began_s = self.timeline.elapsed_s()
         for area in self._areas:
             if not await area.lease.renew():
-                raise _Abandoned(_LEASE_ENDED)
+                raise _LeaseEnded
         self._renewed_s = began_s
         return True
 
@@ -284,7 +307,7 @@ class Verifier:
                     return
                 problem = "the accounts kept changing"
             except NoSuchLease:
-                raise _Abandoned(_LEASE_ENDED) from None
+                raise _LeaseEnded from None
             except INCURABLE as error:
                 raise _Abandoned(self._rejected(error)) from None
             except OstrakaError as error:

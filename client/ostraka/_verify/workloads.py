@@ -152,9 +152,22 @@ class Workloads:
 
         Return False if the accounts changed meanwhile, because a transfer with an unknown outcome took effect late.
         """
+        await self._read_registers(round)
+        return await self._book(round, READER, dict.fromkeys(round.accounts, 0))
+
+    async def is_rolled_back(self, round: OpenRound) -> bool:
+        """Return whether a register's shard is below a revision that the register had. If so, read every register."""
+        operations = round.history.operations()
+        for key in round.registers:
+            seen = max((each.revision or 0 for each in operations if each.key == key), default=0)
+            if (await self._client.txn(then=[Get(key)])).revision < seen:
+                await self._read_registers(round)
+                return True
+        return False
+
+    async def _read_registers(self, round: OpenRound) -> None:
         for key in round.registers:
             await self._get(round, READER, key)
-        return await self._book(round, READER, dict.fromkeys(round.accounts, 0))
 
 
 @contextmanager
