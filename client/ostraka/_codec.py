@@ -14,6 +14,7 @@ from functools import partial
 from operator import attrgetter, index
 from typing import Any, Final, Literal, Protocol, SupportsIndex, TypeAlias, cast, overload
 
+from ostraka._shared.unix_time import EPOCH, unix_ms_of
 from ostraka.clock import SystemWallClock
 from ostraka.errors import Status, from_wire, to_wire
 from ostraka.parsing.numbers import UINT64_LIMIT
@@ -56,7 +57,6 @@ SORT_TARGETS: Final[Mapping[SortBy, kv_pb2.SortTarget.ValueType]] = {
 
 _NAME_TYPES: Final = (str, bytes, bytearray, memoryview)
 _STALENESS_MS_MAX = 2**32 - 1
-_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _CLOCK_SLACK_MS: Final = 60_000
 """The margin by which another machine's clock may be ahead of this one's."""
 
@@ -308,7 +308,7 @@ class ReadOptions:
             raise ValueError("pass either revision= or at=, not both")
         if self.at is not None and not isinstance(self.at, datetime):
             raise TypeError(f"at must be a datetime, not {type(self.at).__name__}")
-        if self.at is not None and unix_ms_of(self.at) > SystemWallClock().unix_ms() + _CLOCK_SLACK_MS:
+        if self.at is not None and at_ms_of(self.at) > SystemWallClock().unix_ms() + _CLOCK_SLACK_MS:
             raise ValueError(
                 f"at is {self.at.isoformat()}, which is in the future. A naive datetime is read as local time, so "
                 "use datetime.now(UTC) instead of datetime.utcnow()"
@@ -337,7 +337,7 @@ class ReadOptions:
         elif self.revision is not None:
             request.revision = _revision_of(self.revision, request.key)
         if self.at is not None:
-            request.at_unix_ms = unix_ms_of(self.at)
+            request.at_unix_ms = at_ms_of(self.at)
         if isinstance(self.min_revision, Position) and isinstance(request, RangeRequest):
             raise TypeError(
                 "min_revision of a range read must be a number, not a Position: "
@@ -411,11 +411,11 @@ def _revision_bounds(bounds: tuple[int | None, int | None]) -> tuple[int, int]:
     return least or 0, greatest or 0
 
 
-def unix_ms_of(at: datetime) -> int:
+def at_ms_of(at: datetime) -> int:
     """Convert `at` to Unix milliseconds. The minimum is 1, because 0 in a request means the current time."""
-    if at.year < _EPOCH.year:
+    if at.year < EPOCH.year:
         return 1
-    return max(1, (at.astimezone(UTC) - _EPOCH) // timedelta(milliseconds=1))
+    return max(1, unix_ms_of(at.astimezone(UTC)))
 
 
 # -- responses

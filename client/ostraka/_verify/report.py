@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from datetime import UTC, datetime
 from html import escape
 from importlib.resources import files
 from math import log10
 from typing import Final
 
 from ostraka._shared.phrases import duration
+from ostraka._shared.unix_time import datetime_of
 from ostraka._verify.checks import Violation
 from ostraka._verify.summary import COLUMNS, Summary, times_of
 from ostraka._verify.timeline import Event, Timeline
@@ -24,7 +24,7 @@ def page(summary: Summary, timeline: Timeline, events: Iterable[Event], started_
     """Return the report of a run that began at the Unix time `started_ms`."""
     events = sorted(events)
     span_s = max([len(timeline.intervals) * timeline.interval_s, *(event.at for event in events)])
-    started = datetime.fromtimestamp(started_ms / 1000, UTC)
+    started = datetime_of(started_ms)
     verdicts = [(line.result.replace(" ", "-"), line.cells()) for line in summary.lines]
     errors = [("", (name, f"{count:,}", last)) for name, (count, last) in sorted(timeline.errors.items())]
     happened = [(event.source, (f"{event.at:.1f} s", _SOURCES[event.source], event.text)) for event in events]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta
 from typing import NamedTuple
 
 from ostraka.position import Position
@@ -12,8 +11,6 @@ from ostraka.v1.common_pb2 import Position as WirePosition
 __all__ = ["Confirmation", "Cut", "Lease", "Shard"]
 
 TTL_MS_MIN, TTL_MS_MAX = 100, 366 * 86_400_000  # The range of TTLs that a node accepts.
-
-_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 class Shard(NamedTuple):
@@ -86,13 +83,3 @@ class Cut:
     def highest_revision(self) -> int:
         """The highest revision of any shard."""
         return max((shard.revision for shard in self.shards), default=0)
-
-
-def timestamp(unix_ms: int) -> str:
-    """Format a Unix time in UTC, such as `2026-03-01T12:30:00.250Z`."""
-    return (_EPOCH + timedelta(milliseconds=unix_ms)).isoformat(timespec="milliseconds").replace("+00:00", "Z")
-
-
-def unix_ms_of(time: datetime) -> int:
-    """Return a time that has a time zone as Unix time, rounded down to milliseconds."""
-    return (time - _EPOCH) // timedelta(milliseconds=1)

@@ -15,6 +15,7 @@ from typing import Any, BinaryIO, Final, Self
 
 from ostraka._shared import row_hash
 from ostraka._shared.row_hash import RowFields
+from ostraka._shared.unix_time import timestamp
 from ostraka._shared.wall_times import is_unambiguous
 from ostraka.backup import schema
 from ostraka.backup.database import (
@@ -30,7 +31,7 @@ from ostraka.backup.database import (
     uri_of,
 )
 from ostraka.backup.errors import BackupDamaged, NoSuchCut
-from ostraka.backup.model import Confirmation, Cut, Lease, Shard, timestamp
+from ostraka.backup.model import Confirmation, Cut, Lease, Shard
 from ostraka.clock import SystemWallClock
 
 __all__ = ["BackupReader"]

@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING, Final
 from ostraka._client.base import core_of
 from ostraka._client.check import hash_shards
 from ostraka._shared import etcd_prefix, row_hash
-from ostraka.backup.model import Cut, timestamp
+from ostraka._shared.unix_time import timestamp
+from ostraka.backup.model import Cut
 from ostraka.backup.reader import BackupReader
 from ostraka.backup.restore_import import import_cut
 from ostraka.backup.restore_start import TOKEN_EPOCH_MS, Start, start_after

@@ -15,11 +15,12 @@ from math import inf
 from typing import TYPE_CHECKING, Final, NoReturn
 
 from ostraka._client.base import core_of
+from ostraka._shared.unix_time import timestamp
 from ostraka._shared.wall_times import SKEW_MS_MAX
 from ostraka.backup.cuts import Cuts, NewBackupNeeded, check_identity, confirmer, copy_leases, describe
 from ostraka.backup.errors import BackupChanged
 from ostraka.backup.job import Job, Observer, Result, RunBlocking, in_thread, record
-from ostraka.backup.model import Cut, timestamp
+from ostraka.backup.model import Cut
 from ostraka.backup.pages import copy_changes
 from ostraka.backup.reader import BackupReader
 from ostraka.backup.writer import CutWriter

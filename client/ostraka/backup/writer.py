@@ -19,10 +19,11 @@ from typing import Any, Final, Self
 from ostraka._shared import row_hash
 from ostraka._shared.atomic_file import replacing
 from ostraka._shared.row_hash import RowFields
+from ostraka._shared.unix_time import timestamp
 from ostraka.backup import lease_versions, schema
 from ostraka.backup.database import check_format, code_of, connect, decoding, explained, is_same_file, sidecar, uri_of
 from ostraka.backup.errors import BackupChanged, BackupDamaged, BackupFileError, NewerFormat, NotABackup
-from ostraka.backup.model import Confirmation, Cut, Shard, timestamp
+from ostraka.backup.model import Confirmation, Cut, Shard
 from ostraka.backup.reader import BackupReader
 from ostraka.backup.schema import ROW_COLUMNS, STORED_COLUMNS, is_text
 from ostraka.values import Event

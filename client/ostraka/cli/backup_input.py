@@ -9,7 +9,8 @@ from pathlib import Path
 import click
 
 from ostraka._shared.extras import unable_to_write_backups
-from ostraka.backup.model import Cut, timestamp, unix_ms_of
+from ostraka._shared.unix_time import timestamp, unix_ms_of
+from ostraka.backup.model import Cut
 from ostraka.backup.reader import BackupReader
 from ostraka.backup.schema import hash_text
 from ostraka.backup.verification import stored_rows, verify

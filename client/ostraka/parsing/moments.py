@@ -7,6 +7,7 @@ from collections.abc import Callable
 from datetime import UTC, datetime, timedelta, tzinfo
 from typing import Final
 
+from ostraka._shared.unix_time import EPOCH
 from ostraka.parsing.durations import duration
 from ostraka.parsing.text import check_unquoted
 
@@ -36,15 +37,14 @@ _DATE_AND_TIME: Final = re.compile(
     re.IGNORECASE | re.ASCII,
 )
 
-_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _DIGITS: Final[dict[int, Callable[[str], datetime]]] = {
     8: lambda text: _certain(datetime.strptime(text, "%Y%m%d"), None),
     12: lambda text: _certain(datetime.strptime(text, "%Y%m%d%H%M"), None),
     14: lambda text: _certain(datetime.strptime(text, "%Y%m%d%H%M%S"), None),
-    10: lambda text: _EPOCH + timedelta(seconds=int(text)),
-    13: lambda text: _EPOCH + timedelta(milliseconds=int(text)),
-    16: lambda text: _EPOCH + timedelta(microseconds=int(text)),
-    19: lambda text: _EPOCH + timedelta(microseconds=int(text) // 1000),
+    10: lambda text: EPOCH + timedelta(seconds=int(text)),
+    13: lambda text: EPOCH + timedelta(milliseconds=int(text)),
+    16: lambda text: EPOCH + timedelta(microseconds=int(text)),
+    19: lambda text: EPOCH + timedelta(microseconds=int(text) // 1000),
 }
 """Parsers for plain numbers, by digit count: dates without separators, and Unix time since 2001 in s, ms, µs or ns."""
 
@@ -96,7 +96,7 @@ def _absolute(text: str, now: datetime) -> datetime:
         if text.removeprefix("@").isdecimal() and (read := _DIGITS.get(len(text.removeprefix("@")))):
             return read(text.removeprefix("@"))
         if re.fullmatch(r"@?\d{10}\.\d+", text):
-            return _EPOCH + timedelta(seconds=float(text.removeprefix("@")))
+            return EPOCH + timedelta(seconds=float(text.removeprefix("@")))
         if re.match(r"\d\d?:\d\d", text):
             text = f"{now.astimezone():%Y-%m-%d} {text}"
         text = re.sub(r"(?<=\d[T _-])(\d\d)(\d\d)(\d\d)?(?![\d:])", _with_colons, text)

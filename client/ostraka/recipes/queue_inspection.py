@@ -7,16 +7,17 @@ from collections import Counter
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
-from datetime import UTC, datetime, timedelta
+from datetime import datetime
 from typing import Any, Final, Literal, cast, get_args
 from urllib.parse import unquote_to_bytes
 
 from ostraka._calls.scan import PAGE_KEYS
 from ostraka._client.base import core_of
 from ostraka._codec import prefix_end
+from ostraka._shared.recipe_keys import QUEUES
+from ostraka._shared.unix_time import datetime_of
 from ostraka.errors import AnswerLost, NotUpgraded, OutcomeUnknown, Retryable
 from ostraka.position import Position
-from ostraka.recipes.keys import ROOT
 from ostraka.recipes.queue_combiner import Combiner
 from ostraka.recipes.queue_keys import CLAIM, ID_DIGITS, Entry, Keys
 from ostraka.recipes.queue_moves import Mover, Policy, all_of
@@ -32,8 +33,6 @@ State = Literal["ready", "running", "delayed", "failed"]
 STATES: Final[tuple[State, ...]] = get_args(State)
 CHANGED_TOGETHER: Final = 200
 """The number of jobs that are retried or deleted concurrently. More would delay the requests of the workers."""
-_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
-_TIME_MS_MAX: Final = (datetime.max.replace(tzinfo=UTC) - _EPOCH) // timedelta(milliseconds=1)
 
 Progress = Callable[[int], None]
 """A function that receives the number of jobs in each page that has been processed."""
@@ -88,13 +87,12 @@ class QueueStats:
 
 async def names(client: Store) -> list[bytes]:
     """Return the names of all queues, with one read for each."""
-    root, found = ROOT + b"queue/", []
-    start = root
-    while rows := await client.range(start, prefix_end(root), page_size=1, keys_only=True).page():
-        escaped, slash, _ = rows[0].key.removeprefix(root).partition(b"/")
+    start, found = QUEUES, []
+    while rows := await client.range(start, prefix_end(QUEUES), page_size=1, keys_only=True).page():
+        escaped, slash, _ = rows[0].key.removeprefix(QUEUES).partition(b"/")
         if escaped and slash:
             found.append(unquote_to_bytes(escaped))
-        start = prefix_end(root + escaped + slash) if slash else rows[0].key + b"\0"
+        start = prefix_end(QUEUES + escaped + slash) if slash else rows[0].key + b"\0"
     return sorted(found)
 
 
@@ -233,7 +231,7 @@ class Inspector:
                 entry.deliveries,
                 entry.attempts,
                 entry.key or None,
-                _EPOCH + timedelta(milliseconds=min(entry.time_ms, _TIME_MS_MAX)) if entry.time_ms else None,
+                datetime_of(entry.time_ms) if entry.time_ms else None,
                 errors.get(keys.error(entry.id)) or None,
             )
             for (state, row), entry in zip(jobs, entries, strict=True)

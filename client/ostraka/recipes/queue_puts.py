@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 from ostraka._client.base import core_of
-from ostraka._codec import Duration, Fence, delay_of, unix_ms_of
+from ostraka._codec import Duration, Fence, at_ms_of, delay_of
 from ostraka.errors import AnswerLost, OutcomeUnknown, Retryable
 from ostraka.recipes.queue_keys import Entry, Keys
 from ostraka.recipes.queue_time import after_ms, estimate_ms
@@ -49,7 +49,7 @@ class Call:
             return keys.ready(Entry(job_id, estimate_ms(self.core), key=key))
         due_ms = await after_ms(self.core, delay, self.left())  # With `at`, this rejects a cluster that has no time.
         if job.at is not None:
-            now_ms, due_ms = due_ms, unix_ms_of(job.at) + bool(job.at.microsecond % 1000)
+            now_ms, due_ms = due_ms, at_ms_of(job.at) + bool(job.at.microsecond % 1000)
             if due_ms <= self.core.caller.router.time_reading[0]:  # A node has reported that the time has passed.
                 return keys.ready(Entry(job_id, now_ms, key=key))
         return keys.delayed(Entry(job_id, due_ms, key=key))

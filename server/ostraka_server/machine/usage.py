@@ -12,6 +12,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 
+from ostraka._shared.recipe_keys import QUEUES, escaped
 from ostraka_server.commands.bounds import Bounds, PrefixMap, prefix_within
 from ostraka_server.machine.key_range import KeyRange
 from ostraka_server.machine.mvcc.budget import ScanBudget
@@ -28,16 +29,13 @@ STEP_KEYS = 1024
 PREFIX_COST_KEYS = 32
 """Starting to measure a quota counts as this many keys, which bounds an entry that measures many empty ones."""
 
-QUEUES = b"_recipes/queue/"
-"""The prefix of the keys of the SDK's queues (`ostraka/recipes/QUEUE.md`)."""
-
 _CHANGES_PER_STEP = 2048
 _NAME = b"meters"
 
 
 def counted_prefixes(prefix: bytes) -> Sequence[bytes]:
     """Return the disjoint prefixes of a quota in order: its own, and that of the queues whose names start with it."""
-    queues = QUEUES + prefix.replace(b"%", b"%25").replace(b"/", b"%2F")
+    queues = QUEUES + escaped(prefix)
     return [prefix] if queues.startswith(prefix) else sorted([prefix, queues])
 
 

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 from ostraka._shared.phrases import exact_size
+from ostraka._shared.recipe_keys import QUEUES
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka.v1.kv_pb2 import Operation
 from ostraka_server.access.text import show
@@ -16,7 +17,7 @@ from ostraka_server.commands import table
 from ostraka_server.commands.bounds import PrefixMap
 from ostraka_server.commands.growth import MARKER_BYTES_MAX
 from ostraka_server.disk.store import DamagedStore
-from ostraka_server.machine.usage import QUEUES, counted_prefixes
+from ostraka_server.machine.usage import counted_prefixes
 from ostraka_server.shard.group import Group
 
 LOCK_KEYS_FACTOR = 2

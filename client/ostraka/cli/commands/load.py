@@ -14,10 +14,11 @@ from typing import TYPE_CHECKING, Any, BinaryIO, get_args
 
 import click
 
+from ostraka._shared.unix_time import timestamp
 from ostraka._shared.waiting import Backoff, Retry
 from ostraka.backup import source
 from ostraka.backup.database import MAGIC
-from ostraka.backup.model import TTL_MS_MAX, TTL_MS_MIN, Cut, timestamp
+from ostraka.backup.model import TTL_MS_MAX, TTL_MS_MIN, Cut
 from ostraka.backup.reader import BackupReader
 from ostraka.cli.backup_input import cut_options, selected_cut, verify_with_progress, warn_if_stale
 from ostraka.cli.backup_records import backup_records, require_prefix

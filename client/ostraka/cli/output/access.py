@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from datetime import UTC, datetime
 
 from ostraka._codec import END_OF_KEYS, next_key, prefix_end
 from ostraka._shared.tokens import ID_BYTES
+from ostraka._shared.unix_time import datetime_of
 from ostraka.cli.formats.records import text_fields
 from ostraka.cli.output import phrases
 from ostraka.cli.output.console import printable
 from ostraka.cli.output.messages import as_json
 from ostraka.v1 import access_pb2 as pb
-
-_LAST_UNIX_MS = 253_402_300_799_000  # The last second that `datetime` can represent.
 
 
 def shown(name: str) -> str:
@@ -127,4 +125,4 @@ def token_json(token: pb.Token) -> dict[str, object]:
 
 def time_of(unix_ms: int) -> str:
     """Format a time as in ISO 8601, in UTC."""
-    return phrases.timestamp(datetime.fromtimestamp(min(unix_ms, _LAST_UNIX_MS) // 1000, UTC))
+    return phrases.timestamp(datetime_of(unix_ms))

@@ -18,7 +18,8 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Final, TypeVar
 import click
 from click.core import ParameterSource
 
-from ostraka.backup.model import Cut, timestamp
+from ostraka._shared.unix_time import timestamp
+from ostraka.backup.model import Cut
 from ostraka.cli.backup_input import (
     backup_argument,
     confirmation_text,

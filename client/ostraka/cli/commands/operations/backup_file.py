@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING
 
 import click
 
+from ostraka._shared.unix_time import timestamp
 from ostraka.backup.errors import BackupFileError
-from ostraka.backup.model import timestamp
 from ostraka.cli.backup_input import (
     backup_argument,
     confirmation_text,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from datetime import UTC, datetime
+from datetime import datetime
 from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING, Any, NoReturn
 
@@ -14,6 +14,7 @@ import click
 from ostraka._client.base import core_of
 from ostraka._client.events import POLL_S, read_events
 from ostraka._shared.phrases import counted
+from ostraka._shared.unix_time import datetime_of, timestamp
 from ostraka.cli.formats.records import encode_json
 from ostraka.cli.output import phrases
 from ostraka.cli.output.console import escape_json, printable, warn
@@ -51,8 +52,8 @@ class Selection:
         return [
             each
             for each in events
-            if (self.since is None or _time(each) >= self.since)
-            and (self.until is None or _time(each) <= self.until)
+            if (self.since is None or datetime_of(each.time_ms) >= self.since)
+            and (self.until is None or datetime_of(each.time_ms) <= self.until)
             and (not self.kinds or any(fnmatchcase(each.kind, pattern) for pattern in self.kinds))
             and (self.node is None or self.node in each.nodes)
             and (self.shard is None or self.shard in each.shards)
@@ -177,10 +178,6 @@ def _warn_if_stale(response: EventsResponse) -> None:
         )
 
 
-def _time(event: ClusterEvent) -> datetime:
-    return datetime.fromtimestamp(event.time_ms / 1000, UTC)
-
-
 def _severity(event: ClusterEvent) -> str:
     return SEVERITIES[min(event.severity, ClusterEvent.ERROR)]
 
@@ -188,10 +185,9 @@ def _severity(event: ClusterEvent) -> str:
 def _row(event: ClusterEvent) -> tuple[str, ...]:
     author = event.user if event.user.startswith("(") else f"(user {event.user})"  # Such as "(admin token file)".
     text = f"{event.message} {author}" if event.user else event.message
-    time = phrases.timestamp(_time(event))
+    time = phrases.timestamp(datetime_of(event.time_ms))
     return str(event.id or "-"), time, _severity(event), printable(event.kind), printable(text)
 
 
 def _document(event: ClusterEvent) -> dict[str, object]:
-    time = _time(event).isoformat(timespec="milliseconds").replace("+00:00", "Z")
-    return as_json(event) | {"time": time, "severity": _severity(event)}
+    return as_json(event) | {"time": timestamp(event.time_ms), "severity": _severity(event)}
