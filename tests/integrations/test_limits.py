@@ -78,6 +78,27 @@ def test_the_previous_window_of_the_counter_is_weighted_by_its_overlap(idle_s, a
     run(scenario, size=1)
 
 
+def test_a_hit_is_admitted_if_another_caller_starts_a_window_between_its_reads():
+    async def scenario(cluster):
+        client, item = cluster.client(), parse("10/4 seconds")
+        limiter, other = (limiter_of("sliding-window-counter", each) for each in (client, cluster.client()))
+
+        async def read_ttl_in_the_next_window(key):
+            del client.ttl
+            await cluster.sleep(1.0)
+            assert await other.hit(item)
+            return await client.ttl(key)
+
+        assert await other.hit(item, cost=10)
+        await cluster.sleep(7.4)
+        assert await other.hit(item)
+        client.ttl = read_ttl_in_the_next_window
+        assert await limiter.hit(item, cost=3)
+        assert "ttl" not in vars(client)
+
+    run(scenario, size=1)
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(2))
 def test_no_moving_window_exceeds_the_limit_when_the_leader_is_cut_off(seed):

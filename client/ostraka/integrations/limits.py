@@ -151,6 +151,8 @@ class _Windows:
                 room, weighted = limit - _count(latest) - amount, _count(previous)
                 if 0 <= room < weighted:  # Only then does the decision depend on the time.
                     weighted = int(weighted * await self._remaining(previous.key, expiry) / expiry)
+                    if room < weighted and not await self._client.txn([is_same_window]):
+                        continue  # The time may be that of the next window.
                 if room < weighted:
                     return False
                 has_room = [is_same_window, _within(latest, room - weighted)]
