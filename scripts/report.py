@@ -32,7 +32,7 @@ PARTS = (
     Part("data-size", "bench.data_size", "Compares the put rate, memory and restart time with etcd's as data grows."),
     Part("transactions", "bench.transactions", "Compares cross-shard with single-shard transactions."),
     Part("locks", "bench.locks", "Compares locks with those of redis-py."),
-    Part("queues", "bench.queues --jobs=2000 --backlog=25000", "Measures the work queue."),
+    Part("queues", "bench.queues", "Measures the work queue."),
     Part("watches", "bench.watches", "Compares watches with those of etcd."),
     Part("balance", "bench.balance", "Compares the balancers while one follower is slow."),
     Part("many-clients", "bench.many_clients --case=sdk --case=watch", "Measures the cost of 10,000 idle clients."),
