@@ -68,6 +68,23 @@ def test_a_user_with_one_prefix_can_use_everything_on_it(monkeypatch):
     run(scenario)
 
 
+def test_a_queue_needs_no_permission_to_lock(monkeypatch):
+    async def scenario(cluster: Cluster) -> None:
+        _, token = await secure(cluster, "read,write")
+        denied = denials(cluster, monkeypatch)
+        queue = cluster.client(token=token).queue("shop/jobs", ttl=1, backoff=(0.1, 0.1), max_deliveries=2)
+        job_id = await queue.put("job", delay=0.1, key="one")
+        for _ in range(2):
+            await (await queue.take()).release(error="failed")
+        assert await queue.retry(job_id)
+        async with queue.take() as job:
+            await cluster.sleep(2.0)
+            assert not job.lost
+        assert (await queue.jobs(), denied) == ([], [])
+
+    run(scenario, size=1)
+
+
 def test_only_the_denied_member_of_a_batch_fails():
     async def scenario(cluster: Cluster) -> None:
         shop = cluster.client(token=(await secure(cluster))[1])
