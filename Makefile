@@ -86,7 +86,7 @@ unit: $(DEV) ## Run the short tier without its simulation, fuzz and end-to-end t
 test: static ## Run the static checks and the short tier of tests, which needs only Python (under 8 minutes)
 	$(PYTEST) -m 'not long'
 
-test-long: tools $(DEV) ## Run all other tests, and install the programs that they need (under 20 minutes)
+test-long: tools $(DEV) ## Run all other tests, and install the programs that they need (about 25 minutes)
 	$(PYTEST) -m long
 
 interop: $(DEV) ## Run independent gRPC clients, proxies, Kubernetes and other programs; select with ONLY=patroni
