@@ -6,6 +6,8 @@ Rule 2. Once every shard has one, each operation completes within `RESUME_S` plu
 
 Both bounds start again whenever the majority changes or one of its nodes is disturbed. An operation is one request
 of the SDK, such as a put, a page of a range, or the request for a lock. Waiting for a lock's holder is not one.
+Requests for leases and locks are judged once a group supports them. Before that, the SDK repeats one that is in doubt
+until its deadline, because it cannot tell a cluster of 0.1 from a node whose feature level lags behind.
 
 The check only observes, so a seed has the same schedule with and without it.
 """
@@ -19,6 +21,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from ostraka.errors import OutcomeUnknown, Retryable
+from ostraka_server.levels import Level
 from tests.simulation.faults import Fault
 from tests.simulation.plan import Plan
 from tests.simulation.stack.checkers.health import VISIBLE, Health, Majority
@@ -48,6 +51,7 @@ JUDGED_WITH_LINK_DOWN = "liveness: operations judged with a link down"
 NOT_JUDGED = "liveness: operations not judged"
 
 OPERATIONS = "get", "read", "put", "delete", "count", "txn", "position", "compact"
+LEASE_OPERATIONS = "grant", "revoke", "write"
 
 
 @dataclass(slots=True, eq=False)
@@ -56,6 +60,7 @@ class _Operation:
     client: SimulatedClient
     began: float
     deadline: float
+    needs_leases: bool
 
 
 class Liveness:
@@ -71,6 +76,7 @@ class Liveness:
         self._majority: Majority | None = None
         self._led_since = self._leaderless_since = inf
         self._failover_at = -inf
+        self._leases_since = inf
         self._reachable_since: dict[SimulatedClient, float] = {}
         self._in_flight: dict[_Operation, None] = {}
         self._excused: list[tuple[float, float]] = []
@@ -124,7 +130,7 @@ class Liveness:
 
         async def timed(*arguments: Any, **options: Any) -> Any:
             now, seconds = self._cluster.now, client._core.seconds(options.get("timeout", timeout))
-            operation = _Operation(call.__qualname__, client, now, now + seconds)
+            operation = _Operation(call.__qualname__, client, now, now + seconds, method in LEASE_OPERATIONS)
             self._in_flight[operation] = None
             try:
                 result = await call(*arguments, **options)
@@ -154,11 +160,16 @@ class Liveness:
     def _due(self, operation: _Operation) -> float:
         """Return the time by which the operation must complete, or infinity if rule 2 does not apply."""
         start = max(operation.began, self._reachable_since.get(operation.client, inf))
+        if operation.needs_leases:
+            start = max(start, self._leases_since)
         return min(max(start, self._led_since), start + self._election_s) + self._operation_s
 
     def _sample(self) -> None:
         self._timeline.after(SAMPLE_S, self._sample)
         now, majority = self._cluster.now, self._health.majority()
+        if self._leases_since == inf:
+            groups = (group for number in self._cluster.group_numbers for group in self._cluster.groups(number))
+            self._leases_since = now if any(group.machine.level >= Level.LEASES for group in groups) else inf
         if any(start <= now <= end for start, end in self._excused):
             majority = None
         if majority != self._majority:
