@@ -312,13 +312,13 @@ function verdict(isOutdated) {
   return ["good", [`Healthy: ${nodes.length} of ${nodes.length} nodes are serving, and every shard has a leader.`, ...change]];
 }
 
-// Updates everything that depends on the age of the data.
 // Lets a long list of shards wrap after its commas instead of inside a number.
 function sayWrapped(element, text) {
   if (element.textContent === text) return;
   element.replaceChildren(...text.split(/(?<=,)(?=\d)/).flatMap((part) => [part, make("wbr")]));
 }
 
+// Updates everything that depends on the age of the data.
 function showSummary() {
   const isOutdated = latest !== null && (hasFailed || rejection !== "" || msSince(latest.requestedAt) > OUTDATED_MS);
   const [state, sentences] = verdict(isOutdated);
