@@ -133,6 +133,7 @@ async def test_padding_is_removed_and_its_window_is_returned(size: int, engine: 
             await (client.until_closed() if engine == "grpcio" else client.response(stream))
         served = [] if engine == "grpcio" else [request]
         assert (echo.requests, client.responses[stream].messages) == (served, served)
+        assert client.is_closed == (engine == "grpcio")
 
 
 @pytest.mark.parametrize("piece_bytes", [5, 50, 1000])
