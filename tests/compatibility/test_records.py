@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 
+import ostraka
 from ostraka_server.api.grpc.builtin.server import REQUESTS_PER_CONNECTION
 from ostraka_server.config import Config, Limits
 from tests.compatibility import (
@@ -61,6 +62,13 @@ def test_the_sdk(record):
 def test_the_module_paths(file):
     recorded = load(file)
     compare(recorded, modules.offered(recorded))
+
+
+def test_a_new_record_has_the_paths_of_the_reference_and_of_pickles_but_no_internal_ones():
+    paths = set(modules.public_paths())
+    assert {"ostraka.backup", "ostraka.backup.reader", "ostraka.integrations.celery", "ostraka.v1.kv_pb2"} <= paths
+    assert ostraka.JobInfo.__module__ in paths
+    assert not [path for path in paths if path.startswith(("ostraka.cli", "ostraka.transport"))]
 
 
 def test_a_module_path_that_no_longer_exists_is_reported():
