@@ -27,6 +27,11 @@ def samples():
     found += [ostraka.Position.at(9, b"a", b"z"), EndpointState("a:1", "n1", "", "serving", "", 1, 0, 1, 0, 0, 0)]
     if hasattr(ostraka, "Event"):  # Since 0.3.
         found += [txn.Increment("key"), txn.Expire("key", 5), txn.Put("key", "value", ttl=5)]
+    if hasattr(ostraka, "JobInfo"):  # Since 0.4.
+        found += [
+            ostraka.JobInfo(1, "failed", b"value", 2, 2, None, None, "error"),
+            ostraka.QueueStats(1, 2, 3, 4, 0.5),
+        ]
     kinds = [ostraka.OstrakaError]
     for kind in kinds:
         kinds += kind.__subclasses__()
@@ -34,7 +39,7 @@ def samples():
     return {type(each).__name__: each for each in reversed(found)}  # A private subclass has its base's name.
 
 
-@pytest.mark.parametrize("level", [level for level in releases.RELEASED if level >= 9])
+@pytest.mark.parametrize("level", releases.since(9))
 def test_values_and_errors_that_a_release_has_pickled_equal_those_of_today(level):
     wheel = releases.wheel(level)
     program = f"import pickle, sys\nsys.path.insert(0, sys.argv[1])\n{inspect.getsource(samples)}"

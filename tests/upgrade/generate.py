@@ -10,18 +10,22 @@ import argparse
 import asyncio
 import shutil
 import subprocess
+import sys
 import tempfile
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from pathlib import Path
 
 from google.protobuf.json_format import MessageToDict
 
 from ostraka.aio import Client
 from ostraka.v1.cluster_pb2 import ReplicaStatus
+from tests.e2e.commands import output
 from tests.e2e.harness import Cluster, configured, data_replica, until
 from tests.e2e.member import Member
 from tests.e2e.tools.packages import build
 from tests.repo.sources import ROOT
-from tests.upgrade import administered, releases, sharded
+from tests.upgrade import administered, releases, sharded, upgraded
 from tests.upgrade.api import Api
 from tests.upgrade.contents import Json, fill, normalized, seen, stage
 from tests.upgrade.sessions import commands
@@ -46,6 +50,7 @@ def main() -> None:
         ]
         archives.append(asyncio.run(_archive_sharded(directory / "sharded", prefix)))
         archives += asyncio.run(_archive_administered(directory / "administered", prefix))
+        archives += asyncio.run(_archive_upgraded(directory / "upgraded", directory / "installed"))
         folder = releases.folder(releases.level_of(directory / "stopped-1" / "n1" / "data"))
         folder.mkdir()
         for file in (wheel, *archives):
@@ -108,6 +113,67 @@ async def _archive_administered(directory: Path, prefix: tuple[str, ...]) -> lis
         releases.pack(stopped, data, contents)
     releases.pack(backup, {"backup": directory / "backup"}, contents)
     return [killed, stopped, backup]
+
+
+async def _archive_upgraded(directory: Path, installed: Path) -> list[Path]:
+    """Return the archives of a cluster with the contents of `upgraded.py`, and of its backup.
+
+    The cluster is first killed while its stores are converted, then killed after the conversion, and then stopped.
+    """
+    converting, killed, stopped, backup = map(directory.with_name, (*upgraded.ARCHIVES, upgraded.BACKUP))
+    slow = directory / "slow"
+    slow.mkdir(parents=True)
+    (slow / "sitecustomize.py").write_text(upgraded.SLOW_CONVERSION)
+    prefix = releases.install(releases.wheel(upgraded.FIRST_RELEASE), directory / "first")
+
+    async def has_progressed() -> bool:
+        return any(0 < keys < upgraded.ROWS // 2 - 100 for keys in await upgraded.unconverted_keys(cluster, client))
+
+    async def is_converted() -> bool:
+        return not any(await upgraded.unconverted_keys(cluster, client))
+
+    with configured(directory / "cluster", wrapper=lambda node: prefix) as cluster:
+        data = {member.name: member.node.directory / "data" for member in cluster}
+        async with _started(cluster) as client:
+            await upgraded.fill_before_upgrade(client)
+        assert set(cluster.terminate().values()) == {0}
+
+        prefix = ("env", f"PYTHONPATH={slow}:{installed}")
+        async with _started(cluster) as client:
+            await client.finish_upgrade()
+            await upgraded.fill_after_upgrade(client)
+            await until(has_progressed, "a store is partly converted", 60.0)
+            contents = await upgraded.observed(client)
+            assert all(await upgraded.unconverted_keys(cluster, client)), "no conversion may have ended"
+        cluster.kill()
+        releases.pack(converting, data, contents)
+
+        prefix = ("env", f"PYTHONPATH={installed}")
+        async with _started(cluster) as client:
+            await until(is_converted, "all stores are converted")
+            await client.set_quota("orders/", 2 << 30)  # This change is only in the log when the nodes are killed.
+            contents = await upgraded.observed(client)
+        cluster.kill()
+        releases.pack(killed, data, contents)
+
+        async with _started(cluster) as client:
+            (directory / "backup").mkdir()
+            command = (*prefix, sys.executable, "-m", "ostraka.cli", "--endpoints", ",".join(cluster.endpoints))
+            await asyncio.to_thread(output, *command, "backup", "create", str(directory / "backup" / "backup.db"))
+            contents = await upgraded.observed(client)
+        assert set(cluster.terminate().values()) == {0}
+        releases.pack(stopped, data, contents)
+    releases.pack(backup, {"backup": directory / "backup"}, contents)
+    return [converting, killed, stopped, backup]
+
+
+@asynccontextmanager
+async def _started(cluster: Cluster) -> AsyncIterator[Client]:
+    """Start a cluster, and yield a client once it is ready."""
+    cluster.start()
+    async with cluster.client(timeout=20.0) as client:
+        await cluster.until_ready(client)
+        yield client
 
 
 async def _fill(cluster: Cluster, client: Client) -> Json:

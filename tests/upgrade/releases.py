@@ -5,12 +5,14 @@ from __future__ import annotations
 import io
 import json
 import lzma
+import shutil
 import sqlite3
 import sys
 import tarfile
 from collections.abc import Mapping
 from contextlib import closing
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 from tests.e2e.commands import output
@@ -19,10 +21,15 @@ from tests.tiers import short_and_long
 
 HERE = Path(__file__).parent
 CONTENTS = "contents.json"
-RELEASED = (4, 9, 10)
+RELEASED = (4, 9, 10, 11)
 """The feature levels that were released."""
 BY_TIER = short_and_long(RELEASED[-1:], RELEASED[:-1])
 """The same levels as test parameters. Only the latest release is in the short tier."""
+
+
+def since(first: int) -> list[Any]:
+    """Return the levels from `first` on as test parameters. Only the latest release is in the short tier."""
+    return short_and_long(RELEASED[-1:], [level for level in RELEASED[:-1] if level >= first])
 
 
 def folder(level: int) -> Path:
@@ -46,6 +53,16 @@ def level_of(data: Path) -> int:
     with closing(sqlite3.connect(f"{(data / f'group-{GROUP}.db').as_uri()}?mode=ro", uri=True)) as store:
         ((text,),) = store.execute("SELECT value FROM meta WHERE name = 'format'")
     return int(text)
+
+
+def rows_by_layout(store: Path) -> tuple[int, int]:
+    """Return how many rows a store has in the inline layout and in the indexed one. The files are not changed."""
+    with TemporaryDirectory() as directory:  # SQLite would move a killed node's WAL into the original.
+        for file in store.parent.glob(f"{store.name}*"):
+            shutil.copy(file, directory)
+        with closing(sqlite3.connect(Path(directory, store.name))) as copy:
+            ((inline, indexed),) = copy.execute("SELECT (SELECT count(*) FROM kv), (SELECT count(*) FROM version)")
+    return inline, indexed
 
 
 def install(wheel: Path, directory: Path) -> tuple[str, ...]:

@@ -19,7 +19,7 @@ from tests.backup.files import append, create, delete, sql, verified_cuts
 from tests.e2e.harness import configured
 from tests.repo.sources import ROOT
 from tests.simulation.stack.simulator.cluster import run
-from tests.upgrade import administered, backups, releases
+from tests.upgrade import administered, backups, releases, upgraded
 
 
 @pytest.fixture(params=range(1, FORMAT + 1))
@@ -64,7 +64,7 @@ def test_a_stored_backup_can_be_restored(stored):
 
 
 @pytest.mark.e2e
-@pytest.mark.parametrize("level", [level for level in releases.RELEASED if level >= Level.BACKUPS])
+@pytest.mark.parametrize("level", releases.since(Level.BACKUPS))
 def test_the_backup_of_a_release_restores_its_users_queues_and_etcd_keys(level, tmp_path):
     contents = releases.unpack(releases.folder(level) / administered.BACKUP, tmp_path)
     path = tmp_path / "backup" / "backup.db"
@@ -79,6 +79,25 @@ def test_the_backup_of_a_release_restores_its_users_queues_and_etcd_keys(level, 
         await administered.verify_data(cluster, contents)
 
     with configured(tmp_path / "cluster", size=1, etcd=True) as cluster:
+        cluster.start()
+        asyncio.run(restore_and_verify(cluster))
+
+
+@pytest.mark.e2e
+@pytest.mark.long
+@pytest.mark.parametrize("level", [level for level in releases.RELEASED if level >= Level.QUOTAS])
+def test_the_backup_of_a_release_restores_its_quotas_and_delayed_jobs(level, tmp_path):
+    contents = releases.unpack(releases.folder(level) / upgraded.BACKUP, tmp_path)
+
+    async def restore_and_verify(cluster):
+        async with cluster.client(timeout=30.0) as client:
+            await cluster.until_ready(client)
+            with BackupReader(tmp_path / "backup" / "backup.db") as backup:
+                await restore(client, backup, wall=SimpleNamespace(unix_ms=lambda: backup.latest.time_ms))
+            await upgraded.verify_data(client, contents)
+            await upgraded.verify_behavior(client, contents)
+
+    with configured(tmp_path / "cluster", size=1) as cluster:
         cluster.start()
         asyncio.run(restore_and_verify(cluster))
 

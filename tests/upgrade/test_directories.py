@@ -15,7 +15,7 @@ from tests.e2e.harness import configured, until
 from tests.e2e.scenarios.upgrade import replicas_agree
 from tests.repo.sources import ROOT
 from tests.tiers import short_and_long
-from tests.upgrade import administered, releases, sharded
+from tests.upgrade import administered, releases, sharded, upgraded
 from tests.upgrade.api import Api
 from tests.upgrade.contents import Stage, normalized, seen
 
@@ -31,11 +31,12 @@ def test_every_release_is_stored_and_unreleased_work_shares_one_level():
     assert HIGHEST - releases.RELEASED[-1] <= 1, "store the last release with `python -m tests.upgrade.generate COMMIT`"
 
 
-def test_every_level_has_a_version_and_every_earlier_version_has_a_record_and_a_changelog_section():
+def test_every_level_has_a_version_and_every_release_has_a_record_and_a_changelog_section():
     *earlier, current = RELEASES.values()
-    assert list(RELEASES) == [*releases.RELEASED, HIGHEST] == sorted(SUPPORTED)
+    assert list(RELEASES) == sorted({*releases.RELEASED, HIGHEST}) == sorted(SUPPORTED)
     assert ostraka.__version__.startswith(f"{current}.")
-    assert sorted(record.name for record in (ROOT / "tests/compatibility/records").iterdir()) == earlier
+    records = sorted(record.name for record in (ROOT / "tests/compatibility/records").iterdir())
+    assert records == [RELEASES[level] for level in releases.RELEASED]
     sections = re.findall(r"^## (\d+\.\d+)", (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE)
     assert sections == [current, *reversed(earlier)]
 
@@ -48,6 +49,7 @@ def test_every_level_has_a_version_and_every_earlier_version_has_a_record_and_a_
 )
 def test_a_directory_opens_with_nothing_lost(archive, tmp_path):
     contents = releases.unpack(archive, tmp_path / "kept")
+    level = int(archive.parent.name.removeprefix("level-"))
     with configured(tmp_path / "cluster", size=contents["nodes"], settings=ALL_HISTORY) as cluster:
         for member in cluster:
             (tmp_path / "kept" / member.name).rename(member.node.directory / "data")
@@ -56,7 +58,7 @@ def test_a_directory_opens_with_nothing_lost(archive, tmp_path):
         for endpoint in cluster.endpoints:
             _check_rows(endpoint, contents)
         _check_retries(cluster, contents["answers"])
-        asyncio.run(_finish_and_convert(cluster))
+        asyncio.run(_finish_upgrade(cluster, converts=level < Level.INDEXED_STORE))
         for endpoint in cluster.endpoints:
             _check_rows(endpoint, contents)
         _check_next_write(cluster, contents)
@@ -105,7 +107,7 @@ def test_shards_leases_locks_and_transactions_in_flight_survive(level, tmp_path)
 
 @pytest.mark.e2e
 @pytest.mark.parametrize("archive", short_and_long(administered.ARCHIVES[:1], administered.ARCHIVES[1:]))
-@pytest.mark.parametrize("level", [level for level in releases.RELEASED if level >= Level.MEMBERSHIP])
+@pytest.mark.parametrize("level", releases.since(Level.MEMBERSHIP))
 def test_a_replaced_node_users_queues_and_the_etcd_prefix_survive(level, archive, tmp_path):
     contents = releases.unpack(releases.folder(level) / archive, tmp_path / "kept")
 
@@ -127,12 +129,47 @@ def test_a_replaced_node_users_queues_and_the_etcd_prefix_survive(level, archive
         asyncio.run(verify(cluster))
 
 
+@pytest.mark.e2e
+@pytest.mark.long
+@pytest.mark.parametrize("archive", upgraded.ARCHIVES)
+@pytest.mark.parametrize("level", [level for level in releases.RELEASED if level >= Level.QUOTAS])
+def test_quotas_events_delayed_jobs_and_a_conversion_in_progress_survive(level, archive, tmp_path):
+    contents = releases.unpack(releases.folder(level) / archive, tmp_path / "kept")
+    layouts = [releases.rows_by_layout(store) for store in (tmp_path / "kept").glob("*/group-[1-9].db")]
+    assert len(layouts) == 6
+    assert any(inline and indexed for inline, indexed in layouts) == (archive == upgraded.CONVERTING), layouts
+
+    async def verify(cluster):
+        async def is_converted():
+            return not any(await upgraded.unconverted_keys(cluster, client))
+
+        async with cluster.client(timeout=30.0) as client:
+            await cluster.until_ready(client)
+            await upgraded.verify_events(client, contents)
+            await upgraded.verify_data(client, contents)
+
+            await until(is_converted, "all stores are converted")
+            assert await client.finish_upgrade() == HIGHEST
+            await upgraded.verify_events(client, contents)
+            await upgraded.verify_data(client, contents)
+            await upgraded.verify_behavior(client, contents)
+            await replicas_agree(cluster, client)
+
+    with configured(tmp_path / "cluster", settings=ALL_HISTORY) as cluster:
+        for member in cluster:
+            (tmp_path / "kept" / member.name).rename(member.node.directory / "data")
+        cluster.start()
+        asyncio.run(verify(cluster))
+        assert not list(cluster.directory.rglob("*.damaged"))
+        assert not any("snapshot installed" in member.log_text() for member in cluster)
+
+
 async def _until_ready(cluster):
     async with cluster.client() as client:
         await cluster.until_ready(client)
 
 
-async def _finish_and_convert(cluster):
+async def _finish_upgrade(cluster, *, converts):
     async def is_converted():
         replicas = [each for endpoint in cluster.endpoints for each in (await client.status(endpoint)).replicas]
         logs = [member.log_text() for member in cluster]
@@ -140,7 +177,8 @@ async def _finish_and_convert(cluster):
 
     async with cluster.client(timeout=30.0) as client:
         assert await client.finish_upgrade() == HIGHEST
-        await until(is_converted, "all stores are converted")
+        if converts:
+            await until(is_converted, "all stores are converted")
 
 
 def _check_rows(endpoint, contents):

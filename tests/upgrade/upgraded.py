@@ -1,0 +1,131 @@
+"""The contents of a stored cluster that was upgraded from 0.3, and has quotas, events and delayed jobs."""
+
+import asyncio
+from hashlib import sha256
+
+import pytest
+from google.protobuf.json_format import MessageToDict
+
+from ostraka import QueueEmpty, QuotaExceeded
+from tests.e2e.harness import until
+
+CONVERTING = "upgraded-converting.txz"
+ARCHIVES = (CONVERTING, "upgraded-killed.txz", "upgraded-stopped.txz")
+BACKUP = "upgraded-backup.txz"
+FIRST_RELEASE = 10
+"""The feature level of the last release whose stores have the inline layout."""
+
+ROWS = 4000
+QUEUE = "orders/reminders"
+DELAY_S = 99 * 365 * 86_400
+"""A delay that does not end while the stored directories are in use."""
+
+SLOW_CONVERSION = """
+from ostraka_server.shard.checkpoint import reclaimer
+
+reclaimer.BATCH_BLOCKS_MAX = 1
+reclaimer.PAUSE_S = 3.0
+"""
+"""A `sitecustomize` module that makes the conversion of a small store take minutes. It changes only the pace."""
+
+
+async def fill_before_upgrade(client):
+    """Write two shards of rows with values of many sizes. Each quota's prefix has some of them."""
+    await client.split("orders/2000")
+    for first in range(0, ROWS, 100):
+        numbers = range(first, first + 100)
+        await asyncio.gather(*(client.put(f"orders/{number:04}", "item " * (number % 23) ** 2) for number in numbers))
+    await client.put("logs/first", "x" * 2000)
+
+
+async def fill_after_upgrade(client):
+    """Change rows at both ends of each shard, and add the quotas and jobs."""
+    for number in (0, 1990, 2000, 3990):
+        await client.put(f"orders/{number:04}", "changed")
+        await client.delete(f"orders/{number + 1:04}")
+
+    await client.set_quota("orders/", 1 << 30)
+    await client.set_quota("logs/", 1000)
+    await client.set_quota("removed/", 0)
+    await client.remove_quota("removed/")
+
+    queue = client.queue(QUEUE, max_deliveries=1)
+    await queue.put("failed")
+    await (await queue.take(timeout=20)).release(error="the mailbox is full")
+    await queue.put("distant", delay=DELAY_S, key="once")
+    await queue.put("due", delay=1)
+
+    async def has_events():
+        events = await client.events()
+        return any(each.kind == "problem_started" and "logs/" in each.message for each in events)
+
+    await until(has_events, "the exceeded quota is in the event log")
+
+
+async def unconverted_keys(cluster, client):
+    """Return the number of keys that each replica of a shard has yet to convert."""
+    statuses = [await client.status(endpoint) for endpoint in cluster.endpoints]
+    return [replica.unconverted_keys for status in statuses for replica in status.replicas if replica.group]
+
+
+async def observed(client):
+    """Return what the cluster holds, as JSON data."""
+    events = [MessageToDict(event) for event in await client.events()]
+    return {"rows": await _rows(client), "quotas": await _quotas(client), "jobs": await _jobs(client), "events": events}
+
+
+async def _rows(client):
+    """Return the number of rows outside the queue, and a digest of them and of their revisions."""
+    rows = [tuple(kv) for prefix in ("logs/", "orders/") async for kv in client.range(prefix=prefix)]
+    return [len(rows), sha256(repr(rows).encode()).hexdigest()]
+
+
+async def _quotas(client):
+    async def is_measured():
+        return not any(quota.measuring for quota in await client.quotas())
+
+    await until(is_measured, "the usage of all quotas is known")
+    return [[each.prefix.decode(), each.limit_bytes, each.used_bytes, each.exceeded] for each in await client.quotas()]
+
+
+async def _jobs(client):
+    return [
+        [job.id, job.state, job.text, job.attempts, job.key and job.key.decode(), job.time.isoformat(), job.error]
+        for job in await client.queue(QUEUE).jobs()
+    ]
+
+
+async def verify_events(client, contents):
+    """Check that the event log starts with the events that the release returned."""
+    events = [MessageToDict(event) for event in await client.events()]
+    assert events[: len(contents["events"])] == contents["events"]
+
+
+async def verify_data(client, contents):
+    """Check that a cluster has the stored rows, quotas and jobs, without changing them."""
+
+    async def has_quotas():
+        return await _quotas(client) == contents["quotas"]
+
+    assert await _rows(client) == contents["rows"]
+    assert await _jobs(client) == contents["jobs"]
+    await until(has_quotas, f"the quotas are {contents['quotas']}")
+
+
+async def verify_behavior(client, contents):
+    """Check that the stored quotas are enforced, and that the stored jobs are delivered only when they are due."""
+    await client.put("orders/new", "within the quota")
+    with pytest.raises(QuotaExceeded):
+        await client.put("logs/second", "above the quota")
+
+    ids = {text: job_id for job_id, _, text, *_ in contents["jobs"]}
+    queue = client.queue(QUEUE)
+    assert await queue.put("duplicate", key="once") == ids["distant"]
+    async with queue.take(timeout=30) as job:
+        assert job.id == ids["due"]
+    with pytest.raises(QueueEmpty):
+        await queue.take(timeout=0)
+
+    assert await queue.retry(ids["failed"])
+    async with queue.take(timeout=30) as job:
+        assert job.text == "failed"
