@@ -7,11 +7,14 @@ from typing import Any
 import pytest
 from google.protobuf.message import Message
 
+from ostraka import NotUpgraded
 from ostraka.transport import (
     COMPARE_RANGE,
     CONFIGURE_PLACEMENT,
     DESCRIBE_CLUSTER,
+    EVENTS,
     HASH_RANGE,
+    LIST_QUOTAS,
     RECORD_BACKUP,
     SPLIT,
     WRITE_SETTINGS,
@@ -22,6 +25,8 @@ from ostraka.v1.backup_pb2 import DescribeClusterRequest, RecordBackupRequest
 from ostraka.v1.check_pb2 import CompareRangeRequest, HashRangeRequest
 from ostraka.v1.cluster_pb2 import ConfigurePlacementRequest, SplitRequest
 from ostraka.v1.common_pb2 import Reason
+from ostraka.v1.events_pb2 import EventsRequest
+from ostraka.v1.quota_pb2 import ListQuotasRequest
 from ostraka.v1.restore_pb2 import RestoreSettingsRequest
 from ostraka_server.cluster.upgrade import Upgrade
 from ostraka_server.levels import HIGHEST
@@ -33,7 +38,9 @@ REQUESTS: dict[Method[Any], Message] = {
     COMPARE_RANGE: CompareRangeRequest(shard=1),
     CONFIGURE_PLACEMENT: ConfigurePlacementRequest(paused=True),
     DESCRIBE_CLUSTER: DescribeClusterRequest(),
+    EVENTS: EventsRequest(),
     HASH_RANGE: HashRangeRequest(shard=1),
+    LIST_QUOTAS: ListQuotasRequest(),
     RECORD_BACKUP: RecordBackupRequest(),
     SPLIT: SplitRequest(key=b"m"),
     WRITE_SETTINGS: RestoreSettingsRequest(run=1),
@@ -68,10 +75,21 @@ def test_a_request_may_be_retried_while_the_level_is_being_raised(
     run(scenario)
 
 
+def test_a_command_is_retried_until_the_level_is_raised(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        cluster.after(3.0, monkeypatch.undo)
+        assert await cluster.client().increment("visits", timeout=10.0) == 1
+
+    monkeypatch.setattr(Upgrade, "_raise_if_due", lambda self, group: None)
+    run(scenario)
+
+
 def test_a_cluster_that_older_releases_have_formed_still_needs_the_upgrade() -> None:
     async def scenario(cluster: Cluster) -> None:
         for method in REQUESTS:
             assert await reasons(cluster, method) == {"NOT_UPGRADED"}
+        with pytest.raises(NotUpgraded):
+            await cluster.client().increment("visits")
 
     run(scenario, older_releases=True)
 

@@ -7,10 +7,11 @@ from pathlib import Path
 
 import pytest
 
+from ostraka.v1.common_pb2 import Reason
 from ostraka_server.cluster.upgrade import CHECK_INTERVAL_S, Upgrade
 from ostraka_server.config import Address, Config, Member
 from ostraka_server.config import Upgrade as Settings
-from ostraka_server.levels import HIGHEST
+from ostraka_server.levels import HIGHEST, Level
 from ostraka_server.membership.notices import NoticeBoard
 from ostraka_server.peers.admission.member_levels import MemberLevels
 from ostraka_server.wire.membership_pb2 import Notice, Notices
@@ -200,6 +201,45 @@ async def test_the_upgrade_finishes_without_a_node_that_died_on_an_old_release(c
     assert await node.level() == HIGHEST
     assert await finishing
     await node.stop()
+
+
+@virtual_time
+async def test_a_group_reaches_the_level_of_the_others_while_a_later_upgrade_is_open(clock: VirtualClock) -> None:
+    node = Node(clock, NEW, Hello(feature_level=HIGHEST, cluster_level=Level.WATCHES))
+    node.script.lead()
+    assert await node.level() == Level.WATCHES
+    assert await node.level() == Level.WATCHES
+    await node.stop()
+
+
+@pytest.mark.parametrize(
+    ("is_new", "is_finishing", "is_node_down", "of_rpc", "of_command"),
+    [
+        (False, False, False, Reason.NOT_UPGRADED, Reason.NOT_UPGRADED),
+        (False, True, False, Reason.NOT_READY, Reason.NOT_READY),
+        (False, True, True, Reason.NOT_READY, Reason.NOT_UPGRADED),
+        (True, False, False, Reason.NOT_READY, Reason.NOT_READY),
+        (True, False, True, Reason.NOT_READY, Reason.NOT_READY),
+    ],
+)
+def test_a_request_may_be_retried_if_its_level_has_been_decided(
+    is_new: bool, is_finishing: bool, is_node_down: bool, of_rpc: int, of_command: int
+) -> None:
+    @virtual_time
+    async def test(clock: VirtualClock) -> None:
+        node = Node(clock, NEW, NEW)
+        if is_new:
+            node.levels.form()
+        if is_finishing:
+            node.levels.ask(HIGHEST)
+        if is_node_down:
+            node.connections.heard = {"n2"}
+
+        assert node.upgrade.rejection("a feature", HIGHEST).error.detail.reason == of_rpc
+        assert node.upgrade.command_rejection("a feature", HIGHEST).error.detail.reason == of_command
+        await node.stop()
+
+    test()
 
 
 @pytest.mark.parametrize(

@@ -59,6 +59,7 @@ class ControlPlane:
         publisher = LayoutPublisher(system, table, clock)
         self.upgrade = Upgrade(config, replicas.groups, levels, peers, clock, roster=roster, board=board)
         replicas.driver.for_each_group(self.upgrade.follow)
+        replicas.local.level_rejection = self.upgrade.command_rejection
         self.splitter = Splitter(
             config, replicas.hosted, table, publisher.next_number, clock, etcd_prefix, self.upgrade.rejection
         )

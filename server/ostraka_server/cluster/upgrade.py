@@ -6,6 +6,8 @@
    `ostraka upgrade --finish`, or if another group already has the level. Otherwise it waits until all nodes have
    supported it for `upgrade.finish_after_ms`.
 3. Raising the level is final. From then on, a release that does not support the level cannot take part.
+4. A request that needs a level which its group lacks may be retried if rule 2 raises the group to that level without
+   waiting. Otherwise it fails with `NotUpgraded`. Every check of a request's level gets its error from `rejection`.
 """
 
 from __future__ import annotations
@@ -134,6 +136,16 @@ class Upgrade:
             "try again"
         )
 
+    def command_rejection(self, what: str, level: int) -> Reply:
+        """Return `rejection` for a shard's command, unless a node prevents an upgrade from being completed.
+
+        The SDK repeats some commands without the feature if they fail with `NotUpgraded`. Such a command worked before
+        the upgrade, so it must not wait for a node that is down.
+        """
+        if self._levels.formed_with < level and self.missing:
+            return errors.needs_upgrade(what, level)
+        return self.rejection(what, level)
+
     def waits_for(self, group: Group) -> Sequence[str]:
         """Return what the group needs to reach the highest feature level (`goal`), or nothing if it has that level."""
         if group.machine.level >= self.goal or (group.lost and self.is_complete(self.goal)):
@@ -184,12 +196,13 @@ class Upgrade:
     def _raise_if_due(self, group: Group) -> None:
         """Raise the feature level of a group that this node leads, if all nodes are connected and support the level.
 
-        This waits for `upgrade.finish_after_ms`, unless the cluster has already decided on that level.
+        Until `upgrade.finish_after_ms` has passed, it goes no higher than the level on which the cluster has decided.
         """
         level = min(known.level for known in self._known)
+        if self._clock.now() < self._due_at:
+            level = min(level, self._decided_level)
+
         if level <= group.machine.level or not group.replica.serving:
-            return
-        if level > self._decided_level and self._clock.now() < self._due_at:
             return
         if all(map(self._is_connected, self._nodes)) and group.proposer.raise_level(level):
             log.info("raising the feature level", extra=fields(group=group.id, to=level))

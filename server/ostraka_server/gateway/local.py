@@ -55,6 +55,8 @@ class LocalReplicas:
         """Returns the error for a write that is stamped with a user and must not be proposed, or None."""
         self.check_quotas: Callable[[Group, Call], Reply | None] | None = None
         """Returns the error for a write that a quota forbids. It is set only while a quota has been reached."""
+        self.level_rejection: errors.LevelRejection = errors.needs_upgrade
+        """Returns the error for a call whose feature level its group lacks. The control plane replaces it."""
         self._shortage = shortage
         self._watched: dict[int, Group] = {}
         self._reported: dict[int, ShardDescriptor] = {}
@@ -110,9 +112,9 @@ class LocalReplicas:
         level = group.machine.level
         if level < HIGHEST and (feature := missing_feature(call, level)) is not None:
             is_new_leader = group.leads and (group.has_changed or not group.replica.serving)
-            if is_new_leader or group.proposer.is_raising_to(feature.level):  # Every new cluster begins like this.
-                return errors.no_leader(group.shard)
-            return errors.needs_upgrade(feature.description, feature.level)
+            if is_new_leader or group.proposer.is_raising_to(feature.level):
+                return errors.no_leader(group.shard)  # Entries that are not applied yet may raise the level.
+            return self.level_rejection(feature.description, feature.level)
         if not call.is_read and call.parsed.HasField("actor") and (denial := self.check_stamped(group, call)):
             return denial
         if not call.spec.internal:
