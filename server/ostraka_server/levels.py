@@ -47,7 +47,7 @@ class Level(IntEnum):
     """What etcd's API needs: pinned shards, grants that reject an existing id, and pages of a lease's keys."""
 
     RELEASE_0_4 = 11
-    """The level that all features of release 0.4 share. Each feature adds its own name for it."""
+    """The level that all features of release 0.4 share."""
 
     TXN_PRIORITIES = HEALING_TIMES = DISCARDING_CHANGES = 11
     """Priorities among cross-shard transactions; revision times that recover from a wrong clock; and discarding the
@@ -79,6 +79,9 @@ class Level(IntEnum):
 
     QUOTAS = 11
     """Storage quotas, and the meters with which each shard counts their usage."""
+
+    RELEASE_0_5 = 12
+    """The level that all features of release 0.5 share. Each feature adds its own name for it."""
 
 
 SUPPORTED: Final = frozenset(Level)
