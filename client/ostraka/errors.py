@@ -13,7 +13,7 @@ from __future__ import annotations
 import enum
 from typing import ClassVar, Final, Self, TypeVar
 
-from ostraka._shared.outcomes import reworded
+from ostraka._shared.outcomes import without_outcome
 from ostraka.v1 import common_pb2 as pb
 from ostraka.v1.exchange_pb2 import Error
 
@@ -103,8 +103,6 @@ class OstrakaError(Exception):
     """True if a server returns this error only for a request that it did not apply."""
 
     def __init__(self, why: str, *, detail: pb.ErrorDetail | None = None) -> None:
-        if isinstance(self, Retryable | Permanent | OutcomeUnknown) and isinstance(why, str):  # Mocks pass anything.
-            why = reworded(why, surely_not_done=not isinstance(self, OutcomeUnknown))
         super().__init__(why)
         self.why = why
         self.detail: Final = detail if detail is not None else pb.ErrorDetail()
@@ -551,13 +549,15 @@ know. Later releases use the error reason NOT_UPGRADED."""
 def from_wire(error: Error, *, write: bool, origin: str) -> OstrakaError:
     """Convert an error from the node at the address `origin` to an exception.
 
-    The error of a write becomes `OutcomeUnknown` unless the write was definitely not applied.
+    The error of a write becomes `OutcomeUnknown` unless the write was definitely not applied. The class of the
+    exception states the outcome, and `why` does not, so that an exception of another class can quote it.
     """
     detail = error.detail
     kind = _BY_REASON.get(detail.reason) or _BY_STATUS.get(error.code, ServerFault)
-    why = f"{error.message or 'no reason given'} ({origin})"
+    why = f"{without_outcome(error.message) or 'no reason given'} ({origin})"
     if kind is InvalidRequest and error.message.endswith(_UNKNOWN_TO_OLDER_NODES):
-        kind, why = NotUpgraded, f"a node runs an older release, 0.1 or 0.2, that does not have this feature: {why}"
+        kind = NotUpgraded
+        why = f"a node runs an older release, 0.1 or 0.2, that does not have this feature: {why}"
     if write and not detail.surely_not_done and not (kind.refusal or kind is AnswerLost):
         return OutcomeUnknown(f"{kind.what}: {why}", detail=detail)
     return kind(why, detail=detail)

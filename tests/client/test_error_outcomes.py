@@ -33,9 +33,9 @@ def test_a_read_that_times_out_after_a_lost_connection_does_not_claim_an_unknown
 
 
 @pytest.mark.parametrize("reply", [*replies(surely_not_done=False), errors.cancelled(), errors.outcome_unknown(0)])
-def test_the_doubt_of_a_node_is_shown_only_if_the_outcome_of_the_call_is_unknown(reply):
+def test_doubt_is_shown_only_if_the_outcome_of_the_call_is_unknown(reply):
     doubt = from_wire(reply.error, write=True, origin="n1")
-    assert reply.error.message in str(doubt)
+    assert str(doubt).startswith("outcome unknown: ")
     for error in (from_wire(reply.error, write=False, origin="n1"), Retryable(doubt.why), Permanent(doubt.why)):
         assert "unknown" not in f"{error} {error!r}"
         assert reply.error.message[:19] in error.why
@@ -44,14 +44,20 @@ def test_the_doubt_of_a_node_is_shown_only_if_the_outcome_of_the_call_is_unknown
 @pytest.mark.parametrize("reply", replies(surely_not_done=True))
 def test_an_unknown_outcome_does_not_claim_that_the_call_had_no_effect(reply):
     last = from_wire(reply.error, write=True, origin="n1")
-    assert reply.error.message in str(last)
+    assert isinstance(last, Retryable)
     message = str(OutcomeUnknown(f"an attempt got no response; then {last.why}"))
-    assert "the request had no effect" not in message and "nothing was changed" not in message
-    assert "that attempt had no effect" in message
+    assert "no effect" not in message and "nothing was changed" not in message
+    assert reply.error.message[:19] in message
+
+
+@pytest.mark.parametrize("kind", [Retryable, Permanent, OutcomeUnknown])
+def test_an_exception_keeps_the_text_that_it_is_given(kind):
+    why = "the import failed; nothing was changed, and whether the source is intact is unknown"
+    assert kind(why).why == why
 
 
 def test_a_node_that_merges_replies_rewords_the_outcome_together_with_its_flag(monkeypatch):
     applied, failed = Reply(), errors.deadline(surely_not_done=True)
     monkeypatch.setattr(merges, "fan_out", AsyncMock(return_value=[applied, failed]))
     error = asyncio.run(merges.merge_sessions(Mock(shards=[]))).error
-    assert (error.message, error.detail.surely_not_done) == ("the deadline passed; that attempt had no effect", False)
+    assert (error.message, error.detail.surely_not_done) == ("the deadline passed", False)

@@ -52,5 +52,8 @@ async def scatter(
     if not errors:
         return results
     if results and (change := partly_done(results)):
-        raise OutcomeUnknown(f"{change}, but another shard failed: {errors[0]}") from errors[0]
+        # The remedy of the shard's error is left out, because it may claim that nothing was changed.
+        first = errors[0]
+        cause = f"{first.what}: {first.why}" if isinstance(first, OstrakaError) else first
+        raise OutcomeUnknown(f"{change}, but another shard failed: {cause}") from first
     raise next((error for error in errors if not isinstance(error, Retryable | Permanent)), errors[0])

@@ -135,7 +135,7 @@ def test_a_transaction_has_no_effect_if_one_of_its_shards_is_unavailable() -> No
         client = await three_shards(cluster)
         assert [shard.shard for shard in (await client.shards()).shards if shard.shard] == [1, 2, 4]
         with without_a_leader(4):
-            with pytest.raises(DeadlineExceeded, match="no effect"):
+            with pytest.raises(DeadlineExceeded, match="Nothing was changed"):
                 await client.txn(then=[Put("a", ""), Put("i", ""), Put("z", "")], timeout=3.0)
             assert await client.get("a") is None
             assert await client.get("i", timeout=5.0) is None
