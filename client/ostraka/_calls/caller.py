@@ -596,7 +596,9 @@ class Caller:
                 raise
             if needs_cluster or failed.error.detail.reason != NOT_READY:
                 why = f"the node cannot be reached: {failed.error.message}"
-                raise TransportError(to_wire(Status.UNAVAILABLE, why, surely_not_done=True)) from None
+                error = to_wire(Status.UNAVAILABLE, why, surely_not_done=True)
+                error.detail.original_status = failed.error.detail.original_status
+                raise TransportError(error) from None
         return self._clock.now() - began
 
 

@@ -146,7 +146,8 @@ class Etcd:
                 await self._log_in(address)
                 return await attempt(address)
             except TransportError as failed:
-                code, message = statuses.original_status(failed.error), statuses.original_message(failed.error)
+                code = statuses.original_status(failed.error)
+                message = failed.error.detail.original_message or failed.error.message
             if code not in _TRANSIENT and not any(part in message for part in _TRANSIENT_MESSAGES):
                 remedy = next((text for part, text in _REMEDIES.items() if part in message), _OTHER_REMEDY)
                 is_too_large = code == Status.RESOURCE_EXHAUSTED

@@ -83,7 +83,7 @@ class Connector:
         if last is not None and (last.context is not context or (last.link is not None and not last.link.was_useless)):
             last = None
         if last is not None and self._clock.now() < last.until:
-            raise _unavailable((last.link and last.link.last_status) or last.message)
+            raise _repeated(last)
 
         def back_off(message: str, shortest_s: float, longest_s: float, link: Link | None = None) -> None:
             seconds = min(max(shortest_s, 0.0 if last is None else 2 * last.seconds), longest_s)
@@ -201,6 +201,17 @@ def _starting_after(ip: str | None, targets: list[_Target]) -> list[_Target]:
     """Rotate the IP addresses of a name so that `ip` comes last, if it is one of them."""
     start = next((number for number, (_, target) in enumerate(targets, 1) if target[0] == ip), 0)
     return targets[start:] + targets[:start]
+
+
+def _repeated(backoff: _Backoff) -> TransportError:
+    """Return the exception for an attempt during a backoff, which repeats the failure that caused the backoff."""
+    status = None if backoff.link is None else backoff.link.last_status
+    if status is None:
+        return _unavailable(backoff.message)
+
+    failure = _unavailable(status.message)
+    failure.error.detail.original_status = status.detail.original_status
+    return failure
 
 
 def _unavailable(message: str) -> TransportError:

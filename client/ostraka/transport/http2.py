@@ -184,7 +184,7 @@ class Http2:
         """Whether the server accepts no further calls on this connection."""
         self.has_reached_node = False
         """Whether a node, as opposed to a proxy, has responded to any call."""
-        self.last_status = ""
+        self.last_status: Error | None = None
         """The message of the last status with which the server has ended a call."""
         self.failure: Exception | None = None
         self.reads = 0
@@ -353,7 +353,7 @@ class Http2:
             status = status_of(event.headers)
             self.has_reached_node |= status is None or bool(status.detail.reason)
             if status is not None:
-                self.last_status = status.message
+                self.last_status = status
                 self.end(rpc, status)
         elif isinstance(event, events.StreamEnded):
             self.end(rpc, _ended_without_status())

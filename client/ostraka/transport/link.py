@@ -58,8 +58,8 @@ class Link(asyncio.BufferedProtocol):
         return self._failure is not None and not self._http2.has_reached_node
 
     @property
-    def last_status(self) -> str:
-        """The message of the last status with which the server has ended a call, or ""."""
+    def last_status(self) -> Error | None:
+        """The last status with which the server has ended a call, or None."""
         return self._http2.last_status
 
     @property

@@ -3,6 +3,7 @@
 A node attaches an `ErrorDetail` to each of its errors, and so does this package. A status without one comes from a
 proxy, apart from a few that the node's gRPC library produces. A proxy's status says nothing about the request: another
 address may serve it, and the node may have applied it. It therefore becomes UNAVAILABLE, like a broken connection.
+The detail keeps what the proxy sent, so no decision depends on the wording of this module's messages.
 """
 
 from __future__ import annotations
@@ -24,12 +25,14 @@ _FROM_GRPCIO: Final[dict[int, re.Pattern[str]]] = {
 }
 """The messages of a node's gRPC library for a request that is too large, an RPC of a later release, and a bug."""
 _OF_HTTP: Final = {"401": Status.UNAUTHENTICATED, "403": Status.PERMISSION_DENIED, "404": Status.UNIMPLEMENTED}
-_PROXY_MESSAGE: Final = re.compile(r"responded with (?:HTTP status (\d{3}) instead|gRPC status (\d\d?): )")
 
 
 def of_http(status: str) -> Error:
     """Return the error for a response with an HTTP status other than 200."""
-    return to_wire(Status.UNAVAILABLE, f"the server responded with HTTP status {status:.10} instead of a gRPC response")
+    message = f"the server responded with HTTP status {status:.10} instead of a gRPC response"
+    error = to_wire(Status.UNAVAILABLE, message)
+    error.detail.original_status = _OF_HTTP.get(status, 0)
+    return error
 
 
 def of_unary(status: Error) -> TransportError:
@@ -49,19 +52,8 @@ def of_stream(status: Error) -> TransportError:
 
 
 def original_status(error: Error) -> int:
-    """Return the gRPC status that a proxy meant before its response became UNAVAILABLE, or else the error's own status.
-
-    An error travels in a `Reply`, which has no field for that status, so it is read from the message.
-    """
-    if error.code != Status.UNAVAILABLE or (found := _PROXY_MESSAGE.search(error.message)) is None:
-        return error.code
-    return _OF_HTTP.get(found[1], Status.UNAVAILABLE) if found[1] else int(found[2])
-
-
-def original_message(error: Error) -> str:
-    """Return the message of a server that is not a node, without the text that attributes it to a proxy."""
-    found = _PROXY_MESSAGE.search(error.message)
-    return error.message[found.end() :] if found and found[2] else error.message
+    """Return the gRPC status that a proxy meant before its response became UNAVAILABLE, or else the error's own."""
+    return error.detail.original_status or error.code
 
 
 def _is_from_grpcio(status: Error) -> bool:
@@ -69,5 +61,12 @@ def _is_from_grpcio(status: Error) -> bool:
 
 
 def _of_proxy(status: Error) -> Error:
-    prefix = "" if status.code in _BREAKS else f"a proxy responded with gRPC status {status.code}: "
-    return to_wire(Status.UNAVAILABLE, prefix + status.message)
+    if status.code in _BREAKS:
+        error = to_wire(Status.UNAVAILABLE, status.message)
+        error.detail.original_status = status.detail.original_status  # The status may be a result of `of_http`.
+        return error
+
+    error = to_wire(Status.UNAVAILABLE, f"a proxy responded with gRPC status {status.code}: {status.message}")
+    error.detail.original_status = status.code
+    error.detail.original_message = status.message
+    return error

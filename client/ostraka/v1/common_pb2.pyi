@@ -324,6 +324,8 @@ class ErrorDetail(_message.Message):
     COMPACT_REVISION_FIELD_NUMBER: _builtins.int
     TOKEN_FIELD_NUMBER: _builtins.int
     NEVER_DONE_FIELD_NUMBER: _builtins.int
+    ORIGINAL_STATUS_FIELD_NUMBER: _builtins.int
+    ORIGINAL_MESSAGE_FIELD_NUMBER: _builtins.int
     reason: Global___Reason.ValueType
     surely_not_done: _builtins.bool
     """If true, this attempt was definitely not applied and never will be. If false, a write may have been applied."""
@@ -341,6 +343,11 @@ class ErrorDetail(_message.Message):
     """For FENCED, the current holder's fencing token, or 0 if the lock is free."""
     never_done: _builtins.bool
     """If true, no other attempt of the same write (the same client and sequence) was applied either."""
+    original_status: _builtins.int
+    """The SDK reports the rejection by a server that is not a node, such as a proxy, as UNAVAILABLE. It keeps that server's
+    gRPC status and message in these fields. Other clients can ignore them.
+    """
+    original_message: _builtins.str
     def __init__(
         self,
         *,
@@ -353,10 +360,12 @@ class ErrorDetail(_message.Message):
         compact_revision: _builtins.int = ...,
         token: _builtins.int = ...,
         never_done: _builtins.bool = ...,
+        original_status: _builtins.int = ...,
+        original_message: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["compact_revision", b"compact_revision", "layout", b"layout", "leader_address", b"leader_address", "leader_node", b"leader_node", "never_done", b"never_done", "reason", b"reason", "retry_after_ms", b"retry_after_ms", "surely_not_done", b"surely_not_done", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["compact_revision", b"compact_revision", "layout", b"layout", "leader_address", b"leader_address", "leader_node", b"leader_node", "never_done", b"never_done", "original_message", b"original_message", "original_status", b"original_status", "reason", b"reason", "retry_after_ms", b"retry_after_ms", "surely_not_done", b"surely_not_done", "token", b"token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -16,6 +16,7 @@ from ostraka.transport import SHARDS, SPLIT
 from ostraka.transport.connector import ACCEPTED_PAUSES_S, REFUSED_PAUSES_S
 from ostraka.transport.grpc import GrpcTransport
 from ostraka.transport.identity import OneCluster
+from ostraka.transport.statuses import original_status
 from ostraka_server import config
 from ostraka_server.api.grpc.server import listen, new_server
 from ostraka_server.tls.certificates import Certificates
@@ -139,6 +140,37 @@ def test_the_error_during_a_backoff_repeats_the_response_of_the_proxy():
                 assert "502" in (await error_of(transport.unary(address, SHARDS.path, b"", 60.0))).message
                 transport.reconnect(address)
             assert len(accepted) == 1
+            await transport.close()
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize(
+    ("response", "status"),
+    [({":status": "403"}, Status.PERMISSION_DENIED), ({":status": "502"}, Status.UNAVAILABLE)],
+)
+def test_the_status_of_a_proxy_survives_a_backoff_and_any_rewording(response, status):
+    async def main():
+        async with proxy(response) as (address, accepted):
+            transport = GrpcTransport(FrozenClock())
+            for _ in range(2):
+                error = await error_of(transport.unary(address, SHARDS.path, b"", 60.0))
+                error.message = "a proxy responded with gRPC status 16: this text is not data"
+                assert original_status(error) == status
+                transport.reconnect(address)
+            assert len(accepted) == 1
+            await transport.close()
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("response", [{":status": "403"}, GRPC | {"grpc-status": "7"}])
+def test_a_stream_keeps_the_status_of_a_proxy(response):
+    async def main():
+        async with proxy(response) as (address, _):
+            transport = GrpcTransport(FrozenClock())
+            stream = await transport.open(address)
+            assert original_status(await error_of(stream.receive())) == Status.PERMISSION_DENIED
             await transport.close()
 
     asyncio.run(main())
