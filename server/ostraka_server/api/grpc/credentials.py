@@ -5,22 +5,23 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import lru_cache
 from ipaddress import IPv6Address, ip_address
-from typing import Any
+from typing import cast
 from urllib.parse import unquote
 
 from ostraka_server.access.credentials import Credentials
+from ostraka_server.api.grpc.context import Context
 
 _NAME_PROPERTIES = ("peer_dns", "x509_common_name")
 """The properties of gRPC's authentication context that hold the DNS names and the common name of a certificate."""
 
 
-def credentials_of(context: Any) -> Credentials:
+def credentials_of(context: Context) -> Credentials:
     """Return the credentials of an RPC whose token is in the metadata `authorization`."""
     authorization = [value for key, value in context.invocation_metadata() or () if key == "authorization"]
-    return credentials_with(context, authorization)
+    return credentials_with(context, cast("list[str]", authorization))  # Only keys that end in -bin have bytes.
 
 
-def credentials_with(context: Any, authorization: Sequence[str]) -> Credentials:
+def credentials_with(context: Context, authorization: Sequence[str]) -> Credentials:
     """Return the credentials of an RPC with these `authorization` values. TLS is examined only if it matters."""
     peer, is_loopback = _parse_peer(context.peer())
     if authorization and is_loopback:
@@ -31,7 +32,7 @@ def credentials_with(context: Any, authorization: Sequence[str]) -> Credentials:
     return Credentials(authorization, names, is_private=has_tls or is_loopback, peer=peer)
 
 
-def chain_of(context: Any) -> bytes:
+def chain_of(context: Context) -> bytes:
     """Return the client's certificate in PEM, followed by the intermediate CAs that it has sent."""
     session = context.auth_context()
     return b"\n".join((*session.get("x509_pem_cert", ()), *session.get("x509_pem_cert_chain", ())))

@@ -18,6 +18,7 @@ from typing import Any
 import grpc
 from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
 
+from ostraka_server.api.grpc.context import Context
 from ostraka_server.calls.intake import Intake
 from ostraka_server.gateway.routing import SYSTEM_GROUP, RoutingTable
 
@@ -97,7 +98,7 @@ class Health:
         }
         return grpc.method_handlers_generic_handler("grpc.health.v1.Health", methods)
 
-    async def Check(self, request: HealthCheckRequest, context: Any) -> HealthCheckResponse:
+    async def Check(self, request: HealthCheckRequest, context: Context) -> HealthCheckResponse:
         status = self.status(request.service)
         if status == UNKNOWN:
             known = ", ".join(sorted((*self._names - {NODE}, *self._shards)))
@@ -106,7 +107,7 @@ class Health:
             )
         return HealthCheckResponse(status=status)
 
-    async def Watch(self, request: HealthCheckRequest, context: Any) -> None:
+    async def Watch(self, request: HealthCheckRequest, context: Context) -> None:
         """Stream a service's health status to the client: the current one, and then every change until cancellation."""
         sent = None
         while True:

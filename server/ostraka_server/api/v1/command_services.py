@@ -1,11 +1,14 @@
 """The KV, Lease, Lock and Session services. Each RPC becomes a Command, and its reply a response or a gRPC error."""
 
+# The generated base classes declare a context that is both blocking and asynchronous, which no real context is.
+# mypy: disable-error-code="override"
+
 from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterable, AsyncIterator
 from random import Random
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from ostraka._feed.cursor import check_same_cluster
 from ostraka._leases.protocol import FIRST_KEY
@@ -21,7 +24,7 @@ from ostraka.v1.kv_pb2_grpc import KVServicer
 from ostraka.v1.lease_pb2_grpc import LeaseServicer
 from ostraka.v1.lock_pb2_grpc import LockServicer
 from ostraka.v1.session_pb2_grpc import SessionServicer
-from ostraka_server.api.grpc.context import abort, seconds_left
+from ostraka_server.api.grpc.context import Context, abort, seconds_left
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import current_caller
 from ostraka_server.commands.table import RANGE
@@ -45,7 +48,7 @@ class _CommandService:
     def __init__(self, gateway: Gateway) -> None:
         self._gateway = gateway
 
-    async def _execute(self, context: Any, command: Command) -> Reply:
+    async def _execute(self, context: Context, command: Command) -> Reply:
         """Execute a command within the RPC's deadline and return its reply. An error ends the RPC instead."""
         return await _succeeded(context, await execute(self._gateway, command, seconds_left(context)))
 
@@ -57,7 +60,7 @@ class _LeasingService(_CommandService):
         super().__init__(gateway)
         self._leases = Leases(gateway, clock)
 
-    async def _execute(self, context: Any, command: Command) -> Reply:
+    async def _execute(self, context: Context, command: Command) -> Reply:
         return await _succeeded(context, await self._leases.execute(command, seconds_left(context)))
 
 
@@ -68,13 +71,13 @@ class KvService(_LeasingService, KVServicer):
         super().__init__(gateway, clock)
         self._batcher = Batcher(gateway, clock)
 
-    async def Get(self, request: kv.GetRequest, context: Any) -> kv.GetResponse:
+    async def Get(self, request: kv.GetRequest, context: Context) -> kv.GetResponse:
         return await _response(context, await self._batcher.get(request, seconds_left(context)))
 
-    async def Put(self, request: kv.PutRequest, context: Any) -> kv.PutResponse:
+    async def Put(self, request: kv.PutRequest, context: Context) -> kv.PutResponse:
         return await _response(context, await self._batcher.put(request, seconds_left(context)))
 
-    async def Range(self, request: kv.RangeRequest, context: Any) -> kv.RangeResponse:
+    async def Range(self, request: kv.RangeRequest, context: Context) -> kv.RangeResponse:
         if cluster := request.position.cluster:
             request.position.cluster = 0  # It must not reach the nodes of older releases.
             probe = kv.RangeRequest(key=request.key, count_only=True, without_count=True, strength=SERIALIZABLE)
@@ -88,21 +91,21 @@ class KvService(_LeasingService, KVServicer):
             response.position.cluster = response.header.cluster
         return response
 
-    async def Delete(self, request: kv.DeleteRequest, context: Any) -> kv.DeleteResponse:
+    async def Delete(self, request: kv.DeleteRequest, context: Context) -> kv.DeleteResponse:
         return (await self._execute(context, Command(delete=request))).delete
 
-    async def Update(self, request: kv.UpdateRequest, context: Any) -> kv.UpdateResponse:
+    async def Update(self, request: kv.UpdateRequest, context: Context) -> kv.UpdateResponse:
         return (await self._execute(context, Command(update=request))).update
 
-    async def Ttl(self, request: kv.TtlRequest, context: Any) -> kv.TtlResponse:
+    async def Ttl(self, request: kv.TtlRequest, context: Context) -> kv.TtlResponse:
         return (await self._execute(context, Command(ttl=request))).ttl
 
-    async def Txn(self, request: kv.TxnRequest, context: Any) -> kv.TxnResponse:
+    async def Txn(self, request: kv.TxnRequest, context: Context) -> kv.TxnResponse:
         response = (await self._execute(context, Command(txn=request))).txn
         _name_cluster(response, response.header.cluster)
         return response
 
-    async def Compact(self, request: kv.CompactRequest, context: Any) -> kv.CompactResponse:
+    async def Compact(self, request: kv.CompactRequest, context: Context) -> kv.CompactResponse:
         return (await self._execute(context, Command(compact=request))).compact
 
 
@@ -113,16 +116,16 @@ class LeaseService(_LeasingService, LeaseServicer):
         super().__init__(gateway, clock)
         self._random = random
 
-    async def Grant(self, request: lease.GrantRequest, context: Any) -> lease.GrantResponse:
+    async def Grant(self, request: lease.GrantRequest, context: Context) -> lease.GrantResponse:
         if not request.lease:  # No shard has a lease with a new id, so none has to be searched.
             request.lease, request.key = _new_id(self._random), request.key or FIRST_KEY
         return (await self._execute(context, Command(grant=request))).grant
 
-    async def Renew(self, request: lease.RenewRequest, context: Any) -> lease.RenewResponse:
+    async def Renew(self, request: lease.RenewRequest, context: Context) -> lease.RenewResponse:
         return (await self._execute(context, Command(renew=request))).renew
 
     async def KeepAlive(
-        self, requests: AsyncIterable[lease.RenewRequest], context: Any
+        self, requests: AsyncIterable[lease.RenewRequest], context: Context
     ) -> AsyncIterator[lease.RenewResponse]:
         remaining = aiter(requests)
         while (request := await _next_request(context, remaining)) is not None:
@@ -133,15 +136,15 @@ class LeaseService(_LeasingService, LeaseServicer):
                 await abort(context, error)
             yield response
 
-    async def Revoke(self, request: lease.RevokeRequest, context: Any) -> lease.RevokeResponse:
+    async def Revoke(self, request: lease.RevokeRequest, context: Context) -> lease.RevokeResponse:
         return (await self._execute(context, Command(revoke=request))).revoke
 
-    async def Describe(self, request: lease.LeasesRequest, context: Any) -> lease.LeasesResponse:
+    async def Describe(self, request: lease.LeasesRequest, context: Context) -> lease.LeasesResponse:
         return (await self._execute(context, Command(leases=request))).leases
 
-    List = Describe
+    List = Describe  # type: ignore[assignment]
 
-    async def Put(self, request: kv.LeasedPutRequest, context: Any) -> kv.PutResponse:
+    async def Put(self, request: kv.LeasedPutRequest, context: Context) -> kv.PutResponse:
         if request.ttl_ms:
             request.lease = request.lease or _new_id(self._random)
         return (await self._execute(context, Command(leased_put=request))).put
@@ -155,14 +158,14 @@ class LockService(_LeasingService, LockServicer):
         self._clock = clock
         self._random = random
 
-    async def Acquire(self, request: lock.AcquireRequest, context: Any) -> lock.AcquireResponse:
+    async def Acquire(self, request: lock.AcquireRequest, context: Context) -> lock.AcquireResponse:
         request.owner = request.owner or _new_id(self._random)
         return await _response(context, await acquire(self._gateway, request, seconds_left(context), self._clock))
 
-    async def Release(self, request: lock.ReleaseRequest, context: Any) -> lock.ReleaseResponse:
+    async def Release(self, request: lock.ReleaseRequest, context: Context) -> lock.ReleaseResponse:
         return (await self._execute(context, Command(release=request))).release
 
-    async def Verify(self, request: lock.VerifyRequest, context: Any) -> lock.VerifyResponse:
+    async def Verify(self, request: lock.VerifyRequest, context: Context) -> lock.VerifyResponse:
         found = await self.Describe(lock.LocksRequest(name=request.name), context)
         response = lock.VerifyResponse(header=found.header)
         for each in found.locks:
@@ -170,24 +173,24 @@ class LockService(_LeasingService, LockServicer):
         response.held = bool(request.token) and response.token == request.token
         return response
 
-    async def Describe(self, request: lock.LocksRequest, context: Any) -> lock.LocksResponse:
+    async def Describe(self, request: lock.LocksRequest, context: Context) -> lock.LocksResponse:
         return (await self._execute(context, Command(locks=request))).locks
 
-    async def List(self, request: lock.LocksRequest, context: Any) -> lock.LocksResponse:
+    async def List(self, request: lock.LocksRequest, context: Context) -> lock.LocksResponse:
         request.prefix = True
         return await self.Describe(request, context)
 
-    async def Observe(self, request: lock.LocksRequest, context: Any) -> AsyncIterator[lock.LocksResponse]:
+    async def Observe(self, request: lock.LocksRequest, context: Context) -> AsyncIterator[lock.LocksResponse]:
         async for result in observe(self._gateway, request):
             yield await _response(context, result)
 
-    async def Proclaim(self, request: lock.ProclaimRequest, context: Any) -> lock.ProclaimResponse:
+    async def Proclaim(self, request: lock.ProclaimRequest, context: Context) -> lock.ProclaimResponse:
         return (await self._execute(context, Command(proclaim=request))).proclaim
 
-    async def RaiseTokenFloor(self, request: lock.TokenFloorRequest, context: Any) -> lock.TokenFloorResponse:
+    async def RaiseTokenFloor(self, request: lock.TokenFloorRequest, context: Context) -> lock.TokenFloorResponse:
         return (await self._execute(context, Command(token_floor=request))).token_floor
 
-    async def Write(self, request: lock.FencedRequest, context: Any) -> lock.FencedResponse:
+    async def Write(self, request: lock.FencedRequest, context: Context) -> lock.FencedResponse:
         reply = await self._execute(context, Command(fenced=request))
         kind = reply.WhichOneof("result")
         return lock.FencedResponse(**{kind: getattr(reply, kind)} if kind else {})
@@ -196,14 +199,14 @@ class LockService(_LeasingService, LockServicer):
 class SessionService(_CommandService, SessionServicer):
     """Implements `ostraka.v1.Session`, the gRPC service for the client sessions that deduplicate retried writes."""
 
-    async def Register(self, request: session.RegisterRequest, context: Any) -> session.RegisterResponse:
+    async def Register(self, request: session.RegisterRequest, context: Context) -> session.RegisterResponse:
         return (await self._execute(context, Command(register=request))).register
 
-    async def Close(self, request: session.CloseRequest, context: Any) -> session.CloseResponse:
+    async def Close(self, request: session.CloseRequest, context: Context) -> session.CloseResponse:
         return (await self._execute(context, Command(close=request))).close
 
 
-async def _next_request(context: Any, requests: AsyncIterator[lease.RenewRequest]) -> lease.RenewRequest | None:
+async def _next_request(context: Context, requests: AsyncIterator[lease.RenewRequest]) -> lease.RenewRequest | None:
     """Return a stream's next request, or None at its end. Abort the RPC as soon as its caller is locked out."""
     denials: list[Reply] = []
 
@@ -219,14 +222,14 @@ async def _next_request(context: Any, requests: AsyncIterator[lease.RenewRequest
         await abort(context, denials[0].error)
 
 
-async def _succeeded(context: Any, reply: Reply) -> Reply:
+async def _succeeded(context: Context, reply: Reply) -> Reply:
     """Return `reply`, or abort the RPC if it carries an error."""
     if reply.HasField("error"):
         await abort(context, reply.error)
     return reply
 
 
-async def _response(context: Any, result: Response | Reply) -> Response:
+async def _response(context: Context, result: Response | Reply) -> Response:
     """Return `result` if it is a response.
 
     If it is a `Reply`, which carries an error, abort the RPC with that error.

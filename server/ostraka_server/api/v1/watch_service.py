@@ -1,10 +1,12 @@
 """The Watch service, which runs the SDK's watch loop on the node and streams its events to the client."""
 
+# The generated base classes declare a context that is both blocking and asynchronous, which no real context is.
+# mypy: disable-error-code="override"
+
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable
 from functools import partial
-from typing import Any
 
 from ostraka._feed.cursor import Cursor
 from ostraka._feed.feed import Batch, Feed, InitialPage
@@ -15,7 +17,7 @@ from ostraka.errors import OstrakaError, from_wire
 from ostraka.v1.exchange_pb2 import Command, Error, Reply
 from ostraka.v1.watch_pb2 import ChangesRequest, WatchRequest, WatchResponse
 from ostraka.v1.watch_pb2_grpc import WatchServicer
-from ostraka_server.api.grpc.context import abort
+from ostraka_server.api.grpc.context import Context, abort
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import current_caller
 from ostraka_server.calls.conditions import is_temporary, is_transient
@@ -39,7 +41,7 @@ class WatchService(WatchServicer):
         self._limits = limits
         self._clock = clock
 
-    async def Watch(self, request: WatchRequest, context: Any) -> AsyncIterator[WatchResponse]:
+    async def Watch(self, request: WatchRequest, context: Context) -> AsyncIterator[WatchResponse]:
         if max(len(request.after.parts), len(request.until.parts)) > SHARDS_MAX:  # Each part costs a task.
             why = f"the position has more parts than a cluster can have shards ({SHARDS_MAX})"
             await abort(context, errors.invalid(f"{why}: use one that a watch or a read has returned").error)
