@@ -60,7 +60,7 @@ from ostraka_server.status.call_samples import CallSamples
 from ostraka_server.status.node_load import NodeLoad
 from ostraka_server.status.node_status import NodeStatus
 from ostraka_server.status.problems import ProblemMonitor, of_clock, of_disk, of_quotas, of_zones
-from ostraka_server.status.reporter import Reporter
+from ostraka_server.status.reporter import Reporter, ReportingPart
 from ostraka_server.status.serving import Serving
 
 WAITING_LOG_DELAY_S, WAITING_LOG_INTERVAL_S = 2.0, 30.0
@@ -91,7 +91,8 @@ class Ports(Protocol):
 class Node:
     """One node of a cluster, which can be run once.
 
-    The constructor builds the components that work before the cluster is formed. `_assemble` builds the others.
+    Its parts are constructed in three phases. The constructor builds those that work before the cluster is formed,
+    `_assemble` those that serve requests from the open replicas, and `_serve` those that build on the latter.
     """
 
     def __init__(self, config: Config, surroundings: Surroundings) -> None:
@@ -112,6 +113,8 @@ class Node:
         self._system: Group | None = None
         """The replica of the system group, while it is open."""
         self._running: Running | None = None
+        self._reporting_parts: list[ReportingPart] = []
+
         self.etcd_setting = EtcdPrefix(lambda: self._system)
         self.gateway = self._gateway()
         self.handshake = self._handshake()
@@ -128,8 +131,10 @@ class Node:
         self.remote = LegacyAdapter(self.peers, self.handshake, clients, addresses, clock, surroundings.random)
         self.links = Links(config.node, book.addresses, surroundings.wall.unix_ms(), self.peers, clock)
         self.clocks = ClockOffsets(config.node, clock, surroundings.wall)
-        self.peers.report_listeners.append(self.clocks.receive)
+        self._register(self.clocks)
         self.access = self._policy_source()
+        self._register(self.access)
+
         self._samples = CallSamples(self.gateway.tally, clock, surroundings.cpu_seconds)
         self.status = NodeStatus(
             config,
@@ -159,6 +164,11 @@ class Node:
     def events(self) -> Recorder | None:
         """The node's part of the event log, while its replicas are running."""
         return None if self._running is None else self._running.events
+
+    def _register(self, part: ReportingPart) -> None:
+        """Pass the other nodes' reports to a part from now on, and let it add to this node's reports."""
+        self.peers.report_listeners.append(part.receive)
+        self._reporting_parts.append(part)
 
     def _guard(self) -> Guard:
         return Guard(
@@ -195,9 +205,10 @@ class Node:
     def _policy_source(self) -> PolicySource:
         storage, clock = self.surroundings.storage, self.surroundings.clock
         source = PolicySource(self.config, self.roster, self.peers, self.links, storage, clock)
+
+        # The policy's state also travels in the handshake, which precedes the first report.
         self.handshake.contributors.append(source.add_to)
         self.handshake.hello_listeners.append(source.receive)
-        self.peers.report_listeners.append(source.receive)
         return source
 
     def _dispatcher(self) -> Dispatcher:
@@ -265,6 +276,7 @@ class Node:
                 roster=roster,
                 board=board,
                 is_stalled=lambda: replicas.disk.is_stalled,
+                parts=self._reporting_parts,
             ),
             quotas=QuotaKeeper(replicas.local, control.upgrade, roster, clock, self.surroundings.random),
             since=clock.now(),
@@ -272,7 +284,6 @@ class Node:
 
     def _monitor_for(self, serving: Serving) -> ProblemMonitor:
         monitor, name, replicas = self.status.monitor, self.config.node, serving.replicas
-        serving.reporter.contributors.append(self.clocks.add_to)
         monitor.checks += (
             partial(of_disk, name, replicas),
             partial(of_clock, name, self.clocks),
@@ -296,7 +307,7 @@ class Node:
         )
 
     def _checker_for(self, serving: Serving) -> Checker:
-        checker = Checker(
+        return Checker(
             self.config,
             serving.replicas,
             roster=self.roster,
@@ -307,12 +318,8 @@ class Node:
             wall=self.surroundings.wall,
             rejection=serving.control.upgrade.rejection,
         )
-        serving.reporter.contributors.append(checker.add_to)
-        self.peers.report_listeners.append(checker.receive)
-        return checker
 
     def _editor_for(self, serving: Serving) -> PolicyEditor:
-        serving.reporter.contributors.append(self.access.add_to)
         system, control = serving.replicas.hosted[SYSTEM_GROUP], serving.control
         clock = self.surroundings.clock
         return PolicyEditor(self.config, self.access, system, control.upgrade, clock, self.clocks)
@@ -408,9 +415,9 @@ class Node:
         serving = self.serving = self._assemble(replicas)
         log.info("serving", extra=fields(cluster=f"{replicas.cluster:016x}", groups=len(replicas.groups)))
         ports.serve(serving)
-        serving.reporter.contributors.append(serving.quotas.add_to)
-        self.peers.report_listeners.append(serving.quotas.receive)
-        upgrade, clock = serving.control.upgrade, self.surroundings.clock
+
+        upgrade = serving.control.upgrade
+        clock = self.surroundings.clock
         running = self._running = Running(
             recovery=self._recovery_for(serving),
             backups=Backups(self.config, replicas.groups, upgrade, self.roster, clock, self.clocks),
@@ -419,6 +426,9 @@ class Node:
             etcd=self._etcd_pin_for(serving),
             events=self._recorder_for(serving),
         )
+        self._register(serving.quotas)
+        self._register(running.checker)
+
         runs = (
             replicas.run,
             serving.transactions.run,
@@ -435,6 +445,7 @@ class Node:
             RestoreFinisher(replicas.groups, self.gateway, clock).run,
         )
         tasks: list[asyncio.Task[object]] = [asyncio.create_task(run()) for run in (*runs, *serving.control.tasks)]
+
         try:
             await self._until_stopped(asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED))
             if not any(task.done() for task in tasks) and self._failure is None:
@@ -447,6 +458,7 @@ class Node:
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
+
         errors = [error for task in tasks if not task.cancelled() and (error := task.exception()) is not None]
         running.events.record_stop(errors[0] if errors else self._failure)
         await running.events.close()

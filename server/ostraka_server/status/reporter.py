@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Protocol
 
 from ostraka._shared.waiting import within
 from ostraka.clock import Clock
@@ -41,6 +42,16 @@ COMPARE_INTERVAL_S = 10.0
 log = logging.getLogger("ostraka.node")
 
 
+class ReportingPart(Protocol):
+    """A part of a node that exchanges state with the same part of the other nodes in their reports."""
+
+    def add_to(self, report: Report, /) -> None:
+        """Add this node's state to a periodic report that is about to be sent."""
+
+    def receive(self, peer: NodeRecord, report: Report, /) -> None:
+        """Learn from another node's report, which may lack this part's fields."""
+
+
 class Reporter:
     """Sends and receives one node's reports, from the time its groups are open."""
 
@@ -55,11 +66,13 @@ class Reporter:
         roster: Roster,
         board: NoticeBoard,
         is_stalled: Callable[[], bool] = lambda: False,
+        parts: Sequence[ReportingPart] = (),
     ) -> None:
         """Create the component that exchanges reports with the other nodes.
 
         `checks` has a digest check for each group, and grows when a shard is split. `notices` describes the replicas.
         While `is_stalled` returns true, no notices are sent, so that placement treats this node as one that is down.
+        `parts` is a live sequence of the parts that add to each periodic report.
         """
         self._peers = peers
         self._links = links
@@ -69,14 +82,13 @@ class Reporter:
         self._roster = roster
         self._board = board
         self._is_stalled = is_stalled
+        self._parts = parts
         self._news = asyncio.Event()
         self._sent_links = Report()
         self._problems: list[str] = []
         self._checked_at = clock.now()
         self.listeners: list[Callable[[], None]] = []
         """Called before each periodic report, and when this node's connectivity problems have changed."""
-        self.contributors: list[Callable[[Report], None]] = []
-        """Called with each periodic report before it is sent, to add to it."""
 
     async def run(self) -> None:
         """Send and receive reports until cancelled."""
@@ -101,8 +113,8 @@ class Reporter:
                 for slot, digest in check.take_own(now):
                     report.digests.add(group=number, slot=slot, digest=digest)
                 check.compare(now)
-            for add_to in self.contributors:
-                add_to(report)
+            for part in self._parts:
+                part.add_to(report)
             self._peers.send_report(report)
             is_busy = not report.has_joined or any(self._is_moving_here(each) for _, each in self._board.current())
             await within(self._clock, now + (BUSY_INTERVAL_S if is_busy else REPORT_INTERVAL_S), self._news.wait())
