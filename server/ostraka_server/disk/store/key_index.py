@@ -17,9 +17,9 @@ from ostraka_server.disk.store.layout import (
     INDEX_WEIGHT,
     KEY_MODULUS,
     KEY_WORD_BYTES,
-    MODULUS,
     Ledger,
     Thresholds,
+    index_weights,
     key_sum,
 )
 from ostraka_server.disk.store.statements import insert, marks, parts, select_columns
@@ -95,6 +95,7 @@ def write(
     written = {cell[0] for cell in cells}
     deleted = [key for key in replaced if key not in written]  # Their order is nearly that of the keys.
     is_small = not ledger.recent_rows and ledger.keys < thresholds.one_tier_rows
+
     for part in parts(cells):
         if is_small:
             insert(connection, f"INSERT OR REPLACE INTO settled ({COLUMNS})", part)
@@ -105,8 +106,8 @@ def write(
     for keys in parts(deleted):
         _delete_recent(connection, ledger, keys)
         connection.execute(f"DELETE FROM settled WHERE key IN ({marks(keys)})", keys)
-    weights = sum([cell[5] + cell[1] % MODULUS + cell[6] % MODULUS for cell in cells])
-    account(ledger, Summary(len(cells), weights, key_sum(written - replaced.keys())))
+
+    account(ledger, Summary(len(cells), index_weights(cells), key_sum(written - replaced.keys())))
     account(ledger, Summary(len(replaced), sum([each.weight for each in replaced.values()]), key_sum(deleted)), -1)
 
 

@@ -9,7 +9,7 @@ import json
 import sqlite3
 from collections.abc import Iterable
 from dataclasses import astuple, dataclass
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 from zlib import crc32
 
 from ostraka_server.disk.store.errors import DamagedStore
@@ -68,10 +68,46 @@ def sizes_with_tail(connection: sqlite3.Connection) -> range:
 MODULUS: Final = 1_000_003
 """Reduces revisions and ids before they are summed, so that SQLite's integers do not overflow."""
 
+# A row's weight is what it adds to the sum of its table in the ledger. It includes the columns that SQL uses before any
+# CRC has been checked. Each formula exists twice: in SQL for stored rows, and in Python for rows that are being
+# written. The sums are stored, so the formulas are part of the file format.
+
 INDEX_WEIGHT: Final = f"crc + mod_revision % {MODULUS} + id % {MODULUS}"
+
+
+def index_weights(rows: Iterable[tuple[Any, ...]]) -> int:
+    """Return the sum of `INDEX_WEIGHT` for rows of the table `recent` or `settled`."""
+    return sum(
+        [
+            crc + mod_revision % MODULUS + id_ % MODULUS
+            for _key, mod_revision, _age, _version, _value_crc, crc, id_, _size in rows
+        ]
+    )
+
+
 VERSION_WEIGHT: Final = f"crc + id % {MODULUS} + length(lease)"
+
+VERSION_COLUMNS: Final = "key, mod_revision, age, version, value_crc, crc, id, lease, value"
+"""The order in which a flush lists the columns of the table `version`. It starts like a row of the index."""
+
+
+def version_weights(rows: Iterable[tuple[Any, ...]]) -> int:
+    """Return the sum of `VERSION_WEIGHT` for rows of `VERSION_COLUMNS`."""
+    return sum(
+        [
+            crc + id_ % MODULUS + len(lease)
+            for _key, _mod_revision, _age, _version, _value_crc, crc, id_, lease, _value in rows
+        ]
+    )
+
+
 HELD_WEIGHT: Final = f"1 + id % {MODULUS} + end_revision % {MODULUS}"
-"""What a row adds to the sum of its table. These include the columns that SQL uses before any CRC has been checked."""
+
+
+def held_weights(rows: Iterable[tuple[int, int, int]]) -> int:
+    """Return the sum of `HELD_WEIGHT` for rows of the table `held`."""
+    return sum([1 + id_ % MODULUS + end_revision % MODULUS for id_, end_revision, _size in rows])
+
 
 KEY_WORD_BYTES: Final = 32
 KEY_MODULUS: Final = (1 << 8 * KEY_WORD_BYTES) - 1
@@ -109,7 +145,11 @@ SMALL_THRESHOLDS: Final = Thresholds(4, 8, 3, 16, 2048, 64 << 20)
 
 @dataclass(slots=True)
 class Ledger:
-    """The totals of the indexed layout, and the progress of its upkeep. It is the one row of the table `ledger`."""
+    """The totals of the indexed layout, and the progress of its upkeep. It is the one row of the table `ledger`.
+
+    It is stored as a JSON array without names, so the order of these fields is a file format. Never reorder or remove
+    a field. A new field goes last and needs a new store format, because an older release cannot read a longer array.
+    """
 
     keys: int = 0
     index_sum: int = 0

@@ -21,7 +21,16 @@ from ostraka_server.disk.store import key_index
 from ostraka_server.disk.store.blocks import REFERENCE
 from ostraka_server.disk.store.checksums import checked, sealed
 from ostraka_server.disk.store.errors import DamagedStore
-from ostraka_server.disk.store.layout import MODULUS, VALUE, WITH_TAIL, Ledger, Thresholds, sizes_with_tail
+from ostraka_server.disk.store.layout import (
+    VALUE,
+    VERSION_COLUMNS,
+    WITH_TAIL,
+    Ledger,
+    Thresholds,
+    held_weights,
+    sizes_with_tail,
+    version_weights,
+)
 from ostraka_server.disk.store.statements import insert, parts
 from ostraka_server.values import END, MOD, STORED, Delta, PastFields, Row, row_of
 
@@ -49,9 +58,13 @@ def write(
     Raises DamagedStore, sqlite3.Error.
     """
     replaced = key_index.find(connection, ledger, sorted(delta.changes), name)
-    entries, with_tail = [], sizes_with_tail(connection)
+    with_tail = sizes_with_tail(connection)
+    entries = []
+
+    # The rows get their ids in revision order (rule 1).
     for part in parts(sorted(filter(None, delta.changes.values()), key=itemgetter(MOD))):
-        cells, tails = [], []
+        cells = []
+        tails = []
         for number, (row, cell) in enumerate(zip(part, sealed(part), strict=True), ledger.next_id):
             key, value, created, modified, version, value_crc, crc = cell
             head = key, modified, modified - created, version, value_crc, crc, number
@@ -60,14 +73,14 @@ def write(
                 tails.append((number, value[kept:]))
                 value = value[:kept]
             cells.append((*head, _packed_lease(row[5], crc) if row[5] else b"", value))
+
         if tails:
             insert(connection, "INSERT INTO tail", tails)
-        insert(
-            connection, "INSERT INTO version (key, mod_revision, age, version, value_crc, crc, id, lease, value)", cells
-        )
+        insert(connection, f"INSERT INTO version ({VERSION_COLUMNS})", cells)
         ledger.next_id += len(cells)
         ledger.versions += len(cells)
-        ledger.version_sum += sum([cell[5] + cell[6] % MODULUS + len(cell[7]) for cell in cells])
+        ledger.version_sum += version_weights(cells)
+
     key_index.write(connection, ledger, sorted(entries, key=itemgetter(0)), replaced, thresholds)
     return _retire(connection, ledger, delta.past, replaced, thresholds, name)
 
@@ -81,8 +94,9 @@ def _retire(
     name: str,
 ) -> Sequence[PastFields]:
     """Hold the `replaced` rows that the history will reference, and count the others as stale."""
-    stored, held, span = list(past), [], ledger.log_span
-    stale = Counter[int]()
+    stored = list(past)
+    held = []
+    span = ledger.log_span
     for place, row in enumerate(past):
         if (entry := replaced.get(row[0])) is None or entry[0] != row[MOD] or _has_other_value(entry, row):
             if row[1] is STORED:
@@ -94,14 +108,19 @@ def _retire(
             stored[place] = row[0], reference, row[2], row[MOD], -row[4], row[5], row[END]
             held.append((entry.id, row[END], ROW_BYTES + len(row[0]) + entry.size))
             del replaced[row[0]]
+
+    # Only the rows that nothing references are left in `replaced`.
+    stale = Counter[int]()
     for key, entry in replaced.items():
         stale[entry[0] >> BUCKET_BITS] += ROW_BYTES + len(key) + entry[3]
+
     for first in range(0, len(held), SORTED_ROWS_MAX):
         for part in parts(sorted(held[first : first + SORTED_ROWS_MAX], key=itemgetter(0))):
             insert(connection, "INSERT OR REPLACE INTO held", part)
     for buckets in parts(sorted(stale.items())):
         insert(connection, "INSERT INTO stale", buckets, "ON CONFLICT DO UPDATE SET size = size + excluded.size")
-    ledger.held_sum += sum([1 + number % MODULUS + end % MODULUS for number, end, _ in held])
+
+    ledger.held_sum += held_weights(held)
     ledger.log_span = span
     return stored
 
