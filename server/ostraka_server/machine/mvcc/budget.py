@@ -1,13 +1,12 @@
-"""Measures the work of reads, to divide them into short steps and to limit the reads of a transaction.
+"""Measures the work of reads, to divide them into short steps.
 
-The costs of rows and of counted keys are part of the entry format, because `TXN_ROWS_MAX` is expressed in them.
+The work depends on a replica's store, flushes and disk, so it must never decide a result. `scan_limit.py` has the limit
+that does.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
-from ostraka_server.values import Row, Window
+from ostraka_server.values import Window
 
 ROW_COST = 64
 """The cost that a range scan is charged for reading one row, where counting one key costs 1.
@@ -32,10 +31,6 @@ _CHANGE_COST = 16
 
 _INDEXING_COST_ROWS = 512
 """The cost of one step of indexing an overlay."""
-
-
-class BudgetExceeded(Exception):
-    """A read would have to scan more than its budget allows."""
 
 
 class ScanBudget:
@@ -64,10 +59,6 @@ class ScanBudget:
         """The time after which slow reads have spent the budget."""
         return self.left / ROW_COST * ROW_S
 
-    def charge_row(self, row: Row) -> None:
-        """Subtract the cost of reading one row, which grows with its size, from the scan's budget."""
-        self.left -= ROW_COST + (len(row[0]) + len(row[1]) >> _BYTES_COST_BITS)
-
     def charge_rows(self, rows: int) -> None:
         """Subtract the cost of reading `rows` short rows from the scan's budget."""
         self.left -= rows * ROW_COST
@@ -88,18 +79,3 @@ class ScanBudget:
             self.left -= (
                 _CHANGE_COST * window.changes + WINDOW_KEY_COST * window.keys + (window.size >> _BYTES_COST_BITS)
             )
-
-    def check(self) -> None:
-        """Raise BudgetExceeded if the budget is spent."""
-        if self.left < 0:
-            raise BudgetExceeded
-
-    def within(self, rows: Iterator[Row]) -> Iterator[Row]:
-        """Yield `rows`, subtracting the cost of each from the scan's budget.
-
-        Raises BudgetExceeded when the budget is spent.
-        """
-        for row in rows:
-            self.charge_row(row)
-            self.check()
-            yield row

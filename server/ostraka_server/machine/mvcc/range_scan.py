@@ -27,6 +27,7 @@ from ostraka_server.commands.bounds import key_bounds
 from ostraka_server.commands.results import RangeResult
 from ostraka_server.machine.mvcc.budget import ScanBudget
 from ostraka_server.machine.mvcc.rows import Rows
+from ostraka_server.machine.mvcc.scan_limit import ScanLimit
 from ostraka_server.machine.mvcc.walk import FIRST_KEYS, Walk
 from ostraka_server.values import Row
 
@@ -92,7 +93,7 @@ def needs_scan(request: RangeRequest) -> bool:
     return counts or request.sort_target != BY_KEY or _filter(request) is not None
 
 
-def read(rows: Rows, request: RangeRequest, bytes_max: int, limit: ScanBudget | None = None) -> RangeResult:
+def read(rows: Rows, request: RangeRequest, bytes_max: int, limit: ScanLimit | None = None) -> RangeResult:
     """Execute a `RangeScan` in a single step, even if that scans the whole range."""
     found = RangeScan(request, bytes_max, limit).advance(rows, ScanBudget.unlimited())
     assert found is not None, "a scan with an unlimited budget must finish in one step"
@@ -107,7 +108,7 @@ class RangeScan:
     `without_count`.
     """
 
-    def __init__(self, request: RangeRequest, bytes_max: int, limit: ScanBudget | None = None) -> None:
+    def __init__(self, request: RangeRequest, bytes_max: int, limit: ScanLimit | None = None) -> None:
         """Set up a range read that is executed in steps.
 
         The request must already have been validated (`CommandSpec.check`). Its revision field is ignored. `limit` is
@@ -130,7 +131,7 @@ class RangeScan:
     def advance(self, rows: Rows, budget: ScanBudget) -> RangeResult | None:
         """Continue for as much work as `budget` allows. Return the result if it is complete, or else None.
 
-        `rows` must show the same revision in every call. The last step may exceed the budget. Raises BudgetExceeded if
+        `rows` must show the same revision in every call. The last step may exceed the budget. Raises LimitExceeded if
         the scan's `limit` is exceeded.
         """
         while self._walk.rest is not None:

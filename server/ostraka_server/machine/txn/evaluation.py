@@ -33,9 +33,9 @@ from ostraka_server.commands.results import (
     UpdateResult,
 )
 from ostraka_server.machine.lease.lessor import Lessor
-from ostraka_server.machine.mvcc.budget import BudgetExceeded, ScanBudget
 from ostraka_server.machine.mvcc.deleting import DELETE_BYTES_MAX, Allowance, Found
 from ostraka_server.machine.mvcc.range_scan import response_bytes
+from ostraka_server.machine.mvcc.scan_limit import LimitExceeded, ScanLimit
 from ostraka_server.machine.mvcc.stepwise import Steps
 from ostraka_server.machine.txn.reading import Abort, Reader, View
 from ostraka_server.machine.txn.workspace import Workspace
@@ -61,7 +61,7 @@ _OPERATION_BYTES = 64
 
 
 def execute(
-    request: TxnRequest, workspace: Workspace, view: View, lessor: Lessor, bytes_max: int = TXN_RESPONSE_BYTES_MAX
+    request: TxnRequest, workspace: Workspace, view: View, lessor: Lessor, bytes_max: int
 ) -> Steps[TxnResult | Rejected]:
     """Execute a well-formed transaction in a new `Workspace`, which buffers its writes.
 
@@ -69,14 +69,14 @@ def execute(
     partial writes, and must not be committed.
     """
     try:
-        execution = _Execution(workspace, Reader(view, lessor, ScanBudget(TXN_ROWS_MAX)), lessor, bytes_max)
+        execution = _Execution(workspace, Reader(view, lessor, ScanLimit(TXN_ROWS_MAX)), lessor, bytes_max)
         for _ in execution.choose(request):
             if not view.compares_at_once:
                 yield
         return (yield from execution.run())
     except Abort as error:
         return error.rejected
-    except BudgetExceeded:
+    except LimitExceeded:
         return _TOO_MUCH
 
 
@@ -93,7 +93,7 @@ class PartDone(NamedTuple):
 
 def execute_part(part: Part, workspace: Workspace, view: View, lessor: Lessor) -> Steps[PartDone | Rejected]:
     """Execute one shard's part of a cross-shard transaction. See `execute`."""
-    reader, held = Reader(view, lessor, ScanBudget(TXN_ROWS_MAX)), []
+    reader, held = Reader(view, lessor, ScanLimit(TXN_ROWS_MAX)), []
     try:
         for check in part.checks:
             holds = yield from reader.all_hold(check.compares)
@@ -103,10 +103,11 @@ def execute_part(part: Part, workspace: Workspace, view: View, lessor: Lessor) -
             for check, holds in zip(part.checks, held, strict=True)
         ):
             return PartDone(held, None)
-        return PartDone(held, (yield from _Execution(workspace, reader, lessor).do_all(part.operations)))
+        execution = _Execution(workspace, reader, lessor, TXN_RESPONSE_BYTES_MAX)
+        return PartDone(held, (yield from execution.do_all(part.operations)))
     except Abort as error:
         return error.rejected
-    except BudgetExceeded:
+    except LimitExceeded:
         return _TOO_MUCH
 
 
@@ -152,13 +153,7 @@ def apply_staged(writes: Iterable[Operation], workspace: Workspace, lessor: Less
 
 
 class _Execution:
-    def __init__(
-        self,
-        workspace: Workspace,
-        reader: Reader,
-        lessor: Lessor,
-        bytes_max: int = TXN_RESPONSE_BYTES_MAX,
-    ) -> None:
+    def __init__(self, workspace: Workspace, reader: Reader, lessor: Lessor, bytes_max: int) -> None:
         self._reader = reader
         self._lessor = lessor
         self._chosen: list[tuple[bool, Sequence[Operation]]] = []

@@ -90,7 +90,7 @@ class Participant:
         tokens = {each.key: self._lessor.locks.token(each.key) for each in compares if each.HasField("held")}
         at_once = not self._layers.keeps_leases and any(each.WhichOneof("target") in LEASE_FIELDS for each in compares)
         view = View(lambda: rows_at(revision), rows_at, new_step(), tokens, at_once)
-        return execute(request, Workspace(self._layers, revision), view, self._lessor)
+        return execute(request, Workspace(self._layers, revision), view, self._lessor, TXN_RESPONSE_BYTES_MAX)
 
     def _view(self, workspace: Workspace) -> View:
         if self._step_slot != self.slot:
@@ -98,12 +98,13 @@ class Participant:
         return View(lambda: workspace, self._rows_at, self._step)
 
     def transact(
-        self, request: TxnRequest, revision: int, digest: StateDigest, bytes_max: int = TXN_RESPONSE_BYTES_MAX
+        self, request: TxnRequest, revision: int, digest: StateDigest, bytes_max: int | None = None
     ) -> Steps[tuple[TxnResult | Rejected, int]]:
         """Execute a well-formed transaction. It fails without any effect if its response exceeds `bytes_max`."""
         if (claims := self._staging.claims) and claims.conflict_with(claims_in(of_transaction(request))):
             return CLAIMED, revision
         workspace = Workspace(self._layers, revision)
+        bytes_max = TXN_RESPONSE_BYTES_MAX if bytes_max is None else bytes_max
         result = yield from execute(request, workspace, self._view(workspace), self._lessor, bytes_max)
         if isinstance(result, Rejected):
             return result, revision

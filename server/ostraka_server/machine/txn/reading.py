@@ -19,6 +19,7 @@ from ostraka_server.machine.lease.lessor import Lessor
 from ostraka_server.machine.mvcc.budget import ROW_COST, ScanBudget
 from ostraka_server.machine.mvcc.range_scan import RangeScan
 from ostraka_server.machine.mvcc.rows import Rows
+from ostraka_server.machine.mvcc.scan_limit import ScanLimit
 from ostraka_server.machine.mvcc.stepwise import Steps
 from ostraka_server.machine.mvcc.walk import RowsAt, Walk
 from ostraka_server.values import Row
@@ -81,9 +82,9 @@ def compares_in(request: TxnRequest) -> Iterator[Compare]:
 
 
 class Reader:
-    """Reads rows for one transaction. Its methods raise Abort, and BudgetExceeded if they exceed `limit`."""
+    """Reads rows for one transaction. Its methods raise Abort, and LimitExceeded if they exceed `limit`."""
 
-    def __init__(self, view: View, lessor: Lessor, limit: ScanBudget) -> None:
+    def __init__(self, view: View, lessor: Lessor, limit: ScanLimit) -> None:
         self._view = view
         self._lessor = lessor
         self._limit = limit
@@ -145,7 +146,7 @@ class Reader:
         walk, count = Walk(key_bounds(compare.key, compare.range_end), values=values, keys=_FIRST_KEYS), 0
         while walk.rest is not None:
             yield from self._pause_if_due()
-            for row in self._limit.within(iter(walk.read(self._rows(0), self._view.step))):
+            for row in self._limit.within(walk.read(self._rows(0), self._view.step)):
                 if not test(row):
                     return None
                 count += 1
