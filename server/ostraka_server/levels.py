@@ -83,6 +83,9 @@ class Level(IntEnum):
     RELEASE_0_5 = 12
     """The level that all features of release 0.5 share. Each feature adds its own name for it."""
 
+    EXEMPT_SINGLE_DELETES = 12
+    """A delete of one key never counts toward the limits of `prev_kv`."""
+
 
 SUPPORTED: Final = frozenset(Level)
 HIGHEST: Final = max(Level)

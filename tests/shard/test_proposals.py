@@ -12,7 +12,7 @@ from ostraka_server.paxos import PaxosConfig
 from ostraka_server.shard.proposals import ENTRY_COMMANDS_MAX, REPLACED_BYTES_MAX, PendingWrites
 from ostraka_server.values import Ballot, Entry
 from ostraka_server.wire.entry_pb2 import Entry as EntryPayload
-from tests.machine.commands import puts
+from tests.machine.commands import delete, puts, txn
 from tests.rigs.clocks import ManualClock, StoppedWall
 from tests.shard.calls import RecordedCall, put
 from tests.shard.script import Script, new_group
@@ -68,6 +68,12 @@ def test_an_entry_carries_the_original_commands_in_order() -> None:
 def test_an_entry_of_the_first_level_has_the_bytes_that_earlier_releases_write() -> None:
     (payload,) = payloads_for([put(b"key", b"value")])
     assert payload.hex() == "0804110100000000000000180220012a0e620c0a036b6579120576616c75653880d095ffbc31"
+
+
+def test_a_leader_below_level_12_proposes_only_deletes_on_which_release_0_4_agrees() -> None:
+    (payload,) = payloads_for([txn(then=[delete(b"a", b"b"), delete(b"k", prev_kv=True)])])
+    (command,) = EntryPayload.FromString(payload).commands
+    assert Command.FromString(command) == txn(then=[delete(b"a", b"b"), delete(b"k", b"k\0", prev_kv=True)])
 
 
 def test_no_two_entries_are_equal() -> None:

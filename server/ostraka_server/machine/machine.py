@@ -44,7 +44,7 @@ from ostraka_server.epochs import SEAL_TAG, Configuration, next_configuration
 from ostraka_server.levels import Level
 from ostraka_server.machine.claims import Claim, claims_in
 from ostraka_server.machine.configuration import StoredConfiguration
-from ostraka_server.machine.entry import decode_entry
+from ostraka_server.machine.entry import DecodedEntry, decode_entry
 from ostraka_server.machine.key_range import KeyRange
 from ostraka_server.machine.lease.lessor import Lessor
 from ostraka_server.machine.mvcc.cache import Cache
@@ -122,7 +122,8 @@ class Machine:
         if self._level >= Level.WATCHES:
             self._layers.keep_leases()
         self._deleter = self.lessor.deleter
-        self._deleter.begin_entry(allows_large=self._allows_large_deletes)
+        self._may_pause = group != _SYSTEM_GROUP  # The node reads the system group's state directly and at any time.
+        self._deleter.begin_entry(self._level, may_pause=self._may_pause)
         self._sessions.begin_entry(self._level, follows_loss=False)
         self.is_applying = False
         """Whether `advance` has begun an entry that `apply` has not completed. The revision and the rows are then
@@ -188,11 +189,6 @@ class Machine:
             return result
 
         return handler
-
-    @property
-    def _allows_large_deletes(self) -> bool:
-        """The system group is excluded, because the node reads its state directly and at any time."""
-        return self._level >= Level.LARGE_DELETES and self.key_range.group != _SYSTEM_GROUP
 
     @property
     def applied_slot(self) -> int:
@@ -275,51 +271,81 @@ class Machine:
         return self._executed is None
 
     def _execute_entry(self, slot: int, payload: bytes) -> Steps[None]:
+        """Execute the parts of an entry.
+
+        Their order is part of the entry format. Each part adds its effects to the digest, so a release that changed
+        the order would diverge from older releases, and would replay their logs with other results.
+        """
         assert slot == self._applied_slot + 1, f"slot {slot} cannot be applied after slot {self._applied_slot}"
-        entry = decode_entry(slot, payload)
-        level, wall_ms, group_ms, commands, split, ballot, skip_to_revision, follows_loss, marks_time, metering = entry
+        entry = decode_entry(slot, payload)  # This raises before anything has changed.
         digest = StateDigest(self._digest, slot)
-        if level > self._level:
-            previous, self._level = self._level, level
-            digest.raise_level(level)
-            if previous < Level.LEASES <= level:
-                self.lessor.begin(level, wall_ms, digest)
-            if level >= Level.WATCHES:
-                self._layers.keep_leases()
-        before, key_range = self._revision, self.key_range
+        before = self._revision
         self._revision_before_entry = before
-        if skip_to_revision > before:
-            self._skip_to(skip_to_revision, digest)
-        self._sessions.begin_entry(self._level, follows_loss=follows_loss)
-        self._layers.begin_entry()
-        self._deleter.begin_entry(allows_large=self._allows_large_deletes)
-        self.lessor.locks.changes.clear()
-        self.lessor.confirms_copies = self._level >= Level.RELEASE_0_4
-        if not key_range.has_all_keys and slot == key_range.split_slot + 1:
+
+        # The level comes first, because it selects the rules for everything else in the entry (L1).
+        if entry.level > self._level:
+            self._raise_level(entry, digest)
+        if entry.skip_to_revision > before:
+            self._skip_to(entry.skip_to_revision, digest)
+        self._begin_entry(slot, entry)
+
+        # The other shard's leases and staged parts must be gone before a lease can expire or a claim can conflict.
+        if not self.key_range.has_all_keys and slot == self.key_range.split_slot + 1:
             yield from self.lessor.finish_split()
             self.staging.finish_split()
-        if self._level >= Level.TRANSACTIONS:
-            self.staging.observe_ballot(ballot)
-            self._participant.slot, self._participant.level = slot, self._level
-        if group_ms and not self.restore.is_closed:
-            self._revision = yield from self.lessor.advance_time(group_ms, self._revision, digest)
+
+        # Leases expire before the commands run, so a late renewal finds its lease gone.
+        if entry.group_ms and not self.restore.is_closed:
+            self._revision = yield from self.lessor.advance_time(entry.group_ms, self._revision, digest)
+
         results: list[Result] = []
-        for data in commands:
+        for data in entry.commands:
             outcome = self._execute(data, digest)
-            results.append(result := (yield from outcome) if isinstance(outcome, Unfinished) else outcome)
+            result = (yield from outcome) if isinstance(outcome, Unfinished) else outcome
+            results.append(result)
             if type(result) is Rejected:
                 digest.reject(result.reason)
+
+        # These two examine all changes of the entry, including those of the expired leases.
         self.large_span = (yield from self._deleter.changed_span(before)) if self._deleter.has_removed_large else None
-        if self.usage.meters or metering is not None:
-            yield from self.usage.end_entry(before, metering)
-        if split is not None and self._level >= Level.SHARDS:
-            self._split(slot, split, digest)
+        if self.usage.meters or entry.metering is not None:
+            yield from self.usage.end_entry(before, entry.metering)
+
+        # A child shard starts from the state after the commands, and in the epoch before a seal (E3).
+        if entry.split is not None and self._level >= Level.SHARDS:
+            self._split(slot, entry.split, digest)
         if payload.startswith(SEAL_TAG):
             self._seal(slot, payload, digest)
+
+        # The time is recorded last, for the entry's final revision.
         heals_times = self._level >= Level.HEALING_TIMES
-        if self._revision != before or (marks_time and heals_times):
-            digest.revision_time(self._times.note(wall_ms, self._revision, may_go_back=heals_times))
+        if self._revision != before or (entry.marks_time and heals_times):
+            digest.revision_time(self._times.note(entry.wall_ms, self._revision, may_go_back=heals_times))
         self._executed = results, digest.value()
+
+    def _raise_level(self, entry: DecodedEntry, digest: StateDigest) -> None:
+        previous = self._level
+        self._level = entry.level
+        digest.raise_level(entry.level)
+
+        if previous < Level.LEASES <= entry.level:
+            self.lessor.begin(entry.level, entry.wall_ms, digest)
+        if entry.level >= Level.WATCHES:
+            self._layers.keep_leases()
+
+    def _begin_entry(self, slot: int, entry: DecodedEntry) -> None:
+        """Reset what the parts of the machine keep for one entry, and pass them the level whose rules apply."""
+        level = self._level
+        self._sessions.begin_entry(level, follows_loss=entry.follows_loss)
+        self._layers.begin_entry()
+        self._deleter.begin_entry(level, may_pause=self._may_pause)
+        self.lessor.locks.changes.clear()
+        self.lessor.confirms_copies = level >= Level.RELEASE_0_4
+
+        if level >= Level.TRANSACTIONS:
+            self.staging.observe_ballot(entry.ballot)  # From here on, a deposed coordinator cannot commit.
+            self._participant.slot = slot
+            self._participant.level = level
 
     def _skip_to(self, revision: int, digest: StateDigest) -> None:
         self._history.skip(self._revision, revision)

@@ -24,6 +24,7 @@ from ostraka_server.disk.store import DamagedStore
 from ostraka_server.epochs import Voters, encode_seal
 from ostraka_server.levels import Level
 from ostraka_server.machine import Machine
+from ostraka_server.machine.mvcc.level_11_deletes import made_deterministic
 from ostraka_server.paxos import Replica
 from ostraka_server.shard.applier import Applier
 from ostraka_server.values import NO_BALLOT, Entry
@@ -220,9 +221,17 @@ class Proposer:
         # A second large delete would wait for the flush of the first, and with it all later entries.
         self.writes.defer_range_deletes(self._applier.must_flush_delete)
         while now >= self.writes.due and self._replica.has_room and (calls := self.writes.next_batch()):
-            self._propose(now, [call.command for call in calls], stamp(now), calls=calls)
+            self._propose(now, self._commands_of(calls), stamp(now), calls=calls)
             self._applier.stats.proposals += 1
             self._applier.stats.entry_commands.observe(len(calls))
+
+    def _commands_of(self, calls: Sequence[Call]) -> list[bytes]:
+        if self._applier.machine.level >= Level.EXEMPT_SINGLE_DELETES:
+            return [call.command for call in calls]
+        return [
+            made_deterministic(call.command) if call.spec.deletes_ranges(call.request) else call.command
+            for call in calls
+        ]
 
     def propose_own(self, now: float, group_ms: int, commands: Sequence[Command]) -> int:
         """Propose commands for which no client waits, and return their slot. The proposal window must have room."""

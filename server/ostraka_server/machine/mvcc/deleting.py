@@ -5,7 +5,9 @@ The limits are part of the entry format and not configurable, because all replic
 Rule 1. Below feature level 11, a delete reads all its rows with their values, in one step.
 Rule 2. From level 11 on, an entry does so for one step's worth of rows. A delete that does not fit in that step is
 *large*. It is found and removed in further steps, which read no values unless the request returns them.
-Rule 3. No result depends on whether a delete is large.
+Rule 3. No result depends on whether a delete is large, or on the budget of a step.
+Rule 4. The limits of `prev_kv` count the rows of range deletes. Single keys count only at level 11, as
+`level_11_deletes.py` describes. Their number is bounded by the operations of a transaction.
 """
 
 from __future__ import annotations
@@ -18,8 +20,10 @@ from ostraka.v1 import common_pb2
 from ostraka.v1.kv_pb2 import DeleteRequest
 from ostraka_server.commands.bounds import key_bounds
 from ostraka_server.commands.results import Rejected
+from ostraka_server.levels import Level
 from ostraka_server.machine.mvcc.budget import ScanBudget
 from ostraka_server.machine.mvcc.layers import Layers
+from ostraka_server.machine.mvcc.level_11_deletes import Exemption
 from ostraka_server.machine.mvcc.overlay import PAST_OVERHEAD_BYTES, ROW_OVERHEAD_BYTES
 from ostraka_server.machine.mvcc.range_scan import response_bytes
 from ostraka_server.machine.mvcc.rows import Rows
@@ -49,7 +53,7 @@ STEP_KEYS = 2048
 """The number of rows that one step finds or removes, which takes about 10 ms. It is not part of the entry format."""
 
 _ROW_COST = 4096
-"""Reading a row takes about as long as reading this many bytes of a value."""
+"""Reading a row takes about as long as reading this many bytes of a value. It is not part of the entry format."""
 
 
 class Found(NamedTuple):
@@ -60,12 +64,34 @@ class Found(NamedTuple):
 
 
 class Allowance:
-    """The remaining limits for the deletes of one command."""
+    """The remaining limits for the deletes of one command. They decide its result, so only existing rows count."""
 
-    __slots__ = ("bytes", "keys", "returned_keys")
+    __slots__ = ("bytes", "keys", "returned_bytes", "returned_keys")
 
     def __init__(self, bytes_max: int, keys_max: int = 0) -> None:
-        self.bytes, self.keys, self.returned_keys = bytes_max, keys_max or DELETE_KEYS_MAX, DELETE_PREV_KEYS_MAX
+        self.bytes = bytes_max
+        self.keys = keys_max or DELETE_KEYS_MAX
+        self.returned_keys = DELETE_PREV_KEYS_MAX
+        self.returned_bytes = DELETE_PREV_BYTES_MAX
+        """Unlike the other limits, this one starts again with each delete."""
+
+    def charge(self, rows: Sequence[Row]) -> Rejected | None:
+        """Charge rows that do not count toward the limits of `prev_kv`. Return an error if they are too many."""
+        self.keys -= sum([key_units(row[0]) for row in rows])
+        return _TOO_MANY_KEYS if self.keys < 0 else None
+
+    def charge_returned(self, rows: Sequence[Row]) -> Rejected | None:
+        """Charge rows that count toward the limits of `prev_kv`. Return an error if a limit is exceeded."""
+        # The rows are checked singly, because the limit that is exceeded first must not depend on the size of a part.
+        for row in rows:
+            self.keys -= key_units(row[0])
+            self.returned_keys -= 1
+            self.returned_bytes -= response_bytes(row)
+            if self.returned_bytes < 0 or self.returned_keys < 0:
+                return _TOO_MUCH_RETURNED
+            if self.keys < 0:
+                return _TOO_MANY_KEYS
+        return None
 
 
 class Deleter:
@@ -73,11 +99,12 @@ class Deleter:
 
     def __init__(self, layers: Layers) -> None:
         self._layers = layers
-        self.begin_entry(allows_large=False)
+        self.begin_entry(Level.FIRST, may_pause=False)
 
-    def begin_entry(self, *, allows_large: bool) -> None:
-        """Start the first step of an entry. `allows_large` selects the rules of feature level 11."""
-        self.allows_large = allows_large
+    def begin_entry(self, level: int, *, may_pause: bool) -> None:
+        """Start the first step of an entry. A group that may not pause keeps the rules below feature level 11."""
+        self.allows_large = may_pause and level >= Level.LARGE_DELETES
+        self._exemption = Exemption() if self.allows_large and level < Level.EXEMPT_SINGLE_DELETES else None
         self.has_removed_large = False
         """Whether the entry has removed the rows of a large delete."""
         self.found_rows = 0
@@ -94,35 +121,39 @@ class Deleter:
         """Return the rows that the request deletes and charge them to `allowance`, or return an error."""
         if not self.allows_large:
             return _find_with_values(rows, request, allowance)
-        if not request.range_end and self._first_step_left > 0:
-            if (row := rows.get(request.key)) is None:
-                return _NOTHING
-            self._first_step_left -= len(row[1])
-            allowance.keys -= key_units(row[0])
-            return _TOO_MANY_KEYS if allowance.keys < 0 else Found((row,))
+
+        # The limits that apply follow from the request and the level, before any budget chooses how to read the rows.
+        limits_returned = request.prev_kv and bool(request.range_end)
+        if self._exemption is not None:
+            limits_returned = limits_returned or (request.prev_kv and self._exemption.has_ended)
+            yield from self._exemption.charge_delete(rows, request)
+
+        if request.range_end or limits_returned or self._first_step_left <= 0:
+            return (yield from self._find_in_steps(rows, request, allowance, limits_returned=limits_returned))
+        row = rows.get(request.key)
+        if row is None:
+            return _NOTHING
+        self._first_step_left -= len(row[1])
+        return allowance.charge((row,)) or Found((row,))
+
+    def _find_in_steps(
+        self, rows: Rows, request: DeleteRequest, allowance: Allowance, *, limits_returned: bool
+    ) -> Steps[Found | Rejected]:
         start, end = key_bounds(request.key, request.range_end)
         part, rest = yield from self._read_in_first_step(rows, start, end)
         if rest is not None and not request.prev_kv:  # With prev_kv, a much lower limit ends the search early.
             has_too_many = yield from _has_more_keys(rows, (rest, end), allowance.keys - len(part))
             if has_too_many:
                 return _TOO_MANY_KEYS
+
         walk = None if rest is None else Walk((rest, end), values=request.prev_kv, keys=STEP_KEYS)
-        found, returned_bytes = list[Row](), 0
+        found: list[Row] = []
+        charge = allowance.charge_returned if limits_returned else allowance.charge
+        allowance.returned_bytes = DELETE_PREV_BYTES_MAX
         while True:
             found += part
-            if request.prev_kv:
-                for row in part:  # The limit that is exceeded first must not depend on the size of the parts.
-                    allowance.keys -= key_units(row[0])
-                    returned_bytes += response_bytes(row)
-                    allowance.returned_keys -= 1
-                    if returned_bytes > DELETE_PREV_BYTES_MAX or allowance.returned_keys < 0:
-                        return _TOO_MUCH_RETURNED
-                    if allowance.keys < 0:
-                        break
-            else:
-                allowance.keys -= sum([key_units(row[0]) for row in part])
-            if allowance.keys < 0:
-                return _TOO_MANY_KEYS
+            if (rejected := charge(part)) is not None:
+                return rejected
             if walk is None or walk.rest is None:
                 return Found(tuple(found), is_large=walk is not None)
             yield
@@ -152,6 +183,8 @@ class Deleter:
     def find_keys(self, keys: Sequence[bytes], size: int) -> Steps[Found]:
         """Return the rows of those of the sorted `keys` that exist. `size` is the sum of their `deleted_bytes`."""
         cost = len(keys) * _ROW_COST + size
+        if self._exemption is not None:
+            self._exemption.charge_lease(len(keys), size)
         if not self.allows_large or not keys or cost <= self._first_step_left:
             self._first_step_left -= cost
             return Found([row for row in map(self._layers.get, keys) if row is not None])
