@@ -319,7 +319,7 @@ class TooLarge(Permanent):
     """The request or its response exceeds the limit that the message names."""
 
     what = "too large"
-    remedy = "Send or request less at a time. docs/limits.md says which limits can be configured."
+    remedy = "Send or request less at a time. `ostraka docs limits` says which limits can be configured."
 
 
 class QuotaExceeded(Permanent):
@@ -503,7 +503,9 @@ class ClientClosed(Permanent):
     """The client was closed before or during the call, or the watch or cache belongs to the parent of this process."""
 
     what = "client not usable"
-    remedy = "Use a client that is open in this process. docs/processes.md explains what a forked process inherits."
+    remedy = (
+        "Use a client that is open in this process. `ostraka docs processes` explains what a forked process inherits."
+    )
 
 
 # The reason in a server's error selects the exception. Without a reason, the gRPC status selects it.

@@ -4,8 +4,8 @@
         await client.put("orders/17/state", "paid", fence=lock)
 
 The client renews a held lock in the background. The lock can still be lost if the process is paused for too long or
-cannot reach the cluster. Pass `fence=lock` to a write to make the cluster reject it in that case. docs/locks.md is the
-user guide, and DESIGN.md lists the rules of ownership.
+cannot reach the cluster. Pass `fence=lock` to a write to make the cluster reject it in that case. `ostraka docs locks`
+shows the user guide, and DESIGN.md lists the rules of ownership.
 """
 
 from __future__ import annotations

@@ -220,7 +220,7 @@ def test_completion_lists_the_commands(monkeypatch: pytest.MonkeyPatch, ostraka:
     from click.shell_completion import ShellComplete
 
     found = ShellComplete(group, {}, "ostraka", "_OSTRAKA_COMPLETE").get_completions([], "d")
-    assert [item.value for item in found] == ["del", "dump", "dev"]
+    assert [item.value for item in found] == ["del", "dump", "dev", "docs"]
 
 
 def test_naming_a_command_imports_neither_grpc_nor_the_server_nor_rich() -> None:

@@ -87,6 +87,7 @@ TOPICS = {
         "token": "security.tokens:token",
     },
     "Other": {
+        "docs": "docs:docs",
         "version": "about:version",
         "completion": "about:completion",
     },
@@ -114,6 +115,8 @@ SYNONYMS = {
     "auth": "access",
     "acl": "access",
     "whoami": "access whoami",
+    "man": "docs",
+    "manual": "docs",
 }
 """Maps names that users commonly try to the command to suggest instead."""
 
@@ -214,7 +217,7 @@ def ostraka() -> None:
       ostraka range --prefix user/ --json | jq .value
 
     Keys and values are byte strings, and arguments are used unchanged. In JSON output, data that is not valid UTF-8 is
-    encoded in base64. Run `ostraka COMMAND --help` for help on a command.
+    encoded in base64. Run `ostraka COMMAND --help` for help on a command, and `ostraka docs` for the manual.
     """
 
 

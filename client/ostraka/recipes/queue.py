@@ -6,7 +6,7 @@
     async with queue.take(timeout=5) as job:
         await send(job.text)
 
-docs/queues.md is the user guide.
+`ostraka docs queues` shows the user guide.
 """
 
 from __future__ import annotations

@@ -255,7 +255,8 @@ class HostedGroup:
         if not self._node.space.has_room(self._factory.size):
             log.warning("too little free disk space to keep the rows of a discarded store", extra=details)
             return ""
-        log.warning("keeping the rows of a discarded store: see docs/operations.md", extra=details)
+        guide = "`ostraka docs operations#read-the-rows-of-a-discarded-replica`"
+        log.warning("keeping the rows of a discarded store: see %s", guide, extra=details)
         return KEPT_SUFFIX
 
     def _why_keep(self) -> str:

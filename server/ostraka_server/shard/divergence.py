@@ -213,11 +213,13 @@ class DigestCheck:
         if known is None or known.is_outvoted != mismatch.is_outvoted:
             self.mismatches[node] = mismatch
             self._witnesses.clear()
-            why = "its state digest differs from that of the majority: see OstrakaReplicaDiverged in docs/runbook.md"
+            why = (
+                "its state digest differs from that of the majority: see `ostraka docs runbook#OstrakaReplicaDiverged`"
+            )
             if not mismatch.is_outvoted:
                 why = (
                     "the state digests differ and no majority agrees, so it is unknown which replica is correct: "
-                    "start any node that is down, and see OstrakaReplicaDiverged in docs/runbook.md"
+                    "start any node that is down, and see `ostraka docs runbook#OstrakaReplicaDiverged`"
                 )
             log.error("replica diverged", extra=fields(group=self._group.id, node=node, slot=mismatch.slot, why=why))
 

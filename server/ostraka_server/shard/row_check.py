@@ -81,5 +81,5 @@ class RowCheck:
             if known is None or is_outvoted > known.is_outvoted:
                 self.mismatches[node] = RowMismatch(start, end, slot, is_outvoted)
                 others = "those of the majority" if is_outvoted else "those of others, and no majority agrees"
-                why = f"its rows differ from {others}: see OstrakaReplicaDiverged in docs/runbook.md"
+                why = f"its rows differ from {others}: see `ostraka docs runbook#OstrakaReplicaDiverged`"
                 log.error("replica diverged", extra=fields(group=self.group, node=node, slot=slot, why=why))

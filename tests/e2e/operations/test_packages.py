@@ -38,6 +38,8 @@ GRPC_SERVICES = {"grpcio-channelz", "grpcio-health-checking", "grpcio-reflection
 CRYPTOGRAPHY = {"cffi", "cryptography", "pycparser"}
 NODE = CLI | GRPC_SERVICES | CRYPTOGRAPHY | {"h11", "prometheus-client", "sortedcontainers", "uvloop"}
 
+MANUAL = (":(glob)docs/*.md", "deploy/README.md")
+
 WRONG_PROGRAM = """\
 from ostraka import Client
 
@@ -81,15 +83,16 @@ def served(directory: Path, node: Environment) -> Iterator[str]:
         yield endpoints(printed)
 
 
-def test_the_wheel_holds_the_two_packages_their_licence_and_nothing_else(built: Built) -> None:
+def test_the_wheel_holds_the_two_packages_the_manual_the_licence_and_nothing_else(built: Built) -> None:
     code = {name.partition("/")[2] for name in tracked("client", "server") if not name.endswith(".md")}
     info = f"ostraka-{VERSION}.dist-info"
     about = {f"{info}/{name}" for name in ("METADATA", "RECORD", "WHEEL", "entry_points.txt", "licenses/LICENSE")}
-    assert set(zipfile.ZipFile(built.wheel).namelist()) == code | about
+    manual = {f"ostraka/_manual/{name}" for name in tracked(*MANUAL)}
+    assert set(zipfile.ZipFile(built.wheel).namelist()) == code | manual | about
 
 
 def test_the_sdist_contains_the_sources_of_the_wheel(built: Built) -> None:
-    sources = tracked("client", "server", "proto", "README.md", "CHANGELOG.md", "LICENSE", "pyproject.toml")
+    sources = tracked("client", "server", "proto", "README.md", "CHANGELOG.md", "LICENSE", "pyproject.toml", *MANUAL)
     with tarfile.open(built.sdist) as sdist:
         names = {name.partition("/")[2] for name in sdist.getnames()}
     assert names == sources | {".gitignore", "PKG-INFO"}
@@ -98,6 +101,12 @@ def test_the_sdist_contains_the_sources_of_the_wheel(built: Built) -> None:
 def test_the_sdist_builds_the_same_wheel(built: Built, tmp_path: Path) -> None:
     again = wheel_of(built.sdist, tmp_path)
     assert (again.name, again.read_bytes()) == (built.wheel.name, built.wheel.read_bytes())
+
+
+def test_the_installed_command_shows_the_manual_without_a_checkout(cli: Environment, tmp_path: Path) -> None:
+    for page, source in (("limits", "docs/limits.md"), ("deploy", "deploy/README.md")):
+        shown = output("env", "-C", str(tmp_path), *cli.command("ostraka"), "docs", page)
+        assert shown == (ROOT / source).read_text()
 
 
 def test_an_environment_contains_only_the_requested_dependencies(

@@ -144,7 +144,7 @@ def lock(session: Session, name: str, command: Sequence[str], **flags: Any) -> i
     receive the value of --token-file.
 
     The exit code is that of COMMAND. It is 3 if the lock was not acquired within --wait seconds, 4 if the lock was
-    lost, 126 if COMMAND cannot be executed, and 127 if COMMAND was not found. See docs/lock-command.md for details.
+    lost, 126 if COMMAND cannot be executed, and 127 if COMMAND was not found. See `ostraka docs lock-command`.
 
     \b
     Examples:

@@ -44,7 +44,7 @@ VALUE_BYTES_SHOWN = 60
 def queue() -> None:
     """Add, list, retry and delete the jobs of work queues.
 
-    A job is ready, running, delayed or failed. Workers take the jobs with the Python SDK. See docs/queues.md.
+    A job is ready, running, delayed or failed. Workers take the jobs with the Python SDK. See `ostraka docs queues`.
 
     \b
     Examples:

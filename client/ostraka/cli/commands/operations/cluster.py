@@ -134,8 +134,8 @@ def split(session: Session, key: str | None, shard: int | None) -> None:
     """Split a shard so that a new shard starts at KEY.
 
     The new shard takes over KEY and all later keys of the shard that currently contains KEY. Both shards keep serving
-    requests during the split. If a shard already starts at KEY, nothing changes. See docs/shards.md for how sharding
-    affects applications.
+    requests during the split. If a shard already starts at KEY, nothing changes. See `ostraka docs shards` for how
+    sharding affects applications.
 
     \b
     Examples:

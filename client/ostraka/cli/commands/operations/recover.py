@@ -48,7 +48,7 @@ def recover(
 
     This can lose acknowledged writes. Use it only if the nodes in --lost NAME... cannot be started again. Without
     --confirm, the command prints a plan and changes nothing. With --confirm, it starts that plan and waits until it is
-    finished. The nodes finish it even if the command is interrupted. See docs/recovery.md for the procedure.
+    finished. The nodes finish it even if the command is interrupted. See `ostraka docs recovery` for the procedure.
 
     \b
     Examples:

@@ -53,7 +53,7 @@ def upgrade(session: Session, finish: bool, without: tuple[str, ...]) -> None:
     """Show the progress of an upgrade, or finish it.
 
     The features of a new release stay disabled until all nodes run it and you run `ostraka upgrade --finish`. Until
-    then, nodes can be downgraded to the old release. See docs/upgrading.md for the procedure and the output.
+    then, nodes can be downgraded to the old release. See `ostraka docs upgrading` for the procedure and the output.
 
     \b
     Examples:

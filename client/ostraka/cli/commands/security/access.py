@@ -171,7 +171,7 @@ def _warn_of_any_name(session: Session) -> None:
         if nodes := [each.header.node for each in statuses if each.trusts_any_name]:
             warn(
                 f"tls.node_names is not set on {output.listed(nodes)}, so any certificate from tls.ca counts as a node "
-                "and can bypass access control. Set it to the names in the nodes' certificates; see docs/tls.md."
+                "and can bypass access control. Set it to the names in the nodes' certificates; see `ostraka docs tls`."
             )
 
 

@@ -1,0 +1,150 @@
+"""Finds the pages of the manual, and the sections of a page.
+
+The wheel has a copy of the manual in `ostraka/_manual`, with the paths that the files have in the repository. An
+editable installation has no copy, and reads the repository's files.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Iterable
+from dataclasses import dataclass
+from difflib import get_close_matches
+from pathlib import Path
+from typing import Final, NamedTuple
+
+_PACKAGE: Final = Path(__file__).resolve().parents[1]
+
+_OUTSIDE_DOCS: Final = {"deploy": "deploy/README.md"}
+"""The pages that are not in `docs/`, by name. `pyproject.toml` lists the same files for the wheel and the sdist."""
+
+_SUGGESTIONS_MAX: Final = 3
+
+_HEADING: Final = re.compile(r"(#{1,6}) +(.*)")
+_API_DIRECTIVE: Final = re.compile(r"^::: (\S+)(?:\n {4}.*)*", re.MULTILINE)
+"""The place where `make docs` inserts the docstrings of an object, with its options."""
+
+
+class NotInManual(Exception):
+    """A page or a section does not exist. The message suggests what to type instead."""
+
+
+class _Heading(NamedTuple):
+    line: int
+    level: int
+    title: str
+    anchor: str
+
+
+@dataclass(frozen=True, slots=True)
+class Page:
+    """One Markdown file of the manual."""
+
+    name: str
+    path: Path
+
+    def title(self) -> str:
+        """Return the text of the page's first heading."""
+        headings = _headings(self.text().splitlines())
+        return headings[0].title if headings else self.name
+
+    def text(self) -> str:
+        """Return the page. The API reference is built from docstrings, so it gets the commands that show them."""
+        source = self.path.read_text(encoding="utf-8")
+        return _API_DIRECTIVE.sub(r"## \1\n\nRun `python -m pydoc \1`.", source)
+
+    def section(self, anchor: str) -> str:
+        """Return the section that has this anchor or heading, with its subsections. Raises NotInManual."""
+        lines = self.text().splitlines(keepends=True)
+        headings = _headings(lines)
+
+        first = next((each for each in headings if each.anchor == _anchor_of(anchor)), None)
+        if first is None:
+            similar = _similar(_anchor_of(anchor), (each.anchor for each in headings))
+            raise NotInManual(
+                f"the page {self.name} has no section {anchor!r}.{_suggestion(f'{self.name}#{it}' for it in similar)} "
+                f"Run `ostraka docs {self.name}` to read the whole page."
+            )
+
+        ends = (each.line for each in headings if each.line > first.line and each.level <= first.level)
+        return "".join(lines[first.line : next(ends, len(lines))]).rstrip() + "\n"
+
+
+class Manual:
+    """The pages below a directory, which is by default that of this installation.
+
+    Attributes:
+        pages: The pages by name, in alphabetical order.
+    """
+
+    def __init__(self, root: Path | None = None) -> None:
+        """Find the pages. Raises NotInManual if there are none."""
+        if root is None:
+            shipped = _PACKAGE / "_manual"
+            root = shipped if shipped.is_dir() else _PACKAGE.parents[1]
+
+        paths = {path.stem.lower(): path for path in (root / "docs").glob("*.md")}
+        if not paths:
+            raise NotInManual(
+                "this installation has no manual: install Ostraka again from a complete copy of its source"
+            )
+        paths |= {name: root / path for name, path in _OUTSIDE_DOCS.items() if (root / path).is_file()}
+        self.pages = {name: Page(name, paths[name]) for name in sorted(paths)}
+
+    def look_up(self, reference: str) -> tuple[Page, str]:
+        """Return the page and the text for a reference such as `tls` or `docs/tls.md#create-certificates`.
+
+        Punctuation that was copied together with the reference is ignored. Raises NotInManual.
+        """
+        path, _, anchor = reference.strip().lstrip("(`'\"").rstrip(".,;:)`'\"").partition("#")
+        name = _name_of(path)
+        if name not in self.pages:
+            raise NotInManual(
+                f"the manual has no page {path!r}.{_suggestion(_similar(name, self.pages))} "
+                "Run `ostraka docs` to list the pages."
+            )
+
+        page = self.pages[name]
+        return page, page.section(anchor) if anchor else page.text()
+
+
+def _name_of(path: str) -> str:
+    """Return the name of the page at a path, which may be relative to any other page."""
+    path = path.lower().replace("\\", "/").rstrip("/").removesuffix(".md")
+    if path.endswith("deploy/readme"):
+        return "deploy"
+    return path.rpartition("/")[2]
+
+
+def _headings(lines: Iterable[str]) -> list[_Heading]:
+    """Return the headings of a page. As on GitHub, a repeated anchor gets a number."""
+    headings = []
+    seen = Counter[str]()
+    is_code = False
+    for number, line in enumerate(lines):
+        if line.lstrip().startswith("```"):
+            is_code = not is_code
+        elif not is_code and (found := _HEADING.match(line)):
+            anchor = _anchor_of(found[2])
+            unique = f"{anchor}-{seen[anchor]}" if seen[anchor] else anchor
+            seen[anchor] += 1
+            headings.append(_Heading(number, len(found[1]), found[2].strip(), unique))
+    return headings
+
+
+def _anchor_of(heading: str) -> str:
+    return re.sub(r"[^\w -]", "", heading.strip().lower()).replace(" ", "-")
+
+
+def _similar(typed: str, names: Iterable[str]) -> list[str]:
+    """Return the names that resemble `typed`, followed by those that contain it."""
+    names = list(names)
+    close = get_close_matches(typed, names, cutoff=0.7)
+    containing = [name for name in names if typed and typed in name]
+    return list(dict.fromkeys(close + containing))[:_SUGGESTIONS_MAX]
+
+
+def _suggestion(names: Iterable[str]) -> str:
+    listed = " or ".join(map(repr, names))
+    return f" Did you mean {listed}?" if listed else ""
