@@ -21,6 +21,7 @@ from tests.compatibility import (
 from tests.compatibility.comparison import Offer, broken, load
 from tests.node.test_metric_definitions import exposed
 from tests.repo.sources import ROOT
+from tests.tiers import short_and_long
 
 RECORDS = sorted((Path(__file__).parent / "records").iterdir())
 
@@ -53,6 +54,7 @@ def compare(recorded: Offer, offered: Offer) -> None:
     assert not lines, "\n".join(["programs that rely on this break:", *lines])
 
 
+@pytest.mark.parametrize("record", short_and_long(RECORDS[-2:], RECORDS[:-2]), ids=lambda folder: folder.name)
 def test_the_sdk(record):
     recorded = load(record / "sdk.json")
     compare(recorded, sdk.offered(sdk.names_of(recorded)))
@@ -80,12 +82,21 @@ def test_the_command_line(record):
     compare(load(record / "command_line.json"), command_line.offered())
 
 
-def test_the_output_of_commands(record):
-    compare(load(record / "output.json"), output.offered())
+@pytest.fixture(scope="module")
+def printed():
+    return output.offered()
 
 
-def test_messages_of_programs_of_nodes_and_in_data_directories(record):
-    compiled = messages.compiled(ROOT / "proto")
+def test_the_output_of_commands(record, printed):
+    compare(load(record / "output.json"), printed)
+
+
+@pytest.fixture(scope="module")
+def compiled():
+    return messages.compiled(ROOT / "proto")
+
+
+def test_messages_of_programs_of_nodes_and_in_data_directories(record, compiled):
     recorded = messages.binding(load(record / "messages.json"), compiled)
     compare(recorded, messages.described(compiled))
 
@@ -106,8 +117,13 @@ def test_derived_limits_are_never_below_their_earlier_defaults(record):
     assert [key for key, lowest in DERIVED_LIMITS.items() if lowest < int(recorded[key]["default"])] == []
 
 
-def test_the_metrics(record):
-    compare(load(record / "metrics.json"), metrics.described(exposed()))
+@pytest.fixture(scope="module")
+def exposed_metrics():
+    return metrics.described(exposed())
+
+
+def test_the_metrics(record, exposed_metrics):
+    compare(load(record / "metrics.json"), exposed_metrics)
 
 
 @pytest.fixture(scope="module")
@@ -120,7 +136,12 @@ def test_the_process_of_a_node(record, process):
     compare(load(record / "server_process.json"), process)
 
 
+@pytest.fixture(scope="module")
+def printed_on_a_cluster(tmp_path_factory):
+    return cluster_output.offered(tmp_path_factory.mktemp("files"))
+
+
 @pytest.mark.e2e
 @recorded_in("cluster_output.json")
-def test_the_output_of_commands_on_a_real_cluster(file, tmp_path):
-    compare(load(file), cluster_output.offered(tmp_path))
+def test_the_output_of_commands_on_a_real_cluster(file, printed_on_a_cluster):
+    compare(load(file), printed_on_a_cluster)

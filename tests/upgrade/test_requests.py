@@ -57,9 +57,14 @@ def commands(machine, seed):
         yield command
 
 
-def shard_levels(release):
-    """Return the levels that a shard can have while a node of `release` is one of its replicas."""
-    return [level for level in releases.RELEASED if level <= release.level]
+def at_every_shard_level(test):
+    """Run a test for each release, and each level that a shard can have while that release is one of its replicas.
+
+    The short tier has the latest release at its own level and at the previous one.
+    """
+    pairs = [(release, level) for release in releases.RELEASED for level in releases.RELEASED if level <= release]
+    cases = [*(pytest.param(*pair, marks=pytest.mark.long) for pair in pairs[:-2]), *pairs[-2:]]
+    return pytest.mark.parametrize(("release", "level"), cases, indirect=["release"])(test)
 
 
 def assert_same(log, ours, theirs):
@@ -159,16 +164,16 @@ def is_internal(command):
     return getattr(command, command.WhichOneof("request")).DESCRIPTOR.file.name.endswith("/transaction.proto")
 
 
-def test_a_request_is_rejected_before_it_is_proposed_or_a_release_executes_it_identically(release):
-    for level in shard_levels(release):
-        log, served = serve(level)
-        assert sum(proposed for _, _, proposed in served) > 100
-        for payload in filter(None, log):
-            entry = Entry.FromString(payload)
-            used = names_in(entry).union(*(names_in(Command.FromString(each)) for each in entry.commands))
-            assert used <= release.names, f"proposed at level {level}: {entry}"
-        (theirs,) = release.replay(log)
-        assert_same(log, replay(log), theirs)
+@at_every_shard_level
+def test_a_request_is_rejected_before_it_is_proposed_or_a_release_executes_it_identically(release, level):
+    log, served = serve(level)
+    assert sum(proposed for _, _, proposed in served) > 100
+    for payload in filter(None, log):
+        entry = Entry.FromString(payload)
+        used = names_in(entry).union(*(names_in(Command.FromString(each)) for each in entry.commands))
+        assert used <= release.names, f"proposed at level {level}: {entry}"
+    (theirs,) = release.replay(log)
+    assert_same(log, replay(log), theirs)
 
 
 @pytest.mark.parametrize("level", [*releases.BY_TIER, HIGHEST])
@@ -210,15 +215,16 @@ def generated_log(level, seed, accepts):
     return log, executed
 
 
-def test_a_release_and_todays_code_apply_any_entry_identically(release):
+@at_every_shard_level
+def test_a_release_and_todays_code_apply_any_entry_identically(release, level):
     def accepts(command):
         if any(is_internal(each) for each in command.batch.commands):
             return False  # No gateway proposes such a batch, and the release of level 9 can crash on it.
         return EXECUTED_AT_EVERY_LEVEL in release.names or EXECUTED_AT_EVERY_LEVEL not in names_in(command)
 
-    logs = [generated_log(level, release.level, accepts)[0] for level in shard_levels(release)]
-    for log, theirs in zip(logs, release.replay(*logs), strict=True):
-        assert_same(log, replay(log), theirs)
+    log, _ = generated_log(level, release.level, accepts)
+    (theirs,) = release.replay(log)
+    assert_same(log, replay(log), theirs)
 
 
 def test_a_range_compare_in_a_log_of_level_4_is_executed():

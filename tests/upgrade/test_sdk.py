@@ -333,7 +333,8 @@ def test_a_call_has_todays_result_or_raises_not_upgraded(release, tmp_path):
                 rejected_reads += await compare(reads(), *clients)
             for calls in (LEVEL_10_CALLS, BACKUP_CALLS):
                 assert await compare(calls.items(), *clients) == (list(calls) if release.level < 10 else [])
-            assert await compare(LEVEL_11_CALLS.items(), *clients) == list(LEVEL_11_CALLS)
+            lacking = list(LEVEL_11_CALLS) if release.level < Level.RELEASE_0_4 else []
+            assert await compare(LEVEL_11_CALLS.items(), *clients) == lacking
             async with source.held_cut(clients[0], required=False) as hold:  # This is how `dump` takes its cut.
                 assert hold.cut == await clients[0].position()
             return rejected_reads, rejected_others

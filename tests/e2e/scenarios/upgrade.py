@@ -158,8 +158,9 @@ class _MixedCluster:
         return await asyncio.to_thread(output, *release, sys.executable, "-m", "ostraka.cli", endpoints, *arguments)
 
     async def releases(self):
-        """Return the releases of the nodes, as today's command line names them."""
-        return {node["release"] for node in json.loads(await self.ostraka(TODAY, "upgrade", "--json"))["nodes"]}
+        """Return the releases of the nodes, as today's command line names them, without a patch number."""
+        nodes = json.loads(await self.ostraka(TODAY, "upgrade", "--json"))["nodes"]
+        return {".".join(node["release"].split(".")[:2]) for node in nodes}
 
     async def check_cities(self, release):
         """Check that a dump by the release's command line equals the loaded cities."""
