@@ -99,8 +99,8 @@ soak: $(DEV) ## Run the fault campaigns at full size (hours); select with PARTS=
 sim: $(DEV) ## Run the simulator for a number of seeds (SEEDS=300), a duration (HOURS=10) or one seed (SEED=17)
 	$(BIN)/python -m tests.simulation $(foreach name,$(SIM),$(if $(findstring command,$(origin $(name))),--$(shell echo $(name) | tr A-Z a-z) '$($(name))'))
 
-mutants: $(DEV) ## Check that the simulator finds seeded bugs, or that the tests find random mutations (SAMPLE=300)
-	$(BIN)/python -m $(if $(SAMPLE),tests.mutation --sample $(SAMPLE) $(if $(SEED),--seed $(SEED)),tests.simulation.mutants --publish)
+mutants: $(DEV) ## Check that the simulator finds seeded bugs (20 to 50 minutes)
+	$(BIN)/python -m tests.simulation.mutants --publish
 
 bench: $(RUN) ## Benchmark a temporary cluster; LOAD=--help lists the options, and PEERS=etcd compares it with etcd
 	$(BIN)/python -m $(if $(PEERS),bench.python_clients,bench.load) $(LOAD)

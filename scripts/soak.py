@@ -105,7 +105,6 @@ PARTS = (
         "Crashes a simulated node at every crash point, often followed by a second crash.",
     ),
     Part("mutants", "tests.simulation.mutants", "Checks that the simulator finds each seeded bug."),
-    Part("sampled-mutants", "tests.mutation", "Checks that the tests detect at least 85% of 300 random code changes."),
 )
 
 

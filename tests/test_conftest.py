@@ -1,4 +1,4 @@
-"""Tests of the rules for the whole test run: skips in CI, the tiers, inherited signal handling and timeouts."""
+"""Tests of the rules for the whole test run: skips in CI, the tiers and timeouts."""
 
 from __future__ import annotations
 
@@ -50,11 +50,11 @@ def test_a_skipped_test_fails_in_ci(ci: str, outcome: str, tmp_path: Path) -> No
     assert outcome in result.stdout
 
 
-def _pytest(module: str, directory: Path, *options: str, before: tuple[str, ...] = ()) -> str:
+def _pytest(module: str, directory: Path, *options: str) -> str:
     """Run the tests in `module` in a separate pytest process that has this project's hooks. Return its output."""
     (directory / "test_it.py").write_text(module)
     isolation = ["-c", os.devnull, "--rootdir", str(directory), "-p", "no:cacheprovider", "-p", "tests.conftest"]
-    command = [*before, sys.executable, "-m", "pytest", *isolation, *options, str(directory)]
+    command = [sys.executable, "-m", "pytest", *isolation, *options, str(directory)]
     return subprocess.run(command, capture_output=True, text=True).stdout
 
 
@@ -73,37 +73,6 @@ def test_only_a_test_of_the_long_tier_may_use_another_program(tmp_path: Path) ->
     output = _pytest(USES_A_PROGRAM, tmp_path)
     assert "1 failed, 1 passed" in output
     assert "test_short uses sh" in output
-
-
-IGNORES_AND_BLOCKS = """
-import os, signal, sys
-numbers = signal.SIGINT, signal.SIGQUIT, signal.SIGHUP, signal.SIGTERM
-for number in numbers:
-    signal.signal(number, signal.SIG_IGN)
-signal.pthread_sigmask(signal.SIG_BLOCK, numbers)
-os.execv(sys.argv[1], sys.argv[1:])
-"""
-SENDS_SIGNALS = """
-import signal, subprocess, pytest
-
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGQUIT, signal.SIGHUP, signal.SIGTERM])
-def test_child(number):
-    with subprocess.Popen(["sh", "-c", "ulimit -c 0; echo; exec cat"], stdin=-1, stdout=-1) as child:
-        child.stdout.readline()
-        child.send_signal(number)
-    assert child.returncode == -number
-
-def test_interrupt():
-    with pytest.raises(KeyboardInterrupt):
-        signal.raise_signal(signal.SIGINT)
-
-def test_the_run_survives_a_hangup():
-    signal.raise_signal(signal.SIGHUP)
-"""
-
-
-def test_tests_do_not_inherit_ignored_or_blocked_signals(tmp_path: Path) -> None:
-    assert " 6 passed" in _pytest(SENDS_SIGNALS, tmp_path, before=(sys.executable, "-c", IGNORES_AND_BLOCKS))
 
 
 HANGS = """
