@@ -179,6 +179,10 @@ class Http2Client:
         initial = self.server_settings.get(INITIAL_WINDOW_SIZE, WINDOW_BYTES) if stream else WINDOW_BYTES
         return min(WINDOW_BYTES + self._may_send[0], initial + self._may_send[stream])
 
+    def receive_window(self) -> int:
+        """Return how many bytes this client allows now on the connection."""
+        return WINDOW_BYTES + self._may_receive[0]
+
     def send_data(self, stream: int, payload: bytes, flags: int = 0) -> None:
         """Send one DATA frame, and count it against the windows."""
         self._may_send.subtract({0: len(payload), stream: len(payload)})

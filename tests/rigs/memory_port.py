@@ -196,7 +196,7 @@ class MemoryPort:
         self.server = BuiltinServer(self._interceptor, limits, native_policy(limits), punctual, guest=guest)
         self.server.random.seed(0)
         self.sockets: list[MemorySocket] = []
-        self._totals_at_start = self._totals()
+        self._totals_at_start = self.totals()
 
     def connect(self, tls: ssl.SSLContext | None = None) -> MemorySocket:
         self.sockets.append(socket := MemorySocket(Connection(self.server, "ipv4:127.0.0.1:1", tls)))
@@ -217,9 +217,9 @@ class MemoryPort:
         for socket in self.sockets:
             socket.abort()
         await self.settle()
-        assert self._totals() == self._totals_at_start, f"the server's totals are {self._totals()}"
+        assert self.totals() == self._totals_at_start, f"the server's totals are {self.totals()}"
 
-    def _totals(self) -> dict[str, int]:
+    def totals(self) -> dict[str, int]:
         """Return every counter of the server and the size of each of its sets, so that new ones are checked too."""
         found = {"running": self._interceptor.running}
         for name, value in vars(self.server).items():
