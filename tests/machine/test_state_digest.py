@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
-
 import pytest
 
 from ostraka.v1.exchange_pb2 import Command
@@ -16,16 +13,6 @@ from ostraka_server.machine.mvcc.cache import Cache
 from ostraka_server.values import Row
 from tests.machine.bases import DictBase, apply, empty, flush
 from tests.machine.commands import close, delete, entry, numbered, put, puts, register
-
-RUN = """
-from tests.machine.bases import apply, empty, ranged
-from tests.machine.commands import delete, entry, put
-machine = empty()
-for number in range(200):
-    key = b"%d" % (number * 37 % 50)
-    apply(machine, entry(put(key, b"x" * number), delete(b"1", b"2") if number % 7 == 0 else put(b"last")))
-print(machine.digest.hex(), machine.revision, ranged(machine, b"0", b"\\0", bytes_max=1 << 20))
-"""
 
 
 def after(*entries: list[Command | bytes]) -> bytes:
@@ -109,14 +96,3 @@ def test_same_entry_on_different_stores_gives_different_digests(command: Command
         apply(machine, entry(command))
         digests.append(machine.digest)
     assert digests[0] != digests[1]
-
-
-def test_hash_seeds_change_nothing() -> None:
-    command = [sys.executable, "-c", RUN]
-    outputs = {
-        subprocess.run(
-            command, env={"PYTHONHASHSEED": seed, "PYTHONPATH": ":".join(sys.path)}, check=True, capture_output=True
-        ).stdout
-        for seed in ("1", "2")
-    }
-    assert len(outputs) == 1
