@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from contextlib import closing
 from dataclasses import dataclass
 
 from google.protobuf.text_format import MessageToString
 
 from ostraka_server.wire import etcd_pb2 as pb
+from tests.etcd.differential.cases import cases_of
 from tests.etcd.differential.connection import Connection
 from tests.etcd.differential.differences import comparable, excluded
 from tests.etcd.differential.programs import Step
@@ -48,8 +50,10 @@ def _text(message: Observation) -> str:
     return text if len(text) <= LINE_LENGTH_MAX else f"{text[:LINE_LENGTH_MAX]}..."
 
 
-def compare(program: list[Step], etcd: Connection, ostraka: Connection) -> Mismatch | None:
-    """Run a program on both servers in lockstep, and return their first disagreement."""
+def compare(
+    program: list[Step], etcd: Connection, ostraka: Connection, cases: Counter[str] | None = None
+) -> Mismatch | None:
+    """Run a program on both servers in lockstep, and return their first disagreement. Count its steps in `cases`."""
     sent = []
     with (
         closing(Runner(etcd, PROGRAM_TIMEOUT_S)) as reference,
@@ -58,10 +62,14 @@ def compare(program: list[Step], etcd: Connection, ostraka: Connection) -> Misma
         for count, step in enumerate(map(reference.resolve, (*program, *_LAST_STEPS)), 1):
             if excluded(step, reference.compacted):
                 continue
+
             sent.append(step)
+            revision = reference.revision
             expected, actual = ([*map(comparable, runner.run(step))] for runner in (reference, candidate))
             if expected != actual:
                 return Mismatch(program[:count], sent, expected, actual)
+            if cases is not None:
+                cases.update(cases_of(step, expected, has_revision=reference.revision > revision))
     return None
 
 

@@ -30,8 +30,13 @@ class Step(NamedTuple):
 
 
 def program_of(seed: int) -> list[Step]:
-    """Return the program of a seed. Every fifth program uses locks and elections."""
-    return _recipe_program(seed, 60) if seed % 5 == 4 else _data_program(seed, 120)
+    """Return the program of a seed. Of every five, one has many requests without an effect, and one uses locks."""
+    match seed % 5:
+        case 3:
+            return _repeating_program(seed, 60)
+        case 4:
+            return _recipe_program(seed, 60)
+    return _data_program(seed, 120)
 
 
 def _data_program(seed: int, length: int) -> list[Step]:
@@ -51,6 +56,27 @@ def _data_program(seed: int, length: int) -> list[Step]:
         (2, "Watch", requests.watch),
     )
     return [*_grants(LEASES[:2]), *requests.steps(kinds, length)]
+
+
+def _repeating_program(seed: int, length: int) -> list[Step]:
+    """Return a program that keeps the store nearly empty, and sends each request twice.
+
+    Many of its deletes find nothing, and the second request usually finds its work done already.
+    """
+    requests = _Requests(Random(seed))
+    kinds = (
+        (4, "Put", requests.put),
+        (2, "Put", requests.touch),
+        (4, "DeleteRange", requests.delete),
+        (4, "Txn", requests.deleting_txn),
+        (2, "Txn", requests.txn),
+        (1, "Range", requests.range),
+        (1, "Compact", requests.compact),
+        (2, "LeaseGrant", requests.grant),
+        (2, "LeaseRevoke", requests.lease_id),
+        (1, "Watch", requests.watch),
+    )
+    return [*_grants(LEASES), *(step for step in requests.steps(kinds, length) for _ in range(2))]
 
 
 def _recipe_program(seed: int, length: int) -> list[Step]:
@@ -150,6 +176,20 @@ class _Requests:
         if self._chance(0.1 if request.ignore_lease else 0.3):
             request.lease = self._lease()
         return request
+
+    def touch(self) -> pb.PutRequest:
+        return pb.PutRequest(key=self._key(), prev_kv=self._chance(0.5), ignore_value=True, ignore_lease=True)
+
+    def deleting_txn(self) -> pb.TxnRequest:
+        """Return a transaction whose branches have a delete, and at most one other operation before or after it."""
+
+        def branch() -> list[pb.RequestOp]:
+            operations = [pb.RequestOp(request_delete_range=self.delete())]
+            if self._chance(0.6):
+                operations.insert(self._one_of(0, 1), self._operation(1))
+            return operations
+
+        return pb.TxnRequest(compare=[self._compare()], success=branch(), failure=branch())
 
     def delete(self) -> pb.DeleteRangeRequest:
         return pb.DeleteRangeRequest(**self._span(0.25), prev_kv=self._chance(0.5))

@@ -103,6 +103,11 @@ class Runner:
                 waiter.call.exception(TIMEOUT_S)
 
     @property
+    def revision(self) -> int:
+        """The reported revision after the last step."""
+        return self._revision - self._offset
+
+    @property
     def compacted(self) -> int:
         """The reported revision of the last compaction."""
         return self._watches.compacted - self._offset

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from contextlib import closing
 
 import pytest
 from google.protobuf.message import Message
 
 from ostraka_server.wire import etcd_pb2 as pb
+from tests.etcd.differential.cases import REQUIRED
 from tests.etcd.differential.comparison import compare, reduce
 from tests.etcd.differential.connection import Connection
 from tests.etcd.differential.programs import HEAD, LONG_TTL_S, Step, program_of
@@ -16,16 +18,21 @@ from tests.etcd.servers import DevCluster
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
-SEEDS = range(10)
+SEEDS = range(50)
+CASES_MIN = 10
+"""How often the programs must reach each of the required cases."""
 
 
 def test_random_programs_have_the_same_results(real_etcd: Connection, dev_etcd: DevCluster) -> None:
+    cases = Counter[str]()
     for seed in SEEDS:
         with closing(Connection((dev_etcd.with_replica, dev_etcd.without_replica)[seed % 2])) as ostraka:
-            if mismatch := compare(program_of(seed), real_etcd, ostraka):
+            if mismatch := compare(program_of(seed), real_etcd, ostraka, cases):
                 pytest.fail(
                     f"{reduce(mismatch, real_etcd, ostraka)}\nRepeat with: python -m tests.etcd.differential {seed}"
                 )
+
+    assert {name: cases[name] for name in REQUIRED if cases[name] < CASES_MIN} == {}
 
 
 def reads(count: int) -> list[pb.RequestOp]:
