@@ -76,6 +76,7 @@ nav:
   - Develop:
       - Read and write:
           - clients.md
+          - typed-values.md
           - command-line.md
           - transactions.md
           - watches.md

@@ -34,7 +34,10 @@ if TYPE_CHECKING:
     from ostraka._blocking.queue import Job, Queue
     from ostraka._blocking.recipes import Barrier, Permit, ReadWriteLock, Semaphore
     from ostraka._blocking.transactions import Transaction
+    from ostraka._blocking.typed import TypedClient, TypedRows, TypedTransaction, TypedWatch
+    from ostraka._blocking.typed_queue import TypedJob, TypedQueue
     from ostraka._blocking.watches import Cache, Subscription, Watch
+    from ostraka._typed.schema import TypedEvent, TypedItem
     from ostraka.access import CreatedToken
     from ostraka.errors import (
         Aborted,
@@ -49,6 +52,7 @@ if TYPE_CHECKING:
         Fenced,
         FutureRevision,
         InvalidRequest,
+        InvalidValue,
         JobLost,
         LockError,
         LockNotOwnedError,
@@ -105,6 +109,7 @@ __all__ = [
     "Fenced",
     "FutureRevision",
     "InvalidRequest",
+    "InvalidValue",
     "Job",
     "JobInfo",
     "JobLost",
@@ -146,6 +151,14 @@ __all__ = [
     "TooLarge",
     "Transaction",
     "TxnResult",
+    "TypedClient",
+    "TypedEvent",
+    "TypedItem",
+    "TypedJob",
+    "TypedQueue",
+    "TypedRows",
+    "TypedTransaction",
+    "TypedWatch",
     "Unauthenticated",
     "Unsupported",
     "WaitCancelled",
@@ -176,6 +189,14 @@ _HOMES = {
     "Client": "ostraka.sync",
     "Rows": "ostraka.sync",
     "Transaction": "ostraka._blocking.transactions",
+    "TypedClient": "ostraka._blocking.typed",
+    "TypedRows": "ostraka._blocking.typed",
+    "TypedTransaction": "ostraka._blocking.typed",
+    "TypedWatch": "ostraka._blocking.typed",
+    "TypedJob": "ostraka._blocking.typed_queue",
+    "TypedQueue": "ostraka._blocking.typed_queue",
+    "TypedEvent": "ostraka._typed.schema",
+    "TypedItem": "ostraka._typed.schema",
     "Position": "ostraka.position",
     "DeleteResult": "ostraka.values",
     "Event": "ostraka.values",

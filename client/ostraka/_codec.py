@@ -224,7 +224,10 @@ def as_bytes(text: Bytes) -> bytes:
         return text.encode()
     if isinstance(text, bytes | bytearray | memoryview):
         return bytes(text)
-    raise TypeError(f"keys and values must be bytes or str, not {type(text).__name__}")
+    raise TypeError(
+        f"keys and values must be bytes or str, not {type(text).__name__}; "
+        'to store objects as JSON, use a typed client, as in client.typed(dict).put("key", {"name": "Ada"})'
+    )
 
 
 def next_key(key: bytes) -> bytes:

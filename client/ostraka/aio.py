@@ -39,6 +39,8 @@ from ostraka._routing.endpoints import (
 )
 from ostraka._routing.policies import Balancer, with_weights
 from ostraka._shared.tokens import Secret
+from ostraka._typed.client import TypedClient, TypedFactory, TypedScan, TypedTransaction, TypedWatch
+from ostraka._typed.queue import TypedJob, TypedQueue
 from ostraka.access import Access
 from ostraka.cache import Cache
 from ostraka.clock import BootClock, Clock
@@ -76,6 +78,12 @@ __all__ = [
     "Semaphore",
     "Subscription",
     "Transaction",
+    "TypedClient",
+    "TypedJob",
+    "TypedQueue",
+    "TypedScan",
+    "TypedTransaction",
+    "TypedWatch",
     "Watch",
 ]
 
@@ -85,7 +93,15 @@ Owner = TypeVar("Owner")
 
 
 class Client(
-    KeyMethods, WatchMethods, LeaseMethods, AdminMethods, EventMethods, QuotaMethods, RecipeFactories, ClientFactories
+    KeyMethods,
+    WatchMethods,
+    LeaseMethods,
+    AdminMethods,
+    EventMethods,
+    QuotaMethods,
+    RecipeFactories,
+    TypedFactory,
+    ClientFactories,
 ):
     """A client of one cluster. One endpoint is enough, because the client discovers the other nodes.
 

@@ -32,6 +32,7 @@ __all__ = [
     "Fenced",
     "FutureRevision",
     "InvalidRequest",
+    "InvalidValue",
     "JobLost",
     "LockError",
     "LockNotOwnedError",
@@ -440,6 +441,16 @@ class NotACounter(Permanent):
     what = "not a counter"
     remedy = "Nothing was changed. Put an integer such as 0 into the key, or delete the key."
     refusal = True
+
+
+class InvalidValue(Permanent, ValueError):
+    """A stored value does not match the type that was passed to `Client.typed`. The message names the key."""
+
+    what = "invalid value"
+    remedy = "Overwrite or delete the value, or change the type so that it accepts the value."
+
+    key: bytes = b""
+    """The full key of the value, or the name of the job's queue."""
 
 
 class LockError(Permanent, ValueError):

@@ -24,6 +24,7 @@ from ostraka._blocking.loop_thread import Portal
 from ostraka._blocking.queue import Queue
 from ostraka._blocking.recipes import Barrier, ReadWriteLock, Semaphore
 from ostraka._blocking.transactions import Transaction, transact
+from ostraka._blocking.typed import TypedFactory
 from ostraka._blocking.watches import Cache, Subscription, Watch
 from ostraka._blocking.wrapping import Wrapper, blocking_method, documented_like
 from ostraka._calls.bulk import Items, item_windows, key_windows, read_window
@@ -159,7 +160,7 @@ def _changing(
     return call
 
 
-class Client(Wrapper[aio.Client], ClientFactories):
+class Client(Wrapper[aio.Client], TypedFactory, ClientFactories):
     """A client of one cluster. One endpoint is enough, because the client discovers the other nodes.
 
     Every call ends within its `timeout`, even if no node responds. Until then it is retried. A retried write is

@@ -20,6 +20,7 @@ NEVER_EXPORTED = {
 
 OUTSIDE_THE_CORE = (
     "_devcluster",
+    "_typed",
     "_verify",
     "access.py",
     "backup",

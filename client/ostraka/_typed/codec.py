@@ -1,0 +1,78 @@
+"""Converts between objects and stored bytes, and reports every failure with the key or job that it concerns."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from typing import Any, Final, Generic, TypeAlias, TypeVar
+
+from ostraka._codec import Bytes, as_bytes
+from ostraka.errors import InvalidValue
+
+Value = TypeVar("Value")
+
+Functions: TypeAlias = tuple[Callable[[Value], Bytes], Callable[[bytes], Value]]
+"""The type of a `codec=` argument: a function that encodes a value, and one that decodes it."""
+
+CACHED_CLASSES_MAX: Final = 256
+"""The number of classes whose validators are kept, because a program may call `Client.typed` for each request."""
+
+
+class Codec(Generic[Value]):
+    """The type of a typed client, with the functions that encode and decode its values."""
+
+    def __init__(self, kind: Any, functions: Functions[Value] | None) -> None:
+        """Use JSON unless `functions` are given. Raises TypeError, or ImportError if pydantic is needed and missing."""
+        self.name = kind.__name__ if isinstance(kind, type) else f"{kind!r:.100}"
+
+        if functions is None:
+            build = _cached_json_functions if isinstance(kind, type) else _json_functions
+            functions = build(kind, self.name)
+        elif not _is_pair_of_functions(functions):
+            raise TypeError(f"codec must be a pair of functions, (encode, decode); got {functions!r:.100}")
+        self._encode = functions[0]
+        self._decode = functions[1]
+
+    def encode(self, value: Value, key: bytes | None = None) -> bytes:
+        """Return the bytes to store. Raises TypeError or ValueError, which names `key`."""
+        try:
+            data = self._encode(value)
+        except (TypeError, ValueError) as error:
+            subject = "the value" if key is None else f"the value for key {key!r:.200}"
+            kind = TypeError if isinstance(error, TypeError) else ValueError
+            raise kind(f"{subject} cannot be stored as {self.name}: {error}") from error
+
+        if not isinstance(data, Bytes):
+            raise TypeError(f"the codec's first function must return bytes or str, not {type(data).__name__}")
+        return as_bytes(data)
+
+    def decode(self, data: bytes, key: bytes, job: int | None = None) -> Value:
+        """Return the value of a key, or of a job in the queue that `key` names. Raises InvalidValue."""
+        try:
+            return self._decode(data)
+        except Exception as error:  # Validators and custom codecs can raise anything.
+            subject = f"the value of key {key!r:.200}" if job is None else f"job {job} of queue {key!r:.200}"
+            problem = str(error) if type(error) is ValueError else f"{type(error).__name__}: {error}"
+            invalid = InvalidValue(f"{subject} is not a valid {self.name}: {problem:.600}")
+            invalid.key = key
+            raise invalid from error
+
+
+def _is_pair_of_functions(functions: object) -> bool:
+    return isinstance(functions, tuple | list) and len(functions) == 2 and all(map(callable, functions))
+
+
+def _json_functions(kind: Any, name: str) -> Functions[Any]:
+    try:
+        from ostraka._typed.json_codec import JsonCodec
+    except ImportError as error:
+        raise ImportError(
+            "client.typed() needs pydantic 2.11 or later, unless you pass codec=; "
+            "install it with: pip install 'ostraka[pydantic]'"
+        ) from error
+
+    codec = JsonCodec[Any](kind, name)
+    return codec.encode, codec.decode
+
+
+_cached_json_functions: Final = functools.lru_cache(CACHED_CLASSES_MAX)(_json_functions)

@@ -1,0 +1,205 @@
+"""The typed queue for asyncio. `ostraka._blocking.typed_queue` is its counterpart for threads."""
+
+from __future__ import annotations
+
+from collections.abc import Coroutine, Generator
+from types import TracebackType
+from typing import Any, Generic, Self, TypeVar, Unpack
+
+from ostraka._client.base import core_of
+from ostraka._codec import Duration
+from ostraka._typed.codec import Codec
+from ostraka._typed.jobs import INVALID_JOB_DELAY_S, Take
+from ostraka._typed.options import EnqueueOptions, JobOptions
+from ostraka.errors import InvalidValue
+from ostraka.recipes.queue import Job, Queue
+from ostraka.transactions import Transaction
+from ostraka.txn import Operation
+from ostraka.values import TxnResult
+
+Value = TypeVar("Value")
+
+
+class TypedQueue(Generic[Value]):
+    """A work queue whose jobs are objects of one type. Get one from `TypedClient.queue`.
+
+    Example:
+        emails = client.typed(Email).queue("emails", backoff=(1, 300), max_deliveries=10)
+        await emails.put(Email(to="ada@example.com"))
+        async with emails.take(timeout=5) as job:
+            print(job.value.to)
+    """
+
+    def __init__(self, client: Any, raw: Queue, codec: Codec[Value]) -> None:
+        """Wrap a queue. Applications use `TypedClient.queue` instead."""
+        self._client = client
+        self._codec = codec
+        self._takes: set[Take] = set()
+        self.raw = raw
+        """The plain queue, which inspects and manages the jobs with methods such as `stats`, `jobs` and `retry`."""
+
+    def __repr__(self) -> str:
+        return f"<ostraka.TypedQueue {self.raw.name!r} of {self._codec.name}>"
+
+    def __bytes__(self) -> bytes:
+        """Return the exact name of the queue, by which `Enqueue` refers to it."""
+        return bytes(self.raw)
+
+    def encode(self, value: Value) -> bytes:
+        """Return the bytes that `put` would store for a value, for an `Enqueue` operation.
+
+        Example:
+            await job.ack(Enqueue(emails, emails.encode(Email(to="ada@example.com"))))
+        """
+        return self._codec.encode(value)
+
+    async def put(self, value: Value, **options: Unpack[JobOptions]) -> int:
+        """Add a job to the end of the queue, and return its id. The options and other errors are those of `Queue.put`.
+
+        Raises:
+            TypeError, ValueError: The value cannot be stored, as in `TypedClient.put`.
+
+        Example:
+            await emails.put(Email(to="ada@example.com"), delay=60)
+        """
+        return await self.raw.put(self._codec.encode(value), **options)
+
+    def enqueue(self, tx: Transaction, value: Value, **options: Unpack[EnqueueOptions]) -> None:
+        """Add a job if and when a transaction commits. The options are those of `Transaction.enqueue`.
+
+        Example:
+            async with client.transaction() as tx:
+                emails.enqueue(tx, Email(to="ada@example.com"))
+        """
+        tx.enqueue(self.raw, self._codec.encode(value), **options)
+
+    def take(self, timeout: Duration | None = None) -> PendingTypedJob[Value]:
+        """Claim the oldest available job that matches the type. The argument and errors are those of `Queue.take`.
+
+        A job that does not match is logged, and released for 60 seconds with an `InvalidValue` as its error. That
+        counts toward `max_deliveries`. The call then continues with the next job.
+
+        Example:
+            async with emails.take(timeout=5) as job:
+                print(job.value.to)
+        """
+        return PendingTypedJob(self._take(timeout))
+
+    async def size(self, *, timeout: Duration | None = None) -> int:
+        """Count the ready, running and delayed jobs, including invalid ones, as `Queue.size` does."""
+        return await self.raw.size(timeout=timeout)
+
+    def cancel(self) -> None:
+        """Make the calls of `take` that are waiting on this object raise `WaitCancelled`."""
+        for take in self._takes.copy():
+            take.is_cancelled = True
+        self.raw.cancel()
+
+    def stop(self) -> None:
+        """Make the waiting and all later calls of `take` on this object raise `WaitCancelled`, as `Queue.stop` does."""
+        self.raw.stop()
+
+    async def _take(self, timeout: Duration | None) -> TypedJob[Value]:
+        take = Take(core_of(self._client), self.raw.name, timeout)
+        try:
+            self._takes.add(take)
+            while True:
+                job = await self.raw.take(timeout)
+                try:
+                    return TypedJob(job, self._codec.decode(job.value, bytes(self), job.id))
+                except InvalidValue as error:
+                    with take.releasing(error):
+                        await job.release(delay=INVALID_JOB_DELAY_S, error=error)
+                timeout = take.left()
+        finally:
+            self._takes.discard(take)
+
+
+class TypedJob(Generic[Value]):
+    """One delivery of a job whose value has been decoded. Get one from `TypedQueue.take`.
+
+    As with a `Job`, leaving its `with` block acknowledges the job, and an exception in the block releases it.
+
+    Example:
+        async with emails.take() as job:
+            print(job.id, job.value.to)
+    """
+
+    def __init__(self, raw: Job, value: Value) -> None:
+        """Wrap a job. Applications use `TypedQueue.take` instead."""
+        self.value = value
+        """The content of the job."""
+        self.raw = raw
+        """The plain job, with the stored bytes."""
+
+    def __repr__(self) -> str:
+        return repr(self.raw)
+
+    @property
+    def id(self) -> int:
+        """The number that `TypedQueue.put` returned. It is the same in every delivery of the job."""
+        return self.raw.id
+
+    @property
+    def deliveries(self) -> int:
+        """The number of times that the job has been claimed, starting at 1. It is the job's fencing token."""
+        return self.raw.deliveries
+
+    @property
+    def attempts(self) -> int:
+        """The number of deliveries that count toward `max_deliveries`, including this one."""
+        return self.raw.attempts
+
+    @property
+    def lost(self) -> bool:
+        """Whether the claim has expired, as far as the client knows, so that another worker may have the job."""
+        return self.raw.lost
+
+    async def __aenter__(self) -> Self:
+        await self.raw.__aenter__()
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        await self.raw.__aexit__(kind, error, trace)
+
+    async def ack(self, *operations: Operation[Any], timeout: Duration | None = None) -> TxnResult:
+        """Acknowledge the job, and execute the operations atomically with that, as `Job.ack` does.
+
+        Example:
+            await job.ack(Put(receipts.key(str(job.id)), receipts.encode(receipt)))
+        """
+        return await self.raw.ack(*operations, timeout=timeout)
+
+    async def release(self, *, delay: Duration | None = None, error: BaseException | str | None = None) -> None:
+        """End this delivery as a failed attempt, as `Job.release` does."""
+        await self.raw.release(delay=delay, error=error)
+
+
+class PendingTypedJob(Coroutine[Any, Any, TypedJob[Value]]):
+    """The result of the asyncio `TypedQueue.take`: a coroutine that returns the job, and that `async with` accepts."""
+
+    def __init__(self, taking: Coroutine[Any, Any, TypedJob[Value]]) -> None:
+        self._taking = taking
+
+    def __await__(self) -> Generator[Any, None, TypedJob[Value]]:
+        return self._taking.__await__()
+
+    def send(self, value: Any, /) -> Any:
+        return self._taking.send(value)
+
+    def throw(self, *arguments: Any) -> Any:
+        return self._taking.throw(*arguments)
+
+    def close(self) -> None:
+        self._taking.close()
+
+    async def __aenter__(self) -> TypedJob[Value]:
+        self._job = await self._taking
+        return await self._job.__aenter__()
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        await self._job.__aexit__(kind, error, trace)
