@@ -379,7 +379,7 @@ class Driver:
 
     def _handle_idle_heartbeat(self, group: Group, sender: ReplicaId, message: codec.ReplicaMessage) -> bool:
         """Handle a heartbeat or acknowledgement that only shows liveness. Return False for any other message."""
-        if self.disk_busy_since < inf or self._schedule.is_awake(group):
+        if self.disk_busy_since < inf or self._schedule.is_awake(group) or group.applier.lags:
             return False
         now = self._clock.now()
         if (

@@ -204,12 +204,13 @@ class Applier:
     def resume_after_split(self) -> None:
         """Resume applying, because the state after the split has been captured or is no longer needed."""
         self.is_paused_at_split = False
-        self.resume()
+        self._resume_and_wake()
 
     def lose(self) -> None:
         """Stop using the machine, because its store is damaged or is about to be replaced."""
         self.lost = True
         self.memory.end_large_delete(self._wake)
+        self._wake()  # The next step resigns, and reroutes the reads that wait for this machine.
 
     def report_damage(self, damage: DamagedStore) -> None:
         """Stop using the state machine, because a read or a write has found the store to be damaged."""

@@ -142,6 +142,7 @@ class Group:
         self._inbox_bytes = 0
         self._announced = (replica.leader, replica.serving)
         self._has_new_voters = False
+        self._has_postponed_leading = False  # Whether the last step left out a leader's work because of a backlog.
         self._is_restoring = machine.restore.is_closed
 
     @property
@@ -317,11 +318,13 @@ class Group:
     @property
     def deadline(self) -> float:
         """The time at which `step` has work even without new input."""
+        if self._has_postponed_leading and not self.applier.lags:
+            return -inf
         return min(self.replica.deadline, self.read_index.deadline, self._waits.deadline, self.proposer.deadline)
 
     def idle_heartbeats(self, now: float, next_at: float) -> Sequence[Send]:
         """Return the heartbeats that an idle leader has due, or nothing if the group needs a step."""
-        if self.lost or min(self.read_index.deadline, self._waits.deadline) <= now:
+        if self.lost or self.applier.lags or min(self.read_index.deadline, self._waits.deadline) <= now:
             return ()
         return self.replica.idle_heartbeats(now, next_at)
 
@@ -331,10 +334,11 @@ class Group:
             self.replica.resign(now)
             self._reroute(self._postponed.take())
         self._process_inbox(now)
+        self._has_postponed_leading = self.replica.leads and self.applier.lags
         if not self.replica.leads:
             self._reroute(self.proposer.writes.take_queued())
             self._waits.follow()
-        elif not self.applier.lags:  # Entries decided in this step do not count; they are applied during the sync.
+        elif not self._has_postponed_leading:  # Entries decided in this step are applied during the sync.
             self._resume_unblocked()
             self._waits.lead(now)
             self.proposer.propose_writes(now, self._waits.stamp)

@@ -1,10 +1,12 @@
 """Bugs in leases and locks."""
 
+from math import inf
 from unittest.mock import patch
 
 from ostraka_server.machine.lease.lessor import Lessor
 from ostraka_server.machine.lease.locks import Lock, Locks
 from ostraka_server.shard.waits.lease_clock import LeaseClock
+from ostraka_server.shard.waits.waits import Waits
 
 WAKES_AT_MS = 5000
 """The group time at which a bug becomes active. Unit tests rarely reach it."""
@@ -18,6 +20,16 @@ def leases_end_early():
         original(self, ballot, time_ms + 10_000 * (time_ms > 3000), now)
 
     return [patch.object(LeaseClock, "start", begin)]
+
+
+def lease_clock_not_started():
+    """A new leader starts its lease clock only if something else makes it take a step."""
+    original = Waits.deadline.fget
+
+    def deadline(self):
+        return original(self) if self._lease_clock.is_running else inf
+
+    return [patch.object(Waits, "deadline", property(deadline))]
 
 
 def tokens_restart():

@@ -191,6 +191,7 @@ MUTANTS: dict[str, Mutant] = {
     "wiped disks accepted": _around(17, "P12", {Fault.WIPED_DISK}, node.wiped_disks_accepted),
     "sessions not stored": _around(19, "A1 P6 P13", {Fault.CRASH, Fault.CRASH_ALL}, retrying.sessions_not_stored),
     "leases end early": _locking(23, "L1 L2", {Fault.CRASH, Fault.PARTITION}, locking.leases_end_early),
+    "lease clock not started": replace(_locking(None, "L9", set(), locking.lease_clock_not_started), tier="leases"),
     "tokens restart": _locking(23, "L2", set(), locking.tokens_restart),
     "fences unchecked": _locking(None, "L3", {Fault.PAUSE, Fault.PARTITION}, locking.fences_unchecked),
     "retry with new sequence": _around(24, "P13", {Fault.CRASH, Fault.PARTITION}, retrying.retry_with_new_sequence),

@@ -118,17 +118,28 @@ class Waits:
 
     @property
     def deadline(self) -> float:
-        """The time at which the leader must next propose a log entry to expire leases or evict lock waiters.
+        """The time at which `lead` must start the clock for leases, expire leases or evict lock waiters.
 
         It is infinite while nothing can be proposed. The event loop checks again when that obstacle ends.
         """
         if not self._lease_clock.is_running:
-            return inf
+            return -inf if self._may_start_clock and not self._applier.lags else inf
         machine = self._applier.machine
         due = min(self._lease_clock.due_at(machine.lessor.leases.next_deadline_ms), self._locks.next_eviction_at)
         if due == inf or not self._replica.has_room or self._own_slot > machine.applied_slot or self._applier.lags:
             return inf
         return due
+
+    @property
+    def _may_start_clock(self) -> bool:
+        """Whether this replica leads a shard that may have leases, and has applied all entries of earlier leaders."""
+        leadership = self._replica.leadership
+        if leadership is None:
+            return False
+
+        machine = self._applier.machine
+        has_applied_barrier = leadership.serving and machine.applied_slot >= leadership.barrier
+        return has_applied_barrier and machine.level >= Level.LEASES and not machine.restore.is_closed
 
     def lead(self, now: float) -> None:
         """Advance the clock for leases, and evict the lock waiters that have stopped polling.
@@ -137,16 +148,17 @@ class Waits:
         """
         replica, machine = self._replica, self._applier.machine
         self._lease_clock.resume(now)
-        if machine.level < Level.LEASES or not replica.serving:
-            return
         if machine.restore.is_closed:  # Restored leases count their time from the end of the restore.
             return self.follow()
+
         if self._lease_clock.ballot != replica.ballot:
             self._lease_clock.stop()  # Another replica may have led since this one last did.
-            if machine.applied_slot < replica.decided_through:
+            if not self._may_start_clock:
                 return
             self._lease_clock.start(replica.ballot, machine.lessor.leases.time_ms, now)
             self._locks.start(machine.lessor.locks, now)
+            self._own_slot = 0  # The log may never reach a slot that was proposed under an earlier ballot.
+
         if now >= self.deadline:
             releases = [Command(release=release) for release in self._locks.take_absent(now)]
             self._own_slot = self._proposer.propose_own(now, self.stamp(now), releases)

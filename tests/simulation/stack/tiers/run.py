@@ -19,7 +19,7 @@ from tests.simulation.coverage import MET
 from tests.simulation.faults import Fault
 from tests.simulation.nemesis import Nemesis
 from tests.simulation.recorder import Recorder
-from tests.simulation.stack.checkers import idle, memory_audit
+from tests.simulation.stack.checkers import expiry, idle, memory_audit
 from tests.simulation.stack.checkers.liveness import Liveness
 from tests.simulation.stack.checkers.repairs import only_injected_damage, with_comparisons
 from tests.simulation.stack.helpers.access_setup import turn_on
@@ -38,6 +38,7 @@ from tests.simulation.stack.simulator.process import adopt
 from tests.simulation.stack.simulator.store_upkeep import varied_upkeep
 from tests.simulation.stack.tiers.plan import StackPlan
 from tests.simulation.stack.workloads.key_value import Load
+from tests.simulation.stack.workloads.locks import LockLoad
 from tests.simulation.timeline import Timeline
 from tests.simulation.trace import Trace
 from tests.simulation.violation import Violation
@@ -172,7 +173,6 @@ class Run:
             ]
 
     async def _heal(self, scene: Scene, load: Load, injectors: Injectors) -> None:
-        cluster = self._cluster
         await self._must("every node that has lost data is rejected", REJECTED_WITHIN_S, lambda: not scene.suspects)
         injectors.upgrades.complete()
         if (hindered := self._hinder(scene)) is not None:
@@ -193,6 +193,22 @@ class Run:
         await self._must("all replicas have caught up", CAUGHT_UP_WITHIN_S, lambda: self._is_caught_up(scene))
         if hasattr(load, "finish"):  # Watchers have requests in flight until they are closed.
             await load.finish()
+        await self._must_become_idle()
+        if isinstance(load, LockLoad):
+            await self._must_expire_leases(scene)
+
+    async def _must_expire_leases(self, scene: Scene) -> None:
+        """Check L9 with one kind of change, and let the cluster become idle again."""
+        random = self.plan.random("expiry")
+        # A restart could reveal damage to a disk, and nothing would replace that node any more.
+        changes = [each for each in expiry.CHANGES if each is not expiry.restart or scene.damaged is None]
+        await expiry.check(self._cluster, random.choice(changes), random)
+
+        await self._must("all replicas have caught up", CAUGHT_UP_WITHIN_S, lambda: self._is_caught_up(scene))
+        await self._must_become_idle()
+
+    async def _must_become_idle(self) -> None:
+        cluster = self._cluster
         await self._must("every call has a response", DRAINED_WITHIN_S, self._is_drained)
         end = cluster.now + IDLE_WITHIN_S
         while left := idle.left_over(cluster):
