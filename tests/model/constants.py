@@ -25,7 +25,7 @@ LIMITS = {
     "mvcc.revision_times.POINTS_MAX": 16,
     "restore.DISCARDED_MAX": 2,
     "sessions.OLDER_SESSIONS_MAX": 2,
-    "sessions.SESSIONS_BYTES_MAX": 2000,
+    "sessions.SESSIONS_BYTES_MAX": 1000,
     "sessions.SESSIONS_MAX": 3,
     "sessions.SESSION_ANSWER_BYTES_MAX": 700,
     "sessions.SESSION_WINDOW": 3,

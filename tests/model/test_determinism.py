@@ -38,7 +38,7 @@ class Crowding(Requests):
         return dict(super().put(), value=self.value())
 
     def value(self):
-        return self.pick([b"", b"1", b"1", bytes(40), bytes(150), bytes(450)])
+        return self.pick([b"", b"", b"1", b"1", b"1", b"1", bytes(40), bytes(150), bytes(450)])
 
     def puts(self):
         keys = self.random.sample(self.keys, 8)
@@ -63,7 +63,15 @@ class Crowding(Requests):
         return dict(super().release(), name=self.lock())
 
     def deletes(self):
-        return Command(txn={"then": [self.one("delete", "delete", "delete", "range") for _ in range(4)]})
+        """Return a transaction that deletes short ranges and single keys, so that it ends near the limits."""
+        existing = [row.key for row in ranged(self.machine).rows] or self.keys
+        operations = [self.one("range")] if self.maybe() else []
+        for _ in range(4):
+            first = self.random.randrange(len(existing))
+            last = existing[first : first + self.pick([1, 2, 3])][-1]
+            span = {"key": existing[first], "range_end": last + b"\0" if self.maybe(0.4) else b""}
+            operations.append({"delete": dict(span, prev_kv=self.maybe(0.8))})
+        return Command(txn={"then": operations})
 
     def batched_txns(self):
         return Command(txns={"txns": [{"then": [{"get": {"key": self.key()}}, self.one("put")]} for _ in range(3)]})
