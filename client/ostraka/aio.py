@@ -15,6 +15,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from types import TracebackType
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar, overload
 
+from ostraka._calls.reservations import Reservation
 from ostraka._calls.scan import Scan
 from ostraka._calls.tracing import span_of
 from ostraka._client.admin import AdminMethods
@@ -229,7 +230,8 @@ class Client(
     ) -> Done:
         """Run `function(tx)` in a transaction, and retry it until it commits without a conflict.
 
-        The function can run several times, so it should have no side effects other than calls on `tx`.
+        The function can run several times, so it should have no side effects other than calls on `tx`. After a
+        conflict, it waits in a queue for its keys, so it rarely runs more than twice.
 
         Args:
             function: Takes a `Transaction`. It cannot be a generator, and it cannot start another transaction.
@@ -269,6 +271,9 @@ class Client(
             TypeError: The function is a generator.
         """
         return decorate(function, Transaction, self.transact)
+
+    def _reservation(self, timeout: float | None) -> Reservation:
+        return Reservation(self._core.reserver, timeout)
 
     def _attempts(self, fence: Fence | Iterable[Fence] | None, timeout: Duration | None) -> Attempts:
         core = self._core

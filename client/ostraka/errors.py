@@ -275,6 +275,11 @@ class Aborted(Retryable):
     what = "transaction aborted"
     remedy = "Nothing was changed. Try again. Shorter transactions that touch fewer keys conflict less often."
 
+    @property
+    def key(self) -> bytes | None:
+        """A key on which the transaction conflicted, or None if none is known. Available since 0.5."""
+        return self.detail.key or None
+
 
 class SessionExpired(Retryable):
     """The cluster evicted the session by which it detects this client's duplicate writes. The SDK opens a new one."""
@@ -544,6 +549,7 @@ TABLE: Final[tuple[tuple[pb.Reason.ValueType | None, Status | None, type[Ostraka
     (pb.LEASE_EXISTS, None, InvalidRequest),
     (pb.FENCED, None, Fenced),
     (pb.CLAIMED, Status.ABORTED, Aborted),
+    (pb.RESERVED, None, Aborted),
     (pb.CHANGE_REJECTED, None, ChangeRejected),
     (pb.UNAUTHENTICATED, Status.UNAUTHENTICATED, Unauthenticated),
     (pb.PERMISSION_DENIED, Status.PERMISSION_DENIED, PermissionDenied),

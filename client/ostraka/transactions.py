@@ -8,8 +8,9 @@
         tx.put(source, str(funds - amount))
         tx.put(target, str(int((await tx.get(target)).value) + amount))
 
-Nothing is locked. Reads are recorded and writes are buffered. The commit is one conditional transaction, which applies
-the writes if nothing that was read has changed. Otherwise the function runs again, so it should have no side effects.
+Reads are recorded and writes are buffered. The commit is one conditional transaction, which applies the writes if
+nothing that was read has changed. Otherwise the function runs again, so it should have no side effects. Before that
+run, the transaction reserves its keys, so that transactions on the same keys take turns.
 """
 
 from __future__ import annotations
@@ -19,20 +20,24 @@ import inspect
 import random
 import weakref
 from collections.abc import Awaitable, Callable, Iterable, Iterator
+from contextlib import suppress
 from contextvars import ContextVar
 from datetime import datetime
 from types import TracebackType
 from typing import Any, Final, Protocol, Self, SupportsBytes, TypeVar
 
+from ostraka._calls.bulk import key_windows
 from ostraka._calls.caller import Caller
+from ostraka._calls.reservations import READS, WRITES, CommitCompares, Footprint, Reservation, Values
 from ostraka._calls.scan import Scan
 from ostraka._calls.write_buffer import WriteBuffer
 from ostraka._client.transactional import check_not_generator
 from ostraka._codec import END_OF_KEYS, Bytes, Duration, Fence, Leased, as_bytes, key_or_range, key_range
 from ostraka.clock import Clock
-from ostraka.errors import Aborted, AnswerLost, OutcomeUnknown, TooLarge
-from ostraka.txn import Compare, Enqueue, Increment, Put, Txn, mod_revision
+from ostraka.errors import Aborted, AnswerLost, OstrakaError, OutcomeUnknown, TooLarge
+from ostraka.txn import Compare, Enqueue, Increment, Operation, Put, Txn, mod_revision
 from ostraka.v1 import kv_pb2
+from ostraka.v1.common_pb2 import RESERVED
 from ostraka.values import KeyValue, TxnResult
 
 __all__ = ["Transaction"]
@@ -58,9 +63,13 @@ class _Store(Protocol):
 
     async def get(self, key: bytes, *, timeout: float | None) -> KeyValue | None: ...
 
+    async def get_many(self, keys: Iterable[bytes], *, timeout: float | None) -> list[KeyValue | None]: ...
+
     def range(self, start: bytes, end: bytes | None, *, timeout: float | None) -> Scan: ...
 
     async def txn(self, compares: Iterable[Compare], *, timeout: float | None) -> TxnResult: ...
+
+    def _reservation(self, timeout: float | None) -> Reservation: ...
 
 
 class Transaction:
@@ -78,16 +87,26 @@ class Transaction:
     """
 
     def __init__(
-        self, client: _Store, fence: Fence | Iterable[Fence] | None, timeout: Callable[[], float | None]
+        self,
+        client: _Store,
+        fence: Fence | Iterable[Fence] | None,
+        timeout: Callable[[], float | None],
+        reservation: Reservation | None = None,
     ) -> None:
         """Create an empty transaction. Applications use `Client.transaction` instead.
 
-        `timeout` returns the timeout of the next call.
+        `timeout` returns the timeout of the next call. The runs of one transaction function share a `reservation`.
         """
         self._client = client
         self._fence = fence
         self._timeout = timeout
-        self._reads: dict[bytes, KeyValue | None] = {}
+        self._owns_reservation = reservation is None
+        self._reservation = reservation or client._reservation(timeout())
+        self._known: Values = self._reservation.values or {}
+        """The values that a reservation has returned. One becomes a read only when the transaction asks for it."""
+        self._reservation.values = None
+        self._for_update: list[bytes] = []
+        self._reads: Values = {}
         self._ranges: list[Compare] = []
         self._writes = WriteBuffer()
         self._jobs: list[Enqueue] = []
@@ -111,21 +130,72 @@ class Transaction:
             state = "committed" if self._outcome is True or isinstance(self._outcome, AnswerLost) else "not committed"
         return f"{state}, reads={len(self._reads) + len(self._ranges)}, writes={len(self._writes) + len(self._jobs)}"
 
-    async def get(self, key: Bytes) -> KeyValue | None:
+    async def get(self, key: Bytes, *, for_update: bool = False) -> KeyValue | None:
         """Read a key, taking the transaction's own writes into account.
+
+        Args:
+            key: The key.
+            for_update: Reserve the key first, like SQL's `SELECT ... FOR UPDATE`. The call waits until earlier
+                transactions have finished with the key, and later ones wait for this one. Available since 0.5.
 
         Returns:
             The key and its value, or None if the key does not exist.
 
         Raises:
+            Aborted: The key did not become free within the timeout.
             OstrakaError: The read failed, as in `Client.get`.
             RuntimeError: The transaction function has already returned.
         """
         raw = as_bytes(key)
-        if raw not in self._reads and not self._writes.replaces(raw):
+        if for_update:
+            await self._reserve_for_update([raw])
+        if self._needs_request(raw):
             found = await self._client.get(raw, timeout=self._left())
             self._reads.setdefault(raw, found)  # Another task may have read the key in the meantime.
         return self._writes.get(raw, self._reads.get(raw))
+
+    async def get_many(self, keys: Iterable[Bytes], *, for_update: bool = False) -> list[KeyValue | None]:
+        """Read several keys in one round trip, taking the transaction's own writes into account.
+
+        Available since 0.5.
+
+        Args:
+            keys: The keys, which may repeat and may be in any shards.
+            for_update: Reserve all keys first, as in `get`. Their order does not matter.
+
+        Returns:
+            One result for each key, in the order of `keys`. It is None if the key does not exist.
+
+        Raises:
+            Aborted: The keys did not become free within the timeout.
+            OstrakaError: A read failed, as in `Client.get`.
+            RuntimeError: The transaction function has already returned.
+
+        Example:
+            ann, zoe = await tx.get_many(["accounts/ann", "accounts/zoe"], for_update=True)
+        """
+        raw = [key for window in key_windows(keys) for key in window]
+        if for_update:
+            await self._reserve_for_update(raw)
+        if missing := list(filter(self._needs_request, dict.fromkeys(raw))):
+            for key, found in zip(missing, await self._client.get_many(missing, timeout=self._left()), strict=True):
+                self._reads.setdefault(key, found)
+        return [self._writes.get(key, self._reads.get(key)) for key in raw]
+
+    def _needs_request(self, key: bytes) -> bool:
+        """Return whether reading a key needs a request. If a reservation has returned its value, record that read."""
+        if key in self._reads or self._writes.replaces(key):
+            return False
+        if key not in self._known or self._outcome is not None or self._is_sealed:
+            return True
+        self._reads[key] = self._known[key]
+        return False
+
+    async def _reserve_for_update(self, keys: list[bytes]) -> None:
+        deadline = self._reservation.deadline(self._left())
+        if self._outcome is None:
+            self._for_update += keys
+            self._known |= await self._reservation.add(keys, deadline)
 
     async def range(
         self, start: Bytes | None = None, end: Bytes | None = None, *, prefix: Bytes | None = None
@@ -224,11 +294,13 @@ class Transaction:
     async def commit(self) -> bool:
         """Apply the transaction's buffered writes atomically. A repeated call has the same result as the first.
 
+        If another transaction has reserved a key that this one writes, the commit waits for its turn.
+
         Returns:
             True if the transaction committed, or False if something that it read has changed and nothing was written.
 
         Raises:
-            Aborted: A compare that was passed to `require` is false.
+            Aborted: A compare that was passed to `require` is false, or the keys did not become free in time.
             OutcomeUnknown: No response arrived. The transaction was applied completely or not at all.
         """
         if self._outcome is None:
@@ -237,6 +309,9 @@ class Transaction:
                 self._outcome = await self._commit()
             except Exception as error:
                 self._outcome = error
+            finally:
+                if self._owns_reservation or self._outcome is not False:
+                    self._reservation.release()
         if isinstance(self._outcome, Exception):
             raise self._outcome
         return self._outcome
@@ -245,13 +320,71 @@ class Transaction:
         operations = [*self._writes.operations(), *self._jobs]
         if not operations and not self._required and self._fence is None:
             return await self.holds()
+
+        timeout = self._timeout()
+        deadline = self._reservation.deadline(timeout)
+        while True:
+            try:
+                return await self._send_commit(operations, self._reservation.for_commit(deadline), timeout)
+            except Aborted as error:
+                if error.detail.reason != RESERVED:
+                    raise
+                self._reservation.conflict_key = error.detail.key or self._reservation.conflict_key
+
+            # Nothing that was read may have changed yet. The same writes are then committed in their turn.
+            if await self._reserve_again(deadline, was_rejected=True):
+                return False
+            self._reservation.values = None
+            timeout = deadline - self._reservation.deadline(0)
+
+    async def _send_commit(
+        self, operations: list[Operation[Any]], reservation: int | None, timeout: float | None
+    ) -> bool:
         unchanged = self._unchanged()
         reads = [Txn(unchanged)] if self._required else []  # Distinguishes a conflict from a false requirement.
-        done = await self._txn([*unchanged, *self._required], then=operations, otherwise=reads, fence=self._fence)
+        compares = CommitCompares([*unchanged, *self._required], reservation if operations else None)
+        done = await self._txn(compares, timeout, then=operations, otherwise=reads, fence=self._fence)
         self.revision = done.revision
+
+        if done.succeeded and compares.reservation:
+            self._reservation.committed({*self._read_keys(), *self._writes.written()})
         if not done.succeeded and reads and done[reads[0]].succeeded:
             raise Aborted("a compare that was passed to require() is false")
         return done.succeeded
+
+    async def _reserve_again(self, deadline: float, *, was_rejected: bool) -> bool:
+        """Reserve everything that this run has used. Return whether a key that it has read is known to have changed."""
+        keys: Footprint = dict.fromkeys(self._read_keys(), READS)
+        for each in (*self._writes.written(), *((key, b"") for key in self._for_update)):
+            keys[each] = keys.get(each, 0) | WRITES
+
+        values = await self._reservation.replace(keys, deadline, was_rejected=was_rejected)
+        self._reservation.values = values
+        return self._note_changed(values)
+
+    def _read_keys(self) -> list[tuple[bytes, bytes]]:
+        """Return the keys and ranges that were read, each as its start and its range end, which is b"" for a key."""
+        return [*((key, b"") for key in self._reads), *((each.wire.key, each.wire.range_end) for each in self._ranges)]
+
+    def _note_changed(self, values: Values) -> bool:
+        """Return whether one of `values` differs from what the transaction has read, and record its key for errors."""
+        for key, read in self._reads.items():
+            if key in values and _revision_of(values[key]) != _revision_of(read):
+                self._reservation.conflict_key = key
+                return True
+        return False
+
+    async def _find_conflict(self) -> None:
+        """Find a key that has changed, after a commit has failed. If no key has, name a range that was read."""
+        read = self._read_keys()
+        if len(read) > 1 and self._reads:
+            await self._reservation.reserver.move_to_loop()
+            with suppress(OstrakaError):  # The caller needs the conflict, not the failure of this lookup.
+                found = await self._client.get_many(self._reads, timeout=self._timeout())
+                if not self._note_changed(dict(zip(self._reads, found, strict=True))) and self._ranges:
+                    self._reservation.conflict_key = self._ranges[0].wire.key
+        elif read:
+            self._reservation.conflict_key = read[0][0]
 
     async def _has_conflict(self) -> bool:
         """Return whether something that the transaction read has changed, and it has definitely written nothing."""
@@ -291,18 +424,18 @@ class Transaction:
     async def holds(self) -> bool:
         """Return whether all reads of the transaction so far are consistent with one point in time."""
         compares = self._unchanged()
-        return len(compares) < 2 or (await self._txn(compares)).succeeded
+        return len(compares) < 2 or (await self._txn(compares, self._timeout())).succeeded
 
-    async def _txn(self, compares: list[Compare], **rest: Any) -> TxnResult:
+    async def _txn(self, compares: list[Compare], timeout: float | None, **rest: Any) -> TxnResult:
         try:
-            return await self._client.txn(compares, **rest, timeout=self._timeout())
+            return await self._client.txn(compares, **rest, timeout=timeout)
         except TooLarge as error:
             if self._ranges:
                 error.add_note("The commit compares everything that was read: each key, and each range once per shard.")
             raise
 
     def _unchanged(self) -> list[Compare]:
-        of_keys = [mod_revision(key) == (0 if kv is None else kv.mod_revision) for key, kv in self._reads.items()]
+        of_keys = [mod_revision(key) == _revision_of(kv) for key, kv in self._reads.items()]
         return [*of_keys, *self._ranges]
 
     async def __aenter__(self) -> Self:
@@ -313,13 +446,22 @@ class Transaction:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self._is_active = False
-        if kind is None and not await self.commit():
-            raise Aborted("a key that the transaction read was changed before the commit")
+        if kind is not None:
+            self._discard()
+        elif not await self.commit():
+            if self._reservation.values is None:  # Otherwise the commit has already found the key.
+                await self._find_conflict()
+            raise self._reservation.aborted("a key that the transaction read was changed before the commit")
+
+    def _discard(self) -> None:
+        """End the transaction without a commit. This makes no call, and any thread may use it."""
         self._outcome = self._outcome or False
+        if self._owns_reservation:
+            self._reservation.release()
 
 
 class RetryQueue:
-    """Serializes the retries of one client, so that conflicting transaction functions cannot starve each other."""
+    """Serializes the retries of one client's transaction functions, if the cluster has no reservations."""
 
     def __init__(self, caller: Caller, clock: Clock, rng: random.Random) -> None:
         self._caller = caller
@@ -357,9 +499,10 @@ class Attempts:
         self._queue = queue
         self._clock = clock
         self._fence = list(fence) if isinstance(fence, Iterator) else fence  # Every attempt iterates over it.
-        self._timeout = timeout
         self._deadline = clock.now() + timeout
-        self._conflicts = 0
+        self._reservation = client._reservation(timeout)
+        self.has_queued = False
+        """Whether a retry has used the client's `RetryQueue`, so that `end` must be called."""
         self._is_at_head = False
         self._current: Transaction | None = None
 
@@ -379,17 +522,22 @@ class Attempts:
                         return result
                 await self.pause()
         finally:
-            self.seal()
+            self.finish()
             await self.end()
 
     def transaction(self) -> Transaction:
         """Return the transaction for the next run of a transaction function, active in the calling thread or task."""
-        self.seal()
-        self._current = Transaction(self._client, self._fence, self._left)
+        self._seal()
+        self._current = Transaction(self._client, self._fence, self._left, self._reservation)
         self._current._enter()
         return self._current
 
-    def seal(self) -> None:
+    def finish(self) -> None:
+        """End the last attempt, and release its keys. Any thread may call this."""
+        self._seal()
+        self._reservation.release()
+
+    def _seal(self) -> None:
         """Reject further reads in the current attempt's transaction, because the transaction function has returned."""
         if self._current is not None:
             self._current._seal()
@@ -403,15 +551,21 @@ class Attempts:
         left = self._deadline - self._clock.now()
         if left > 0:
             return left
-        if not self._conflicts:
-            raise Aborted(f"the transaction function exceeded its timeout of {self._timeout:g} s")
-        raise Aborted(f"the transaction conflicted with other writes {self._conflicts} times in {self._timeout:g} s")
+        raise self._reservation.out_of_time()
 
     async def pause(self) -> None:
-        """Wait before a transaction is retried. Raises Aborted if the timeout has expired."""
-        self._conflicts += 1
+        """Wait for the transaction's turn to run again. Raises Aborted if the timeout has expired."""
+        reservation = self._reservation
+        reservation.conflicts += 1
+        if reservation.is_supported and reservation.values is None:  # Otherwise the commit has already waited.
+            assert self._current is not None, "a run must precede a pause"
+            await self._current._reserve_again(self._deadline, was_rejected=False)
+
+        if reservation.is_supported:
+            return
+        self.has_queued = True
         if self._is_at_head:
-            await self._queue.back_off(self._conflicts, self._left())
+            await self._queue.back_off(reservation.conflicts, self._left())
         else:
             self._is_at_head = await self._queue.enter(min(self._deadline, self._clock.now() + QUEUE_WAIT_S))
         self._left()
@@ -421,6 +575,10 @@ class Attempts:
         if self._is_at_head:
             self._is_at_head = False
             self._queue.leave()
+
+
+def _revision_of(kv: KeyValue | None) -> int:
+    return 0 if kv is None else kv.mod_revision
 
 
 def _awaitable(result: Awaitable[Result]) -> Awaitable[Result]:

@@ -86,6 +86,9 @@ class Level(IntEnum):
     EXEMPT_SINGLE_DELETES = 12
     """A delete of one key never counts toward the limits of `prev_kv`."""
 
+    RESERVATIONS = 12
+    """Reservations, with which transactions take turns at contended keys."""
+
 
 SUPPORTED: Final = frozenset(Level)
 HIGHEST: Final = max(Level)

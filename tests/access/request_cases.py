@@ -26,6 +26,7 @@ from ostraka.v1 import restore_pb2 as restore
 from ostraka.v1 import session_pb2 as session
 from ostraka.v1.events_pb2 import EventsRequest
 from ostraka.v1.exchange_pb2 import BatchRequest, Call, Command, ExchangeRequest, PinRequest, TxnsRequest
+from ostraka.v1.reservation_pb2 import ReservationRequest, ReserveRequest
 from ostraka.v1.watch_pb2 import ChangesRequest, WatchRequest
 from ostraka_server.commands.table import request_in
 from tests.access.request_fields import FIELDS, NEUTRAL
@@ -90,6 +91,13 @@ def _range_cases() -> Iterator[Case]:
         yield Case(kv.TxnRequest(compares=[{**fields, "version": 0}]), read(*bounds))
         yield Case(ChangesRequest(**fields, after=1), read(*bounds))
         yield Case(WatchRequest(**fields), read(*bounds))
+        for use, needs in (
+            ("UPDATE", read(*bounds) | write(*bounds)),
+            ("READ", read(*bounds)),
+            ("WRITE", write(*bounds)),
+            ("UNRESERVED", read(*bounds)),
+        ):
+            yield Case(ReserveRequest(reservation=NEW_ID, keys=[{**fields, "use": use}], no_wait=True), needs)
 
 
 _PUT = {"key": KEY, "value": b"1"}
@@ -155,6 +163,9 @@ CASES = (
         lock.FencedRequest(fences=[_FENCE, {"name": FAR, "token": 1}], put=_PUT),
         locking(OTHER) | locking(FAR) | write(KEY),
     ),
+    Case(ReservationRequest(reservation=NEW_ID, keys=[{"key": KEY}, {"key": FAR}]), NOTHING),
+    Case(Command(release_reservation={"reservation": NEW_ID, "keys": [{"key": KEY}]}), NOTHING),
+    Case(TxnsRequest(txns=[{"then": [{"put": _PUT}]}], reserved=[0]), write(KEY), "Exchange"),
     Case(session.RegisterRequest(client=NEW_ID), NOTHING),
     Case(session.CloseRequest(client=7), NOTHING),
     Case(cluster.MembersRequest(), NOTHING),

@@ -44,7 +44,8 @@ _OSTRAKA: Mapping[str, Mapping[Effect, str]] = {
     "Call": {NESTS: "command", DELIVERY: "id timeout_ms forwarded elsewhere"},
     "Command": {
         NESTS: "get gets range put puts update ttl delete txn txns changes leased_put fenced batch register close "
-        "grant create_lease renew revoke leases lease_keys acquire release proclaim locks wait",
+        "grant create_lease renew revoke leases lease_keys acquire release proclaim locks wait "
+        "reserve renew_reservation release_reservation",
         ADMIN: "compact pin token_floor hold describe_shard export_leases "
         "restore_state restore_begin restore_import restore_finish restore_cancel restore_reset",
         NODES: "stage commit resolve outcome forget",
@@ -53,7 +54,7 @@ _OSTRAKA: Mapping[str, Mapping[Effect, str]] = {
     },
     "Actor": {REPLACED: "user admin enforced"},
     "BatchRequest": {NESTS: "commands"},
-    "TxnsRequest": {NESTS: "txns"},
+    "TxnsRequest": {NESTS: "txns", DELIVERY: "reserved"},
     "RegisterRequest": {ROUTE: "shard", DELIVERY: "client"},
     "CloseRequest": {ROUTE: "shard", DELIVERY: "client"},
     # Keys
@@ -78,7 +79,7 @@ _OSTRAKA: Mapping[str, Mapping[Effect, str]] = {
         LEASE: "lease",
     },
     "DeleteRequest": {WRITE: "key range_end", READ: "prev_kv"},
-    "TxnRequest": {NESTS: "compares then otherwise"},
+    "TxnRequest": {NESTS: "compares then otherwise", DELIVERY: "reservation"},
     "Operation": {NESTS: "get range put delete txn leased_put update"},
     "Compare": {
         READ: "key range_end",
@@ -93,6 +94,10 @@ _OSTRAKA: Mapping[str, Mapping[Effect, str]] = {
         READ: "key range_end",
         VIEW: "after after_revision until until_revision initial prev_kv no_puts no_deletes",
     },
+    # Reservations
+    "ReserveRequest": {NESTS: "keys", DELIVERY: "reservation client no_wait"},
+    "ReservationRequest": {ROUTE: "keys", DELIVERY: "reservation"},
+    "ReservedKey": {READ_WRITE: "key range_end use"},
     # Leases and locks
     "GrantRequest": {ROUTE: "key", LEASE: "lease ttl_ms"},
     "RenewRequest": {ROUTE: "key", LEASE: "leases ttl_ms add shards confirm"},

@@ -50,6 +50,7 @@ BUILDERS = [
     if function.__module__ == errors.__name__ and function is not errors.as_reply
 ]
 SAMPLES = {
+    "bytes": b"key",
     "str": "n7",
     "int": 9,
     "bool": True,

@@ -9,7 +9,7 @@ from ostraka.v1.exchange_pb2 import Command
 from ostraka_server.calls.lease_responses import LEASE_READERS
 from ostraka_server.calls.responses import READERS
 from ostraka_server.commands.spec import CrossShard, Routing, always, never
-from ostraka_server.commands.table import CHANGES, MISSING, SPECS, request_in
+from ostraka_server.commands.table import CHANGES, MISSING, RESERVATION_REQUESTS, SPECS, request_in
 from ostraka_server.coordination.merges import MERGES
 from ostraka_server.levels import Level
 from tests.machine.bases import empty
@@ -27,7 +27,8 @@ def test_the_table_has_exactly_the_commands_of_the_api() -> None:
 def test_a_command_has_a_handler_for_reading_or_writing_as_it_needs(field: FieldDescriptor) -> None:
     spec = SPECS[field.name]
     assert (spec in empty().handlers) is (spec.read_only is not always), "see Machine._create_handlers"
-    has_reader = spec in READERS or spec in LEASE_READERS or spec is CHANGES  # shard/watches/ serves the changes.
+    is_served_by_shard = spec is CHANGES or spec in RESERVATION_REQUESTS  # See shard/watches/ and shard/reservations/.
+    has_reader = spec in READERS or spec in LEASE_READERS or is_served_by_shard
     assert has_reader is (spec.read_only is not never), "see calls/responses.py"
 
 

@@ -14,7 +14,7 @@ from ostraka.transport import connection
 from ostraka_server.access import changes, pages
 from ostraka_server.api.etcd.http import decoding, requests
 from ostraka_server.api.http import server
-from ostraka_server.commands import txn_validation, validation
+from ostraka_server.commands import reservation_validation, txn_validation, validation
 from ostraka_server.config import Config
 from ostraka_server.gateway import routing
 from ostraka_server.machine import sessions
@@ -26,6 +26,7 @@ from ostraka_server.placement import moves
 from ostraka_server.quotas import stored
 from ostraka_server.shard import proposals
 from ostraka_server.shard.checkpoint import holds
+from ostraka_server.shard.reservations import memory
 from tests.repo import sources
 
 FIXED_LIMITS = {
@@ -37,6 +38,9 @@ FIXED_LIMITS = {
     "DELETE_PREV_BYTES_MAX": deleting.DELETE_PREV_BYTES_MAX,
     "TXN_RESPONSE_BYTES_MAX": transaction.TXN_RESPONSE_BYTES_MAX,
     "TXN_ROWS_MAX": transaction.TXN_ROWS_MAX,
+    "RESERVED_KEYS_MAX": reservation_validation.RESERVED_KEYS_MAX,
+    "RESERVED_BYTES_MAX": memory.RESERVED_BYTES_MAX,
+    "CLIENT_RESERVED_BYTES_MAX": memory.CLIENT_RESERVED_BYTES_MAX,
     "TXN_DEPTH_MAX": txn_validation.TXN_DEPTH_MAX,
     "SHARDS_MAX": routing.SHARDS_MAX,
     "TTL_MS_MIN": validation.TTL_MS_MIN,

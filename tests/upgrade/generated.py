@@ -80,9 +80,10 @@ class Generator:
 
     def _fill(self, message, path, depth):
         message.SetInParent()
-        oneofs = [each for each in message.DESCRIPTOR.oneofs if not (path and path[0].containing_oneof is each)]
+        choices = [each for each in message.DESCRIPTOR.oneofs if not each.name.startswith("_")]  # Not `optional`.
+        oneofs = [each for each in choices if not (path and path[0].containing_oneof is each)]
         fields = [*path[:1], *(self._random.choice(each.fields if depth < 4 else each.fields[:1]) for each in oneofs)]
-        optional = [field for field in message.DESCRIPTOR.fields if field.containing_oneof is None]
+        optional = [field for field in message.DESCRIPTOR.fields if field.containing_oneof not in choices]
         fields += [field for field in optional if field not in fields and self._is_set(field, depth)]
         for field in fields:
             self._set(message, field, path[1:] if path[:1] == (field,) else (), depth)
@@ -94,6 +95,8 @@ class Generator:
             return self._random.random() < 0.3
         if field.full_name == "ostraka.v1.UpdateRequest.lease":
             return self._random.random() < 0.1
+        if field.name == "reservation":  # It is optional in a transaction, and required in the other requests.
+            return not field.has_presence or self._random.random() < 0.05
         if field.full_name == "ostraka.v1.RestoredLease.remaining_ms":
             return True
         if field.full_name == "ostraka.v1.ReleaseRequest.owner":  # It is not allowed in a release by force.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from datetime import datetime
 from types import TracebackType
 from typing import Self, SupportsBytes, TypeVar
@@ -11,9 +11,11 @@ from typing import Self, SupportsBytes, TypeVar
 from ostraka import transactions
 from ostraka._blocking.loop_thread import Portal
 from ostraka._blocking.wrapping import Wrapper, blocking_method, documented_like
+from ostraka._calls.bulk import key_windows
 from ostraka._client.transactional import check_not_generator
 from ostraka._codec import Bytes, Duration, Leased
 from ostraka.txn import Compare
+from ostraka.values import KeyValue
 
 __all__ = ["Transaction"]
 
@@ -23,6 +25,7 @@ Result = TypeVar("Result")
 @documented_like(transactions.Transaction)
 class Transaction(Wrapper[transactions.Transaction]):
     get = blocking_method(transactions.Transaction.get, is_short=True)
+    _get_many = blocking_method(transactions.Transaction.get_many)
     range = blocking_method(transactions.Transaction.range)
     commit = blocking_method(transactions.Transaction.commit, is_short=True)
     holds = blocking_method(transactions.Transaction.holds, is_short=True)
@@ -34,6 +37,11 @@ class Transaction(Wrapper[transactions.Transaction]):
     def revision(self) -> int:
         """The revision that the transaction's commit created. It is 0 before the commit, and if nothing was written."""
         return self._inner.revision
+
+    @documented_like(transactions.Transaction.get_many)
+    def get_many(self, keys: Iterable[Bytes], *, for_update: bool = False) -> list[KeyValue | None]:
+        # The iterable runs on this thread, because it may block or call the client.
+        return self._get_many([key for window in key_windows(keys) for key in window], for_update=for_update)
 
     @documented_like(transactions.Transaction.put)
     def put(
@@ -82,13 +90,12 @@ class Transaction(Wrapper[transactions.Transaction]):
         if kind is None:
             self._portal.run(self._inner.__aexit__(kind, error, trace), is_short=True)
         else:  # Discarding needs no call, whose failure would replace the block's exception.
-            self._inner._outcome = self._inner._outcome or False
+            self._inner._discard()
 
 
 def transact(portal: Portal, attempts: transactions.Attempts, function: Callable[[Transaction], Result]) -> Result:
     """Run `function` in the calling thread until its transaction commits, retrying after conflicts."""
     check_not_generator(function)
-    has_paused = False
     try:
         while True:
             transaction = Transaction(portal, attempts.transaction())
@@ -103,9 +110,8 @@ def transact(portal: Portal, attempts: transactions.Attempts, function: Callable
                     raise TypeError("ostraka.Client cannot run an `async def` function: use ostraka.aio.Client")
                 if transaction.commit():
                     return result
-            has_paused = True
             portal.run(attempts.pause())
     finally:
-        attempts.seal()
-        if has_paused:
+        attempts.finish()
+        if attempts.has_queued:
             portal.run(attempts.end())

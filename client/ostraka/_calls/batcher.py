@@ -20,7 +20,8 @@ Rules:
    must belong to the resulting shard that responds.
 7. Transactions are batched only after the nodes have reported that every shard accepts such batches. A rejection by an
    older node would cost a round trip, and would leave the batch in doubt if an earlier attempt had no response.
-8. A transaction that its batch has skipped had no effect. It is sent separately, which yields its result or its error.
+8. A transaction that its batch has skipped had no effect. It is sent separately, which yields its result or its error,
+   unless the response says that it has met a reservation.
 9. While a rate limit delays the user, every batch accumulates calls for `HOLD_S`, so that few requests are rejected.
 """
 
@@ -39,6 +40,7 @@ from ostraka._codec import SMALLEST_KEY, by_key, get_result, put_result
 from ostraka._shared.background import Background
 from ostraka.clock import Clock
 from ostraka.errors import (
+    Aborted,
     AnswerLost,
     ConnectionLost,
     InvalidRequest,
@@ -50,7 +52,7 @@ from ostraka.errors import (
     from_wire,
 )
 from ostraka.transport.connection import HALF_MIN, resolve_in_halves
-from ostraka.v1.common_pb2 import CLAIMED
+from ostraka.v1.common_pb2 import CLAIMED, RESERVED, ErrorDetail
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.kv_pb2 import TxnResponse
 from ostraka.values import KeyValue, PutResult
@@ -78,6 +80,8 @@ TXN_BATCHES_LEVEL: Final = 10
 Request = TypeVar("Request")
 Result = TypeVar("Result")
 Task = asyncio.Task[None]
+TxnOutcome = TxnResponse | ErrorDetail | None
+"""The response to a transaction in a batch, the reason for its rejection, or None if it must be sent separately."""
 Lane = tuple[int, float | None]
 """The shard and the class of timeouts that all calls of a batch share."""
 
@@ -135,8 +139,11 @@ class Batcher:
             and command.ByteSize() <= CALL_BYTES_MAX
         ):
             deadline = self._clock.now() + timeout
-            if (response := await self._txns.call((key, command), key, timeout)) is not None:
+            response = await self._txns.call((key, command), key, timeout)
+            if isinstance(response, TxnResponse):
                 return response
+            if response is not None:
+                raise Aborted("another transaction has reserved a key that this one writes", detail=response)
             if (timeout := deadline - self._clock.now()) <= 0:
                 raise self._caller.timed_out(
                     "the transaction could not run in a batch, and no time was left to send it again"
@@ -175,16 +182,18 @@ class Batcher:
                 getattr(reply, result).header.shard = response.header.shard
         return response.replies
 
-    async def _send_txns(self, txns: Sequence[tuple[bytes, Command]], timeout: float) -> Sequence[TxnResponse | None]:
+    async def _send_txns(self, txns: Sequence[tuple[bytes, Command]], timeout: float) -> Sequence[TxnOutcome]:
         if len(txns) == 1:
             key, command = txns[0]
             return [(await self._writer.write(command, key, timeout)).txn]
         batch = Command()
         batch.txns.txns.extend([command.txn for _, command in txns])
         done = (await self._write_batch(batch, [key for key, _ in txns], timeout)).txns
-        responses: list[TxnResponse | None] = [*done.responses[:]]
+        responses: list[TxnOutcome] = [*done.responses[:]]
         for index in done.skipped:
             responses[index] = None
+        for index in done.reserved:
+            responses[index] = ErrorDetail(reason=RESERVED, surely_not_done=True)
         return responses
 
     async def _write_batch(self, batch: Command, keys: Sequence[bytes], timeout: float) -> Reply:

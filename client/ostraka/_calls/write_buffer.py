@@ -71,6 +71,10 @@ class WriteBuffer:
         for each in [each for each in self._puts if _within(each, key, range_end)]:
             del self._puts[each]
 
+    def written(self) -> list[tuple[bytes, bytes]]:
+        """Return the keys and ranges that are written, each as its start and its range end, which is b"" for a key."""
+        return [*((key, b"") for key in self._puts), *self._deleted_ranges]
+
     def has(self, key: bytes) -> bool:
         """Return whether a buffered write affects the key."""
         return key in self._puts or any(_within(key, *each) for each in self._deleted_ranges)

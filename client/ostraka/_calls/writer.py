@@ -2,7 +2,7 @@
 
 A client registers a session in each shard that it writes to. Each write gets a sequence number in that session, by
 which the nodes recognize duplicates. It is resent with identical bytes until its outcome is known or its deadline has
-passed.
+passed. The one exception is rule 9.
 
 Rules for sessions:
 1. A client id is registered only once. If the outcome of a registration is unknown, a new id is generated. A delayed
@@ -22,6 +22,8 @@ Rules for writes:
    cancelled write is part of a batch that continues, later writes that may touch its shard wait for that batch.
 8. A session has one holder at a time: the event loop, or a write that began on its caller's thread (`direct.py`). The
    loop lends its idle sessions, and takes one back when it needs it. If that one is borrowed, it uses a spare session.
+9. A commit that is in doubt is resent without its `reservation`, which does not affect what it does. A leader would
+   otherwise reject it before its session could report the outcome of the earlier attempt.
 """
 
 from __future__ import annotations
@@ -238,6 +240,7 @@ class Writer:
 
     async def _repeat(self, data: bytes, key: bytes, doubt: OutcomeUnknown, deadline: float) -> Reply:
         """Resend a write that may or may not have been applied, until its outcome is known or `deadline` has passed."""
+        data = _without_reservations(data)
         attempt, why, detail = 1, doubt.why, doubt.detail  # These describe the latest attempt.
         while True:
             now = self._clock.now()
@@ -468,6 +471,15 @@ class Sessions:
 def _may_cross_shards(command: Command) -> bool:
     """Return whether a write can change keys outside the shard to which it is routed."""
     return command.WhichOneof("request") in ("txn", "fenced") or bool(command.delete.range_end)
+
+
+def _without_reservations(data: bytes) -> bytes:
+    """Return a serialized write that does not yield to reservations (rule 9)."""
+    command = Command.FromString(data)
+    yielding = [txn for txn in (command.txn, command.fenced.txn, *command.txns.txns) if txn.HasField("reservation")]
+    for txn in yielding:
+        txn.ClearField("reservation")
+    return command.SerializeToString() if yielding else data
 
 
 def _times(number: int) -> str:

@@ -13,6 +13,7 @@ from google.protobuf.message import Message
 
 from ostraka._calls.batcher import Batcher
 from ostraka._calls.caller import Caller
+from ostraka._calls.reservations import Reserver
 from ostraka._calls.writer import CLOSE_TIMEOUT_S, Writer
 from ostraka._codec import Duration, seconds_of
 from ostraka._leases.lease import Leasing
@@ -79,6 +80,7 @@ class Core:
         self.batcher = Batcher(caller, self.writer, clock)
         self.leasing = Leasing(caller, self.batcher, clock, self.ids, self.timeout)
         self.watching = Watching(caller, clock)
+        self.reserver = Reserver(caller, clock, self.ids, self.timeout)
         self.retry_queue = RetryQueue(caller, clock, self._rng)
 
     def seconds(self, timeout: Duration | None) -> float:
@@ -159,10 +161,12 @@ class Core:
         """Release the renewed locks and leases, and close the sessions, connections and watches."""
         try:
             await self.leasing.close(CLOSE_TIMEOUT_S)
+            await self.reserver.close(CLOSE_TIMEOUT_S)
             await self.writer.close()
         finally:
             await self.caller.close()
             await self.batcher.close()
+            await self.reserver.ended()
             await self.watching.background.ended()
 
 

@@ -11,6 +11,7 @@ from typing import Any
 from ostraka._calls.bulk import BulkPut, Items, item_windows, key_windows, read_window
 from ostraka._calls.conditions import conditions_of, current_of
 from ostraka._calls.discovery import probe_of
+from ostraka._calls.reservations import CommitCompares
 from ostraka._calls.scan import PAGE_KEYS, Scan
 from ostraka._calls.snapshots import check_cluster, read_atomically, read_in, read_range
 from ostraka._calls.tracing import traced, untraced
@@ -523,10 +524,13 @@ class KeyMethods(BaseClient):
                 print("opened the door")
         """
         transaction = Txn(compares, then=then, otherwise=otherwise)
+        reservation = compares.reservation if type(compares) is CommitCompares else None
         if transaction.enqueues:
-            return await queue_puts.execute(self, transaction, fence, timeout)
+            return await queue_puts.execute(self, transaction, fence, timeout, reservation=reservation)
         command = Command()
         transaction.put_into(command)
+        if reservation is not None:
+            command.txn.reservation = reservation
         seconds = self._core.seconds(timeout)
         if transaction.writes and fence is None and (keys := transaction.single_keys()):
             return transaction.read(await self._core.batcher.txn(command, keys, seconds))

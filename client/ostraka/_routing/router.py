@@ -31,6 +31,7 @@ from ostraka.balancing import Endpoint
 from ostraka.errors import DeadlineExceeded, OstrakaError, Overloaded, Retryable, SessionExpired, Status, from_wire
 from ostraka.v1 import common_pb2 as pb
 from ostraka.v1.cluster_pb2 import Member, Shard
+from ostraka.v1.common_pb2 import RESERVED
 from ostraka.v1.exchange_pb2 import Error
 
 IMMEDIATE_REDIRECTS_MAX: Final = 3
@@ -253,6 +254,8 @@ class Router:
         if not isinstance(fault, Retryable) or isinstance(fault, DeadlineExceeded | SessionExpired):
             return fault
         detail = error.detail
+        if detail.reason == RESERVED:  # The transaction must wait for its turn instead.
+            return fault
         if detail.retry_after_ms:
             wait_s = detail.retry_after_ms / 1000 * self.rng.uniform(1.0, 1.5)
             if isinstance(fault, Overloaded) and (self.overload is None or self.overload[0] < now + wait_s):

@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
+from ostraka._calls.reservations import CommitCompares
 from ostraka._client.base import core_of
 from ostraka._codec import Duration, Fence, at_ms_of, delay_of
 from ostraka.errors import AnswerLost, OutcomeUnknown, Retryable
@@ -75,9 +76,18 @@ def enqueued(operations: Iterable[Operation[Any]]) -> Iterator[Enqueue]:
 
 
 async def execute(
-    client: KeyStore, txn: Txn, fence: Fence | Iterable[Fence] | None, timeout: Duration | None, *, freed: bytes = b""
+    client: KeyStore,
+    txn: Txn,
+    fence: Fence | Iterable[Fence] | None,
+    timeout: Duration | None,
+    *,
+    freed: bytes = b"",
+    reservation: int | None = None,
 ) -> TxnResult:
-    """Execute a transaction that adds jobs. `freed` is the marker of a job that the same transaction acknowledges."""
+    """Execute a transaction that adds jobs.
+
+    `freed` is the marker of a job that the same transaction acknowledges. `reservation` is that of a commit.
+    """
     call, jobs = Call(client, timeout), list(enqueued([txn]))
     fence = list(fence) if isinstance(fence, Iterator) else fence  # Every attempt iterates over it.
     while True:
@@ -86,9 +96,10 @@ async def execute(
         resolved, guards = await plan.resolve(txn), plan.guards
         is_nested = bool(guards and (txn.compares or txn.otherwise))
         sent = Txn(guards, then=[resolved] if is_nested else resolved.then) if guards else resolved
+        compares = CommitCompares(sent.compares, reservation)
         try:
             done = await client.txn(
-                sent.compares, then=sent.then, otherwise=sent.otherwise, fence=fence, timeout=call.left()
+                compares, then=sent.then, otherwise=sent.otherwise, fence=fence, timeout=call.left()
             )
         except AnswerLost as lost:
             if guards:  # The transaction was applied, but a guard may have been false.

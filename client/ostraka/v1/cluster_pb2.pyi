@@ -102,6 +102,7 @@ class StatusResponse(_message.Message):
     TRUSTS_ANY_NAME_FIELD_NUMBER: _builtins.int
     PROBLEMS_FIELD_NUMBER: _builtins.int
     CERTIFICATE_EXPIRES_MS_FIELD_NUMBER: _builtins.int
+    CONTENDED_KEYS_FIELD_NUMBER: _builtins.int
     version: _builtins.str
     """The version of the node's software."""
     uptime_ms: _builtins.int
@@ -137,6 +138,12 @@ class StatusResponse(_message.Message):
     def problems(self) -> _containers.RepeatedCompositeFieldContainer[Global___Problem]:
         """What this node has found wrong with itself or with the cluster. Available since 0.4."""
 
+    @_builtins.property
+    def contended_keys(self) -> _containers.RepeatedCompositeFieldContainer[Global___ContendedKey]:
+        """The 20 keys with the most conflicts in the shards that this node leads. With access control, only an admin gets
+        them. Available since 0.5.
+        """
+
     def __init__(
         self,
         *,
@@ -153,14 +160,47 @@ class StatusResponse(_message.Message):
         trusts_any_name: _builtins.bool = ...,
         problems: _abc.Iterable[Global___Problem] | None = ...,
         certificate_expires_ms: _builtins.int = ...,
+        contended_keys: _abc.Iterable[Global___ContendedKey] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate_expires_ms", b"certificate_expires_ms", "declines_shards", b"declines_shards", "feature_level", b"feature_level", "header", b"header", "locks", b"locks", "problems", b"problems", "ready", b"ready", "replicas", b"replicas", "samples", b"samples", "transactions", b"transactions", "trusts_any_name", b"trusts_any_name", "uptime_ms", b"uptime_ms", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate_expires_ms", b"certificate_expires_ms", "contended_keys", b"contended_keys", "declines_shards", b"declines_shards", "feature_level", b"feature_level", "header", b"header", "locks", b"locks", "problems", b"problems", "ready", b"ready", "replicas", b"replicas", "samples", b"samples", "transactions", b"transactions", "trusts_any_name", b"trusts_any_name", "uptime_ms", b"uptime_ms", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___StatusResponse: _TypeAlias = StatusResponse  # noqa: Y015
+
+@_typing.final
+class ContendedKey(_message.Message):
+    """A key for which transactions compete."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEY_FIELD_NUMBER: _builtins.int
+    SHARD_FIELD_NUMBER: _builtins.int
+    CONFLICTS_FIELD_NUMBER: _builtins.int
+    WAITERS_FIELD_NUMBER: _builtins.int
+    key: _builtins.bytes
+    shard: _builtins.int
+    conflicts: _builtins.int
+    """How often a transaction has conflicted on the key or queued for it in the last 30 to 60 seconds. It may be too low."""
+    waiters: _builtins.int
+    """The number of transactions that are in the key's queue now."""
+    def __init__(
+        self,
+        *,
+        key: _builtins.bytes = ...,
+        shard: _builtins.int = ...,
+        conflicts: _builtins.int = ...,
+        waiters: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["conflicts", b"conflicts", "key", b"key", "shard", b"shard", "waiters", b"waiters"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ContendedKey: _TypeAlias = ContendedKey  # noqa: Y015
 
 @_typing.final
 class Problem(_message.Message):

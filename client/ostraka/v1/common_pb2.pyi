@@ -108,6 +108,10 @@ class _ReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Reason.ValueTy
     """A `create_lease` command named an id that is in use. Nothing was changed."""
     QUOTA_EXCEEDED: _Reason.ValueType  # 27
     """The write would add data to a prefix that has reached its quota, which the message names. Do not retry. Since 0.4."""
+    RESERVED: _Reason.ValueType  # 28
+    """The transaction sets `reservation`, and would write a key that another transaction has reserved. Reserve its keys,
+    and run it again. If an earlier attempt of the same write is in doubt, resend it without that field. Since 0.5.
+    """
 
 class Reason(_Reason, metaclass=_ReasonEnumTypeWrapper):
     """The cause of an error."""
@@ -167,6 +171,10 @@ LEASE_EXISTS: Reason.ValueType  # 26
 """A `create_lease` command named an id that is in use. Nothing was changed."""
 QUOTA_EXCEEDED: Reason.ValueType  # 27
 """The write would add data to a prefix that has reached its quota, which the message names. Do not retry. Since 0.4."""
+RESERVED: Reason.ValueType  # 28
+"""The transaction sets `reservation`, and would write a key that another transaction has reserved. Reserve its keys,
+and run it again. If an earlier attempt of the same write is in doubt, resend it without that field. Since 0.5.
+"""
 Global___Reason: _TypeAlias = Reason  # noqa: Y015
 
 @_typing.final
@@ -326,6 +334,7 @@ class ErrorDetail(_message.Message):
     NEVER_DONE_FIELD_NUMBER: _builtins.int
     ORIGINAL_STATUS_FIELD_NUMBER: _builtins.int
     ORIGINAL_MESSAGE_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
     reason: Global___Reason.ValueType
     surely_not_done: _builtins.bool
     """If true, this attempt was definitely not applied and never will be. If false, a write may have been applied."""
@@ -348,6 +357,10 @@ class ErrorDetail(_message.Message):
     gRPC status and message in these fields. Other clients can ignore them.
     """
     original_message: _builtins.str
+    key: _builtins.bytes
+    """For RESERVED, a key that the transaction would write, unless a whole batch was rejected. For the DEADLINE of a
+    request to reserve keys, the key for which it was waiting. Since 0.5.
+    """
     def __init__(
         self,
         *,
@@ -362,10 +375,11 @@ class ErrorDetail(_message.Message):
         never_done: _builtins.bool = ...,
         original_status: _builtins.int = ...,
         original_message: _builtins.str = ...,
+        key: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["compact_revision", b"compact_revision", "layout", b"layout", "leader_address", b"leader_address", "leader_node", b"leader_node", "never_done", b"never_done", "original_message", b"original_message", "original_status", b"original_status", "reason", b"reason", "retry_after_ms", b"retry_after_ms", "surely_not_done", b"surely_not_done", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["compact_revision", b"compact_revision", "key", b"key", "layout", b"layout", "leader_address", b"leader_address", "leader_node", b"leader_node", "never_done", b"never_done", "original_message", b"original_message", "original_status", b"original_status", "reason", b"reason", "retry_after_ms", b"retry_after_ms", "surely_not_done", b"surely_not_done", "token", b"token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

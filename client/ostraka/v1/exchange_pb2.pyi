@@ -13,6 +13,7 @@ from ostraka.v1 import kv_pb2 as _kv_pb2
 from ostraka.v1 import lease_pb2 as _lease_pb2
 from ostraka.v1 import load_pb2 as _load_pb2
 from ostraka.v1 import lock_pb2 as _lock_pb2
+from ostraka.v1 import reservation_pb2 as _reservation_pb2
 from ostraka.v1 import restore_pb2 as _restore_pb2
 from ostraka.v1 import session_pb2 as _session_pb2
 from ostraka.v1 import transaction_pb2 as _transaction_pb2
@@ -151,6 +152,9 @@ class Command(_message.Message):
     LEASE_KEYS_FIELD_NUMBER: _builtins.int
     PIN_FIELD_NUMBER: _builtins.int
     RESTORE_RESET_FIELD_NUMBER: _builtins.int
+    RESERVE_FIELD_NUMBER: _builtins.int
+    RENEW_RESERVATION_FIELD_NUMBER: _builtins.int
+    RELEASE_RESERVATION_FIELD_NUMBER: _builtins.int
     client: _builtins.int
     """The id of a registered client (see the Session service), which makes a write take effect at most once however often
     it is sent. 0 means no session.
@@ -279,6 +283,16 @@ class Command(_message.Message):
     def pin(self) -> Global___PinRequest: ...
     @_builtins.property
     def restore_reset(self) -> _restore_pb2.RestoreResetRequest: ...
+    @_builtins.property
+    def reserve(self) -> _reservation_pb2.ReserveRequest:
+        """From feature level 12 on. See the Reservations service."""
+
+    @_builtins.property
+    def renew_reservation(self) -> _reservation_pb2.ReservationRequest:
+        """The response to these two is Reply.reservation."""
+
+    @_builtins.property
+    def release_reservation(self) -> _reservation_pb2.ReservationRequest: ...
     def __init__(
         self,
         *,
@@ -331,12 +345,15 @@ class Command(_message.Message):
         lease_keys: _lease_pb2.LeaseKeysRequest | None = ...,
         pin: Global___PinRequest | None = ...,
         restore_reset: _restore_pb2.RestoreResetRequest | None = ...,
+        reserve: _reservation_pb2.ReserveRequest | None = ...,
+        renew_reservation: _reservation_pb2.ReservationRequest | None = ...,
+        release_reservation: _reservation_pb2.ReservationRequest | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["acquire", b"acquire", "actor", b"actor", "batch", b"batch", "changes", b"changes", "close", b"close", "commit", b"commit", "compact", b"compact", "create_lease", b"create_lease", "delete", b"delete", "describe_shard", b"describe_shard", "export_leases", b"export_leases", "fenced", b"fenced", "forget", b"forget", "get", b"get", "gets", b"gets", "grant", b"grant", "hold", b"hold", "lease_keys", b"lease_keys", "leased_put", b"leased_put", "leases", b"leases", "locks", b"locks", "outcome", b"outcome", "pin", b"pin", "proclaim", b"proclaim", "put", b"put", "puts", b"puts", "range", b"range", "register", b"register", "release", b"release", "renew", b"renew", "request", b"request", "resolve", b"resolve", "restore_begin", b"restore_begin", "restore_cancel", b"restore_cancel", "restore_finish", b"restore_finish", "restore_import", b"restore_import", "restore_reset", b"restore_reset", "restore_state", b"restore_state", "revoke", b"revoke", "stage", b"stage", "token_floor", b"token_floor", "ttl", b"ttl", "txn", b"txn", "txns", b"txns", "update", b"update", "wait", b"wait"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["acquire", b"acquire", "actor", b"actor", "batch", b"batch", "changes", b"changes", "close", b"close", "commit", b"commit", "compact", b"compact", "create_lease", b"create_lease", "delete", b"delete", "describe_shard", b"describe_shard", "export_leases", b"export_leases", "fenced", b"fenced", "forget", b"forget", "get", b"get", "gets", b"gets", "grant", b"grant", "hold", b"hold", "lease_keys", b"lease_keys", "leased_put", b"leased_put", "leases", b"leases", "locks", b"locks", "outcome", b"outcome", "pin", b"pin", "proclaim", b"proclaim", "put", b"put", "puts", b"puts", "range", b"range", "register", b"register", "release", b"release", "release_reservation", b"release_reservation", "renew", b"renew", "renew_reservation", b"renew_reservation", "request", b"request", "reserve", b"reserve", "resolve", b"resolve", "restore_begin", b"restore_begin", "restore_cancel", b"restore_cancel", "restore_finish", b"restore_finish", "restore_import", b"restore_import", "restore_reset", b"restore_reset", "restore_state", b"restore_state", "revoke", b"revoke", "stage", b"stage", "token_floor", b"token_floor", "ttl", b"ttl", "txn", b"txn", "txns", b"txns", "update", b"update", "wait", b"wait"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acquire", b"acquire", "actor", b"actor", "answered_below", b"answered_below", "attempt", b"attempt", "batch", b"batch", "changes", b"changes", "client", b"client", "close", b"close", "commit", b"commit", "compact", b"compact", "create_lease", b"create_lease", "delete", b"delete", "describe_shard", b"describe_shard", "export_leases", b"export_leases", "fenced", b"fenced", "forget", b"forget", "get", b"get", "gets", b"gets", "grant", b"grant", "hold", b"hold", "lease_keys", b"lease_keys", "leased_put", b"leased_put", "leases", b"leases", "locks", b"locks", "outcome", b"outcome", "pin", b"pin", "proclaim", b"proclaim", "put", b"put", "puts", b"puts", "range", b"range", "register", b"register", "release", b"release", "renew", b"renew", "request", b"request", "resolve", b"resolve", "restore_begin", b"restore_begin", "restore_cancel", b"restore_cancel", "restore_finish", b"restore_finish", "restore_import", b"restore_import", "restore_reset", b"restore_reset", "restore_state", b"restore_state", "revoke", b"revoke", "sequence", b"sequence", "stage", b"stage", "token_floor", b"token_floor", "ttl", b"ttl", "txn", b"txn", "txns", b"txns", "update", b"update", "wait", b"wait"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acquire", b"acquire", "actor", b"actor", "answered_below", b"answered_below", "attempt", b"attempt", "batch", b"batch", "changes", b"changes", "client", b"client", "close", b"close", "commit", b"commit", "compact", b"compact", "create_lease", b"create_lease", "delete", b"delete", "describe_shard", b"describe_shard", "export_leases", b"export_leases", "fenced", b"fenced", "forget", b"forget", "get", b"get", "gets", b"gets", "grant", b"grant", "hold", b"hold", "lease_keys", b"lease_keys", "leased_put", b"leased_put", "leases", b"leases", "locks", b"locks", "outcome", b"outcome", "pin", b"pin", "proclaim", b"proclaim", "put", b"put", "puts", b"puts", "range", b"range", "register", b"register", "release", b"release", "release_reservation", b"release_reservation", "renew", b"renew", "renew_reservation", b"renew_reservation", "request", b"request", "reserve", b"reserve", "resolve", b"resolve", "restore_begin", b"restore_begin", "restore_cancel", b"restore_cancel", "restore_finish", b"restore_finish", "restore_import", b"restore_import", "restore_reset", b"restore_reset", "restore_state", b"restore_state", "revoke", b"revoke", "sequence", b"sequence", "stage", b"stage", "token_floor", b"token_floor", "ttl", b"ttl", "txn", b"txn", "txns", b"txns", "update", b"update", "wait", b"wait"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["get", "range", "put", "delete", "txn", "compact", "register", "close", "puts", "gets", "leased_put", "fenced", "grant", "renew", "revoke", "leases", "acquire", "release", "proclaim", "locks", "wait", "batch", "stage", "commit", "resolve", "outcome", "forget", "token_floor", "changes", "txns", "update", "ttl", "hold", "describe_shard", "export_leases", "restore_state", "restore_begin", "restore_import", "restore_finish", "restore_cancel", "create_lease", "lease_keys", "pin", "restore_reset"]  # noqa: Y015
+    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["get", "range", "put", "delete", "txn", "compact", "register", "close", "puts", "gets", "leased_put", "fenced", "grant", "renew", "revoke", "leases", "acquire", "release", "proclaim", "locks", "wait", "batch", "stage", "commit", "resolve", "outcome", "forget", "token_floor", "changes", "txns", "update", "ttl", "hold", "describe_shard", "export_leases", "restore_state", "restore_begin", "restore_import", "restore_finish", "restore_cancel", "create_lease", "lease_keys", "pin", "restore_reset", "reserve", "renew_reservation", "release_reservation"]  # noqa: Y015
     _WhichOneofArgType_request: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_request) -> _WhichOneofReturnType_request | None: ...
 
@@ -445,18 +462,26 @@ class TxnsRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     TXNS_FIELD_NUMBER: _builtins.int
+    RESERVED_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def txns(self) -> _containers.RepeatedCompositeFieldContainer[_kv_pb2.TxnRequest]:
         """1 to 4096 transactions."""
+
+    @_builtins.property
+    def reserved(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Internal to the cluster. The shard's leader lists the indexes of the transactions that it skips because of a
+        reservation. It requires feature level 12.
+        """
 
     def __init__(
         self,
         *,
         txns: _abc.Iterable[_kv_pb2.TxnRequest] | None = ...,
+        reserved: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["txns", b"txns"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["reserved", b"reserved", "txns", b"txns"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -469,6 +494,7 @@ class TxnsResponse(_message.Message):
     HEADER_FIELD_NUMBER: _builtins.int
     RESPONSES_FIELD_NUMBER: _builtins.int
     SKIPPED_FIELD_NUMBER: _builtins.int
+    RESERVED_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     @_builtins.property
@@ -481,16 +507,21 @@ class TxnsResponse(_message.Message):
         sequence number, to get its result or its error.
         """
 
+    @_builtins.property
+    def reserved(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Those of the skipped transactions that would fail with RESERVED. Since 0.5."""
+
     def __init__(
         self,
         *,
         header: _common_pb2.ResponseHeader | None = ...,
         responses: _abc.Iterable[_kv_pb2.TxnResponse] | None = ...,
         skipped: _abc.Iterable[_builtins.int] | None = ...,
+        reserved: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "responses", b"responses", "skipped", b"skipped"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "reserved", b"reserved", "responses", b"responses", "skipped", b"skipped"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -622,6 +653,8 @@ class Reply(_message.Message):
     EXPORT_LEASES_FIELD_NUMBER: _builtins.int
     RESTORE_FIELD_NUMBER: _builtins.int
     PIN_FIELD_NUMBER: _builtins.int
+    RESERVE_FIELD_NUMBER: _builtins.int
+    RESERVATION_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     """The id of the call."""
     @_builtins.property
@@ -690,6 +723,10 @@ class Reply(_message.Message):
     def restore(self) -> _restore_pb2.RestoreResponse: ...
     @_builtins.property
     def pin(self) -> Global___PinResponse: ...
+    @_builtins.property
+    def reserve(self) -> _reservation_pb2.ReserveResponse: ...
+    @_builtins.property
+    def reservation(self) -> _reservation_pb2.ReservationResponse: ...
     def __init__(
         self,
         *,
@@ -727,12 +764,14 @@ class Reply(_message.Message):
         export_leases: _backup_pb2.ExportLeasesResponse | None = ...,
         restore: _restore_pb2.RestoreResponse | None = ...,
         pin: Global___PinResponse | None = ...,
+        reserve: _reservation_pb2.ReserveResponse | None = ...,
+        reservation: _reservation_pb2.ReservationResponse | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["acquire", b"acquire", "batch", b"batch", "changes", b"changes", "close", b"close", "commit", b"commit", "compact", b"compact", "delete", b"delete", "describe_shard", b"describe_shard", "error", b"error", "export_leases", b"export_leases", "forget", b"forget", "get", b"get", "grant", b"grant", "hold", b"hold", "leases", b"leases", "locks", b"locks", "outcome", b"outcome", "pin", b"pin", "proclaim", b"proclaim", "put", b"put", "range", b"range", "register", b"register", "release", b"release", "renew", b"renew", "resolve", b"resolve", "restore", b"restore", "result", b"result", "revoke", b"revoke", "stage", b"stage", "token_floor", b"token_floor", "ttl", b"ttl", "txn", b"txn", "txns", b"txns", "update", b"update"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["acquire", b"acquire", "batch", b"batch", "changes", b"changes", "close", b"close", "commit", b"commit", "compact", b"compact", "delete", b"delete", "describe_shard", b"describe_shard", "error", b"error", "export_leases", b"export_leases", "forget", b"forget", "get", b"get", "grant", b"grant", "hold", b"hold", "leases", b"leases", "locks", b"locks", "outcome", b"outcome", "pin", b"pin", "proclaim", b"proclaim", "put", b"put", "range", b"range", "register", b"register", "release", b"release", "renew", b"renew", "reservation", b"reservation", "reserve", b"reserve", "resolve", b"resolve", "restore", b"restore", "result", b"result", "revoke", b"revoke", "stage", b"stage", "token_floor", b"token_floor", "ttl", b"ttl", "txn", b"txn", "txns", b"txns", "update", b"update"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acquire", b"acquire", "batch", b"batch", "changes", b"changes", "close", b"close", "commit", b"commit", "compact", b"compact", "delete", b"delete", "describe_shard", b"describe_shard", "error", b"error", "export_leases", b"export_leases", "forget", b"forget", "get", b"get", "grant", b"grant", "hold", b"hold", "id", b"id", "leases", b"leases", "locks", b"locks", "outcome", b"outcome", "pin", b"pin", "proclaim", b"proclaim", "put", b"put", "range", b"range", "register", b"register", "release", b"release", "renew", b"renew", "resolve", b"resolve", "restore", b"restore", "result", b"result", "revoke", b"revoke", "stage", b"stage", "token_floor", b"token_floor", "ttl", b"ttl", "txn", b"txn", "txns", b"txns", "update", b"update"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acquire", b"acquire", "batch", b"batch", "changes", b"changes", "close", b"close", "commit", b"commit", "compact", b"compact", "delete", b"delete", "describe_shard", b"describe_shard", "error", b"error", "export_leases", b"export_leases", "forget", b"forget", "get", b"get", "grant", b"grant", "hold", b"hold", "id", b"id", "leases", b"leases", "locks", b"locks", "outcome", b"outcome", "pin", b"pin", "proclaim", b"proclaim", "put", b"put", "range", b"range", "register", b"register", "release", b"release", "renew", b"renew", "reservation", b"reservation", "reserve", b"reserve", "resolve", b"resolve", "restore", b"restore", "result", b"result", "revoke", b"revoke", "stage", b"stage", "token_floor", b"token_floor", "ttl", b"ttl", "txn", b"txn", "txns", b"txns", "update", b"update"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["error", "get", "range", "put", "delete", "txn", "compact", "register", "close", "grant", "renew", "revoke", "leases", "acquire", "release", "proclaim", "locks", "batch", "stage", "commit", "resolve", "outcome", "forget", "token_floor", "changes", "txns", "update", "ttl", "hold", "describe_shard", "export_leases", "restore", "pin"]  # noqa: Y015
+    _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["error", "get", "range", "put", "delete", "txn", "compact", "register", "close", "grant", "renew", "revoke", "leases", "acquire", "release", "proclaim", "locks", "batch", "stage", "commit", "resolve", "outcome", "forget", "token_floor", "changes", "txns", "update", "ttl", "hold", "describe_shard", "export_leases", "restore", "pin", "reserve", "reservation"]  # noqa: Y015
     _WhichOneofArgType_result: _TypeAlias = _typing.Literal["result", b"result"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_result) -> _WhichOneofReturnType_result | None: ...
 

@@ -741,6 +741,12 @@ class TxnRequest(_message.Message):
     COMPARES_FIELD_NUMBER: _builtins.int
     THEN_FIELD_NUMBER: _builtins.int
     OTHERWISE_FIELD_NUMBER: _builtins.int
+    RESERVATION_FIELD_NUMBER: _builtins.int
+    reservation: _builtins.int
+    """If set, the transaction fails with RESERVED instead of writing a key that another transaction has reserved. It is
+    the id of the transaction's own reservation, which ends if the compares are true, or 0 if it has none. See the
+    Reservations service. It is ignored in a nested transaction, and needs feature level 12. Since 0.5.
+    """
     @_builtins.property
     def compares(self) -> _containers.RepeatedCompositeFieldContainer[Global___Compare]:
         """The conditions. An empty list counts as true."""
@@ -759,12 +765,15 @@ class TxnRequest(_message.Message):
         compares: _abc.Iterable[Global___Compare] | None = ...,
         then: _abc.Iterable[Global___Operation] | None = ...,
         otherwise: _abc.Iterable[Global___Operation] | None = ...,
+        reservation: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_reservation", b"_reservation", "reservation", b"reservation"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["compares", b"compares", "otherwise", b"otherwise", "then", b"then"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_reservation", b"_reservation", "compares", b"compares", "otherwise", b"otherwise", "reservation", b"reservation", "then", b"then"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__reservation: _TypeAlias = _typing.Literal["reservation"]  # noqa: Y015
+    _WhichOneofArgType__reservation: _TypeAlias = _typing.Literal["_reservation", b"_reservation"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__reservation) -> _WhichOneofReturnType__reservation | None: ...
 
 Global___TxnRequest: _TypeAlias = TxnRequest  # noqa: Y015
 

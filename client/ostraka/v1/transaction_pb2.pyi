@@ -40,6 +40,7 @@ class Attempt(_message.Message):
     NUMBER_FIELD_NUMBER: _builtins.int
     ANCHOR_FIELD_NUMBER: _builtins.int
     PRIORITY_MS_FIELD_NUMBER: _builtins.int
+    RESERVATION_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     """The anchor's group. Its log records whether the attempt committed."""
     round: _builtins.int
@@ -53,6 +54,8 @@ class Attempt(_message.Message):
     """If set, the attempt has priority over attempts without a value or with a higher one. It is the time at which the
     coordinator began the transaction, in milliseconds since the Unix epoch. Since 0.4.
     """
+    reservation: _builtins.int
+    """The value of `TxnRequest.reservation`. Since 0.5."""
     def __init__(
         self,
         *,
@@ -62,12 +65,15 @@ class Attempt(_message.Message):
         number: _builtins.int = ...,
         anchor: _builtins.bytes = ...,
         priority_ms: _builtins.int = ...,
+        reservation: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_reservation", b"_reservation", "reservation", b"reservation"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["anchor", b"anchor", "group", b"group", "number", b"number", "priority_ms", b"priority_ms", "replica", b"replica", "round", b"round"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_reservation", b"_reservation", "anchor", b"anchor", "group", b"group", "number", b"number", "priority_ms", b"priority_ms", "replica", b"replica", "reservation", b"reservation", "round", b"round"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__reservation: _TypeAlias = _typing.Literal["reservation"]  # noqa: Y015
+    _WhichOneofArgType__reservation: _TypeAlias = _typing.Literal["_reservation", b"_reservation"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__reservation) -> _WhichOneofReturnType__reservation | None: ...
 
 Global___Attempt: _TypeAlias = Attempt  # noqa: Y015
 

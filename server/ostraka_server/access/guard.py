@@ -22,6 +22,7 @@ from ostraka_server.access.passwords import Passwords
 from ostraka_server.access.permissions import ETCD_METHODS, METHODS, NEEDS, Audience, needs_of
 from ostraka_server.access.policy import LOCAL_ADMIN, Policy
 from ostraka_server.access.rate_limits import Usage, may_be_upkeep
+from ostraka_server.access.reservations import restrict
 from ostraka_server.access.rights import Need, Rights
 from ostraka_server.access.shortcuts import shortcuts
 from ostraka_server.access.source import PolicySource
@@ -30,7 +31,7 @@ from ostraka_server.calls.call import NODE, Call, Caller, acting_as, current_cal
 from ostraka_server.calls.conditions import Condition, is_overloaded
 from ostraka_server.calls.stamping import stamp
 from ostraka_server.commands.spec import CommandSpec
-from ostraka_server.commands.table import CHANGES, COMPACT
+from ostraka_server.commands.table import CHANGES, COMPACT, RESERVE
 
 __all__ = ["LOCAL_ADMIN", "NODE", "Caller", "ClientCaller", "Credentials", "Guard", "acting_as", "client_caller"]
 
@@ -419,6 +420,8 @@ class ClientCaller(Caller):
                 call.caller = self
         if call.is_long_poll and (rejection := self._follow(call, identity)) is not None:
             return rejection
+        if call.spec is RESERVE and source.policy.mode == ACCESS_ON:
+            restrict(call, self.rights)
         stamp(call, None if identity is None else identity.actor)
         return None
 

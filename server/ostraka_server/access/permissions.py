@@ -13,7 +13,9 @@ from ostraka.v1.access_pb2 import ADMIN, LOCK, MONITOR, READ, WRITE
 from ostraka.v1.exchange_pb2 import BatchRequest
 from ostraka.v1.kv_pb2 import RangeRequest, TxnRequest
 from ostraka.v1.lock_pb2 import ReleaseRequest
+from ostraka.v1.reservation_pb2 import ReservedKey, ReserveRequest
 from ostraka_server.access.rights import Need
+from ostraka_server.commands.bounds import key_bounds
 from ostraka_server.commands.spans import KEYS, LOCKS
 from ostraka_server.commands.spec import CommandSpec
 from ostraka_server.commands.table import request_in
@@ -53,6 +55,7 @@ _SERVICES: Mapping[str, Mapping[Audience, str]] = {
     "ostraka.v1.Lock": {
         Audience.PER_COMMAND: "Acquire Release Verify Describe List Observe Proclaim Write RaiseTokenFloor"
     },
+    "ostraka.v1.Reservations": {Audience.PER_COMMAND: "Reserve Renew Release"},
     "ostraka.v1.Session": {Audience.PER_COMMAND: "Register Close"},
     # etcd's API. Its methods that only return UNIMPLEMENTED are open to all users.
     "etcdserverpb.KV": {Audience.PER_COMMAND: "Range Put DeleteRange Txn Compact", Audience.USERS: "RangeStream"},
@@ -128,6 +131,14 @@ def _release(spec: CommandSpec[Any], request: ReleaseRequest) -> Iterable[Need]:
     return (Need(ADMIN),) if request.force else _by_spans(spec, request)
 
 
+def _reserve(spec: CommandSpec[Any], request: ReserveRequest) -> Iterator[Need]:
+    """Keys that are only read need no `write` here, because `reservations.py` leaves them unreserved without it."""
+    yield from _by_spans(spec, request)
+    for each in request.keys:
+        if each.use in (ReservedKey.UPDATE, ReservedKey.WRITE):
+            yield Need(WRITE, *key_bounds(each.key, each.range_end))
+
+
 def _batch(spec: CommandSpec[Any], request: BatchRequest) -> Iterator[Need | None]:
     return (need for command in request.commands for need in needs_of(*request_in(command)))
 
@@ -142,9 +153,11 @@ def _nodes_only(spec: CommandSpec[Any], request: Any) -> Iterable[None]:
 
 _RULES: Mapping[Rule, str] = {
     _by_spans: "get gets put puts update ttl delete txns changes leased_put fenced "
+    "renew_reservation release_reservation "
     "register close grant create_lease renew revoke leases lease_keys acquire proclaim wait locks",
     _unless_position: "range txn",
     _release: "release",
+    _reserve: "reserve",
     _batch: "batch",
     _admin: "compact pin token_floor hold describe_shard export_leases "
     "restore_state restore_begin restore_import restore_finish restore_cancel restore_reset",

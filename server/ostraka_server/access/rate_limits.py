@@ -13,7 +13,18 @@ from ostraka_server.access.permissions import position_read
 from ostraka_server.access.text import show
 from ostraka_server.calls.conditions import Condition
 from ostraka_server.commands.spec import CommandSpec
-from ostraka_server.commands.table import BATCH, LEASES, RANGE, RELEASE, RENEW, REVOKE, TXN, WAIT
+from ostraka_server.commands.table import (
+    BATCH,
+    LEASES,
+    RANGE,
+    RELEASE,
+    RELEASE_RESERVATION,
+    RENEW,
+    RENEW_RESERVATION,
+    REVOKE,
+    TXN,
+    WAIT,
+)
 
 BURST_S = 1.0
 """An idle user may use the allowance of this many seconds immediately."""
@@ -36,8 +47,10 @@ UPKEEP_OPERATIONS_MIN, UPKEEP_BYTES_MIN = 100, 64 << 10
 
 RETRY_MS_MIN, RETRY_MS_MAX = 10, 60_000
 
-_UPKEEP = frozenset(spec.name for spec in (RENEW, REVOKE, RELEASE, WAIT, LEASES))
-"""The commands that keep or end leases and locks. They have their own allowance, which bulk traffic cannot use up."""
+_UPKEEP = frozenset(
+    spec.name for spec in (RENEW, REVOKE, RELEASE, WAIT, LEASES, RENEW_RESERVATION, RELEASE_RESERVATION)
+)
+"""The commands that keep or end leases, locks and reservations. Bulk traffic cannot use up their own allowance."""
 
 
 class _Rate:

@@ -7,6 +7,7 @@ itself, and Members and Shards, which SDKs need to find the other nodes.
 from __future__ import annotations
 
 from ostraka.v1 import cluster_pb2 as pb
+from ostraka_server.access.guard import client_caller
 from ostraka_server.admin.rpc import Rpc
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import current_caller
@@ -16,10 +17,13 @@ from ostraka_server.calls.errors import RequestFailed
 
 def status(rpc: Rpc[pb.StatusRequest]) -> pb.StatusResponse:
     """Describe this node and its replicas."""
-    report = rpc.node.status.report(with_samples=rpc.request.samples)
+    caller = client_caller()
+    with_keys = caller is not None and caller.may_see_users  # Another node would show them on its status page.
+    report = rpc.node.status.report(with_samples=rpc.request.samples, with_keys=with_keys)
     if current_caller().recheck() is not None:  # A node without a policy responds to anybody, but reveals no keys.
         report.ClearField("transactions")
         report.ClearField("locks")
+        report.ClearField("contended_keys")
     return report
 
 

@@ -67,6 +67,9 @@ class Condition(Enum):
     BATCH_WOULD_WAIT = Status.UNAVAILABLE, Reason.NO_LEADER
     BATCH_BLOCKED = Status.INVALID_ARGUMENT, Reason.INVALID, 100
 
+    # Reservations
+    RESERVED = Status.ABORTED, Reason.RESERVED
+
     # The node and its streams
     QUEUE_FULL = Status.RESOURCE_EXHAUSTED, Reason.OVERLOADED, 50
     TOO_MANY_WATCHES = Status.RESOURCE_EXHAUSTED, Reason.OVERLOADED, 200
@@ -152,7 +155,7 @@ def is_not_ready(reply: Reply) -> bool:
 
 def carries_rows(reply: Reply) -> bool:
     """Return whether a reply is the possibly large result of a read, which an overload error may replace."""
-    return reply.WhichOneof("result") in ("get", "range", "changes")
+    return reply.WhichOneof("result") in ("get", "range", "changes", "reserve")
 
 
 def is_timeout(reply: Reply) -> bool:
@@ -163,6 +166,11 @@ def is_timeout(reply: Reply) -> bool:
 def is_claimed(reply: Reply) -> bool:
     """Return whether the request conflicted with an unfinished cross-shard transaction."""
     return reply.error.detail.reason == Reason.CLAIMED
+
+
+def is_reserved(reply: Reply) -> bool:
+    """Return whether a transaction would have written a key that another one has reserved."""
+    return reply.error.detail.reason == Reason.RESERVED
 
 
 def is_not_upgraded(reply: Reply) -> bool:

@@ -29,6 +29,7 @@ _REJECTIONS = {
     Reason.PERMISSION_DENIED: Condition.PERMISSION_DENIED,
     Reason.WRONG_SHARD: Condition.WRONG_SHARD,
     Reason.CLAIMED: Condition.CLAIMED,
+    Reason.RESERVED: Condition.RESERVED,
     Reason.NOT_LEADER: Condition.COORDINATOR_CHANGED,
     Reason.NOT_READY: Condition.RESTORING,
 }
@@ -221,6 +222,18 @@ def claimed(message: str) -> Reply:
     Only other cross-shard transactions receive this error. Ordinary calls wait for the keys to be released.
     """
     return Condition.CLAIMED.reply(message)
+
+
+def reserved(key: bytes = b"") -> Reply:
+    """Build the error for a commit, or a whole batch of them, that would overtake a reservation."""
+    message = "another transaction has reserved a key that this one writes: reserve the keys, and run it again"
+    return Condition.RESERVED.reply(message, key=key)
+
+
+def still_reserved(key: bytes) -> Reply:
+    """Build the error for a request to reserve keys that has waited for `key` until its deadline."""
+    message = "other transactions kept the keys reserved until the deadline: try again, and check `ostraka txns`"
+    return Condition.DEADLINE.reply(message, key=key)
 
 
 def still_claimed() -> Reply:

@@ -16,7 +16,7 @@ from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
 from ostraka_server.calls.call import Call
-from ostraka_server.commands.table import ACQUIRE, LEASED_PUT, SPECS, STAGE, UPDATE
+from ostraka_server.commands.table import ACQUIRE, LEASED_PUT, RESERVE, SPECS, STAGE, UPDATE
 from ostraka_server.levels import Level
 
 
@@ -44,6 +44,9 @@ GUARDED: Final[Mapping[str, Feature]] = {
     "ostraka.v1.StageRequest.holds_nothing": _PRIORITIES,
     "ostraka.v1.RenewRequest.confirm": Feature(Level.RELEASE_0_4, "confirming the copies of a lease"),
     "ostraka.v1.Position.cluster": Feature(Level.RELEASE_0_4, "a position that names its cluster", writes_only=True),
+    "ostraka.v1.TxnRequest.reservation": _COMMANDS[RESERVE],
+    "ostraka.v1.TxnsRequest.reserved": _COMMANDS[RESERVE],
+    "ostraka.v1.Attempt.reservation": _COMMANDS[RESERVE],
     "ostraka.v1.Compare.held": _COMMANDS[ACQUIRE],
     "ostraka.v1.Compare.signed_lease": Feature(Level.ETCD, "a comparison of signed lease ids"),
     "ostraka.v1.SortOrder.DESCENDING_TIES_ASCENDING": Feature(Level.ETCD, "a descending order with ascending ties"),

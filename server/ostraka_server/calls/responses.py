@@ -9,9 +9,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
-from ostraka.v1.common_pb2 import WRONG_SHARD, Reason, ResponseHeader
+from ostraka.v1.common_pb2 import RESERVED, WRONG_SHARD, Reason, ResponseHeader
 from ostraka.v1.exchange_pb2 import BatchResponse, Reply, TxnsResponse
 from ostraka.v1.kv_pb2 import Columns, GetRequest, GetsRequest, RangeRequest, TxnRequest
+from ostraka.v1.reservation_pb2 import ReservedKey, ReserveRequest
 from ostraka.v1.restore_pb2 import RestoreStateRequest
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
@@ -26,6 +27,7 @@ from ostraka_server.commands.table import (
     GET,
     GETS,
     RANGE,
+    RESERVE,
     RESTORE_STATE,
     RESTORE_WRITES,
     TOKEN_FLOOR,
@@ -181,6 +183,13 @@ class ReplyBuilder:
         self._fill_header(reply.changes.header, ballot_round, revision)
         return reply
 
+    def to_reservation(self, revision: int, ballot_round: int, *, existed: bool) -> Reply:
+        """Build the reply to a request that renews or releases a reservation."""
+        reply = Reply()
+        reply.reservation.existed = existed
+        self._fill_header(reply.reservation.header, ballot_round, revision)
+        return reply
+
     def _fill_header(self, header: ResponseHeader, ballot_round: int, revision: int) -> None:
         header.cluster = self.cluster
         header.shard = self._shard
@@ -250,6 +259,8 @@ def _fill_transactions(response: TxnsResponse, call: Call, batch: results.BatchR
         elif type(result) is Rejected:
             add()
             response.skipped.append(index)
+            if result.reason == RESERVED:
+                response.reserved.append(index)
         else:
             raise ValueError("the result belongs to a batch of other commands")
 
@@ -288,6 +299,22 @@ def _read_keys(reply: Reply, request: GetsRequest, machine: Machine, bytes_max: 
     return response.header
 
 
+def _read_reserved(reply: Reply, request: ReserveRequest, machine: Machine, bytes_max: int) -> ResponseHeader:
+    """Read the single keys of a reservation into `reply`, until it reaches `bytes_max`."""
+    response = reply.reserve
+    response.reservation = request.reservation
+    keys = dict.fromkeys(each.key for each in request.keys if each.use != ReservedKey.WRITE and not each.range_end)
+
+    size = 0
+    for row in filter(None, map(machine.rows.get, keys)):
+        size += len(row[0]) + len(row[1]) + MESSAGE_BYTES
+        if size > bytes_max:
+            response.more = True
+            break
+        fill_row(response.kvs.add(), row)
+    return response.header
+
+
 def _read_range(reply: Reply, request: RangeRequest, machine: Machine, bytes_max: int) -> ResponseHeader | Rejected:
     revision, rows = state_of(request, machine)
     if isinstance(rows, Rejected):
@@ -313,6 +340,7 @@ READERS: Mapping[CommandSpec[Any], Callable[[Reply, Any, Machine, int], Response
     GETS: _read_keys,
     RANGE: _read_range,
     TXN: _read_transaction,
+    RESERVE: _read_reserved,
     RESTORE_STATE: _read_restore,
 }
 """The handlers of the reads of keys. Each fills in the response and returns its header, or returns an error."""

@@ -16,6 +16,7 @@ from ostraka.v1 import restore_pb2 as restore
 from ostraka.v1.backup_pb2 import DescribeShardRequest, ExportLeasesRequest, HoldRequest
 from ostraka.v1.exchange_pb2 import PinRequest, TxnsRequest
 from ostraka.v1.lease_pb2 import GrantRequest, LeaseKeysRequest, LeasesRequest, RenewRequest, RevokeRequest
+from ostraka.v1.reservation_pb2 import ReservationRequest, ReservedKey, ReserveRequest
 from ostraka.v1.transaction_pb2 import CommitRequest, ForgetRequest, OutcomeRequest, Part, ResolveRequest, StageRequest
 from ostraka.v1.watch_pb2 import ChangesRequest
 from ostraka_server.commands.bounds import Bounds, after_prefix, enclosing, key_bounds
@@ -156,6 +157,21 @@ def _of_compare(compare: kv.Compare) -> Span:
 def _of_operation(operation: kv.Operation | lock.FencedRequest) -> Iterable[Span]:
     name = operation.WhichOneof("request")
     return _OPERATIONS[name](getattr(operation, name)) if name else ()
+
+
+# Reservations
+
+
+def of_reserve(request: ReserveRequest) -> Iterator[Span]:
+    """Yield the keys that the request's transaction will use. Only those whose values are returned are isolated."""
+    for each in request.keys:
+        reads = each.use != ReservedKey.WRITE
+        yield Span(KEYS, *key_bounds(each.key, each.range_end), reads=reads, isolated=reads and not each.range_end)
+
+
+def of_reservation(request: ReservationRequest) -> Iterator[Span]:
+    """Yield the keys that select the shards of a reservation."""
+    return (Span(KEYS, *key_bounds(each.key, each.range_end)) for each in request.keys)
 
 
 # Leases and locks

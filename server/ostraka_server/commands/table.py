@@ -12,12 +12,20 @@ from ostraka.v1 import backup_pb2 as backup
 from ostraka.v1 import kv_pb2 as kv
 from ostraka.v1 import lease_pb2 as lease
 from ostraka.v1 import lock_pb2 as lock
+from ostraka.v1 import reservation_pb2 as reservation
 from ostraka.v1 import restore_pb2 as restore
 from ostraka.v1 import session_pb2 as session
 from ostraka.v1 import transaction_pb2 as transaction
 from ostraka.v1 import watch_pb2 as watch
 from ostraka.v1.exchange_pb2 import BatchRequest, Command, PinRequest, TxnsRequest
-from ostraka_server.commands import growth, restore_validation, spans, txn_validation, validation
+from ostraka_server.commands import (
+    growth,
+    reservation_validation,
+    restore_validation,
+    spans,
+    txn_validation,
+    validation,
+)
 from ostraka_server.commands.bounds import Bounds, enclosing
 from ostraka_server.commands.growth import Growth
 from ostraka_server.commands.results import Rejected
@@ -184,6 +192,25 @@ CHANGES = CommandSpec(
     any_replica=True,
     long_poll=always,
 )
+
+# Reservations
+
+_RESERVATION = _shared(
+    check=reservation_validation.check,
+    check_limits=reservation_validation.limit,
+    level=Level.RESERVATIONS,
+    feature="a reservation",
+    cross_shard=CrossShard.MERGE,
+    read_only=always,
+)
+RESERVE = CommandSpec("reserve", reservation.ReserveRequest, spans=spans.of_reserve, long_poll=always, **_RESERVATION)
+RENEW_RESERVATION = CommandSpec(
+    "renew_reservation", reservation.ReservationRequest, spans=spans.of_reservation, **_RESERVATION
+)
+RELEASE_RESERVATION = CommandSpec(
+    "release_reservation", reservation.ReservationRequest, spans=spans.of_reservation, **_RESERVATION
+)
+RESERVATION_REQUESTS = frozenset((RESERVE, RENEW_RESERVATION, RELEASE_RESERVATION))
 
 # Commands that name a shard
 

@@ -16,6 +16,7 @@ from ostraka.v1.common_pb2 import Strength
 from ostraka.v1.exchange_pb2 import TxnsRequest
 from ostraka.v1.lease_pb2 import GrantRequest, LeaseKeysRequest, RenewRequest, RevokeRequest
 from ostraka.v1.lock_pb2 import AcquireRequest, FencedRequest, ProclaimRequest, ReleaseRequest, TokenFloorRequest
+from ostraka.v1.reservation_pb2 import ReservedKey
 from ostraka.v1.session_pb2 import CloseRequest, RegisterRequest
 from ostraka.v1.transaction_pb2 import Part
 from ostraka.v1.watch_pb2 import ChangesRequest
@@ -29,6 +30,8 @@ from ostraka_server.commands.expiry import (
 )
 from ostraka_server.commands.results import Rejected
 from ostraka_server.commands.txn_validation import OPERATORS, Piece, keys_if_simple, operations, pieces, problem_of
+
+_Ranged = kv.RangeRequest | kv.DeleteRequest | kv.Compare | ChangesRequest | ReservedKey
 
 KEYS_TOGETHER_MAX = 4096
 """The maximum number of items in a batched request. A larger batch would delay the node's heartbeats."""
@@ -85,7 +88,7 @@ def check_key(request: _HasKey) -> Rejected | None:
     return None if request.key else invalid("key is empty: pass a key of at least one byte")
 
 
-def check_bounds(request: kv.RangeRequest | kv.DeleteRequest | kv.Compare | ChangesRequest) -> Rejected | None:
+def check_bounds(request: _Ranged) -> Rejected | None:
     end = request.range_end
     if end and end != FROM_KEY_ON and end < request.key:
         return invalid("range_end must not sort before key")
@@ -303,9 +306,7 @@ def limit_put(request: kv.PutRequest | kv.UpdateRequest, limits: Limits) -> Reje
     return _limit_bytes(len(request.key), len(request.value), limits)
 
 
-def limit_range(
-    request: kv.RangeRequest | kv.DeleteRequest | kv.Compare | ChangesRequest, limits: Limits
-) -> Rejected | None:
+def limit_range(request: _Ranged, limits: Limits) -> Rejected | None:
     """Check the sizes of a range's bounds.
 
     They may be one byte longer than a key, so that a page can start right after any key.

@@ -1,6 +1,6 @@
 """For each kind of request that can span shards, the function that sends it to them and merges their replies.
 
-Range reads have their own module, `ranges.py`.
+Range reads and reservations have their own modules, `ranges.py` and `reservations.py`.
 """
 
 from __future__ import annotations
@@ -20,8 +20,19 @@ from ostraka.v1.lock_pb2 import LocksResponse
 from ostraka.v1.session_pb2 import CloseRequest, RegisterRequest
 from ostraka_server.calls import errors
 from ostraka_server.calls.lease_responses import KEYS_MAX, PAGE_MAX
-from ostraka_server.commands.table import CLOSE, GETS, LEASES, LOCKS, RANGE, REGISTER
+from ostraka_server.commands.table import (
+    CLOSE,
+    GETS,
+    LEASES,
+    LOCKS,
+    RANGE,
+    REGISTER,
+    RELEASE_RESERVATION,
+    RENEW_RESERVATION,
+    RESERVE,
+)
 from ostraka_server.coordination.ranges import merge_range
+from ostraka_server.coordination.reservations import merge_reservation, merge_reserve
 from ostraka_server.coordination.scatter import Merges, Scatter, fan_out
 
 SLOW_SHARD_S: Final = 0.1
@@ -139,5 +150,8 @@ MERGES: Final[Merges] = {
     LEASES: merge_leases,
     REGISTER: merge_sessions,
     CLOSE: merge_sessions,
+    RESERVE: merge_reserve,
+    RENEW_RESERVATION: merge_reservation,
+    RELEASE_RESERVATION: merge_reservation,
 }
 """For each kind of command that may span shards outside a transaction, the function that merges the shards' replies."""

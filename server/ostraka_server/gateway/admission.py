@@ -17,7 +17,7 @@ from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.calls.call import Call
 from ostraka_server.calls.conditions import should_retry_separately
-from ostraka_server.commands.table import BATCH, CHANGES, GETS, SPECS, TXNS, WAIT
+from ostraka_server.commands.table import BATCH, CHANGES, GETS, RESERVE, SPECS, TXNS, WAIT
 from ostraka_server.metrics.histogram import seconds
 
 MIN_CALLS, MIN_BYTES = 400, 1 << 20
@@ -47,7 +47,7 @@ time for decoding, and rejects calls regardless of their shard."""
 OPERATIONS = tuple(spec.name for spec in SPECS.values() if spec is not BATCH and not spec.counted_as)
 """The values of the `operation` label. A command that carries several operations is counted as those operations."""
 
-LONG_POLLS = frozenset((CHANGES.label, WAIT.label))
+LONG_POLLS = frozenset((CHANGES.label, RESERVE.label, WAIT.label))
 """The operations that wait for an event. Their duration is not a latency, and their number is not a request rate."""
 
 _REASONS = frozenset(Reason.values())

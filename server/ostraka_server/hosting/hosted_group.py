@@ -43,6 +43,7 @@ from ostraka_server.shard.checkpoint.reclaimer import Reclaimer
 from ostraka_server.shard.divergence import DigestCheck
 from ostraka_server.shard.group import Group
 from ostraka_server.shard.reads.read_index import ReadIndexMessage
+from ostraka_server.shard.reservations.memory import ReservedMemory
 from ostraka_server.shard.snapshots.copy_queue import CopyQueue
 from ostraka_server.shard.snapshots.installer import Installer
 from ostraka_server.shard.snapshots.messages import Chunk, OfferSnapshot, SnapshotMessage
@@ -94,6 +95,7 @@ class NodeParts:
     caches: Caches
     memory: MemoryBudget
     change_buffers: ChangeBuffers
+    reserved_memory: ReservedMemory
     space: Space
     copies: CopyQueue
     upkeep_queue: list[Reclaimer]
@@ -538,6 +540,7 @@ class HostedGroup:
             memory=node.memory,
             apply_budget=node.driver.apply_budget,
             change_buffers=node.change_buffers,
+            reserved_memory=node.reserved_memory,
             base=node.log.base(descriptor.group),
         )
 

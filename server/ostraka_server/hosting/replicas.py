@@ -44,6 +44,7 @@ from ostraka_server.runner import TimedRunner
 from ostraka_server.shard.budgets import MemoryBudget
 from ostraka_server.shard.divergence import DigestCheck
 from ostraka_server.shard.group import Group
+from ostraka_server.shard.reservations.memory import ReservedMemory
 from ostraka_server.shard.snapshots.copy_queue import CopyQueue
 from ostraka_server.shard.snapshots.sink import Sources
 from ostraka_server.shard.transfer import hand_over
@@ -140,6 +141,7 @@ class Replicas:
                 lambda: len(self.groups), lambda: [each.applier.budgeted_bytes for each in self.groups.values()]
             ),
             change_buffers=ChangeBuffers(),
+            reserved_memory=ReservedMemory(),
             space=self.reserve,
             copies=CopyQueue(config.placement.copy_bytes_per_s, self._clock),
             upkeep_queue=[],

@@ -57,7 +57,7 @@ from ostraka_server.machine.mvcc.revision_times import RevisionTimes
 from ostraka_server.machine.mvcc.rows import Base, Rows, row_put
 from ostraka_server.machine.mvcc.stepwise import Steps, Unfinished, finish
 from ostraka_server.machine.mvcc.walk import RowsAt
-from ostraka_server.machine.older_levels import clear_newer_fields
+from ostraka_server.machine.older_levels import clear_members_of_level_12, clear_newer_fields
 from ostraka_server.machine.records import Records, Stored
 from ostraka_server.machine.restore import CLOSED, Restore
 from ostraka_server.machine.sessions import Session, Sessions, is_final
@@ -382,6 +382,8 @@ class Machine:
         spec, request = table.request_in(command)
         if self._level < Level.UPDATES:
             clear_newer_fields(spec, request)
+        elif spec is table.BATCH and self._level < Level.RELEASE_0_5:
+            clear_members_of_level_12(command.batch)
         is_stamped = command.HasField("actor") and self._level >= Level.LEASE_OWNERS
         self.lessor.actor = command.actor if is_stamped else None
         if command.client:

@@ -1,4 +1,4 @@
-"""Makes a request look as it does to the releases below feature level 10, which skip the fields that they do not know.
+"""Makes a request look as it does to older releases, which skip the fields that they do not know.
 
 A leader of such a release can propose a request with newer fields inside it. Every replica must then reject the request
 for the same reason as that leader does, whatever keys the newer fields name.
@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
+from ostraka.v1.exchange_pb2 import BatchRequest
 from ostraka.v1.kv_pb2 import BY_KEY, DESCENDING_TIES_ASCENDING, Compare, Operation
 from ostraka_server.commands import table
 from ostraka_server.commands.spec import CommandSpec
@@ -32,6 +33,14 @@ def clear_newer_fields(spec: CommandSpec[Any], request: Any) -> None:
                 command.ClearField(member.name)
             else:
                 clear_newer_fields(member, inner)
+
+
+def clear_members_of_level_12(request: BatchRequest) -> None:
+    """Clear the members of a batch that release 0.4 does not know. Their keys would otherwise be checked first."""
+    for command in request.commands:
+        member, _ = table.request_in(command)
+        if member.level > Level.RELEASE_0_4:
+            command.ClearField("request")
 
 
 def _clear_targets(compares: Iterable[Compare]) -> None:

@@ -250,6 +250,37 @@ OF_GROUP: tuple[Metric[Group], ...] = (
         lambda g: g.stats.locks.waits,
     ),
     Metric(H, "ostraka_group_lock_hold_seconds", "Time for which locks were held.", lambda g: g.stats.locks.holds),
+    Metric(
+        C,
+        "ostraka_group_transaction_conflicts_total",
+        "Commits of transaction functions that failed because of another write.",
+        lambda g: {(cause,): count for cause, count in g.stats.contention.conflicts.items()},
+        ("cause",),
+    ),
+    Metric(
+        G,
+        "ostraka_group_reservation_waiters",
+        "Transactions that are waiting for reserved keys.",
+        lambda g: g.reservations.waiting,
+    ),
+    Metric(
+        H,
+        "ostraka_group_reservation_wait_seconds",
+        "Time from requesting a reservation to its response.",
+        lambda g: g.stats.contention.waits,
+    ),
+    Metric(
+        C,
+        "ostraka_group_reservations_expired_total",
+        "Reservations that their clients neither renewed nor released.",
+        lambda g: g.stats.contention.expired,
+    ),
+    Metric(
+        C,
+        "ostraka_group_reservations_denied_total",
+        "Requests that reserved nothing because of the limits on memory.",
+        lambda g: g.stats.contention.denied,
+    ),
     Metric(G, "ostraka_group_sessions", "Client sessions.", lambda g: g.machine.sessions),
     Metric(
         C,

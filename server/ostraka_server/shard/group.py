@@ -19,7 +19,7 @@ from ostraka_server.calls.call import Call
 from ostraka_server.calls.deadlines import DeadlineQueue
 from ostraka_server.calls.responses import ReplyBuilder, needs_other_shards
 from ostraka_server.commands.results import Result
-from ostraka_server.commands.table import CHANGES, HOLD
+from ostraka_server.commands.table import CHANGES, HOLD, RESERVE
 from ostraka_server.disk.store import DamagedStore
 from ostraka_server.epochs import SEAL_TAG, Configuration, Voters
 from ostraka_server.machine import Machine
@@ -32,6 +32,8 @@ from ostraka_server.shard.checkpoint.holds import Holds
 from ostraka_server.shard.proposals import Proposer
 from ostraka_server.shard.reads.local_reads import LocalReads
 from ostraka_server.shard.reads.read_index import ReadIndex, ReadIndexMessage
+from ostraka_server.shard.reservations.memory import ReservedMemory
+from ostraka_server.shard.reservations.reservations import Reservations
 from ostraka_server.shard.status import GroupStats
 from ostraka_server.shard.waits.waits import Waits
 from ostraka_server.shard.watches.buffer import ChangeBuffers
@@ -102,6 +104,7 @@ class Group:
         memory: MemoryBudget | None = None,
         apply_budget: ApplyBudget | None = None,
         change_buffers: ChangeBuffers | None = None,
+        reserved_memory: ReservedMemory | None = None,
     ) -> None:
         """Create a group. By default it has its own budgets instead of sharing them with other groups.
 
@@ -132,7 +135,12 @@ class Group:
         )
         self.proposer = Proposer(replica, self.applier, clock, wall, host.wake)
         self.read_index = ReadIndex(replica, first_nonce, host.send, clock)
-        self._waits = Waits(replica, self.applier, self.proposer, replies, clock, host.reroute, host.wake)
+        self.reservations = Reservations(
+            replica, self.applier, self.proposer, replies, reserved_memory or ReservedMemory(), clock, host.wake
+        )
+        self._waits = Waits(
+            replica, self.applier, self.proposer, self.reservations, replies, clock, host.reroute, host.wake
+        )
         reads, buffers = self.read_index.pending, change_buffers or ChangeBuffers()
         self._local = LocalReads(replies, reads, replica, clock, wall, step_rows, self._waits.take_read, self.stats)
         self.watches = Watches(replica, self.applier, reads, replies, buffers, clock, self._confirm)
@@ -242,7 +250,9 @@ class Group:
             return None
         self.stats.reads += 1
         try:
-            if not self._local.read(call, self.machine):
+            if call.spec is RESERVE:
+                call.respond(self.reservations.reply_to(call))
+            elif not self._local.read(call, self.machine):
                 self._host.wake()
         except DamagedStore as damage:
             self.applier.report_damage(damage)
@@ -506,7 +516,7 @@ class Group:
             self._reply_to_writes(carried, results)
         if self.replica.leads and self._followers_wait_for(entry, carried):
             self._announce_decided()
-        self._waits.on_applied(carried)
+        self._waits.on_applied(carried, results)
         if entry.payload.startswith(SEAL_TAG):
             self.enter_applied_epoch()
 

@@ -10,6 +10,7 @@ from typing import Protocol
 from ostraka_server.machine import Change, LockChange, Machine
 from ostraka_server.metrics.histogram import Histogram, quadrupling, seconds
 from ostraka_server.paxos import Replica
+from ostraka_server.shard.reservations.contention import Contention
 
 RATE_DECAY_S = 10.0
 """The time constant of the moving average of request rates."""
@@ -58,6 +59,7 @@ class GroupStats:
     entry_commands: Histogram = field(default_factory=lambda: quadrupling(1, 4096))
     """The number of commands in each proposed entry."""
     locks: LockStats = field(default_factory=LockStats)
+    contention: Contention = field(default_factory=Contention)
 
 
 class RequestRate:

@@ -23,6 +23,7 @@ from ostraka_server.peers.admission.handshake import Handshake
 from ostraka_server.peers.connections import Peers
 from ostraka_server.peers.links import Links
 from ostraka_server.shard.group import Group
+from ostraka_server.status.contended_keys import contended_keys
 from ostraka_server.status.locks import contended_locks
 from ostraka_server.status.nodes import VoterCount, count_voters, report_nodes
 from ostraka_server.status.problems import Finding, ProblemMonitor
@@ -283,8 +284,8 @@ class NodeStatus:
                 shard.feature_level = max(shard.feature_level, group.machine.level)
         return response
 
-    def report(self, *, with_samples: bool = False) -> pb.StatusResponse:
-        """Return the status of this node and of each of its replicas."""
+    def report(self, *, with_samples: bool = False, with_keys: bool = False) -> pb.StatusResponse:
+        """Return the status of this node and of each of its replicas. `with_keys` adds the contended keys."""
         now = self._clock.now()
         response = pb.StatusResponse(
             header=self.header,
@@ -305,6 +306,8 @@ class NodeStatus:
             response.replicas.extend(_replica_status(serving, group, self.votes_in(group.id)) for group in groups)
             if with_samples:
                 response.locks.extend(contended_locks(group for group in self.groups.values() if group.leads))
+            if with_keys:
+                response.contended_keys.extend(contended_keys(self.groups.values(), now))
             response.declines_shards = serving.control.balancer.declines_shards
             for each in serving.transactions.unfinished()[:TRANSACTIONS_MAX]:
                 response.transactions.add(

@@ -40,9 +40,12 @@ ELECTED_S = 10.0
 class SteppedNode(Node):
     """A node that leads the system group and every shard. Initially, one shard has all keys."""
 
-    def __init__(self, clock: Clock, limits: Limits | None = None, *, level: int = HIGHEST) -> None:
-        """Create the groups at the feature level `level`."""
+    def __init__(
+        self, clock: Clock, limits: Limits | None = None, *, level: int = HIGHEST, has_timers: bool = False
+    ) -> None:
+        """Create the groups at the feature level `level`. With `has_timers`, their own timers run on `clock`."""
         super().__init__(clock, limits)
+        self._has_timers = has_timers
         self.groups: dict[int, Group] = {}
         self.on_split: Callable[[Group], object] = lambda group: None
         """Called with the new shard's group, once it leads."""
@@ -114,6 +117,7 @@ class SteppedNode(Node):
             durable=Durable(decided_through=slot),
             base_slot=slot,
             now=self._now,
+            clock=self.clock if self._has_timers else None,
             host=host,
             replies=ReplyBuilder(cluster=77, shard=number, node="n1", range_bytes_max=range_bytes_max),
         )

@@ -21,8 +21,11 @@ EPOCH_MS = 1_800_000_000_000
 class NodeTransport:
     """An `ostraka.transport.Transport` to a cluster of one real node, whose shards can be split."""
 
-    def __init__(self, clock: Clock, *, level: int = HIGHEST) -> None:
-        self.node = SteppedNode(clock, level=level)
+    def __init__(self, clock: Clock, *, level: int = HIGHEST, with_reservations: bool = False) -> None:
+        """For reservations, the SDK must learn the feature level, and the timers of the groups must run."""
+        self._reported_level = level if with_reservations else 0
+        self._calls = {}
+        self.node = SteppedNode(clock, level=level, has_timers=with_reservations)
         self.layouts_asked = 0
         self._clock = clock
 
@@ -33,9 +36,15 @@ class NodeTransport:
         """Submit the calls of a frame that a client has sent."""
         for call in frame.calls:
             command = call.command.SerializeToString()
-            self.node.gateway.submit(command, call.timeout_ms, partial(self._respond, stream, call.id))
+            submitted = self.node.gateway.submit(command, call.timeout_ms, partial(self._respond, stream, call.id))
+            if submitted is not None and not submitted.is_done:
+                self._calls[stream, call.id] = submitted
+        for call_id in frame.cancel:
+            if (submitted := self._calls.get((stream, call_id))) is not None:
+                self.node.gateway.cancel(submitted)
 
     def _respond(self, stream: FakeStream, call: int, reply: Reply) -> None:
+        self._calls.pop((stream, call), None)
         numbered = Reply(id=call)
         numbered.MergeFrom(reply)
         stream.deliver_raw(ExchangeResponse(replies=[numbered]).SerializeToString())
@@ -59,7 +68,8 @@ class NodeTransport:
         layout = self.node.local.table.layout
         response = cluster_pb2.ShardsResponse(layout=layout.number)
         for shard in layout.shards:
-            response.shards.add(shard=shard.shard, start=shard.start, end=shard.end, leader_address=ADDRESS)
+            listed = response.shards.add(shard=shard.shard, start=shard.start, end=shard.end, leader_address=ADDRESS)
+            listed.feature_level = self._reported_level
         return response
 
     async def close(self) -> None: ...

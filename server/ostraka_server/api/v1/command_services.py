@@ -1,4 +1,4 @@
-"""The KV, Lease, Lock and Session services. Each RPC becomes a Command, and its reply a response or a gRPC error."""
+"""The services in which each RPC becomes a Command, and its reply a response or a gRPC error."""
 
 # The generated base classes declare a context that is both blocking and asynchronous, which no real context is.
 # mypy: disable-error-code="override"
@@ -17,12 +17,14 @@ from ostraka.errors import Compacted
 from ostraka.v1 import kv_pb2 as kv
 from ostraka.v1 import lease_pb2 as lease
 from ostraka.v1 import lock_pb2 as lock
+from ostraka.v1 import reservation_pb2 as reservation
 from ostraka.v1 import session_pb2 as session
 from ostraka.v1.common_pb2 import SERIALIZABLE
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.kv_pb2_grpc import KVServicer
 from ostraka.v1.lease_pb2_grpc import LeaseServicer
 from ostraka.v1.lock_pb2_grpc import LockServicer
+from ostraka.v1.reservation_pb2_grpc import ReservationsServicer
 from ostraka.v1.session_pb2_grpc import SessionServicer
 from ostraka_server.api.grpc.context import Context, abort, seconds_left
 from ostraka_server.calls import errors
@@ -194,6 +196,26 @@ class LockService(_LeasingService, LockServicer):
         reply = await self._execute(context, Command(fenced=request))
         kind = reply.WhichOneof("result")
         return lock.FencedResponse(**{kind: getattr(reply, kind)} if kind else {})
+
+
+class ReservationService(_CommandService, ReservationsServicer):
+    """Implements `ostraka.v1.Reservations`, the gRPC service with which transactions take turns at contended keys."""
+
+    def __init__(self, gateway: Gateway, random: Random) -> None:
+        super().__init__(gateway)
+        self._random = random
+
+    async def Reserve(self, request: reservation.ReserveRequest, context: Context) -> reservation.ReserveResponse:
+        request.reservation = request.reservation or _new_id(self._random)
+        return (await self._execute(context, Command(reserve=request))).reserve
+
+    async def Renew(self, request: reservation.ReservationRequest, context: Context) -> reservation.ReservationResponse:
+        return (await self._execute(context, Command(renew_reservation=request))).reservation
+
+    async def Release(
+        self, request: reservation.ReservationRequest, context: Context
+    ) -> reservation.ReservationResponse:
+        return (await self._execute(context, Command(release_reservation=request))).reservation
 
 
 class SessionService(_CommandService, SessionServicer):

@@ -12,16 +12,23 @@ from google.protobuf import descriptor_pool
 from google.protobuf.message import Message
 
 from ostraka.clock import Clock
-from ostraka.v1 import exchange_pb2, kv_pb2, lease_pb2, lock_pb2, session_pb2, watch_pb2
+from ostraka.v1 import exchange_pb2, kv_pb2, lease_pb2, lock_pb2, reservation_pb2, session_pb2, watch_pb2
 from ostraka.v1.kv_pb2_grpc import add_KVServicer_to_server
 from ostraka.v1.lease_pb2_grpc import add_LeaseServicer_to_server
 from ostraka.v1.lock_pb2_grpc import add_LockServicer_to_server
+from ostraka.v1.reservation_pb2_grpc import add_ReservationsServicer_to_server
 from ostraka.v1.session_pb2_grpc import add_SessionServicer_to_server
 from ostraka.v1.watch_pb2_grpc import add_WatchServicer_to_server
 from ostraka_server.admin.dispatcher import Dispatcher
 from ostraka_server.admin.methods import METHODS, Method
 from ostraka_server.api.grpc.context import Context, abort, timeout_s
-from ostraka_server.api.v1.command_services import KvService, LeaseService, LockService, SessionService
+from ostraka_server.api.v1.command_services import (
+    KvService,
+    LeaseService,
+    LockService,
+    ReservationService,
+    SessionService,
+)
 from ostraka_server.api.v1.exchange_service import ExchangeService
 from ostraka_server.api.v1.watch_service import WatchService
 from ostraka_server.calls.errors import RequestFailed
@@ -29,6 +36,7 @@ from ostraka_server.config import Limits
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.status.node_load import NodeLoad
 
+_COMMAND_MODULES = kv_pb2, watch_pb2, lease_pb2, lock_pb2, reservation_pb2, session_pb2, exchange_pb2
 _ADMIN_METHODS = [method for method in METHODS.values() if method.audience is not None]
 
 
@@ -36,7 +44,7 @@ class Services:
     """All gRPC services of the `ostraka.v1` API."""
 
     files = (
-        *(module.DESCRIPTOR for module in (kv_pb2, watch_pb2, lease_pb2, lock_pb2, session_pb2, exchange_pb2)),
+        *(module.DESCRIPTOR for module in _COMMAND_MODULES),
         *dict.fromkeys(descriptor_pool.Default().FindFileContainingSymbol(each.service) for each in _ADMIN_METHODS),
     )
 
@@ -47,6 +55,7 @@ class Services:
         self.watch = WatchService(gateway, limits, clock)
         self.lease = LeaseService(gateway, clock, random)
         self.lock = LockService(gateway, clock, random)
+        self.reservations = ReservationService(gateway, random)
         self.session = SessionService(gateway)
         self.exchange = ExchangeService(gateway, limits, clock, random, load)
         self._admin = admin
@@ -57,6 +66,7 @@ class Services:
         add_WatchServicer_to_server(self.watch, server)
         add_LeaseServicer_to_server(self.lease, server)
         add_LockServicer_to_server(self.lock, server)
+        add_ReservationsServicer_to_server(self.reservations, server)
         add_SessionServicer_to_server(self.session, server)
         server.add_generic_rpc_handlers((self.exchange.handler(),))
         add_admin_services(self._admin, server)

@@ -25,7 +25,7 @@ from ostraka.v1.transaction_pb2 import (
 )
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
-from ostraka_server.calls.conditions import is_claimed, is_not_upgraded, is_too_large, is_transient
+from ostraka_server.calls.conditions import is_claimed, is_not_upgraded, is_reserved, is_too_large, is_transient
 from ostraka_server.calls.stamping import actor_of
 from ostraka_server.commands.spans import bounds_of, of_part
 from ostraka_server.commands.table import FENCED
@@ -158,7 +158,7 @@ class AttemptRun:
                 self.has_priorities = False
                 return Retry.MOVED
             failure = _after_error(reply)
-            if isinstance(failure, Retry) or not (part.operations and self._plan.has_compares):
+            if isinstance(failure, Retry) or is_reserved(reply) or not (part.operations and self._plan.has_compares):
                 return failure
             self._rejection = self._rejection or failure
             del part.operations[:]  # Continue with the compares alone, to find out whether the error counts.

@@ -28,6 +28,7 @@ from ostraka_server.levels import Level
 from ostraka_server.machine.txn.staging import name_of
 from ostraka_server.metrics.histogram import seconds
 from ostraka_server.shard.group import Group
+from ostraka_server.shard.reservations.commits import reservation_of
 
 RETRY_BACKOFF = Backoff(0.005, 0.1)
 """The pauses of a transaction that yields to others of a higher priority.
@@ -129,10 +130,14 @@ class Coordinator:
             if anchor is None or not anchor.leads:
                 self.stats.ended["passed on"] += 1
                 return None
+            if anchor.reservations and (rejection := anchor.reservations.check(call)) is not None:
+                return rejection  # The commit would be rejected too, but only after the other shards have staged.
             slices = split(shards)
             if problem := cross_shard_problem(request, slices):
                 return errors.invalid(f"the transaction spans {len(shards)} shards: {problem}")
             plan, attempt = Plan(request, guesses, slices), self._next_attempt(anchor, bounds.start)
+            if (reservation := reservation_of(call)) is not None:
+                attempt.reservation = reservation
             has_priorities &= anchor.machine.level >= Level.TXN_PRIORITIES
             began_ms = began_ms or max(1, anchor.wall.unix_ms())
             # A wide read nearly always meets a writer, so an attempt that does not wait would be wasted.

@@ -57,6 +57,7 @@ It is well below `SESSION_ANSWER_BYTES_MAX`, so that one large response does not
 """
 
 _NOT_SIMPLE = Rejected(common_pb2.INVALID, "the transaction cannot be part of a batch: send it separately")
+_RESERVED = Rejected(common_pb2.RESERVED, "another transaction has reserved a key that this one writes")
 
 
 class Participant:
@@ -114,9 +115,12 @@ class Participant:
         """Execute the transactions of a batch in order. One that fails has no effect, and the others continue."""
         results: list[TxnResult | Rejected] = []
         bytes_left = BATCH_RESPONSE_BYTES_MAX
-        for each in request.txns[:]:
+        reserved = frozenset(request.reserved if self.level >= Level.RESERVATIONS else ())
+        for index, each in enumerate(request.txns[:]):
             result: TxnResult | Rejected = _NOT_SIMPLE
-            if keys_if_simple(each) is not None:
+            if index in reserved:
+                result = _RESERVED
+            elif keys_if_simple(each) is not None:
                 result, revision = yield from self.transact(each, revision, digest, bytes_left)
             if type(result) is Rejected:
                 digest.reject(result.reason)

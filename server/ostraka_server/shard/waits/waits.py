@@ -14,12 +14,13 @@ from ostraka_server.calls.call import Call
 from ostraka_server.calls.lease_responses import LEASE_READERS
 from ostraka_server.calls.responses import ReplyBuilder
 from ostraka_server.commands.results import Rejected, Result
-from ostraka_server.commands.table import RELEASE, RESOLVE
+from ostraka_server.commands.table import RELEASE, RESERVATION_REQUESTS, RESERVE, RESOLVE
 from ostraka_server.levels import Level
 from ostraka_server.logging_setup import fields
 from ostraka_server.paxos import Replica
 from ostraka_server.shard.applier import Applier
 from ostraka_server.shard.proposals import Proposer
+from ostraka_server.shard.reservations.reservations import Reservations
 from ostraka_server.shard.waits.claim_waits import ClaimWaits
 from ostraka_server.shard.waits.lease_clock import LeaseClock
 from ostraka_server.shard.waits.lock_waits import LockWaits
@@ -28,7 +29,7 @@ log = logging.getLogger("ostraka.locks")
 
 
 class Waits:
-    """Holds one replica's calls that wait for cross-shard transactions or locks, and drives lease expiry.
+    """Holds one replica's calls that wait for cross-shard transactions, reservations or locks, and drives lease expiry.
 
     The replica offers each call at three points: when it arrives (`take_new`), before it is read (`take_read`), and
     after it was applied (`take_applied`). If one of these returns True, this object is now responsible for the call.
@@ -39,6 +40,7 @@ class Waits:
         replica: Replica,
         applier: Applier,
         proposer: Proposer,
+        reservations: Reservations,
         replies: ReplyBuilder,
         clock: Clock,
         reroute: Callable[[Call], None],
@@ -47,6 +49,7 @@ class Waits:
         self._replica = replica
         self._applier = applier
         self._proposer = proposer
+        self._reservations = reservations
         self._replies = replies
         self._clock = clock
         self._reroute = reroute
@@ -66,7 +69,11 @@ class Waits:
         A write waits behind earlier conflicting calls, and a long poll waits until its lock changes.
         """
         if not call.is_read:
+            if self._reservations and self._reservations.take_write(call):
+                return True
             return self._claims.take_new_write(call, self._applier.machine)
+        if call.spec in RESERVATION_REQUESTS:
+            return self._reservations.take_new(call)
         return call.is_long_poll and self._take_long_poll(call)  # Waiting for a future event needs no read index.
 
     def may_delay(self, call: Call) -> bool:
@@ -82,7 +89,10 @@ class Waits:
 
         Return False if the caller must serve the read itself.
         """
-        if call.is_long_poll:
+        if call.spec is RESERVE:
+            if self._reservations.take_read(call):
+                return True
+        elif call.is_long_poll:
             if not self._lease_clock.is_running:
                 self._reroute(call)
                 return True
@@ -105,14 +115,14 @@ class Waits:
         return is_claimed and self._claims.take_rejected_write(call, self._applier.machine)
 
     def take_unblocked(self) -> list[Call]:
-        """Remove and return the waiting calls that no longer conflict with a cross-shard transaction."""
+        """Remove and return the waiting calls that no longer wait for a cross-shard transaction or a reservation."""
         machine = self._applier.machine
         unblocked = self._claims.take_unblocked(machine)
         if self._claims and not self._replica.leads:
             for call in self._claims.take_overtaken(machine):
                 call.needs_leader = True
                 self._reroute(call)
-        return unblocked
+        return unblocked + self._reservations.take_unblocked() if self._reservations else unblocked
 
     # Events of the group
 
@@ -174,12 +184,16 @@ class Waits:
             self._reroute_all(self._locks.take_all())
         if self._claims:
             self._reroute_all(self._claims.take_all(only_for_leader=True))
+        if self._reservations:
+            self._reroute_all(self._reservations.take_all())
 
-    def on_applied(self, calls: Sequence[Call]) -> None:
-        """Wake the calls that wait for locks that the last applied log entry changed.
+    def on_applied(self, calls: Sequence[Call], results: Sequence[Result]) -> None:
+        """Wake the calls that wait for locks or reservations that the last applied log entry has ended.
 
         `calls` are the writes in that entry that this node proposed.
         """
+        if calls:
+            self._reservations.on_applied(calls, results)
         changes = self._applier.machine.lessor.locks.changes
         if changes and self._lease_clock.is_running:
             self._locks.on_changes(changes, self._clock.now())
@@ -193,6 +207,7 @@ class Waits:
     def on_split(self) -> None:
         """After a shard split, reroute the waiting calls whose keys or locks may now be in the new shard."""
         self._reroute_all((*self._locks.take_foreign(self._applier.machine.key_range.has), *self._claims.take_all()))
+        self._reroute_all(self._reservations.take_all())
 
     def close(self) -> None:
         """Reroute all waiting calls, because the replica is being deleted or has stalled."""

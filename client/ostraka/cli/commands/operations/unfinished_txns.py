@@ -1,4 +1,4 @@
-"""The `txns` and `txn-status` commands, which inspect unfinished cross-shard transactions."""
+"""The `txns` and `txn-status` commands, which show unfinished cross-shard transactions and contended keys."""
 
 from __future__ import annotations
 
@@ -17,36 +17,47 @@ from ostraka.cli.output.printer import Table
 from ostraka.cli.session import Failure, Session, pass_session
 
 if TYPE_CHECKING:
-    from ostraka.v1.cluster_pb2 import UnfinishedTransaction
+    from ostraka.v1.cluster_pb2 import ContendedKey, UnfinishedTransaction
 
 
 SHOWN_BYTES = 60
 """The length in bytes at which keys are truncated in the output of `ostraka txns`."""
 
+SHOWN_KEYS = 20
+"""The number of contended keys that `ostraka txns` lists."""
+
 
 @click.command()
 @pass_session
 def txns(session: Session) -> None:
-    """List unfinished cross-shard transactions.
+    """List unfinished transactions and contended keys.
 
-    The oldest transaction is listed first. The list is usually empty, because a transaction finishes within
-    milliseconds, or within seconds after a node fails. A transaction that stays in the list is waiting for a shard that
-    has no leader; check `ostraka shards`.
+    The first table has the unfinished cross-shard transactions, oldest first. It is usually empty, because a
+    transaction finishes within milliseconds, or within seconds after a node fails. A transaction that stays in the list
+    is waiting for a shard that has no leader; check `ostraka shards`.
 
     A "staged" transaction is prepared and is waiting for the commit decision. The shard that contains its lowest key,
     called its anchor, makes that decision. A "committed" transaction has been decided and is waiting for the other
     shards to apply it.
+
+    If transaction functions compete for keys, a second table lists the 20 most contended ones. CONFLICTS counts the
+    conflicts and waits of the last 30 to 60 seconds, and WAITING the transactions that are in the key's queue now. With
+    access control, only an admin sees this table.
 
     \b
     Examples:
       ostraka txns
       ostraka txns --json
     """
-    found, leaderless = _list_unfinished(session)
+    found, contended, leaderless = _request_lists(session)
     if leaderless:
         click.echo(f"the list of transactions may be incomplete: {_no_leader(leaderless)}", err=True)
     table = Table(("ID", "STATE", "AGE", "SHARD", "ANCHOR", "WAITS FOR"), map(_row, found), breakable=("ANCHOR",))
-    session.print({"transactions": [as_json(each) for each in found]}, [table])
+    keys = Table(
+        ("CONTENDED KEY", "SHARD", "CONFLICTS", "WAITING"), map(_key_row, contended), breakable=("CONTENDED KEY",)
+    )
+    data = {"transactions": [as_json(each) for each in found], "contended_keys": [as_json(each) for each in contended]}
+    session.print(data, [table, "", keys] if contended else [table])
 
 
 @click.command("txn-status")
@@ -67,7 +78,7 @@ def txn_status(session: Session, id: str) -> Exit:
     id = id.strip().lower()
     if not re.fullmatch(r"\d+-\d+-[\da-f]+-\d+", id):
         raise click.UsageError(f"{id!r} is not a valid transaction ID: use one listed by `ostraka txns`")
-    listed, leaderless = _list_unfinished(session)
+    listed, _, leaderless = _request_lists(session)
     found = [each for each in listed if each.id == id]
     if leaderless and not found:
         raise Failure(
@@ -82,12 +93,17 @@ def txn_status(session: Session, id: str) -> Exit:
     return Exit.OK if found else Exit.ABSENT
 
 
-def _list_unfinished(session: Session) -> tuple[list[UnfinishedTransaction], list[int]]:
-    """Return the unfinished transactions, oldest first, and the shards for which no leader responded."""
+def _request_lists(session: Session) -> tuple[list[UnfinishedTransaction], list[ContendedKey], list[int]]:
+    """Return the unfinished transactions, the contended keys, and the shards for which no leader responded."""
     layout, statuses = session.run(request_with_shards)
     led = {each.shard for status in statuses for each in status.replicas if each.role == "leader"}
     unfinished = (each for status in statuses for each in status.transactions)
-    return sorted(unfinished, key=lambda each: -each.age_ms), sorted({each.shard for each in layout.shards} - led)
+    contended = (each for status in statuses for each in status.contended_keys)
+    return (
+        sorted(unfinished, key=lambda each: -each.age_ms),
+        sorted(contended, key=lambda each: -each.conflicts)[:SHOWN_KEYS],
+        sorted({each.shard for each in layout.shards} - led),
+    )
 
 
 def _no_leader(shards: Sequence[int]) -> str:
@@ -107,5 +123,12 @@ def _waits_for(each: UnfinishedTransaction) -> str:
 
 
 def _row(each: UnfinishedTransaction) -> tuple[object, ...]:
-    anchor = printable(each.anchor[:SHOWN_BYTES]) + "..." * (len(each.anchor) > SHOWN_BYTES)
-    return each.id, _state(each), seconds(each.age_ms), each.shard, anchor, _waits_for(each)
+    return each.id, _state(each), seconds(each.age_ms), each.shard, _shown(each.anchor), _waits_for(each)
+
+
+def _key_row(each: ContendedKey) -> tuple[object, ...]:
+    return _shown(each.key), each.shard, each.conflicts, each.waiters
+
+
+def _shown(key: bytes) -> str:
+    return printable(key[:SHOWN_BYTES]) + ("..." if len(key) > SHOWN_BYTES else "")

@@ -1,0 +1,20 @@
+"""Keeps a user from reserving a key that it may only read, because a reservation delays the key's writers."""
+
+from __future__ import annotations
+
+from ostraka.v1.access_pb2 import WRITE
+from ostraka.v1.reservation_pb2 import ReservedKey
+from ostraka_server.access.rights import Need, Rights
+from ostraka_server.calls.call import Call
+from ostraka_server.commands.bounds import key_bounds
+
+
+def restrict(call: Call, rights: Rights) -> None:
+    """Make a request to reserve keys only read those that its transaction reads and its user may not write.
+
+    The request is not denied, because the SDK cannot know the user's permissions when it retries a transaction.
+    """
+    for each in call.parsed.reserve.keys:
+        if each.use == ReservedKey.READ and not rights.allows(Need(WRITE, *key_bounds(each.key, each.range_end))):
+            each.use = ReservedKey.UNRESERVED
+    call.command = call.parsed.SerializeToString()

@@ -1,0 +1,1 @@
+"""Reservations, with which transactions take turns at contended keys. See `DESIGN.md`."""

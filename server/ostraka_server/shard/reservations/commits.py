@@ -1,0 +1,61 @@
+"""Recognizes the commits of transactions that yield to reservations, among the writes that a leader receives."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from typing import NamedTuple
+
+from ostraka.v1.kv_pb2 import Compare, TxnRequest
+from ostraka_server.calls.call import Call
+from ostraka_server.commands.results import BatchResult, CommitResult, Result, StagedResult, TxnResult
+from ostraka_server.commands.spans import KEYS, Span
+from ostraka_server.commands.table import COMMIT, FENCED, STAGE, TXN, TXNS
+from ostraka_server.shard.reservations.queues import WRITES, Item
+
+COMMITS = frozenset((TXN, TXNS, FENCED, STAGE, COMMIT))
+"""The kinds of command that can carry such a commit, or one shard's part of it."""
+
+
+class Applied(NamedTuple):
+    """A commit that the state machine has executed."""
+
+    reservation: int
+    failed_compares: Sequence[Compare] | None = None
+    """The commit's compares if one of them was false, or None if it has succeeded."""
+
+
+def reservation_of(call: Call) -> int | None:
+    """Return the reservation of a commit that is not a batch: 0 if it has none, and None if it does not yield."""
+    command = call.parsed
+    if call.spec is STAGE or call.spec is COMMIT:
+        attempt = (command.stage if call.spec is STAGE else command.commit).attempt
+        return attempt.reservation if attempt.HasField("reservation") else None
+    txn = command.fenced.txn if call.spec is FENCED else command.txn
+    return txn.reservation if txn.HasField("reservation") else None
+
+
+def written_by(spans: Iterable[Span]) -> Iterator[Item]:
+    """Yield the keys and ranges that a request with these spans may write."""
+    return (Item(span.start, span.end, WRITES) for span in spans if span.writes and span.namespace is KEYS)
+
+
+def applied_in(call: Call, result: Result) -> Iterator[Applied]:
+    """Yield the commits in an applied write that have a reservation to end, or a conflict to count."""
+    if type(result) is BatchResult and call.spec is TXNS:
+        for txn, each in zip(call.parsed.txns.txns[:], result.results, strict=False):
+            if type(each) is TxnResult and (txn.reservation or not each.succeeded):
+                yield from _applied_transaction(txn, each)
+    elif type(result) is TxnResult:
+        yield from _applied_transaction(call.parsed.fenced.txn if call.spec is FENCED else call.parsed.txn, result)
+    elif (reservation := reservation_of(call)) is None:
+        return
+    elif type(result) is CommitResult:
+        yield Applied(reservation)
+    elif type(result) is StagedResult and not result.slot:
+        part = (call.parsed.stage if call.spec is STAGE else call.parsed.commit).part
+        yield Applied(reservation, [compare for check in part.checks for compare in check.compares])
+
+
+def _applied_transaction(txn: TxnRequest, result: TxnResult) -> Iterator[Applied]:
+    if txn.HasField("reservation"):
+        yield Applied(txn.reservation, None if result.succeeded else txn.compares)

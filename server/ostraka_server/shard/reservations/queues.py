@@ -1,0 +1,260 @@
+"""Decides which reservations of one shard hold which keys. It has no clock and no calls.
+
+Rule 1. A reservation takes its keys one at a time, in ascending order. Each key is granted in order of arrival.
+Rule 2. A reservation waits only for a key that is greater than all keys that it holds, so the waits form no cycle.
+Rule 3. A range has no queue. A new reservation that conflicts with an earlier one through a range waits at the *gate*
+until that one has ended. It holds nothing meanwhile, so no holder waits for it.
+Rule 4. A commit must not write a key that another reservation reads. Only holders count against a holder of the key,
+and only earlier ranges count against a reservation.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from itertools import count
+from typing import NamedTuple
+
+READS, WRITES = 1, 2
+"""The bits of a use. Two uses of a key conflict if one reads it and the other writes it."""
+
+
+class Item(NamedTuple):
+    """The keys [start, end) with their use. An `end` of None means unbounded."""
+
+    start: bytes
+    end: bytes | None
+    use: int
+
+    @property
+    def is_single(self) -> bool:
+        """Whether the item is one key."""
+        return self.end == self.start + b"\0"
+
+    def conflicts_with(self, other: Item) -> bool:
+        """Return whether the items overlap, and one reads what the other writes."""
+        overlaps = (other.end is None or self.start < other.end) and (self.end is None or other.start < self.end)
+        return overlaps and _conflict(self.use, other.use)
+
+
+@dataclass(eq=False, slots=True)
+class Place:
+    """One reservation's keys in one shard."""
+
+    id: int
+    number: int
+    """The order of arrival."""
+    held: dict[bytes, int] = field(default_factory=dict)
+    wanted: list[tuple[bytes, int]] = field(default_factory=list)
+    """The keys that it still lacks, in descending order. Unless it is at the gate, it is in the queue of the last."""
+    ranges: Sequence[Item] = ()
+    blocker: Place | None = None
+    """The reservation for whose end it waits at the gate."""
+    followers: dict[Place, None] = field(default_factory=dict)
+    """The reservations whose `blocker` it is."""
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether the reservation waits at the gate or for a key."""
+        return self.blocker is not None or bool(self.wanted)
+
+    @property
+    def awaited(self) -> bytes:
+        """The key for which the reservation waits, or b"". At the gate, this is its first range or key."""
+        if self.blocker is not None:
+            return (self.ranges[0] if self.ranges else min(self.items())).start
+        return self.wanted[-1][0] if self.wanted else b""
+
+    def items(self) -> Iterator[Item]:
+        """Yield everything that the reservation holds or wants."""
+        yield from self.ranges
+        for key, use in (*self.held.items(), *self.wanted):
+            yield Item(key, key + b"\0", use)
+
+
+class _Queue:
+    """The holders of one key, counted by their use, and its waiters in order of arrival."""
+
+    __slots__ = ("readers", "waiters", "writers")
+
+    def __init__(self) -> None:
+        self.readers = 0
+        self.writers = 0
+        self.waiters: dict[Place, int] = {}
+
+    def admits(self, use: int) -> bool:
+        return not ((use & READS and self.writers) or (use & WRITES and self.readers))
+
+    def count(self, use: int, change: int) -> None:
+        if use & READS:
+            self.readers += change
+        if use & WRITES:
+            self.writers += change
+
+
+class Queues:
+    """The reservations of one shard, and the queue of each reserved key."""
+
+    def __init__(self) -> None:
+        self.places: dict[int, Place] = {}
+        """The reservations by their id, in order of arrival. Callers must not modify them."""
+        self._queues: dict[bytes, _Queue] = {}
+        self._with_ranges: dict[Place, None] = {}
+        self._numbers = count()
+
+    def waiters(self, key: bytes) -> int:
+        """Return the number of reservations that wait in the queue of a key."""
+        queue = self._queues.get(key)
+        return 0 if queue is None else len(queue.waiters)
+
+    def request(self, reservation: int, items: Iterable[Item], *, may_wait: bool) -> bool:
+        """Add items to a reservation that is not waiting, and take or queue for them.
+
+        Return False if some of them are left out, because the reservation may not wait for them.
+        """
+        place = self.places.get(reservation)
+        is_new = place is None
+        if place is None:
+            place = self.places[reservation] = Place(reservation, next(self._numbers))
+        assert not place.is_waiting, "a reservation can have only one request at a time"
+
+        uses: dict[bytes, int] = {}
+        ranges = []
+        for item in items:
+            if not item.is_single:
+                ranges.append(item)
+            elif item.start not in place.held:
+                uses[item.start] = uses.get(item.start, 0) | item.use
+        place.wanted = sorted(uses.items(), reverse=True)
+
+        if is_new:
+            place.ranges = ranges
+            if ranges:
+                self._with_ranges[place] = None
+            if (blocker := self._blocker_of(place)) is not None:
+                return self._wait_at_gate(place, blocker, may_wait=may_wait)
+        elif place.held and uses and min(uses) < max(place.held):
+            may_wait = False  # Rule 2.
+
+        has_keys = self._take_wanted(place, may_wait=may_wait)
+        return has_keys and all(each in place.ranges for each in ranges)
+
+    def end(self, reservation: int) -> list[Place]:
+        """Remove a reservation, and return the waiting reservations that now have all their keys."""
+        place = self.places.pop(reservation)
+        self._with_ranges.pop(place, None)
+
+        freed = list(place.held)
+        for key, use in place.held.items():
+            self._queues[key].count(use, -1)
+        if place.blocker is not None:
+            del place.blocker.followers[place]
+        elif place.wanted:
+            key = place.wanted[-1][0]
+            del self._queues[key].waiters[place]
+            freed.append(key)
+
+        # All queues grant their keys first. Otherwise a reservation that continues could pass the head of a later one.
+        continuing = [waiter for key in freed for waiter in self._grant(key)]
+        for follower in place.followers:
+            follower.blocker = None
+            if (blocker := self._blocker_of(follower)) is None:
+                continuing.append(follower)
+            else:
+                self._wait_at_gate(follower, blocker, may_wait=True)
+        for each in continuing:
+            self._take_wanted(each, may_wait=True)
+        return [each for each in continuing if not each.is_waiting]
+
+    def conflict(self, reservation: int, written: Iterable[Item]) -> bytes | None:
+        """Return the first key of an item that a commit must not write, or None (rule 4)."""
+        own = self.places.get(reservation)
+        for item in written:
+            keys = (item.start,) if item.is_single else [key for key in self._queues if _within(key, item)]
+            if any(self._is_read_by_others(key, own) for key in keys):
+                return item.start
+            for place in self._with_ranges:
+                if own is not None and place.number >= own.number:
+                    break
+                if any(map(item.conflicts_with, place.ranges)):
+                    return item.start
+        return None
+
+    def _is_read_by_others(self, key: bytes, own: Place | None) -> bool:
+        queue = self._queues.get(key)
+        if queue is None:
+            return False
+        if own is not None and key in own.held:
+            return queue.readers > bool(own.held[key] & READS)
+        # Somebody waits only because of a conflict, so a holder or the first waiter reads the key.
+        return bool(queue.readers or queue.waiters)
+
+    def _take_wanted(self, place: Place, *, may_wait: bool) -> bool:
+        """Take keys until the reservation has to queue for one. Return False if it has skipped one instead."""
+        has_all = True
+        while place.wanted:
+            key, use = place.wanted[-1]
+            queue = self._queues.get(key) or self._queues.setdefault(key, _Queue())
+            if not queue.waiters and queue.admits(use):
+                self._hold(place, queue)
+            elif may_wait:
+                queue.waiters[place] = use
+                break
+            else:
+                place.wanted.pop()
+                has_all = False
+        return has_all
+
+    def _hold(self, place: Place, queue: _Queue) -> None:
+        key, use = place.wanted.pop()
+        place.held[key] = use
+        queue.count(use, 1)
+
+    def _grant(self, key: bytes) -> list[Place]:
+        """Give a key to those of its first waiters that can share it, and return them."""
+        queue = self._queues[key]
+        granted = []
+        for place, use in queue.waiters.items():
+            if not queue.admits(use):
+                break
+            self._hold(place, queue)
+            granted.append(place)
+
+        for place in granted:
+            del queue.waiters[place]
+        if not (queue.readers or queue.writers):
+            del self._queues[key]
+        return granted
+
+    def _blocker_of(self, place: Place) -> Place | None:
+        """Return the latest earlier reservation with which one at the gate conflicts through a range (rule 3)."""
+        if not self._with_ranges:
+            return None
+        items = list(place.items())
+        for other in reversed(self.places.values() if place.ranges else self._with_ranges):
+            if other.number < place.number and (
+                _any_conflict(other.ranges, items) or _any_conflict(place.ranges, other.items())
+            ):
+                return other
+        return None
+
+    def _wait_at_gate(self, place: Place, blocker: Place, *, may_wait: bool) -> bool:
+        if may_wait:
+            place.blocker = blocker
+            blocker.followers[place] = None
+        else:
+            place.wanted, place.ranges = [], ()
+            self._with_ranges.pop(place, None)
+        return may_wait
+
+
+def _conflict(use: int, other: int) -> bool:
+    return bool((use & READS and other & WRITES) or (use & WRITES and other & READS))
+
+
+def _any_conflict(ranges: Sequence[Item], items: Iterable[Item]) -> bool:
+    return bool(ranges) and any(each.conflicts_with(item) for item in items for each in ranges)
+
+
+def _within(key: bytes, item: Item) -> bool:
+    return item.start <= key and (item.end is None or key < item.end)

@@ -1,0 +1,333 @@
+"""Serves the requests for reservations on a shard's leader, and rejects the commits that would overtake them.
+
+`queues.py` decides who holds a key. This module adds the calls and the time. `DESIGN.md` has the invariants.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+
+from ostraka.clock import Clock, Timer
+from ostraka.v1.exchange_pb2 import Command, Reply, TxnsRequest
+from ostraka.v1.kv_pb2 import Compare
+from ostraka.v1.reservation_pb2 import ReservedKey
+from ostraka_server.calls import errors
+from ostraka_server.calls.call import Call
+from ostraka_server.calls.deadlines import DeadlineQueue
+from ostraka_server.calls.responses import ReplyBuilder
+from ostraka_server.commands.bounds import key_bounds
+from ostraka_server.commands.results import Result
+from ostraka_server.commands.spans import of_transaction
+from ostraka_server.commands.table import RENEW_RESERVATION, RESERVE, RESOLVE, TXNS
+from ostraka_server.disk.store import DamagedStore
+from ostraka_server.paxos import Replica
+from ostraka_server.shard.applier import Applier
+from ostraka_server.shard.proposals import Proposer
+from ostraka_server.shard.reservations.commits import COMMITS, applied_in, reservation_of, written_by
+from ostraka_server.shard.reservations.memory import ReservedMemory
+from ostraka_server.shard.reservations.queues import READS, WRITES, Item, Queues
+
+RESERVATION_TTL_S = 1.0
+"""A reservation expires this long after it was granted or last renewed."""
+
+TIMEOUT_EARLY_S = 0.1
+"""A wait ends this long before its deadline, so that the error passes the nodes that have forwarded the request."""
+
+_USES = {ReservedKey.UPDATE: READS | WRITES, ReservedKey.READ: READS, ReservedKey.WRITE: WRITES}
+
+
+@dataclass(eq=False, slots=True)
+class _Reservation:
+    """What the leader knows of a reservation, apart from its keys."""
+
+    id: int
+    client: int
+    size_bytes: int = 0
+    expires_at: float = 0.0
+    call: Call | None = None
+    """The request that has no response yet. It may be waiting for a read index or a claim instead of for a key."""
+    has_all: bool = False
+    """Whether that request has left out none of its keys."""
+    after_slot: int = 0
+    """The request returns values only after this slot, which follows the writes that the leader had accepted before."""
+
+
+class Reservations:
+    """The reservations of one shard. They exist only in the memory of its leader."""
+
+    def __init__(
+        self,
+        replica: Replica,
+        applier: Applier,
+        proposer: Proposer,
+        replies: ReplyBuilder,
+        memory: ReservedMemory,
+        clock: Clock,
+        wake: Callable[[], None],
+    ) -> None:
+        self.queues = Queues()
+        """The holders and waiters of the keys. Callers must not modify them."""
+        self._replica = replica
+        self._applier = applier
+        self._proposer = proposer
+        self._replies = replies
+        self._memory = memory
+        self._clock = clock
+        self._wake = wake
+        self._stats = applier.stats.contention
+        self._all: dict[int, _Reservation] = {}
+        """The reservations by their id, in the order of their expiry."""
+        self._timer: Timer | None = None
+        self._waiting = DeadlineQueue[None](clock, on_drop=self._on_drop)
+        """The requests that have their read index, and wait for their keys or for earlier writes."""
+        self._granted: dict[Call, None] = {}
+        """Those of them that no longer wait for a key."""
+
+    def __bool__(self) -> bool:
+        return bool(self._all or self._waiting)
+
+    @property
+    def waiting(self) -> int:
+        """The number of requests that wait for their keys."""
+        return len(self._waiting)
+
+    # Requests for reservations
+
+    def take_new(self, call: Call) -> bool:
+        """Handle a new request for a reservation, and return whether it has its reply.
+
+        A request to reserve keys takes its place now, and then continues like any linearizable read.
+        """
+        if call.spec is RESERVE:
+            self._enter(call)
+        else:
+            self._renew_or_release(call)
+        return call.is_done
+
+    def take_read(self, call: Call) -> bool:
+        """Hold a request to reserve keys that has its read index, if it must still wait. Return whether it is held."""
+        reservation = self._of(call)
+        if reservation is None:
+            return False
+        is_queued = self.queues.places[reservation.id].is_waiting
+        if not is_queued and self._follows_earlier_writes(reservation):
+            return False
+
+        early_s = min(TIMEOUT_EARLY_S, (call.deadline - call.received_at) / 10)
+        self._waiting.add(call, None, call.deadline - early_s)
+        if not is_queued and call in self._waiting:
+            self._granted[call] = None
+        return True
+
+    def take_unblocked(self) -> list[Call]:
+        """Remove and return the requests that may now read their values."""
+        calls = [call for call in self._granted if self._follows_earlier_writes(self._of(call))]
+        for call in calls:
+            del self._granted[call]
+            self._waiting.remove(call)
+        return calls
+
+    def reply_to(self, call: Call) -> Reply:
+        """Read the values for a request to reserve keys, and return its reply. Raises DamagedStore."""
+        reply = self._replies.to_read(call, self._applier.machine, self._replica.ballot.round)
+        self._stats.waits.observe(self._clock.now() - call.received_at)
+
+        reservation = self._of(call)
+        if reservation is None:
+            reply.reserve.granted = not _items(call.parsed.reserve.keys)
+        else:
+            reply.reserve.granted = reservation.has_all
+            reservation.call = None
+            self._renew(reservation)
+        return reply
+
+    def take_all(self) -> list[Call]:
+        """End all reservations, because the leader or the shard's keys have changed. Return the waiting requests."""
+        for reservation in self._all.values():
+            self._memory.give_back(reservation.client, reservation.size_bytes)
+        self._all.clear()
+        self._granted.clear()
+        self.queues = Queues()
+        return self._waiting.take()
+
+    def _enter(self, call: Call) -> None:
+        request = call.parsed.reserve
+        items = _items(request.keys)
+        if not items:
+            return
+        reservation = self._all.get(request.reservation)
+        if reservation is not None and reservation.call is not None:  # The client has given up on the earlier call.
+            self._end(reservation)
+            reservation = None
+        reservation = reservation or _Reservation(request.reservation, request.client)
+
+        size = self._memory.take(reservation.client, request.keys)
+        if not size:
+            self._stats.denied += 1
+            return
+        reservation.size_bytes += size
+        reservation.call = call
+        reservation.after_slot = self._last_proposed_slot + bool(self._proposer.writes.queued)
+        reservation.has_all = self.queues.request(reservation.id, items, may_wait=not request.no_wait)
+        self._renew(reservation)
+
+        if key := self.queues.places[reservation.id].awaited:
+            self._stats.count_key(key, self._clock.now())
+
+    def _renew_or_release(self, call: Call) -> None:
+        request = getattr(call.parsed, call.spec.name)
+        reservation = self._all.get(request.reservation)
+        if reservation is not None and call.spec is RENEW_RESERVATION:
+            self._renew(reservation)
+        elif reservation is not None:
+            self._end(reservation)
+
+        revision, ballot_round = self._applier.machine.revision, self._replica.ballot.round
+        call.respond(self._replies.to_reservation(revision, ballot_round, existed=reservation is not None))
+
+    def _of(self, call: Call) -> _Reservation | None:
+        """Return the reservation of a request, or None if the request only reads, because it has none any more."""
+        reservation = self._all.get(call.parsed.reserve.reservation)
+        return reservation if reservation is not None and reservation.call is call else None
+
+    @property
+    def _last_proposed_slot(self) -> int:
+        leadership = self._replica.leadership
+        return 0 if leadership is None else leadership.next_slot - 1
+
+    def _follows_earlier_writes(self, reservation: _Reservation | None) -> bool:
+        # A write that was queued may have been cancelled, in which case its slot is never proposed.
+        slot = 0 if reservation is None else min(reservation.after_slot, self._last_proposed_slot)
+        return self._applier.machine.applied_slot >= slot
+
+    # Commits
+
+    def take_write(self, call: Call) -> bool:
+        """Reject a commit that would overtake a reservation, and return whether it has its reply.
+
+        A batch continues without such members.
+        """
+        if call.spec is TXNS:
+            return self._take_batch(call)
+        if call.spec is RESOLVE and call.parsed.resolve.staged:
+            # The transaction has committed. The next holder's read waits for its claims.
+            self._end_id(call.parsed.resolve.attempt.reservation)
+        elif call.spec in COMMITS and (rejection := self.check(call)) is not None:
+            call.respond(rejection)
+            return True
+        return False
+
+    def check(self, call: Call) -> Reply | None:
+        """Return the error for a commit that would overtake a reservation in this shard, or None."""
+        reservation = reservation_of(call)
+        if reservation is None:
+            return None
+        key = self.conflict(reservation, written_by(call.spec.spans(call.request)))
+        return None if key is None else errors.reserved(key)
+
+    def conflict(self, reservation: int, written: Iterable[Item]) -> bytes | None:
+        """Return the first key of an item that a commit must not write, and count that conflict."""
+        key = self.queues.conflict(reservation, written)
+        if key is not None:
+            self._stats.conflicts["reserved"] += 1
+            self._stats.count_key(key, self._clock.now())
+        return key
+
+    def _take_batch(self, call: Call) -> bool:
+        request = call.parsed.txns
+        skipped = [
+            index
+            for index, txn in enumerate(request.txns[:])
+            if txn.HasField("reservation") and self.conflict(txn.reservation, written_by(of_transaction(txn)))
+        ]
+        if len(skipped) == len(request.txns):
+            call.respond(errors.reserved())
+            return True
+        if skipped:  # The log records the decision, so that the session returns the same result to a retry.
+            request.reserved.extend(skipped)
+            call.command += Command(txns=TxnsRequest(reserved=skipped)).SerializeToString()
+        return False
+
+    def on_applied(self, calls: Sequence[Call], results: Sequence[Result]) -> None:
+        """End the reservations of the commits that have succeeded. One that has failed keeps its place."""
+        for call, result in zip(calls, results, strict=False):
+            if call.spec in COMMITS:
+                for reservation, failed_compares in applied_in(call, result):
+                    if failed_compares is None:
+                        self._end_id(reservation)
+                    else:
+                        self._count_changed(failed_compares)
+
+    def _count_changed(self, compares: Iterable[Compare]) -> None:
+        self._stats.conflicts["changed"] += 1
+        for compare in compares:
+            if compare.HasField("mod_revision") and not compare.range_end:
+                try:
+                    row = self._applier.machine.get(compare.key)
+                except DamagedStore:  # The next request that reads the key reports the damage.
+                    return
+                if (0 if row is None else row.mod_revision) != compare.mod_revision:
+                    return self._stats.count_key(compare.key, self._clock.now())
+
+    # The end of a reservation
+
+    def _end_id(self, reservation: int) -> None:
+        if (found := self._all.get(reservation)) is not None:
+            self._end(found)
+
+    def _end(self, reservation: _Reservation) -> None:
+        """Pass a reservation's keys on. If its own request is waiting, that now only reads."""
+        del self._all[reservation.id]
+        self._memory.give_back(reservation.client, reservation.size_bytes)
+        self._unblock(reservation.call)
+
+        for place in self.queues.end(reservation.id):
+            granted = self._all[place.id]
+            self._renew(granted)
+            self._unblock(granted.call)
+
+    def _unblock(self, call: Call | None) -> None:
+        if call is not None and call in self._waiting:
+            self._granted[call] = None
+            self._wake()
+
+    def _on_drop(self, call: Call, _: None) -> None:
+        """End the reservation of a request that was cancelled or has timed out."""
+        self._granted.pop(call, None)
+        key = b""
+        if (reservation := self._of(call)) is not None:
+            key = self.queues.places[reservation.id].awaited
+            self._end(reservation)
+        call.respond(errors.still_reserved(key))
+
+    def _renew(self, reservation: _Reservation) -> None:
+        reservation.expires_at = self._clock.now() + RESERVATION_TTL_S
+        self._all.pop(reservation.id, None)
+        self._all[reservation.id] = reservation
+        if self._timer is None:
+            self._timer = self._clock.call_at(reservation.expires_at, self._expire)
+
+    def _expire(self) -> None:
+        now = self._clock.now()
+        while (oldest := next(iter(self._all.values()), None)) is not None and oldest.expires_at <= now:
+            call = oldest.call
+            if call is None:
+                self._expire_client_of(oldest)
+            elif self.queues.places[oldest.id].is_waiting and not call.is_done:
+                self._renew(oldest)
+            else:  # The request was cancelled, or cannot read its keys. Others must not wait for that.
+                self._end(oldest)
+        self._timer = None if oldest is None else self._clock.call_at(oldest.expires_at, self._expire)
+
+    def _expire_client_of(self, expired: _Reservation) -> None:
+        """End all reservations of a client that has stopped renewing, so that it delays the others only once."""
+        self._stats.expired += 1
+        same_client = [each for each in self._all.values() if each.client == expired.client]
+        same_client.sort(key=lambda each: each.call is None)  # Its waiters end first, so that none is granted a key.
+        for reservation in same_client if expired.client else [expired]:
+            self._end_id(reservation.id)
+
+
+def _items(keys: Iterable[ReservedKey]) -> list[Item]:
+    return [Item(*key_bounds(each.key, each.range_end), _USES[each.use]) for each in keys if each.use in _USES]
