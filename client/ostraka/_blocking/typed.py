@@ -388,14 +388,26 @@ class TypedTransaction(Generic[Value]):
         return f"<ostraka.TypedTransaction {self._schema}>"
 
     @overload
-    def get(self, key: Bytes) -> Value | None: ...
+    def get(self, key: Bytes, *, for_update: bool = False) -> Value | None: ...
 
     @overload
-    def get(self, key: Bytes, default: Default) -> Value | Default: ...
+    def get(self, key: Bytes, default: Default, *, for_update: bool = False) -> Value | Default: ...
 
-    def get(self, key: Bytes, default: Any = None) -> Any:
-        """Return the value of a key, or `default` if it does not exist. It includes the transaction's own writes."""
-        return self._schema.value(self._tx.get(self._schema.key(key)), default)
+    def get(self, key: Bytes, default: Any = None, *, for_update: bool = False) -> Any:
+        """Return the value of a key, or `default` if it does not exist. It includes the transaction's own writes.
+
+        `for_update` reserves the key first, as in `Transaction.get`.
+        """
+        return self._schema.value(self._tx.get(self._schema.key(key), for_update=for_update), default)
+
+    def get_many(self, keys: Iterable[Bytes], *, for_update: bool = False) -> list[Value | None]:
+        """Return the values of several keys, in the order of `keys`, with None for a key that does not exist.
+
+        Example:
+            ada, grace = users.within(tx).get_many(["ada", "grace"], for_update=True)
+        """
+        rows = self._tx.get_many(self._schema.keys(keys), for_update=for_update)
+        return [self._schema.value(found) for found in rows]
 
     def range(
         self, start: Bytes | None = None, end: Bytes | None = None, *, prefix: Bytes | None = None

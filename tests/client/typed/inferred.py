@@ -39,6 +39,7 @@ def blocking(client: ostraka.Client) -> None:
 
     with client.transaction() as tx:
         assert_type(users.within(tx).get("ada"), User | None)
+        assert_type(users.within(tx).get_many(["ada"], for_update=True), list[User | None])
     with users.watch(initial=True) as watch:
         assert_type([event.value for event in watch], list[User])
     with users.queue("welcome").take() as job:

@@ -218,11 +218,22 @@ async def test_a_transaction_reads_its_own_writes_and_commits_them_with_its_job(
         view.delete("ada")
         queue.enqueue(tx, GRACE)
         assert [await done(view.get(name)) for name in ("ada", "grace")] == [None, GRACE]
+        assert await done(view.get_many(["grace", "ada"])) == [GRACE, None]
         assert [(item.key, item.value) for item in await done(view.range())] == [("grace", GRACE)]
         assert await keys(users.range()) == ["ada"]
 
     assert await keys(users.range()) == ["grace"]
     assert [job.json() for job in await done(client.queue("users/welcome").jobs())] == [{"name": "Grace", "logins": 0}]
+
+
+@with_both_clients
+async def test_a_transaction_passes_for_update_on(client, users):
+    await done(users.put("ada", ADA))
+    async with entered(client.transaction()) as tx:
+        with patch.object(tx, "get", wraps=tx.get) as get, patch.object(tx, "get_many", wraps=tx.get_many) as get_many:
+            assert await done(users.within(tx).get("ada", for_update=True)) == ADA
+            assert await done(users.within(tx).get_many(["grace", "ada"], for_update=True)) == [None, ADA]
+    assert get.call_args.kwargs == get_many.call_args.kwargs == {"for_update": True}
 
 
 @with_both_clients
