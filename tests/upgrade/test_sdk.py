@@ -282,8 +282,8 @@ BACKUP_CALLS = {
 
 WATCHES = ["watch", "on_change", "cache"]
 
-NOT_COMPARED = {"status", "close", "balancer", "from_url", "from_env"}
-"""The harness calls the first two on every release. The others send no request."""
+NOT_COMPARED = {"status", "close", "balancer", "from_url", "from_env", "typed"}
+"""The harness calls the first two on every release. The others send no request of their own."""
 
 
 def test_every_method_of_the_client_is_compared():
