@@ -2,13 +2,14 @@
 
 import asyncio
 from collections import Counter
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from unittest.mock import patch
 
 import pytest
 
 from ostraka.errors import Aborted, Status, to_wire
 from ostraka.v1.exchange_pb2 import Reply
+from ostraka_server.coordination.scatter import Scatter
 from ostraka_server.levels import HIGHEST, Level
 from ostraka_server.shard.reservations import memory
 from ostraka_server.status.contended_keys import contended_keys
@@ -234,6 +235,26 @@ async def test_a_transaction_that_waits_too_long_is_aborted_and_names_the_key(cl
         assert (aborted.value.key, clock.now() - began < 2) == (b"z", True)
         await holder
         assert await contents(one) == {b"a": b"0", b"z": b"1"}
+
+
+@virtual_time
+async def test_a_queue_that_is_longer_than_the_timeout_keeps_committing(clock):
+    async def send_slowly(scatter, request):
+        if request.keys[0].key == b"z":
+            await clock.sleep(0.2)
+        return await send(scatter, request)
+
+    async def keep_trying(number):
+        await clock.sleep(number * 0.03)
+        while clock.now() < 8:
+            with suppress(Aborted):
+                await one.transact(incrementing(clock, "a", "z"), timeout=2)
+
+    send = Scatter.send
+    async with clients(clock, (b"m",)) as (_, one, _):
+        with patch.object(Scatter, "send", send_slowly):
+            await asyncio.gather(*map(keep_trying, range(50)))
+        assert int((await one.get("a")).value) >= 35, "there is time for 40 turns"
 
 
 @in_one_and_two_shards

@@ -33,7 +33,7 @@ RENEW_INTERVAL_S: Final = 0.25
 KEYS_MAX: Final = 512
 """The number of keys and ranges that the nodes accept in one request."""
 COMMIT_SHARE: Final = 0.25
-COMMIT_MAX_S: Final = 1.0
+COMMIT_MAX_S: Final = 0.6
 """The share of its timeout, and the maximum time, that a transaction keeps for its commit when it waits."""
 DENIED_PAUSE_S: Final = 0.05
 """The maximum pause after a request that has reserved nothing, because of a limit or an expiry."""

@@ -135,12 +135,8 @@ class Group:
         )
         self.proposer = Proposer(replica, self.applier, clock, wall, host.wake)
         self.read_index = ReadIndex(replica, first_nonce, host.send, clock)
-        self.reservations = Reservations(
-            replica, self.applier, self.proposer, replies, reserved_memory or ReservedMemory(), clock, host.wake
-        )
-        self._waits = Waits(
-            replica, self.applier, self.proposer, self.reservations, replies, clock, host.reroute, host.wake
-        )
+        reserved = reserved_memory or ReservedMemory()
+        self._waits = Waits(replica, self.applier, self.proposer, reserved, replies, clock, host.reroute, host.wake)
         reads, buffers = self.read_index.pending, change_buffers or ChangeBuffers()
         self._local = LocalReads(replies, reads, replica, clock, wall, step_rows, self._waits.take_read, self.stats)
         self.watches = Watches(replica, self.applier, reads, replies, buffers, clock, self._confirm)
@@ -157,6 +153,11 @@ class Group:
     def machine(self) -> Machine:
         """The applied state. It must not be used while `lost` is true."""
         return self.applier.machine
+
+    @property
+    def reservations(self) -> Reservations:
+        """The places of the transactions that take turns at this shard's keys. Only a leader has any."""
+        return self._waits.reservations
 
     @property
     def lost(self) -> bool:

@@ -31,8 +31,13 @@ from ostraka_server.shard.reservations.queues import READS, WRITES, Item, Queues
 RESERVATION_TTL_S = 1.0
 """A reservation expires this long after it was granted or last renewed."""
 
-TIMEOUT_EARLY_S = 0.1
-"""A wait ends this long before its deadline, so that the error passes the nodes that have forwarded the request."""
+SPARE_SHARE = 0.2
+SPARE_MAX_S = 0.5
+"""A wait ends early by this share of its time, up to this maximum, to leave time for the request's further shards.
+
+In a queue that is too long, every request reaches the head just before its time ends. Without that reserve, each would
+then time out on its way to the next shard, and no transaction would commit.
+"""
 
 _USES = {ReservedKey.UPDATE: READS | WRITES, ReservedKey.READ: READS, ReservedKey.WRITE: WRITES}
 
@@ -114,8 +119,8 @@ class Reservations:
         if not is_queued and self._follows_earlier_writes(reservation):
             return False
 
-        early_s = min(TIMEOUT_EARLY_S, (call.deadline - call.received_at) / 10)
-        self._waiting.add(call, None, call.deadline - early_s)
+        spare_s = min(SPARE_MAX_S, SPARE_SHARE * (call.deadline - call.received_at))
+        self._waiting.add(call, None, call.deadline - spare_s)
         if not is_queued and call in self._waiting:
             self._granted[call] = None
         return True

@@ -20,6 +20,7 @@ from ostraka_server.logging_setup import fields
 from ostraka_server.paxos import Replica
 from ostraka_server.shard.applier import Applier
 from ostraka_server.shard.proposals import Proposer
+from ostraka_server.shard.reservations.memory import ReservedMemory
 from ostraka_server.shard.reservations.reservations import Reservations
 from ostraka_server.shard.waits.claim_waits import ClaimWaits
 from ostraka_server.shard.waits.lease_clock import LeaseClock
@@ -40,7 +41,7 @@ class Waits:
         replica: Replica,
         applier: Applier,
         proposer: Proposer,
-        reservations: Reservations,
+        reserved_memory: ReservedMemory,
         replies: ReplyBuilder,
         clock: Clock,
         reroute: Callable[[Call], None],
@@ -49,11 +50,11 @@ class Waits:
         self._replica = replica
         self._applier = applier
         self._proposer = proposer
-        self._reservations = reservations
         self._replies = replies
         self._clock = clock
         self._reroute = reroute
         self._claims = ClaimWaits(clock, on_blocked=proposer.hurry, wake=wake)
+        self.reservations = Reservations(replica, applier, proposer, replies, reserved_memory, clock, wake)
         self._locks = LockWaits(clock, self._lease_reply)
         self._lease_clock = LeaseClock(replica.config.election_timeout_s)
         self.stamp = self._lease_clock.stamp
@@ -69,11 +70,11 @@ class Waits:
         A write waits behind earlier conflicting calls, and a long poll waits until its lock changes.
         """
         if not call.is_read:
-            if self._reservations and self._reservations.take_write(call):
+            if self.reservations and self.reservations.take_write(call):
                 return True
             return self._claims.take_new_write(call, self._applier.machine)
         if call.spec in RESERVATION_REQUESTS:
-            return self._reservations.take_new(call)
+            return self.reservations.take_new(call)
         return call.is_long_poll and self._take_long_poll(call)  # Waiting for a future event needs no read index.
 
     def may_delay(self, call: Call) -> bool:
@@ -90,7 +91,7 @@ class Waits:
         Return False if the caller must serve the read itself.
         """
         if call.spec is RESERVE:
-            if self._reservations.take_read(call):
+            if self.reservations.take_read(call):
                 return True
         elif call.is_long_poll:
             if not self._lease_clock.is_running:
@@ -122,7 +123,7 @@ class Waits:
             for call in self._claims.take_overtaken(machine):
                 call.needs_leader = True
                 self._reroute(call)
-        return unblocked + self._reservations.take_unblocked() if self._reservations else unblocked
+        return unblocked + self.reservations.take_unblocked() if self.reservations else unblocked
 
     # Events of the group
 
@@ -184,8 +185,8 @@ class Waits:
             self._reroute_all(self._locks.take_all())
         if self._claims:
             self._reroute_all(self._claims.take_all(only_for_leader=True))
-        if self._reservations:
-            self._reroute_all(self._reservations.take_all())
+        if self.reservations:
+            self._reroute_all(self.reservations.take_all())
 
     def on_applied(self, calls: Sequence[Call], results: Sequence[Result]) -> None:
         """Wake the calls that wait for locks or reservations that the last applied log entry has ended.
@@ -193,7 +194,7 @@ class Waits:
         `calls` are the writes in that entry that this node proposed.
         """
         if calls:
-            self._reservations.on_applied(calls, results)
+            self.reservations.on_applied(calls, results)
         changes = self._applier.machine.lessor.locks.changes
         if changes and self._lease_clock.is_running:
             self._locks.on_changes(changes, self._clock.now())
@@ -207,7 +208,7 @@ class Waits:
     def on_split(self) -> None:
         """After a shard split, reroute the waiting calls whose keys or locks may now be in the new shard."""
         self._reroute_all((*self._locks.take_foreign(self._applier.machine.key_range.has), *self._claims.take_all()))
-        self._reroute_all(self._reservations.take_all())
+        self._reroute_all(self.reservations.take_all())
 
     def close(self) -> None:
         """Reroute all waiting calls, because the replica is being deleted or has stalled."""
