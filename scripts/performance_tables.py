@@ -12,6 +12,7 @@ from bench.data_size import ETCD_BATCHED
 from bench.failover import FAULTS, PAUSE
 from bench.locks import REDIS
 from bench.transactions import ONE_SHARD, TWO_SHARDS
+from bench.transfers import FAILED, RUNS
 from bench.unary import ETCD_API, NATIVE
 from scripts.documents import table
 from scripts.performance_plots import PLOTS, Plot
@@ -135,6 +136,18 @@ def _transactions(result: Result) -> str:
     return _with_rounds(result, _by_load("Load", result.loads, columns))
 
 
+def _transfers(result: Result) -> str:
+    sides = {"One shard": ONE_SHARD, "Two shards": TWO_SHARDS, "etcd": ETCD}
+    rates = {f"{name}, per second": _figure(side, RATE) for name, side in sides.items()}
+    runs = {f"{name}, runs per commit": _figure(side, RUNS) for name, side in sides.items()}
+    failed = ", ".join(
+        f"{sum(sum(rounds[side][FAILED]) for rounds in result.loads.values()):.0f} with {side}"
+        for side in sides.values()
+    )
+    tables = [_by_load("Load", result.loads, columns) for columns in (rates, runs)]
+    return _with_rounds(result, *tables, f"Transfers that failed, in all rounds together: {failed}.")
+
+
 def _locks(result: Result) -> str:
     columns = {
         "Ostraka, calls/s": _figure(OSTRAKA, RATE),
@@ -209,6 +222,7 @@ _TABLES = {
     "failover": _failover,
     "data-size": _data_size,
     "transactions": _transactions,
+    "transfers": _transfers,
     "locks": _locks,
     "queues": _queues,
     "watches": _watches,

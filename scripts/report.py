@@ -31,6 +31,7 @@ PARTS = (
     Part("failover", "bench.failover", "Compares the pause after a leader fails with etcd's."),
     Part("data-size", "bench.data_size", "Compares the put rate, memory and restart time with etcd's as data grows."),
     Part("transactions", "bench.transactions", "Compares cross-shard with single-shard transactions."),
+    Part("transfers", "bench.transfers", "Compares transaction functions under contention with etcd."),
     Part("locks", "bench.locks", "Compares locks with those of redis-py."),
     Part("queues", "bench.queues", "Measures the work queue."),
     Part("watches", "bench.watches", "Compares watches with those of etcd."),
