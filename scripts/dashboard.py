@@ -275,6 +275,24 @@ HELD: Line = (
     ),
 )
 
+CONTENTION: Line = (
+    Graph(
+        "Transaction conflicts",
+        "Failed commits of transaction functions per second, by cause. `ostraka txns` lists the contended keys.",
+        {
+            "{{cause}}": "sum by (cause) "
+            '(rate(ostraka_group_transaction_conflicts_total{job="$job", group=~"$group"}[$__rate_interval]))'
+        },
+        unit="ops",
+    ),
+    Graph(
+        "Transactions that wait for their turn",
+        "The transactions that wait for reserved keys. They raise Aborted if the wait approaches their timeout.",
+        {"{{group}}": 'sum by (group) (ostraka_group_reservation_waiters{job="$job", group=~"$group"}) > 0'},
+        unit="short",
+    ),
+)
+
 WATCHES: Line = (
     Graph(
         "Waiting watches",
@@ -445,7 +463,7 @@ def build() -> str:
             "Consensus": [CONSENSUS],
             "Storage": [STORAGE],
             "Backups and replica checks": [BACKUPS, CHECKS],
-            "Locks, leases and transactions": [HELD],
+            "Locks, leases and transactions": [HELD, CONTENTION],
             "Watches": [WATCHES],
             "Access control": [ACCESS],
             "Nodes": [NODES],
