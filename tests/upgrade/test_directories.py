@@ -106,8 +106,9 @@ def test_shards_leases_locks_and_transactions_in_flight_survive(level, tmp_path)
 
 
 @pytest.mark.e2e
-@pytest.mark.parametrize("archive", short_and_long(administered.ARCHIVES[:1], administered.ARCHIVES[1:]))
-@pytest.mark.parametrize("level", releases.since(Level.MEMBERSHIP))
+@pytest.mark.long
+@pytest.mark.parametrize("archive", administered.ARCHIVES)
+@pytest.mark.parametrize("level", [level for level in releases.RELEASED if level >= Level.MEMBERSHIP])
 def test_a_replaced_node_users_queues_and_the_etcd_prefix_survive(level, archive, tmp_path):
     contents = releases.unpack(releases.folder(level) / archive, tmp_path / "kept")
 
