@@ -7,6 +7,8 @@ BIN := .venv/bin
 # Stamp files that record what is installed in .venv: the runtime dependencies, and the development dependencies.
 RUN := .venv/.run
 DEV := .venv/.dev
+# A stamp file that records that the tests have been compiled to bytecode.
+COMPILED := build/.compiled
 # The site generator has an environment of its own, so that its dependencies do not affect the tests.
 DOCS_ENV := build/docs-env
 PIP := $(BIN)/python -m pip --disable-pip-version-check --no-input install --no-deps
@@ -60,11 +62,13 @@ run: $(RUN) ## Start a three-node cluster in the foreground, with its data in ./
 check: static unit ## Run the static checks and the unit tests (about 3 minutes)
 
 # The static checks are independent of each other, so they run concurrently.
-STATIC := static-lint static-types static-types-darwin static-types-win32
-.PHONY: $(STATIC)
+STATIC := static-types static-lint
+OTHER_PLATFORMS := static-types-darwin static-types-win32
+.PHONY: $(STATIC) $(OTHER_PLATFORMS)
+CONCURRENTLY := --no-print-directory --jobs=$(CORES)
 
 static: $(DEV) ## Check formatting, lint rules, types and import contracts
-	@$(MAKE) --no-print-directory --jobs=$(CORES) $(STATIC)
+	@$(MAKE) $(CONCURRENTLY) $(STATIC)
 
 static-lint:
 	$(BIN)/ruff format --check .
@@ -80,13 +84,21 @@ static-types-darwin:
 static-types-win32:
 	$(BIN)/mypy --platform win32 --cache-dir .mypy_cache/win32 -p ostraka --exclude 'cli/(dev/|commands/(dev|serve))|ostraka/(testing|_devcluster)/'
 
+# In a new checkout, every pytest worker would compile every test module. This does it once, while mypy uses another core.
+# It ignores errors, because the test run reports them.
+$(COMPILED):
+	@$(BIN)/python -m pytest --collect-only >/dev/null 2>&1 || true
+	@mkdir -p $(@D) && touch $@
+
 unit: $(DEV) ## Run the short tier without its simulation, fuzz and end-to-end tests
 	$(PYTEST) -q -m 'not long and not simulation and not fuzz and not e2e'
 
-test: static ## Run the static checks and the short tier of tests, which needs only Python (under 8 minutes)
+test: $(DEV) ## Run the static checks and the short tier of tests, which needs only Python (under 8 minutes)
+	@$(MAKE) $(CONCURRENTLY) $(STATIC) $(COMPILED)
 	$(PYTEST) -m 'not long'
 
-test-long: tools $(DEV) ## Run all other tests, and install the programs that they need (about 25 minutes)
+test-long: tools $(DEV) ## Run all other tests and the type checks for macOS and Windows; installs programs (about 30 minutes)
+	@$(MAKE) $(CONCURRENTLY) $(OTHER_PLATFORMS)
 	$(PYTEST) -m long
 
 interop: $(DEV) ## Run independent gRPC clients, proxies, Kubernetes and other programs; select with ONLY=patroni
