@@ -47,6 +47,7 @@ async def alices_lease(cluster: Cluster) -> tuple[list[bytes], int]:
     return list(info.keys), info.ttl_ms
 
 
+@pytest.mark.long
 def test_a_user_who_knows_the_id_of_another_lease_can_neither_use_it_nor_list_its_keys() -> None:
     attach = {"put": {"key": b"bob/key"}, "lease": LEASE}
     far = {"put": {"key": b"zone/key"}, "lease": LEASE}

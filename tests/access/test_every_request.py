@@ -226,6 +226,7 @@ def test_each_request_needs_exactly_its_permissions_at_a_follower(guarded: list[
     check(cases.probes(guarded), size=3, allowed=lambda probe: True, valid=True)
 
 
+@pytest.mark.long
 def test_each_request_needs_the_same_permissions_when_it_is_nested_fenced_or_batched(guarded: list[str]) -> None:
     check(cases.nested_probes(guarded), size=1, allowed=lambda probe: True, valid=True)
 

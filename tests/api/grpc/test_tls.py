@@ -236,6 +236,7 @@ async def test_an_unfinished_handshake_times_out(organization: Organization, ste
             await stalled.client.reader.read()  # This returns when the server closes the connection.
 
 
+@pytest.mark.long
 @on_new_loop
 async def test_the_builtin_engine_performs_a_bounded_number_of_handshakes_in_one_iteration(
     organization: Organization, monkeypatch: pytest.MonkeyPatch

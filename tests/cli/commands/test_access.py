@@ -147,6 +147,7 @@ def test_a_user_with_one_prefix_dumps_and_loads_it_and_learns_what_it_lacks(clus
         assert "monitor" in err and "down" not in out + err
 
 
+@pytest.mark.long
 @pytest.mark.e2e
 def test_the_test_kit_works_with_access_control_across_a_restart_and_a_reset(cluster):
     token = cluster.add_user("shop", prefix="shop/")

@@ -231,6 +231,7 @@ def test_an_explicit_format_disables_detection(ostraka: Runner, tmp_path: Path) 
     assert ostraka("load", "--format", "yaml", str(tmp_path / "consul")).code == 2
 
 
+@pytest.mark.long
 def test_a_failed_load_exits_although_its_pipe_stays_open() -> None:
     script = (
         "import sys; from ostraka.cli.app import run; from ostraka.cli.session import Session;"

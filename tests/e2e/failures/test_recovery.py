@@ -13,7 +13,7 @@ from tests.e2e.commands import OSTRAKA, run
 from tests.e2e.harness import configured, until
 from tests.e2e.scenarios.membership import SETTINGS, Operator, exits_as_removed
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
 GUIDE = (
     (Path(__file__).parents[3] / "docs" / "recovery.md").read_text().partition("\n## Recover from a lost quorum\n")[2]

@@ -14,7 +14,7 @@ from tests import stored_rows
 from tests.e2e.commands import OSTRAKA, run
 from tests.e2e.harness import running, until
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
 WAIT_S = 180.0
 

@@ -17,7 +17,7 @@ from tests.e2e.tools.grpcurl import check_every_rpc
 from tests.e2e.workloads.load import BACKGROUND_PAUSE_S, Load
 from tests.upgrade import releases
 
-pytestmark = [pytest.mark.e2e, pytest.mark.first]
+pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.first]
 
 BOUNDARY = "m"
 SHARDS = 2
@@ -91,7 +91,6 @@ def _send_every_request(release, member):
     assert not release or sdk.startswith(release[-1].removeprefix("PYTHONPATH="))
 
 
-@pytest.mark.long
 def test_a_node_without_the_shard_handles_every_request_of_both_sdks(arranged, old_release):
     _, outsider, _ = arranged
     for release in (old_release, TODAY):
@@ -99,14 +98,12 @@ def test_a_node_without_the_shard_handles_every_request_of_both_sdks(arranged, o
     assert not stored_shards(outsider)
 
 
-@pytest.mark.long
 def test_a_node_without_the_shard_handles_every_rpc_from_grpcurl(arranged):
     cluster, outsider, shared_voters = arranged
     check_every_rpc(cluster, outsider.endpoint, voter=shared_voters[0], shards=SHARDS)
     assert not stored_shards(outsider)
 
 
-@pytest.mark.long
 def test_a_node_without_the_shard_handles_requests_while_the_system_group_has_no_leader(arranged, old_release):
     cluster, outsider, shared_voters = arranged
 
@@ -148,7 +145,6 @@ def test_the_shards_of_a_killed_node_return_to_three_live_voters_without_a_comma
     asyncio.run(scenario())
 
 
-@pytest.mark.long
 def test_no_request_fails_while_a_cluster_grows_from_three_nodes_to_six_and_shrinks_back(tmp_path):
     figures = asyncio.run(
         grow_and_shrink(tmp_path / "run", rounds=1, callers=4, records_max=500, pause_s=BACKGROUND_PAUSE_S)

@@ -157,6 +157,7 @@ def test_a_program_that_started_in_mode_off_keeps_its_leases_and_locks(modes):
     run(scenario)
 
 
+@pytest.mark.long
 def test_only_the_client_that_granted_a_lease_revokes_it_before_it_has_an_owner():
     async def scenario(cluster):
         ann, bob, root = await start(cluster, "off")

@@ -58,6 +58,7 @@ async def restart_alone(cluster: Cluster, host: Host) -> None:
     await cluster.until_serves(host)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("mode", ["ACCESS_OFF", "ACCESS_AUDIT"])
 def test_a_node_that_was_down_checks_permissions_until_it_has_contact(mode: str) -> None:
     async def scenario(cluster: Cluster) -> None:

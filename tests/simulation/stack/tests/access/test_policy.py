@@ -241,6 +241,7 @@ def test_a_confirmed_revocation_survives_a_power_loss_without_a_leader_of_the_sy
     run(with_three_voters)
 
 
+@pytest.mark.long
 def test_a_node_that_cannot_save_its_version_does_not_confirm_it() -> None:
     async def scenario(cluster: Cluster) -> None:
         root = await turn_on(cluster)

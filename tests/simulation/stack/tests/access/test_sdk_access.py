@@ -189,6 +189,7 @@ def test_a_user_without_read_can_write_after_an_abandoned_write_of_another_sessi
     run(scenario)
 
 
+@pytest.mark.long
 def test_a_rate_limit_delays_requests_but_fails_none():
     async def scenario(cluster: Cluster) -> None:
         admin, token = await secure(cluster)
@@ -249,6 +250,7 @@ def test_a_low_rate_limit_lets_positions_through_and_is_named_in_timeouts():
     run(scenario)
 
 
+@pytest.mark.long
 def test_denials_name_the_resource_in_the_users_terms():
     async def scenario(cluster: Cluster) -> None:
         admin, token = await secure(cluster)

@@ -225,6 +225,7 @@ def digest(seed: int) -> str:
     return trace.digest
 
 
+@pytest.mark.long
 def test_only_equal_seeds_produce_equal_runs() -> None:
     first = digest(1)
     assert digest(1) == first

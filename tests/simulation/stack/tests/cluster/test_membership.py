@@ -128,6 +128,7 @@ def test_the_cluster_recovers_when_all_addresses_change_and_each_node_knows_one(
     run(scenario)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("was_down", [False, True])
 def test_a_removed_node_stops_and_its_directory_is_rejected_even_without_peers(was_down: bool) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -218,6 +219,7 @@ def test_a_leader_is_replaced_even_if_its_leadership_transfer_is_lost() -> None:
     run(scenario)
 
 
+@pytest.mark.long
 def test_a_move_does_not_make_the_quorum_depend_on_a_node_that_the_leader_cannot_reach() -> None:
     async def scenario(cluster: Cluster) -> None:
         client, leader, (old, dead) = await ready(cluster), cluster.must_lead, cluster.followers
@@ -266,6 +268,7 @@ def test_a_replacement_survives_a_crash_at_a_sample_of_its_crash_points() -> Non
 # Bad input
 
 
+@pytest.mark.long
 def test_invalid_names_are_rejected_and_change_nothing() -> None:
     async def scenario(cluster: Cluster) -> None:
         client, before = await ready(cluster), cluster.watch.membership.directory
@@ -329,6 +332,7 @@ def test_an_unsuitable_node_is_rejected_with_the_reason(start: Callable[[Cluster
     run(scenario)
 
 
+@pytest.mark.long
 def test_of_two_concurrent_replacements_one_is_rejected() -> None:
     async def scenario(cluster: Cluster) -> None:
         await ready(cluster)

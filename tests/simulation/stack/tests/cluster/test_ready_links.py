@@ -30,6 +30,7 @@ async def holds(cluster: Cluster, expected: dict[Host, bool], seconds: float) ->
         await cluster.sleep(0.05)
 
 
+@pytest.mark.long
 def test_a_leader_transfer_makes_no_node_unready():
     async def scenario(cluster: Cluster) -> None:
         await all_ready(cluster)

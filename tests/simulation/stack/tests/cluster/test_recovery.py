@@ -122,6 +122,7 @@ def test_positions_in_the_lost_history_are_rejected_and_earlier_ones_continue() 
     run(scenario)
 
 
+@pytest.mark.long
 def test_a_client_that_knows_lost_splits_continues_and_their_numbers_are_not_reused() -> None:
     async def scenario(cluster: Cluster) -> None:
         client, (survivor, *lost) = cluster.client(timeout=20), cluster.nodes
@@ -375,6 +376,7 @@ def test_a_staged_transaction_whose_anchor_is_lost_releases_its_keys() -> None:
     run(scenario, size=5)
 
 
+@pytest.mark.long
 def test_a_second_plan_replaces_one_whose_survivor_is_lost_too() -> None:
     async def scenario(cluster: Cluster) -> None:
         client, (first, second, *lost) = cluster.client(timeout=20), cluster.nodes
@@ -393,6 +395,7 @@ def test_a_second_plan_replaces_one_whose_survivor_is_lost_too() -> None:
     run(scenario, size=5, placement=Placement(replicas=5))
 
 
+@pytest.mark.long
 def test_two_operators_confirm_at_the_same_time_and_the_nodes_finish_without_them() -> None:
     async def scenario(cluster: Cluster) -> None:
         client, (first, second, *lost) = cluster.client(timeout=20), cluster.nodes

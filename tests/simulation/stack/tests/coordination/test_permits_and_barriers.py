@@ -152,6 +152,7 @@ def test_an_ended_wait_leaves_nothing_behind(end, error):
     run(scenario)
 
 
+@pytest.mark.long
 def test_a_barrier_opens_in_rounds_and_counts_neither_dead_nor_departed_parties():
     async def scenario(cluster):
         client, dead = cluster.client(), cluster.client()
@@ -230,6 +231,7 @@ def test_cancel_ends_the_waits_for_a_job_but_not_later_ones():
     run(scenario)
 
 
+@pytest.mark.long
 def test_the_largest_barrier_opens():
     async def scenario(cluster):
         client = cluster.client()

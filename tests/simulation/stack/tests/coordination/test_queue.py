@@ -315,6 +315,7 @@ def test_reads_skip_finished_jobs_but_a_slow_put_is_not_overtaken_by_a_later_one
     run(scenario)
 
 
+@pytest.mark.long
 def test_many_running_jobs_do_not_hide_the_available_ones():
     async def scenario(cluster):
         client, queue = await filled(cluster, 40)

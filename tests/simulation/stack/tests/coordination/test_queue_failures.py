@@ -364,6 +364,7 @@ def test_jobs_are_listed_counted_and_deleted_by_state():
     run(scenario, size=1)
 
 
+@pytest.mark.long
 def test_a_tight_loop_is_reported_once(caplog):
     def warnings():
         return [record.getMessage() for record in caplog.records if record.name == "ostraka"]

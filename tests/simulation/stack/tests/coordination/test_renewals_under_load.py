@@ -29,6 +29,7 @@ def delay_renewals(cluster, seconds):
     return received
 
 
+@pytest.mark.long
 def test_a_slow_leader_receives_each_renewal_once():
     async def scenario(cluster):
         async with cluster.client().lease(TTL_S) as lease:

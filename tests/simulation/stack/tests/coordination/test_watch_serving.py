@@ -182,6 +182,7 @@ def test_a_node_that_is_cut_off_releases_its_watchers_and_rejects_their_next_req
     run(scenario)
 
 
+@pytest.mark.long
 def test_a_compaction_refreshes_an_idle_watcher_and_spares_one_that_continues_from_the_buffer() -> None:
     async def scenario(cluster: Cluster) -> None:
         client, host = cluster.client(), cluster.followers[0]
@@ -198,6 +199,7 @@ def test_a_compaction_refreshes_an_idle_watcher_and_spares_one_that_continues_fr
     run(scenario)
 
 
+@pytest.mark.long
 def test_a_node_without_the_shard_forwards_requests_and_their_cancellations() -> None:
     async def scenario(cluster: Cluster) -> None:
         outsider, client = await add_outsider(cluster), cluster.client()
@@ -213,6 +215,7 @@ def test_a_node_without_the_shard_forwards_requests_and_their_cancellations() ->
     run(scenario)
 
 
+@pytest.mark.long
 def test_a_forwarded_request_that_has_waited_for_a_while_follows_a_new_leader_without_an_error() -> None:
     async def scenario(cluster: Cluster) -> None:
         outsider, client = await add_outsider(cluster), cluster.client()
@@ -348,6 +351,7 @@ def test_a_large_revision_is_streamed_in_fragments_and_only_the_last_has_a_posit
     run(scenario, size=1)
 
 
+@pytest.mark.long
 def test_a_stream_continues_through_two_splits_and_each_position_resumes_it_on_another_node() -> None:
     async def scenario(cluster: Cluster) -> None:
         client, (one, other) = cluster.client(), cluster.followers

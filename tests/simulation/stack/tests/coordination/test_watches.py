@@ -63,6 +63,7 @@ def test_a_watch_continues_through_leader_crashes_and_a_split() -> None:
     run(scenario)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_replayed", [False, True])
 def test_a_revision_that_exceeds_a_response_arrives_whole(is_replayed: bool) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -83,6 +84,7 @@ def test_a_revision_that_exceeds_a_response_arrives_whole(is_replayed: bool) -> 
     run(scenario)
 
 
+@pytest.mark.long
 def test_a_watch_can_start_at_the_compaction_revision_but_not_before_it() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client()
@@ -290,6 +292,7 @@ def test_a_slow_consumer_gets_its_queued_events_and_then_compacted() -> None:
     run(scenario, size=1)
 
 
+@pytest.mark.long
 def test_an_idle_watch_that_is_not_iterated_outlives_compactions() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client()

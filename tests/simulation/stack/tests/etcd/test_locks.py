@@ -140,6 +140,7 @@ def test_an_observer_sees_each_leader_and_value_once():
     run(scenario, size=4, placement=Placement(replicas=3))
 
 
+@pytest.mark.long
 def test_locks_and_observers_need_permissions_on_their_keys():
     async def scenario(cluster: Cluster) -> None:
         await enabled(cluster)

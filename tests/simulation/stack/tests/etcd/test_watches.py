@@ -111,6 +111,7 @@ def test_start_revisions():
     run(scenario)
 
 
+@pytest.mark.long
 def test_a_revision_is_divided_only_on_request_and_its_size_is_limited(monkeypatch):
     monkeypatch.setattr(watch, "FRAGMENT_BYTES_MAX", 25_000)
 
@@ -137,6 +138,7 @@ def test_a_revision_is_divided_only_on_request_and_its_size_is_limited(monkeypat
     run(scenario)
 
 
+@pytest.mark.long
 def test_only_idle_watches_that_request_it_are_notified_of_progress(monkeypatch):
     async def scenario(cluster: Cluster) -> None:
         client = await enabled(cluster)
@@ -294,6 +296,7 @@ def test_a_slow_reader_costs_bounded_memory_and_misses_nothing(monkeypatch):
     run(scenario)
 
 
+@pytest.mark.long
 def test_a_watch_beyond_the_limit_of_the_node_is_cancelled():
     async def scenario(cluster: Cluster) -> None:
         client, stream = await start(cluster)
@@ -306,6 +309,7 @@ def test_a_watch_beyond_the_limit_of_the_node_is_cancelled():
     run(scenario, limits=replace(LIMITS, watches_max=1))
 
 
+@pytest.mark.long
 def test_a_denial_cancels_only_its_watch_and_withholds_queued_events():
     denied = "rpc error: code = PermissionDenied desc = etcdserver: permission denied"
 
@@ -334,6 +338,7 @@ def test_a_denial_cancels_only_its_watch_and_withholds_queued_events():
     run(scenario)
 
 
+@pytest.mark.long
 def test_only_streams_that_require_a_leader_end_without_one():
     async def scenario(cluster: Cluster) -> None:
         client, patient = await start(cluster)

@@ -120,6 +120,7 @@ def test_a_lost_response_does_not_report_a_skipped_transaction_as_applied():
         run(scenario)
 
 
+@pytest.mark.long
 def test_cross_shard_fenced_and_leased_transactions_are_sent_alone(sent):
     async def scenario(cluster):
         client = await three_shards(cluster)

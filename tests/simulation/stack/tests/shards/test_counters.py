@@ -43,6 +43,7 @@ def test_resent_increments_take_effect_once():
         resend_increments(1)
 
 
+@pytest.mark.long
 def test_a_cross_shard_transaction_reports_its_updates():
     async def scenario(cluster):
         client = await three_shards(cluster)

@@ -64,6 +64,7 @@ def test_a_leader_that_has_not_applied_the_split_responds_truthfully_to_a_retrie
     run(scenario)
 
 
+@pytest.mark.long
 def test_an_invalid_operation_in_the_untaken_branch_is_ignored() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = await three_shards(cluster)
@@ -81,6 +82,7 @@ def test_an_invalid_operation_in_the_untaken_branch_is_ignored() -> None:
     run(scenario)
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("without_leader_balancing")
 def test_a_commit_names_its_anchor_even_if_it_writes_nothing_there() -> None:
     """Otherwise a shard that has just split off the anchor would accept the commit, and the child would abort it."""
@@ -100,6 +102,7 @@ def test_a_commit_names_its_anchor_even_if_it_writes_nothing_there() -> None:
     run(scenario)
 
 
+@pytest.mark.long
 def test_an_empty_range_where_a_shard_begins_has_no_keys() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = await three_shards(cluster)

@@ -159,6 +159,7 @@ def test_a_compaction_does_not_use_a_layout_that_lacks_shards_of_its_position() 
     run(scenario)
 
 
+@pytest.mark.long
 def test_the_first_write_of_a_client_needs_no_other_shard() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client()

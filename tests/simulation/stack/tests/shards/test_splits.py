@@ -102,6 +102,7 @@ def test_a_read_at_a_position_is_the_same_on_a_node_that_has_missed_the_split() 
     run(scenario)
 
 
+@pytest.mark.long
 def test_a_range_may_span_more_shards_than_the_limit_of_calls_per_stream() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client()
@@ -138,6 +139,7 @@ def test_an_idle_shard_applies_the_entries_decided_during_a_snapshot_transfer() 
     run(scenario, log=Log(segment_bytes=512 * KiB, retain_entries=10))
 
 
+@pytest.mark.long
 def test_leadership_is_balanced_across_the_nodes() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client()
@@ -150,6 +152,7 @@ def test_leadership_is_balanced_across_the_nodes() -> None:
     run(scenario)
 
 
+@pytest.mark.long
 def test_locks_and_leases_survive_a_split_and_tokens_keep_increasing() -> None:
     async def scenario(cluster: Cluster) -> None:
         holder, other = cluster.client(), cluster.client()

@@ -14,6 +14,7 @@ from tests.simulation.recorder import State
 from tests.simulation.stack.helpers.subprocess_digest import digest_in_subprocess
 from tests.simulation.stack.tiers.plan import LASTING, StackPlan
 from tests.simulation.stack.tiers.stack import StackTier
+from tests.tiers import short_and_long
 
 pytestmark = pytest.mark.simulation
 
@@ -38,9 +39,9 @@ def only(chosen: set[Fault], seed: int) -> StackPlan:
     return replace(plan, members=3, duration_s=SECONDS, lasting=frozenset(faults & LASTING), injections=injections)
 
 
-@pytest.mark.parametrize("group", GROUPS, ids="+".join)
+@pytest.mark.parametrize("group", short_and_long(GROUPS[::2], GROUPS[1::2]), ids="+".join)
 def test_every_fault_class_fires_and_breaks_nothing(group: list[Fault]) -> None:
-    """This is the short tier's campaign. A class that has not fired yet is tried again with the next seed."""
+    """A class that has not fired yet is tried again with the next seed."""
     missing = set(group)
     for seed in range(TRIES):
         outcome = TIER.run(only(missing, seed))

@@ -275,6 +275,7 @@ def test_a_gap_in_the_history_needs_a_new_backup_and_changes_nothing(path: Path)
 # Outages
 
 
+@pytest.mark.long
 def test_a_follower_waits_for_a_cluster_that_is_down_for_minutes(path: Path) -> None:
     async def scenario(cluster: Cluster) -> None:
         client, (node,) = cluster.client(), cluster.nodes
@@ -571,6 +572,7 @@ def test_leases_have_the_remaining_time_of_the_cut_or_10_seconds(path: Path, mon
     run(scenario, size=1)
 
 
+@pytest.mark.long
 def test_the_time_of_a_cut_comes_from_the_cluster_unless_that_is_behind(path: Path) -> None:
     async def scenario(cluster: Cluster) -> None:
         client, wall = cluster.client(), cluster.nodes[0].wall

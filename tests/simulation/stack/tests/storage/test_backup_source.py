@@ -152,6 +152,7 @@ def test_a_cut_is_held_before_it_is_taken(monkeypatch: pytest.MonkeyPatch) -> No
     run(scenario, size=1, history=SHORT)
 
 
+@pytest.mark.long
 def test_a_hold_moves_only_when_it_is_advanced_and_does_not_block_a_manual_compaction() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client()

@@ -141,6 +141,7 @@ def test_the_periodic_comparison_finds_and_repairs_a_row_without_failing_a_write
     run(scenario, Check(interval_ms=2000))
 
 
+@pytest.mark.long
 def test_a_check_names_the_replica_and_the_range_even_in_the_system_group():
     async def scenario(cluster: Cluster) -> None:
         diverged = cluster.followers[0]
@@ -197,6 +198,7 @@ def test_a_repair_first_looks_for_other_corruptions_that_it_would_copy():
     assert not run(scenario).counts["snapshot installed"]
 
 
+@pytest.mark.long
 def test_a_repair_waits_for_a_voter_that_is_down():
     async def scenario(cluster: Cluster) -> None:
         diverged, down = cluster.followers
@@ -212,6 +214,7 @@ def test_a_repair_waits_for_a_voter_that_is_down():
     run(scenario)
 
 
+@pytest.mark.long
 def test_a_replica_is_repaired_at_most_once_a_day_even_if_it_restarts(monkeypatch):
     async def scenario(cluster: Cluster) -> None:
         diverged = cluster.followers[0]
@@ -231,6 +234,7 @@ def test_a_replica_is_repaired_at_most_once_a_day_even_if_it_restarts(monkeypatc
     run(scenario)
 
 
+@pytest.mark.long
 def test_without_repair_a_finding_survives_restarts_until_the_row_is_written_again():
     async def scenario(cluster: Cluster) -> None:
         diverged = cluster.followers[0]
@@ -246,6 +250,7 @@ def test_without_repair_a_finding_survives_restarts_until_the_row_is_written_aga
     assert not run(scenario, ALERT_ONLY).counts["snapshot installed"]
 
 
+@pytest.mark.long
 def test_a_replica_that_has_diverged_neither_leads_nor_sends_a_snapshot_for_a_move():
     async def scenario(cluster: Cluster) -> None:
         client, diverged = cluster.client(), cluster.must_lead
@@ -292,6 +297,7 @@ def test_an_outvoted_replica_serves_no_reads_but_its_rows_can_be_saved(tmp_path,
     run(scenario, ALERT_ONLY)
 
 
+@pytest.mark.long
 def test_a_learner_is_repaired_before_it_votes():
     async def scenario(cluster: Cluster) -> None:
         client, leader = cluster.client(), cluster.must_lead
@@ -362,6 +368,7 @@ def test_checks_finish_without_false_alarms_during_writes_compaction_and_splits(
     run(scenario, history=History(revisions=2))
 
 
+@pytest.mark.long
 def test_the_periodic_comparison_keeps_its_rate_position_and_time_across_leader_changes_and_restarts():
     settings = Check(interval_ms=15_000, keys_per_s=RANGE_KEYS // 2)
 
@@ -383,6 +390,7 @@ def test_the_periodic_comparison_keeps_its_rate_position_and_time_across_leader_
     run(scenario, settings)
 
 
+@pytest.mark.long
 def test_the_periodic_comparison_does_not_wake_an_idle_shard():
     async def scenario(cluster: Cluster) -> None:
         await cluster.client().split("m")

@@ -114,6 +114,7 @@ def test_damage_that_is_detected_during_a_snapshot_does_not_spread() -> None:
     run(scenario, seed=6, store=COLD, log=SHORT)
 
 
+@pytest.mark.long
 def test_the_known_layout_stays_usable_while_the_system_groups_store_is_rebuilt() -> None:
     async def scenario(cluster: Cluster) -> None:
         await filled(cluster)
@@ -163,6 +164,7 @@ def all_stores_are_scrubbed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(MemoryFactory, "thresholds", MemoryFactory.thresholds._replace(verified_bytes=0))
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("all_stores_are_scrubbed")
 @pytest.mark.parametrize("statement", [WRONG_VALUE, "DELETE FROM version WHERE key = CAST('row 7' AS BLOB)"])
 def test_a_scrub_finds_damage_that_no_request_reads(statement: str) -> None:
@@ -179,6 +181,7 @@ def test_a_scrub_finds_damage_that_no_request_reads(statement: str) -> None:
     run(scenario, seed=1, store=COLD)
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("all_stores_are_scrubbed")
 def test_a_child_shard_scrubs_the_rows_that_its_parent_had_not_verified(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("ostraka_server.shard.checkpoint.reclaimer.SCRUB_PAUSE_S", 1.0)

@@ -108,6 +108,7 @@ def test_the_report_survives_a_leader_change_and_restarts_and_clears_after_a_reb
     run(scenario)
 
 
+@pytest.mark.long
 def test_no_replica_is_blamed_until_a_majority_agrees():
     async def scenario(cluster: Cluster) -> None:
         leader, (diverged, down) = cluster.must_lead, cluster.followers
@@ -165,6 +166,7 @@ def test_restarts_snapshots_splits_and_leader_changes_cause_no_false_alarm(caplo
     assert "replica diverged" not in caplog.messages
 
 
+@pytest.mark.long
 def test_comparisons_do_not_wake_idle_shards():
     async def scenario(cluster: Cluster) -> None:
         await cluster.client().split("m")

@@ -32,6 +32,7 @@ def one_small_step_per_iteration(monkeypatch):
     monkeypatch.setattr(ApplyBudget, "charge", charge)
 
 
+@pytest.mark.long
 def test_watchers_and_readers_see_a_cross_shard_delete_whole() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client(timeout=10)
@@ -52,6 +53,7 @@ def test_watchers_and_readers_see_a_cross_shard_delete_whole() -> None:
     run(scenario)
 
 
+@pytest.mark.long
 def test_a_long_delete_costs_no_election_no_lease_and_no_other_shard(monkeypatch) -> None:
     is_held = False
 
@@ -92,6 +94,7 @@ def delay_flushes(cluster: Cluster, seconds: float) -> None:
         host.disk.hung_until["store"] = cluster.now + seconds
 
 
+@pytest.mark.long
 def test_a_shard_keeps_serving_while_a_large_delete_is_flushed(monkeypatch) -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client(timeout=1)
@@ -115,6 +118,7 @@ def test_a_shard_keeps_serving_while_a_large_delete_is_flushed(monkeypatch) -> N
     run(scenario, store=config.Store(flush_interval_ms=500, unflushed_entries_max=8))
 
 
+@pytest.mark.long
 def test_a_second_large_delete_waits_for_the_flush_of_the_first_without_delaying_other_writes() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client(timeout=20)
@@ -181,6 +185,7 @@ def test_a_node_holds_the_large_delete_of_one_shard_at_a_time(monkeypatch) -> No
     run(scenario, size=1)
 
 
+@pytest.mark.long
 def test_many_leased_keys_are_loaded_outside_the_event_loop_after_a_split_and_a_snapshot(monkeypatch) -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client(timeout=20)

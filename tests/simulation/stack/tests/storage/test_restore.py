@@ -232,6 +232,7 @@ def test_a_restore_continues_through_leader_kills_and_splits(file: Path) -> None
     run(scenario)
 
 
+@pytest.mark.long
 def test_leases_are_linked_and_expire_counted_from_the_finish(file: Path) -> None:
     async def scenario(cluster: Cluster) -> None:
         await interrupt(cluster, file, "restore_finish")

@@ -112,6 +112,7 @@ def test_a_lost_store_is_rebuilt_and_its_replica_votes_meanwhile(everywhere: boo
     run(scenario, seed=5, store=FLUSHING, log=SHORT)
 
 
+@pytest.mark.long
 def test_a_node_that_has_lost_its_store_still_counts_toward_a_quorum() -> None:
     """Its promise and its votes are in the log. Any node with a store can send the snapshot, even without a leader."""
 
@@ -135,6 +136,7 @@ def test_a_node_that_has_lost_its_store_still_counts_toward_a_quorum() -> None:
     run(scenario, seed=6, store=FLUSHING, log=SHORT)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", short_and_long([0], [1, 2]))
 def test_a_snapshot_transfer_survives_a_power_loss_at_any_time(seed: int) -> None:
     """The receiver or the sender loses power. All replicas must then agree, and keep every acknowledged write."""
