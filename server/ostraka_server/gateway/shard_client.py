@@ -121,6 +121,8 @@ class ShardClient:
         self._clock = clock
         self._in_flight: DeadlineQueue[_InFlight] = DeadlineQueue(clock, on_drop=self._cancel)
         self._routes: defaultdict[_Route, _Traffic] = defaultdict(_Traffic)
+        self._disconnected: set[str] = set()
+        """The nodes to which the last call could not be sent, because there was no connection."""
         self._turn = 0
         self._is_check_scheduled = False
 
@@ -166,6 +168,11 @@ class ShardClient:
         """Return whether the group has a known leader, or there is a relay that may know one."""
         return self.table.leader_of(group) is not None or bool(self._relays(None))
 
+    def reaches_leader(self, group: int) -> bool:
+        """Return whether the group has a known leader that this node, as far as it knows, reaches without a relay."""
+        leader = self.table.leader_of(group)
+        return leader is not None and leader not in self._disconnected and not self._relays(leader)
+
     def _forward(self, group: int, call: Call, leaders: tuple[str | None, ...]) -> bool:
         """Send a call to the last of `leaders`, through a relay if necessary. Return whether that was possible."""
         node = leaders[-1]
@@ -189,7 +196,9 @@ class ShardClient:
             return False
         cancel = self._remote.send(route.node, call, partial(self._receive, call), relay=relay)
         if cancel is None:
+            self._disconnected.add(route.node)
             return False
+        self._disconnected.discard(route.node)
         if len(route.leaders) == 1 and not call.spec.internal:
             self.forwarded_calls += call.size
         self._in_flight.add(call, sent := _InFlight(route, cancel, self._clock.now()))

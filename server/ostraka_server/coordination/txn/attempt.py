@@ -7,9 +7,11 @@ lowest key.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from enum import Enum
+from functools import partial
 
+from ostraka.clock import Interrupt, interruptible
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.kv_pb2 import TxnResponse
 from ostraka.v1.lock_pb2 import LocksRequest
@@ -30,6 +32,7 @@ from ostraka_server.calls.stamping import actor_of
 from ostraka_server.commands.spans import bounds_of, of_part
 from ostraka_server.commands.table import FENCED
 from ostraka_server.coordination.scatter import Slice, fan_out
+from ostraka_server.coordination.txn.outages import Outages
 from ostraka_server.coordination.txn.plan import ANCHOR, Plan, as_reply, as_transaction, never_true
 from ostraka_server.gateway.shard_client import ShardClient
 from ostraka_server.machine.txn.evaluation import TXN_RESPONSE_BYTES_MAX
@@ -44,7 +47,7 @@ class Retry(Enum):
     The names are labels in the metrics.
     """
 
-    MOVED = "a shard was split or its leader changed"
+    MOVED = "a shard was split, or its leader has changed or is down"
     CLAIMED = "another transaction holds some of the same keys"
     GUESSED = "a compare had a different outcome than expected"
 
@@ -70,6 +73,9 @@ class AttemptRun:
         self.holds_nothing = False
         """Whether the attempt has sent nothing but a single stage that waits, and so has no claims yet."""
         self._responses: dict[int, StageResponse] = {}
+        self._awaited: set[int] = set()
+        """The shards whose response is outstanding, by their index in key order. A write's commit does not count."""
+        self._is_abandoned = False
         self._rejection: Reply | None = None
         """An error that a shard returned for one of the transaction's operations.
 
@@ -103,14 +109,37 @@ class AttemptRun:
             return await self._reply(reply.commit)
         return None if reply.HasField("stage") or reply.HasField("error") else reply
 
-    async def run(self) -> Reply | Retry:
-        """Run two-phase commit once. Return the reply, or the reason why the transaction must be retried."""
+    async def run(self, outages: Outages) -> Reply | Retry:
+        """Run two-phase commit once. Return the reply, or the reason why the transaction must be retried.
+
+        The attempt takes no claims while one of its shards is down, and ends if one fails (rule X14 in `DESIGN.md`).
+        """
+        keys = (self._plan.slices[index].start for index in self._plan.participants)
+        if await outages.wait_for(keys, self._call.deadline):
+            async with interruptible() as interrupt:
+                with outages.watch(self._awaited_with_claims, partial(self._abandon, interrupt)):
+                    return await self._stage_and_commit()
+        return Retry.MOVED
+
+    def _abandon(self, interrupt: Interrupt) -> None:
+        # The interrupt takes effect one iteration later. A commit that was sent meanwhile would leave a write in doubt.
+        self._is_abandoned = True
+        interrupt.fire()
+
+    def _awaited_with_claims(self) -> Collection[bytes]:
+        """Return a key of each shard for which the attempt waits while it may have claims in another shard."""
+        return [self._plan.slices[index].start for index in self._awaited if self.staged.keys() - {index}]
+
+    async def _stage_and_commit(self) -> Reply | Retry:
         rounds = self._rounds()
         self.holds_nothing = self._waits and bool(rounds) and len(rounds[0]) == 1
         for indexes in rounds:
             if (failure := await self._stage_all(indexes)) is not None:
                 return failure
             self.holds_nothing = False
+        if self._is_abandoned:
+            return Retry.MOVED
+
         self._plan.set_anchor_checks([response.held for response in self._responses.values()])
         return await (self._commit() if self._rejection is None else self._confirm(self._rejection))
 
@@ -150,7 +179,7 @@ class AttemptRun:
         request = StageRequest(attempt=self.attempt, part=part, waits=self._waits, start=start, end=end)
         request.holds_nothing = self.holds_nothing and self.has_priorities
         self.staged[index] = Staged(start=start, end=end, many=any(each.delete.range_end for each in part.operations))
-        reply = await self._send(Command(stage=request))
+        reply = await self._send_part(index, Command(stage=request))
         if not reply.HasField("stage"):
             if reply.error.detail.surely_not_done:
                 del self.staged[index]
@@ -179,7 +208,7 @@ class AttemptRun:
         if not self._plan.has_compares:
             return rejection
         del self._plan.parts[ANCHOR].operations[:]
-        reply = await self._send(Command(commit=self._commit_request()))
+        reply = await self._send_part(ANCHOR, Command(commit=self._commit_request()))
         if reply.HasField("stage"):
             return self._guess_again(ANCHOR, reply.stage)
         return rejection if reply.HasField("commit") else _after_error(reply)
@@ -193,7 +222,10 @@ class AttemptRun:
             request.staged.extend(self.staged.values())
             request.others.CopyFrom(others)
         self.commit_sent = self.in_doubt = is_write
-        reply = await self._send(self._in_session(request) if is_write else Command(commit=request))
+        if is_write:  # From now on, only the anchor's log can release the claims.
+            reply = await self._send(self._in_session(request))
+        else:
+            reply = await self._send_part(ANCHOR, Command(commit=request))
         self.in_doubt &= reply.HasField("error") and not reply.error.detail.surely_not_done
         if reply.HasField("commit"):
             if not is_write:
@@ -256,6 +288,14 @@ class AttemptRun:
         return Command(
             commit=request, client=write.client, sequence=write.sequence, answered_below=write.answered_below
         )
+
+    async def _send_part(self, index: int, command: Command) -> Reply:
+        """Send a request that cannot commit a write, and that may therefore be abandoned if its shard is down."""
+        self._awaited.add(index)
+        try:
+            return await self._send(command)
+        finally:
+            self._awaited.discard(index)
 
     async def _send(self, command: Command) -> Reply:
         """Send a request on behalf of the transaction's user, whom each shard compares with the owners of leases."""

@@ -21,6 +21,7 @@ from ostraka_server.calls.call import Call
 from ostraka_server.calls.stamping import actor_of
 from ostraka_server.coordination.scatter import CallTasks, split
 from ostraka_server.coordination.txn.attempt import AttemptRun, Retry, is_wide
+from ostraka_server.coordination.txn.outages import Outages
 from ostraka_server.coordination.txn.plan import Plan, as_transaction, cross_shard_problem
 from ostraka_server.coordination.txn.resolver import Resolver, UnfinishedTransaction
 from ostraka_server.gateway.shard_client import ShardClient
@@ -63,6 +64,7 @@ class Coordinator:
         self._shards = shards
         self._clock = clock
         self._resolver = Resolver(shards, clock)
+        self._outages = Outages(shards, clock)
         self._tasks = CallTasks(route, clock, self._may_be_applied)
         self.stats = TransactionStats()
         self._attempts_started = 0
@@ -171,7 +173,7 @@ class Coordinator:
         self._running.add(name_of(run.attempt))
         try:
             is_repeated = anchor.machine.has_result(call.parsed.client, call.parsed.sequence)
-            return (await run.saved_reply() if is_repeated else None) or await run.run()
+            return (await run.saved_reply() if is_repeated else None) or await run.run(self._outages)
         except asyncio.CancelledError:
             if call.is_done:  # Otherwise the process is ending.
                 self._count(call, run, failed=not run.committed)
