@@ -27,7 +27,7 @@ TRANSIENT: Mapping[str, Set[str]] = {
     "KeyRange": {"first_configuration"},  # It is read only while loading, into a configuration that is compared.
     "RevisionTimes": {"_dirty"},
     "Sessions": {"evicted", "repeats", "_gone", "_recorded", "_uses"},
-    "Staging": {"_changed"},
+    "Staging": {"_changed", "ended_reads"},
     "Leases": {"_touched", "_touched_keys", "_ticked", "_order", "_is_claimed"},
     "Lease": {"due_ms"},
     "Locks": {"_touched", "changes"},

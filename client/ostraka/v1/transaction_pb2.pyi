@@ -40,6 +40,7 @@ class Attempt(_message.Message):
     NUMBER_FIELD_NUMBER: _builtins.int
     ANCHOR_FIELD_NUMBER: _builtins.int
     PRIORITY_MS_FIELD_NUMBER: _builtins.int
+    IS_READ_FIELD_NUMBER: _builtins.int
     RESERVATION_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     """The anchor's group. Its log records whether the attempt committed."""
@@ -54,6 +55,10 @@ class Attempt(_message.Message):
     """If set, the attempt has priority over attempts without a value or with a higher one. It is the time at which the
     coordinator began the transaction, in milliseconds since the Unix epoch. Since 0.4.
     """
+    is_read: _builtins.bool
+    """True if the attempt writes nothing, and its coordinator checks that its parts stayed staged until the commit. A
+    shard may then discard its part without knowing the outcome. Since 0.5.
+    """
     reservation: _builtins.int
     """The value of `TxnRequest.reservation`. Since 0.5."""
     def __init__(
@@ -65,11 +70,12 @@ class Attempt(_message.Message):
         number: _builtins.int = ...,
         anchor: _builtins.bytes = ...,
         priority_ms: _builtins.int = ...,
+        is_read: _builtins.bool = ...,
         reservation: _builtins.int | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_reservation", b"_reservation", "reservation", b"reservation"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_reservation", b"_reservation", "anchor", b"anchor", "group", b"group", "number", b"number", "priority_ms", b"priority_ms", "replica", b"replica", "reservation", b"reservation", "round", b"round"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_reservation", b"_reservation", "anchor", b"anchor", "group", b"group", "is_read", b"is_read", "number", b"number", "priority_ms", b"priority_ms", "replica", b"replica", "reservation", b"reservation", "round", b"round"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__reservation: _TypeAlias = _typing.Literal["reservation"]  # noqa: Y015
     _WhichOneofArgType__reservation: _TypeAlias = _typing.Literal["_reservation", b"_reservation"]  # noqa: Y015
@@ -451,16 +457,22 @@ class ResolveResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     HEADER_FIELD_NUMBER: _builtins.int
+    ENDED_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
+    @_builtins.property
+    def ended(self) -> _containers.RepeatedCompositeFieldContainer[Global___Staged]:
+        """If the attempt has `is_read`, the `group` and `slot` of each part that was staged until this request. Since 0.5."""
+
     def __init__(
         self,
         *,
         header: _common_pb2.ResponseHeader | None = ...,
+        ended: _abc.Iterable[Global___Staged] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ended", b"ended", "header", b"header"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -42,6 +42,7 @@ GUARDED: Final[Mapping[str, Feature]] = {
     "ostraka.v1.OperationResponse.update": _COMMANDS[UPDATE],  # A commit carries the responses of other shards.
     "ostraka.v1.Attempt.priority_ms": _PRIORITIES,
     "ostraka.v1.StageRequest.holds_nothing": _PRIORITIES,
+    "ostraka.v1.Attempt.is_read": Feature(Level.RELEASE_0_5, "a cross-shard read that does not wait for its anchor"),
     "ostraka.v1.RenewRequest.confirm": Feature(Level.RELEASE_0_4, "confirming the copies of a lease"),
     "ostraka.v1.Position.cluster": Feature(Level.RELEASE_0_4, "a position that names its cluster", writes_only=True),
     "ostraka.v1.TxnRequest.reservation": _COMMANDS[RESERVE],

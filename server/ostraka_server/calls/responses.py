@@ -28,6 +28,7 @@ from ostraka_server.commands.table import (
     GETS,
     RANGE,
     RESERVE,
+    RESOLVE,
     RESTORE_STATE,
     RESTORE_WRITES,
     TOKEN_FLOOR,
@@ -78,6 +79,8 @@ class ReplyBuilder:
             header = reply.compact.header
         elif isinstance(result, results.Done):
             header = getattr(reply, call.spec.name).header
+            if call.spec is RESOLVE:
+                _fill_ended_reads(reply, call, machine)
         elif isinstance(result, results.AnswerLost):
             return errors.answer_lost()
         elif isinstance(result, results.NumbersResult | results.BatchResult):
@@ -207,6 +210,13 @@ def _fill_columns(to: Columns, rows: Sequence[Row]) -> None:
 def _fill_responses(responses: Any, executed: Sequence[results.OperationResult]) -> None:
     for result in executed:
         fill_response(responses.add(), result)
+
+
+def _fill_ended_reads(reply: Reply, call: Call, machine: Machine) -> None:
+    """List the parts of a read-only attempt that were staged until the entry that carries this resolve request."""
+    for stage in machine.staging.ended_reads:
+        if stage.attempt == call.parsed.resolve.attempt:
+            reply.resolve.ended.add(group=stage.group, slot=stage.slot)
 
 
 def _sequence_reused() -> Reply:

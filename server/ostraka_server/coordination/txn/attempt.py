@@ -21,6 +21,7 @@ from ostraka.v1.transaction_pb2 import (
     CommitResponse,
     Others,
     Part,
+    ResolveRequest,
     Staged,
     StageRequest,
     StageResponse,
@@ -69,7 +70,7 @@ class AttemptRun:
         self.attempt = attempt
         self._waits = waits
         self.has_priorities = has_priorities
-        """Becomes false if a shard has not been upgraded far enough for priorities."""
+        """Becomes false if a shard has not been upgraded far enough for priorities, or for `Attempt.is_read`."""
         self.holds_nothing = False
         """Whether the attempt has sent nothing but a single stage that waits, and so has no claims yet."""
         self._responses: dict[int, StageResponse] = {}
@@ -141,7 +142,24 @@ class AttemptRun:
             return Retry.MOVED
 
         self._plan.set_anchor_checks([response.held for response in self._responses.values()])
-        return await (self._commit() if self._rejection is None else self._confirm(self._rejection))
+        outcome = await (self._commit() if self._rejection is None else self._confirm(self._rejection))
+        if self.attempt.is_read and isinstance(outcome, Reply) and not await self._release_read():
+            return Retry.MOVED
+        return outcome
+
+    async def _release_read(self) -> bool:
+        """Release the claims of a read, and return whether all of them were held until now (rule X15)."""
+        return all(await fan_out(map(self._release_part, list(self._responses))))
+
+    async def _release_part(self, index: int) -> bool:
+        part = self.staged[index]
+        request = ResolveRequest(attempt=self.attempt, start=part.start, end=part.end)
+        reply = await self._send_part(index, Command(resolve=request))
+        if reply.HasField("resolve"):
+            del self.staged[index]
+
+        # A late duplicate of the stage request may have staged the part again, in another slot.
+        return any((each.group, each.slot) == (part.group, part.slot) for each in reply.resolve.ended)
 
     def _rounds(self) -> list[Sequence[int]]:
         """Divide the participants into the groups that are staged concurrently, in the order of their staging."""
@@ -183,7 +201,7 @@ class AttemptRun:
         if not reply.HasField("stage"):
             if reply.error.detail.surely_not_done:
                 del self.staged[index]
-            if is_not_upgraded(reply) and (request.holds_nothing or self.attempt.priority_ms):
+            if is_not_upgraded(reply) and (request.holds_nothing or self.attempt.priority_ms or self.attempt.is_read):
                 self.has_priorities = False
                 return Retry.MOVED
             failure = _after_error(reply)

@@ -145,6 +145,7 @@ class Coordinator:
             # A wide read nearly always meets a writer, so an attempt that does not wait would be wasted.
             if has_priorities and (yields >= YIELDS_MAX or ((waits or call.is_read) and is_wide(plan))):
                 attempt.priority_ms, waits = began_ms, True
+            attempt.is_read = call.is_read and has_priorities and anchor.machine.level >= Level.RELEASE_0_5
             run = AttemptRun(self._shards, call, plan, attempt, waits=waits, has_priorities=has_priorities)
             outcome = await self._run(call, run, anchor)
             aborting = self._release(run)

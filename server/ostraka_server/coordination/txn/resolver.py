@@ -178,6 +178,8 @@ class Resolver:
         reply = await self._shards.request(command, self._clock.now() + TIMEOUT_S)
         if reply.HasField("outcome") and not reply.outcome.pending:
             await self._resolve(attempt, ranges, committed=reply.outcome.staged)
+        elif attempt.is_read and not reply.HasField("outcome"):  # A read needs no outcome (rule X15 in `DESIGN.md`).
+            await self._resolve(attempt, ranges, committed=())
 
     def _start_once(self, name: bytes, work: Coroutine[Any, Any, None]) -> None:
         """Run `work` in the background, unless a task for the transaction attempt `name` is already running."""

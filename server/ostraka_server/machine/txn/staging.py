@@ -75,6 +75,8 @@ class Staging:
         """
         self._of: dict[bytes, list[Stage]] = {}
         """The prepared parts by the id of their transaction attempt, which nearly always has just one in a shard."""
+        self.ended_reads: list[Stage] = []
+        """The parts of read-only attempts that the last applied entry has resolved."""
         self._key_range = key_range
         self._ballot: Ballot = (0, 0)
         self._changed: dict[bytes, None] = {}
@@ -121,7 +123,8 @@ class Staging:
     # Changes made by entries
 
     def observe_ballot(self, ballot: Ballot) -> None:
-        """Record the ballot of the entry that is being applied."""
+        """Begin to apply an entry, and record its ballot."""
+        self.ended_reads.clear()
         if ballot > self._ballot:
             self._ballot = ballot
             self._changed[BALLOT] = None
@@ -146,6 +149,8 @@ class Staging:
         if not of_attempt:
             del self._of[name_of(stage.attempt)]
         self.claims.remove(stage.name, stage.claimed)
+        if stage.attempt.is_read:
+            self.ended_reads.append(stage)
         self._changed[STAGE + stage.name] = None
 
     def of(self, attempt: Attempt) -> Sequence[Stage]:

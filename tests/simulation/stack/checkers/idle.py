@@ -31,7 +31,7 @@ KEPT: Mapping[str, Set[str]] = {
     "local_reads.LocalReads": {"_step_rows"},
     "lock_waits.LockWaits": set(),
     "claim_waits.ClaimWaits": {"_checked_state", "_last_id", "_aborted"},
-    "staging.Staging": {"_ballot"},
+    "staging.Staging": {"_ballot", "ended_reads"},
     "coordinator.Coordinator": {"_attempts_started"},
     "resolver.Resolver": set(),
     "applier.Backlog": {"_last"},

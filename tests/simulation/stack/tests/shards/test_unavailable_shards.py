@@ -1,9 +1,10 @@
-"""A request that spans an unavailable shard does not stop the writes to the other shards (rule X14)."""
+"""A request that spans an unavailable shard does not stop the writes to the other shards (rules X14 and X15)."""
 
 from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
+from unittest.mock import AsyncMock, patch
 
 import pytest
 
@@ -11,9 +12,12 @@ from ostraka.backup import source
 from ostraka.errors import DeadlineExceeded, OstrakaError
 from ostraka.txn import Get, Put, Range
 from ostraka_server.config import Placement
+from ostraka_server.coordination.txn.attempt import AttemptRun
+from ostraka_server.coordination.txn.resolver import ORPHANED_S, TIMEOUT_S
 from ostraka_server.membership.notices import EXPIRY_S
 from tests.simulation.stack.helpers.placement import sharded
 from tests.simulation.stack.helpers.transactions import nothing_is_left, three_shards
+from tests.simulation.stack.injectors import messages
 from tests.simulation.stack.injectors.leaderless import without_a_leader
 from tests.simulation.stack.injectors.messages import Withholder
 from tests.simulation.stack.simulator.cluster import PAXOS, Cluster, run
@@ -185,3 +189,56 @@ def test_a_slow_stage_is_not_abandoned_if_its_leader_is_reached_through_a_relay(
         assert sum(coordinator.up.serving.transactions.stats.repeated.values()) == 0
 
     run(scenario)
+
+
+@pytest.mark.parametrize("name", ["position", "read"])
+@pytest.mark.parametrize("coordinator", ["killed", "alive"])
+def test_a_read_releases_its_claims_if_its_anchor_fails(name: str, coordinator: str) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        client = await prepared(cluster)
+        other = await informed_client(cluster)
+        rule = Withholder(cluster).withhold("commit", b"a")
+        reading = other.process.start(STAGING[name](other))
+        await cluster.until(lambda: rule.held, 1.0)
+
+        with without_a_leader(shard_of(cluster, "a")):
+            if coordinator == "killed":
+                cluster.must_lead.kill()
+            await client.put("i", "healthy", timeout=DETECTED_S + ORPHANED_S + TIMEOUT_S)
+            await client.put("z", "healthy", timeout=RELEASED_S)
+            with pytest.raises(OstrakaError):
+                await reading
+
+    run(scenario)
+
+
+def read_across_a_release() -> list[bytes]:
+    """Return what a read sees if "z" and then "a" are written after a shard has released the read's claim on "z"."""
+    values = []
+
+    async def scenario(cluster: Cluster) -> None:
+        client = await prepared(cluster)
+        withholder = Withholder(cluster)
+        rules = [withholder.withhold(kind, b"a") for kind in ("commit", "outcome")]
+        reading = asyncio.ensure_future(cluster.client(timeout=30).txn(then=[Get("a"), Get("z")]))
+        await cluster.until(lambda: rules[0].held, 1.0)
+
+        await client.put("z", "new")
+        await client.put("a", "new")
+        for rule in rules:
+            withholder.release(rule)
+        values.extend(each.value for each in (await reading).results)
+        await nothing_is_left(cluster)
+
+    with patch.object(messages, "LOST_AFTER_S", 10.0):  # The commit must still be in flight after the release.
+        run(scenario)
+    return values
+
+
+def test_a_read_whose_claims_were_released_is_repeated() -> None:
+    assert read_across_a_release() == [b"new", b"new"]
+
+
+def test_that_read_is_torn_if_the_coordinator_does_not_check_its_claims() -> None:
+    with patch.object(AttemptRun, "_release_read", AsyncMock(return_value=True)):
+        assert read_across_a_release() == [b"new", b"old"]
