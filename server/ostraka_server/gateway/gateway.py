@@ -414,6 +414,8 @@ class Gateway:
         """Execute a call at the local replica that the shard client has chosen."""
         if call.is_cross_shard:
             self._backend.transactions.begin(call)
+        elif call.spec is OUTCOME and call.parsed.client:  # A checkpoint cannot store this result in a session.
+            call.respond(errors.invalid("a query for the outcome of a transaction has no session: omit `client`"))
         elif call.spec is OUTCOME and self._backend.transactions.may_commit(call.parsed.outcome.attempt, group):
             call.respond(Reply(outcome=OutcomeResponse(pending=True)))
         else:
