@@ -11,6 +11,7 @@ import pytest
 
 from ostraka.backup import source
 from ostraka.txn import Increment, Put
+from ostraka_server.gateway.routing import SYSTEM_GROUP
 from tests.simulation.network import Conditions
 from tests.simulation.stack.simulator.cluster import PAXOS, Cluster, SimulatedClient, run
 
@@ -25,12 +26,18 @@ def key(shard: int, name: str = "a") -> str:
     return f"k{shard:03}/{name}"
 
 
+def has_balanced_leaders(cluster: Cluster) -> bool:
+    leaders = [cluster.leader_of(number) for number in cluster.group_numbers if number != SYSTEM_GROUP]
+    counts = [leaders.count(node) for node in cluster.nodes]
+    return None not in leaders and max(counts) - min(counts) <= 1
+
+
 async def far_apart(cluster: Cluster) -> SimulatedClient:
     """Create the shards, and then delay every message, including those of clients."""
     client = cluster.client(timeout=60)
     for shard in range(1, SHARDS):
         await client.split(key(shard, ""))
-    await cluster.sleep(5)
+    await cluster.until(partial(has_balanced_leaders, cluster), 60)  # A transfer would repeat a measured request.
     await asyncio.gather(*(client.put(key(shard), "0") for shard in range(SHARDS)))
     cluster.wires.lines.conditions = Conditions(delay_s=(ROUND_TRIP_S / 2, ROUND_TRIP_S / 2))
     return client
