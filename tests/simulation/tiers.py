@@ -7,6 +7,7 @@ from typing import Any
 from tests.simulation.protocol.tier import ProtocolTier
 from tests.simulation.stack.injectors.withheld_plans import Withholding
 from tests.simulation.stack.tiers.access import AccessTier
+from tests.simulation.stack.tiers.contention import ContentionTier
 from tests.simulation.stack.tiers.load_balancing import SpreadTier
 from tests.simulation.stack.tiers.members import MembersTier
 from tests.simulation.stack.tiers.placement import PlacementTier
@@ -22,6 +23,7 @@ TIERS: dict[str, Tier[Any]] = {
         StackTier(),
         ShardsTier(),
         Withholding(TxnsTier()),
+        Withholding(ContentionTier()),
         LocksTier(),
         Withholding(LeasesTier()),
         MembersTier(),

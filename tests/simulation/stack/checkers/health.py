@@ -102,8 +102,9 @@ class Health:
         return None
 
     def reaches(self, client: SimulatedClient, majority: Majority) -> bool:
-        """Return whether the client reads its responses, knows a node of the majority, and can reach all of them."""
-        if not client.process.alive or not all(each._reads.is_set() for each in client.wire._open):
+        """Return whether the client runs and reads responses, knows a node of the majority, and reaches them all."""
+        process = client.process
+        if not process.alive or process.paused or not all(each._reads.is_set() for each in client.wire._open):
             return False
         known = client._core.caller._nodes._all
         return any(node.address in known for node in majority.voters) and not any(
