@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import codecs
 import re
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
@@ -131,4 +132,7 @@ def _key_row(each: ContendedKey) -> tuple[object, ...]:
 
 
 def _shown(key: bytes) -> str:
-    return printable(key[:SHOWN_BYTES]) + ("..." if len(key) > SHOWN_BYTES else "")
+    if len(key) <= SHOWN_BYTES:
+        return printable(key)
+    # The decoder holds back the bytes of a character that was cut in two.
+    return printable(codecs.getincrementaldecoder("utf-8")("surrogateescape").decode(key[:SHOWN_BYTES])) + "..."
