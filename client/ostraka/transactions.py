@@ -150,6 +150,7 @@ class Transaction:
         if for_update:
             await self._reserve_for_update([raw])
         if self._needs_request(raw):
+            self._reservation.will_use((raw,))
             found = await self._client.get(raw, timeout=self._left())
             self._reads.setdefault(raw, found)  # Another task may have read the key in the meantime.
         return self._writes.get(raw, self._reads.get(raw))
@@ -178,6 +179,7 @@ class Transaction:
         if for_update:
             await self._reserve_for_update(raw)
         if missing := list(filter(self._needs_request, dict.fromkeys(raw))):
+            self._reservation.will_use(missing)
             for key, found in zip(missing, await self._client.get_many(missing, timeout=self._left()), strict=True):
                 self._reads.setdefault(key, found)
         return [self._writes.get(key, self._reads.get(key)) for key in raw]
@@ -212,6 +214,7 @@ class Transaction:
             RuntimeError: The transaction function has already returned.
         """
         first, last = key_range(start, end, prefix)
+        self._reservation.will_use((first,))
         scan = self._client.range(first, None if last == END_OF_KEYS else last, timeout=self._left())
         found = {kv.key: kv async for kv in scan}
         assert scan.position is not None, "the scan has read a page"
@@ -324,6 +327,7 @@ class Transaction:
         timeout = self._timeout()
         deadline = self._reservation.deadline(timeout)
         while True:
+            self._reservation.will_use(self._used_keys())
             try:
                 return await self._send_commit(operations, self._reservation.for_commit(deadline), timeout)
             except Aborted as error:
@@ -365,6 +369,11 @@ class Transaction:
     def _read_keys(self) -> list[tuple[bytes, bytes]]:
         """Return the keys and ranges that were read, each as its start and its range end, which is b"" for a key."""
         return [*((key, b"") for key in self._reads), *((each.wire.key, each.wire.range_end) for each in self._ranges)]
+
+    def _used_keys(self) -> Iterator[bytes]:
+        """Yield the start of each key and range that was read or written."""
+        for key, _ in (*self._read_keys(), *self._writes.written()):
+            yield key
 
     def _note_changed(self, values: Values) -> bool:
         """Return whether one of `values` differs from what the transaction has read, and record its key for errors."""

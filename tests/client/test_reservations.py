@@ -8,7 +8,7 @@ from unittest.mock import patch
 import pytest
 
 from ostraka.errors import Aborted, Status, to_wire
-from ostraka.v1.exchange_pb2 import Reply
+from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka_server.coordination.scatter import Scatter
 from ostraka_server.levels import HIGHEST, Level
 from ostraka_server.shard.reservations import memory
@@ -363,3 +363,78 @@ async def test_a_cluster_without_reservations_runs_the_same_programs(clock):
         functions = [incrementing(clock, "a", "z", for_update=True) for _ in range(10)]
         await asyncio.gather(*map(one.transact, functions[:5]), *map(other.transact, functions[5:]))
         assert await contents(one) == {b"a": b"10", b"z": b"10"}
+
+
+@in_one_and_two_shards
+@virtual_time
+async def test_waiting_transactions_set_no_timers_of_their_own(clock, cuts):
+    async with clients(clock, cuts) as (_, one, other):
+        holder = asyncio.create_task(other.transact(incrementing(clock, "a", work_s=3, for_update=True)))
+        await clock.sleep(0.1)
+        waiters = asyncio.gather(
+            *(one.transact(lambda tx: tx.get_many(["a", "z"], for_update=True)) for _ in range(100))
+        )
+        await clock.sleep(0.1)
+        with (
+            patch.object(clock, "call_at", wraps=clock.call_at) as timers,
+            patch.object(clock, "sleep", wraps=clock.sleep) as sleeps,
+        ):
+            await clock.sleep(2)
+        assert timers.call_count + sleeps.call_count < 100
+        await asyncio.gather(holder, waiters)
+
+
+@virtual_time
+async def test_a_client_above_its_share_of_memory_asks_less_and_less_often(clock, monkeypatch):
+    monkeypatch.setattr(memory, "CLIENT_RESERVED_BYTES_MAX", 1000)
+    async with clients(clock) as (cluster, one, _):
+        holder = asyncio.create_task(one.transact(incrementing(clock, "a", work_s=3, for_update=True)))
+        await clock.sleep(0.1)
+        await asyncio.gather(holder, one.transact(incrementing(clock, "a"), timeout=10))
+        assert (await one.get("a")).value == b"2"
+        assert cluster.node.groups[1].stats.contention.denied < 25
+
+
+@virtual_time
+async def test_keys_that_a_reservation_already_holds_are_not_counted_again(clock):
+    sizes = []
+
+    async def overtaken(tx):
+        found = await tx.get("a", for_update=True)
+        sizes.append(cluster.node.groups[1].reservations._memory.size_bytes)
+        if len(sizes) < 4:
+            await other.put("a", "plain")
+        tx.put("a", found.value)
+
+    async with clients(clock) as (cluster, one, other):
+        await one.transact(overtaken)
+        assert sizes == sizes[:1] * 4
+
+
+@virtual_time
+async def test_a_wait_may_last_longer_than_the_longest_timeout_of_the_nodes(clock):
+    async with clients(clock) as (cluster, one, other):
+        longest_s = cluster.node.gateway._limits.timeout_ms_max / 1000
+        slow = incrementing(clock, "a", work_s=longest_s + 1, for_update=True)
+        holder = asyncio.create_task(other.transact(slow, timeout=3 * longest_s))
+        await clock.sleep(0.1)
+        await one.transact(incrementing(clock, "a", for_update=True), timeout=3 * longest_s)
+        await holder
+        assert (await one.get("a")).value == b"2"
+
+
+@virtual_time
+async def test_a_commit_that_was_resent_without_its_reservation_releases_it(clock):
+    async with clients(clock) as (cluster, one, other):
+        submit, lost = cluster.node.gateway.submit, []
+
+        def lose_the_first_commit(command, timeout_ms, respond):
+            if Command.FromString(command).HasField("txn") and not lost:
+                lost.append(command)
+                return respond(Reply(error=to_wire(Status.UNAVAILABLE, "the connection broke")))
+            return submit(command, timeout_ms, respond)
+
+        with patch.object(cluster.node.gateway, "submit", lose_the_first_commit):
+            await one.transact(incrementing(clock, "a", for_update=True))
+        await other.transact(incrementing(clock, "a", for_update=True))
+        assert lost and not expired(cluster)

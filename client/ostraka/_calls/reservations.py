@@ -5,21 +5,24 @@ Rule 2. A transaction waits for keys only if they sort after all keys that it ho
 its keys and uses a new id, so transactions never wait for each other in a cycle.
 Rule 3. A wait ends early enough to leave time for the commit and its response.
 Rule 4. A reservation is renewed until it ends, but not beyond the deadline of the call that made it.
+Rule 5. A renewal also goes to the other shards that the transaction uses. If it fails, the transaction releases its
+keys. The client's next transactions release theirs as soon as they use such a shard, until a request reaches it again.
 """
 
 from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Container, Iterable
+from collections.abc import Callable, Collection, Container, Iterable
 from contextlib import suppress
+from functools import partial
 from typing import Final, TypeAlias
 
 from ostraka._calls.caller import Caller
-from ostraka._codec import key_value
+from ostraka._codec import SMALLEST_KEY, key_value
 from ostraka._shared.background import Background
 from ostraka.clock import Clock
-from ostraka.errors import Aborted, DeadlineExceeded, NotUpgraded, OstrakaError, Permanent
+from ostraka.errors import Aborted, DeadlineExceeded, NotUpgraded, OstrakaError, Overloaded, Permanent, Retryable
 from ostraka.txn import Compare
 from ostraka.v1.common_pb2 import ErrorDetail
 from ostraka.v1.exchange_pb2 import Command
@@ -30,19 +33,23 @@ RESERVATIONS_LEVEL: Final = 12
 """The feature level from which shards have reservations."""
 RENEW_INTERVAL_S: Final = 0.25
 """The interval between the renewals of a reservation, which expires after one second."""
+NOTIFY_TIMEOUT_S: Final = 1.0
+"""The timeout of a renewal or a release. A later one would find the reservation expired."""
 KEYS_MAX: Final = 512
 """The number of keys and ranges that the nodes accept in one request."""
 COMMIT_SHARE: Final = 0.25
 COMMIT_MAX_S: Final = 0.6
 """The share of its timeout, and the maximum time, that a transaction keeps for its commit when it waits."""
 DENIED_PAUSE_S: Final = 0.05
-"""The maximum pause after a request that has reserved nothing, because of a limit or an expiry."""
+"""The maximum pause after a request that has reserved nothing, because of a limit or an expiry. It then doubles."""
 
 READS, WRITES = 1, 2
 _USES: Final = {READS: ReservedKey.READ, WRITES: ReservedKey.WRITE, READS | WRITES: ReservedKey.UPDATE}
 
-Footprint: TypeAlias = dict[tuple[bytes, bytes], int]
-"""The use (`READS`, `WRITES` or both) of each key and range. A single key has the range end b""."""
+Span: TypeAlias = tuple[bytes, bytes]
+"""The start and the end of a range. A single key has the end b""."""
+Footprint: TypeAlias = dict[Span, int]
+"""The use (`READS`, `WRITES` or both) of each key and range."""
 Values: TypeAlias = dict[bytes, KeyValue | None]
 
 
@@ -63,9 +70,17 @@ class Reserver:
         self.rng = rng
         self.timeout = timeout
         """The client's default timeout."""
+        self.resent_writes = 0
+        """The number of the client's writes that were resent. Such a commit does not end its reservation."""
+        self.unreachable_shards: set[int] = set()
+        """The shards of the renewals and releases that have failed (rule 5). Only the event loop changes the set."""
         self._client = 0
         self._loop: asyncio.AbstractEventLoop | None = None
         self._background = Background()
+
+    def count_resent_write(self) -> None:
+        """Record that a write of the client is in doubt."""
+        self.resent_writes += 1
 
     def new_id(self) -> int:
         """Return a random id. On the wire, 0 means none."""
@@ -86,9 +101,18 @@ class Reserver:
         request.reservation, request.client, request.no_wait = reservation, self._client, no_wait
         for (key, range_end), use in keys.items():
             request.keys.add(key=key, range_end=range_end, use=_USES[use])
-        return (await self.caller.call(command.SerializeToString(), min(keys)[0], write=False, timeout=timeout)).reserve
+        reply = await self.caller.call(command.SerializeToString(), min(keys)[0], write=False, timeout=timeout)
+        if self.unreachable_shards:
+            self.unreachable_shards -= self.shards_of(keys)
+        return reply.reserve
 
-    def notify(self, kind: str, reservation: int, keys: Footprint) -> None:
+    def shards_of(self, keys: Iterable[Span]) -> set[int]:
+        """Return the shards in which the keys and ranges begin."""
+        return {self.caller.router.shard_of(key) for key, _ in keys}
+
+    def notify(
+        self, kind: str, reservation: int, keys: Collection[Span], on_failure: Callable[[], None] | None = None
+    ) -> None:
         """Renew or release a reservation in the background. Any thread may call this. A failure costs only time."""
         if self._loop is None or self.caller.is_closed:
             return
@@ -98,10 +122,10 @@ class Reserver:
             is_on_loop = False
 
         if is_on_loop:
-            self._background.start(self._notify(kind, reservation, keys))
+            self._background.start(self._notify(kind, reservation, keys, on_failure))
         else:
             with suppress(RuntimeError):  # The loop has been closed.
-                self._loop.call_soon_threadsafe(self.notify, kind, reservation, keys)
+                self._loop.call_soon_threadsafe(self.notify, kind, reservation, keys, on_failure)
 
     async def close(self, timeout: float) -> None:
         """Give the releases that are in flight `timeout` seconds to arrive."""
@@ -112,13 +136,23 @@ class Reserver:
         """Wait until all background requests have ended. Close the caller first, which ends them."""
         await self._background.ended()
 
-    async def _notify(self, kind: str, reservation: int, keys: Footprint) -> None:
+    async def _notify(
+        self, kind: str, reservation: int, keys: Collection[Span], on_failure: Callable[[], None] | None
+    ) -> None:
         request = ReservationRequest(reservation=reservation)
         for key, range_end in keys:
             request.keys.add(key=key, range_end=range_end)
         data = Command(**{kind: request}).SerializeToString()  # type: ignore[arg-type]
-        with suppress(OstrakaError):
-            await self.caller.call(data, min(keys)[0], write=False, timeout=4 * RENEW_INTERVAL_S)
+
+        try:
+            await self.caller.call(data, min(keys)[0], write=False, timeout=NOTIFY_TIMEOUT_S)
+        except OstrakaError as error:
+            if isinstance(error, Retryable) and not isinstance(error, Overloaded):
+                self.unreachable_shards |= self.shards_of(keys)
+                if on_failure is not None:
+                    on_failure()
+        else:
+            self.unreachable_shards -= self.shards_of(keys)
 
 
 class Reservation:
@@ -136,9 +170,14 @@ class Reservation:
         self._id = 0
         self._keys: Footprint = {}
         """Everything that was requested under `_id`. It is replaced instead of changed."""
+        self._other_keys: dict[int, Span] = {}
+        """One key of each further shard that the transaction has used under `_id`, by the shard's number (rule 5)."""
         self._is_holding = False
         """Whether a request under `_id` has its response. Until then, the nodes keep the place without renewals."""
+        self._denied_pause_s = DENIED_PAUSE_S
         self._renew_until = 0.0
+        self._resent_before = 0
+        """The number of writes that the client had resent when the latest commit began."""
         self._has_waited = False
         self._is_disabled = False
         self._requesting: asyncio.Lock | None = None
@@ -156,7 +195,20 @@ class Reservation:
         """Return the value of `TxnRequest.reservation`. Raises Aborted if waiting has left too little time."""
         if self._has_waited and deadline - self.reserver.clock.now() < self._commit_s / 2:
             raise self.out_of_time()
+        self._resent_before = self.reserver.resent_writes
         return self._id if self.is_supported else None
+
+    def will_use(self, keys: Iterable[bytes]) -> None:
+        """Record that the transaction is about to wait for the shards of these keys (rule 5)."""
+        if not self._is_holding:
+            return
+        shard_of = self.reserver.caller.router.shard_of
+        reserved = self.reserver.shards_of(self._keys)
+        others = {shard: (key or SMALLEST_KEY, b"") for key in keys if (shard := shard_of(key)) not in reserved}
+
+        self._other_keys = self._other_keys | others
+        if any(shard in self.reserver.unreachable_shards for shard in others):
+            self.release()
 
     async def add(self, keys: Iterable[bytes], deadline: float) -> Values:
         """Reserve keys for an update, and return those of their values that the request has read.
@@ -173,7 +225,9 @@ class Reservation:
             new = {(key, b""): READS | WRITES for key in keys if (key, b"") not in self._keys}
             if not new or not self.is_supported or len(self._keys) + len(new) > KEYS_MAX:
                 return {}
-            is_in_order = all(not end and key < min(new)[0] for key, end in self._keys)
+            self.will_use(key for key, _ in new)
+            lowest, _ = min(new)
+            is_in_order = all(not end and key < lowest for key, end in self._keys)
             has_time = reserver.clock.now() < deadline - self._commit_s
             try:
                 _, values = await self._request(new, deadline, no_wait=not (is_in_order and has_time))
@@ -210,21 +264,25 @@ class Reservation:
 
         if not is_granted:
             self.release()
-            await clock.sleep(self.reserver.rng.uniform(0, min(DENIED_PAUSE_S, self._commit_s / 4)))
+            pause_s = min(self._denied_pause_s, self._commit_s / 2)
+            self._denied_pause_s = 2 * pause_s
+            await clock.sleep(self.reserver.rng.uniform(0, pause_s))
             return {}
         return values
 
-    def committed(self, keys: Container[tuple[bytes, bytes]]) -> None:
+    def committed(self, keys: Container[Span]) -> None:
         """Record a successful commit, which has ended the reservation in every shard that has one of `keys`."""
-        if all(each in keys for each in self._keys):
-            self._id, self._keys = 0, {}
+        # A commit that was in doubt has been resent without its reservation.
+        if all(each in keys for each in self._keys) and self.reserver.resent_writes == self._resent_before:
+            self._forget()
 
     def release(self) -> None:
         """Give up all keys, without waiting for a response. Any thread may call this."""
-        reservation, keys = self._id, self._keys
-        self._id, self._keys = 0, {}
-        if reservation and keys:
-            self.reserver.notify("release_reservation", reservation, keys)
+        if reservation := self._id:
+            keys = self._notified_keys()
+            self._forget()
+            if keys:
+                self.reserver.notify("release_reservation", reservation, keys)
 
     def out_of_time(self) -> Aborted:
         """Return the exception for a transaction whose time has run out."""
@@ -249,6 +307,15 @@ class Reservation:
     def _commit_s(self) -> float:
         return min(COMMIT_MAX_S, COMMIT_SHARE * self._timeout)
 
+    def _notified_keys(self) -> list[Span]:
+        return [*self._keys, *self._other_keys.values()][:KEYS_MAX]
+
+    def _forget(self) -> None:
+        self._id = 0
+        self._keys = {}
+        self._other_keys = {}
+        self._is_holding = False
+
     def _disable(self) -> None:
         self.release()
         self._is_disabled = True
@@ -256,25 +323,33 @@ class Reservation:
     async def _request(self, keys: Footprint, deadline: float, *, no_wait: bool) -> tuple[bool, Values]:
         """Add keys to the reservation. Return whether all of them were granted, and the values that were read."""
         reserver = self.reserver
-        if not self._id:
-            self._id = reserver.new_id()
-            self._is_holding = False
-            self._schedule_renewal(self._id)
+        reservation = self._id = self._id or reserver.new_id()
         self._keys = self._keys | keys  # This comes first, so that a request that fails or is cancelled is released.
         self._renew_until = deadline
         self._has_waited |= not no_wait
 
-        timeout = deadline - reserver.clock.now() - (0 if no_wait else self._commit_s)
+        waits_until = deadline - (0 if no_wait else self._commit_s)
         try:
-            response = await reserver.reserve(self._id, keys, timeout, no_wait=no_wait)
+            response = await reserver.reserve(reservation, keys, waits_until - reserver.clock.now(), no_wait=no_wait)
         except BaseException as error:
             self.release()
-            if type(error) is DeadlineExceeded and not no_wait:
-                self.conflict_key = error.detail.key or self.conflict_key
+            if type(error) is not DeadlineExceeded or no_wait:
+                raise
+            self.conflict_key = error.detail.key or self.conflict_key
+            if not error.detail.key:
+                raise self.aborted(f"the transaction could not reserve its keys in time: {error.why}") from error
+            if waits_until - reserver.clock.now() < self._commit_s:
                 raise self.out_of_time() from error
-            raise
+            response = None  # The node has shortened the wait to its `limits.timeout_ms_max`.
+        if response is None:
+            return False, {}
 
-        self._is_holding = True
+        if self._id != reservation:  # It was released meanwhile, and that may have overtaken this request.
+            reserver.notify("release_reservation", reservation, keys)
+        elif not self._is_holding:
+            self._is_holding = True
+            self._schedule_renewal(reservation)
+
         read = (key for (key, range_end), use in keys.items() if use & READS and not range_end)
         values: Values = {} if response.more else dict.fromkeys(read)
         values.update((kv.key, key_value(kv)) for kv in response.kvs)
@@ -285,14 +360,17 @@ class Reservation:
         clock.call_at(clock.now() + RENEW_INTERVAL_S, lambda: self._renew(reservation))
 
     def _renew(self, reservation: int) -> None:
-        keys = self._keys
+        keys = self._notified_keys()
         if self._id != reservation or not keys or self.reserver.caller.is_closed:
             return
         if self.reserver.clock.now() >= self._renew_until:
             return self.release()
-        if self._is_holding:
-            self.reserver.notify("renew_reservation", reservation, keys)
+        self.reserver.notify("renew_reservation", reservation, keys, partial(self._release_if_current, reservation))
         self._schedule_renewal(reservation)
+
+    def _release_if_current(self, reservation: int) -> None:
+        if self._id == reservation:
+            self.release()
 
 
 def _covers(reserved: Footprint, keys: Footprint) -> bool:

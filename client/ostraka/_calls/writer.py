@@ -31,7 +31,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import chain
 from typing import Final, NamedTuple
@@ -94,6 +94,8 @@ class Writer:
         self._caller = caller
         self._clock = clock
         self._rng = rng
+        self.on_resend: Callable[[], None] = lambda: None
+        """Called once for each write that is in doubt, before it is resent without its reservation (rule 9)."""
         self._sessions = Sessions(caller, clock, rng)
         self._orphaned: dict[asyncio.Task[None], list[bytes]] = {}
         """The tasks that are still sending a batch of partly cancelled writes, with the cancelled writes' keys."""
@@ -240,6 +242,7 @@ class Writer:
 
     async def _repeat(self, data: bytes, key: bytes, doubt: OutcomeUnknown, deadline: float) -> Reply:
         """Resend a write that may or may not have been applied, until its outcome is known or `deadline` has passed."""
+        self.on_resend()
         data = _without_reservations(data)
         attempt, why, detail = 1, doubt.why, doubt.detail  # These describe the latest attempt.
         while True:

@@ -81,6 +81,7 @@ class Core:
         self.leasing = Leasing(caller, self.batcher, clock, self.ids, self.timeout)
         self.watching = Watching(caller, clock)
         self.reserver = Reserver(caller, clock, self.ids, self.timeout)
+        self.writer.on_resend = self.reserver.count_resent_write
         self.retry_queue = RetryQueue(caller, clock, self._rng)
 
     def seconds(self, timeout: Duration | None) -> float:

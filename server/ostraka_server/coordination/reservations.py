@@ -11,6 +11,7 @@ from typing import Final
 
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.reservation_pb2 import ReservationRequest, ReservedKey, ReserveRequest, ReserveResponse
+from ostraka_server.calls.conditions import is_transient
 from ostraka_server.commands.bounds import FROM_KEY_ON, key_bounds
 from ostraka_server.coordination.scatter import PartFailed, Scatter
 from ostraka_server.gateway.routing import Shard
@@ -18,6 +19,9 @@ from ostraka_server.shard.reservations.reservations import RESERVATION_TTL_S
 
 RENEW_INTERVAL_S: Final = RESERVATION_TTL_S / 4
 """The interval at which the keys in the earlier shards are renewed while a later shard has not granted its keys."""
+
+UPKEEP_TIMEOUT_S: Final = RESERVATION_TTL_S - RENEW_INTERVAL_S
+"""The timeout of a renewal or a release. A shard that takes longer counts as down."""
 
 
 async def merge_reserve(scatter: Scatter) -> Reply:
@@ -30,29 +34,91 @@ async def merge_reserve(scatter: Scatter) -> Reply:
     reply = Reply()
     reply.reserve.reservation = request.reservation
     reply.reserve.granted = True
-    reserved = ReservationRequest(reservation=request.reservation)
-    has_ended = False
 
-    renewing = asyncio.create_task(_keep_renewing(scatter, reserved))
+    held = _Held(scatter, request.reservation)
     try:
         for keys in _by_shard(request.keys, scatter.shards):
             part = ReserveRequest(reservation=request.reservation, client=request.client, no_wait=request.no_wait)
-            part.keys.extend(_only_read(keys) if has_ended else keys)
+            await held.before_waiting_for(keys)
+            part.keys.extend(_only_read(keys) if held.has_ended else keys)
             if not part.keys:
                 continue
-            result = await scatter.send(part)
 
-            has_ended = has_ended or result.HasField("error") or not (result.reserve.granted or request.no_wait)
-            if has_ended:
-                await _release(scatter, reserved)
-            else:
-                reserved.keys.extend(keys)
+            result = await scatter.send(part)
             if result.HasField("error"):
                 raise PartFailed(result)
+            await held.add(keys, is_granted=result.reserve.granted or request.no_wait)
             _add(reply.reserve, result.reserve, scatter.bytes_max)
+    except (PartFailed, asyncio.CancelledError):
+        await held.release()
+        raise
     finally:
-        renewing.cancel()
+        held.stop_renewing()
+
+    reply.reserve.granted &= not held.has_ended
     return reply
+
+
+class _Held:
+    """The keys that a request has reserved so far. It keeps them only while the next shard is up."""
+
+    def __init__(self, scatter: Scatter, reservation: int) -> None:
+        self.has_ended = False
+        """Whether the request has given up its keys, and only reads the remaining ones."""
+        self._scatter = scatter
+        self._reservation = reservation
+        self._keys: list[ReservedKey] = []
+        self._awaited: ReservedKey | None = None
+        self._renewing: asyncio.Task[None] | None = None
+
+    async def before_waiting_for(self, keys: Sequence[ReservedKey]) -> None:
+        """Start to renew the keys, or release them if the shard of the next `keys` has no leader."""
+        if not self._keys:  # Most requests wait in their first shard, and need no task for that.
+            return
+        shards = self._scatter.client
+        self._awaited = keys[0]
+        if not shards.has_route(shards.table.layout.shard_of(keys[0].key).group):
+            await self.release()
+        elif self._renewing is None:
+            self._renewing = asyncio.create_task(self._keep_renewing())
+
+    async def add(self, keys: Sequence[ReservedKey], *, is_granted: bool) -> None:
+        """Record the response of a shard."""
+        self._keys += keys
+        if self.has_ended or not is_granted:
+            await self.release()
+
+    async def release(self) -> None:
+        """Give up all keys."""
+        self.has_ended = True
+        request = ReservationRequest(reservation=self._reservation, keys=self._keys)
+        self._keys = []
+        if request.keys:
+            await self._send(Command(release_reservation=request))
+
+    def stop_renewing(self) -> None:
+        """Leave the renewals to the client."""
+        if self._renewing is not None:
+            self._renewing.cancel()
+
+    async def _keep_renewing(self) -> None:
+        """Renew the keys until a renewal fails. It includes the awaited shard, which thereby shows that it is up."""
+        clock = self._scatter.clock
+        due = clock.now() + RENEW_INTERVAL_S
+        while True:
+            await clock.sleep(max(0.0, due - clock.now()))
+            if self.has_ended:
+                return
+            assert self._awaited is not None, "the renewals begin with a wait"
+
+            due = clock.now() + RENEW_INTERVAL_S
+            request = ReservationRequest(reservation=self._reservation, keys=[*self._keys, self._awaited])
+            reply = await self._send(Command(renew_reservation=request))
+            if reply.HasField("error") and is_transient(reply):
+                await self.release()
+
+    async def _send(self, command: Command) -> Reply:
+        return await self._scatter.client.request(command, self._scatter.clock.now() + UPKEEP_TIMEOUT_S)
 
 
 def _add(whole: ReserveResponse, part: ReserveResponse, bytes_max: int) -> None:
@@ -72,27 +138,14 @@ def _only_read(keys: Sequence[ReservedKey]) -> list[ReservedKey]:
 
 
 async def merge_reservation(scatter: Scatter) -> Reply:
-    """Renew or release a reservation in each shard of its keys."""
+    """Renew or release a reservation in each shard of its keys. An error of one shard does not stop the others."""
     request = getattr(scatter.call.parsed, scatter.call.spec.name)
     parts = [
         ReservationRequest(reservation=request.reservation, keys=keys)
         for keys in _by_shard(request.keys, scatter.shards)
     ]
     replies = await asyncio.gather(*map(scatter.send, parts))
-    return next((reply for reply in replies if not reply.reservation.existed), replies[0])
-
-
-async def _keep_renewing(scatter: Scatter, reserved: ReservationRequest) -> None:
-    while True:
-        await scatter.clock.sleep(RENEW_INTERVAL_S)
-        if reserved.keys:
-            await scatter.client.request(Command(renew_reservation=reserved), scatter.clock.now() + RESERVATION_TTL_S)
-
-
-async def _release(scatter: Scatter, reserved: ReservationRequest) -> None:
-    if reserved.keys:
-        await scatter.client.request(Command(release_reservation=reserved), scatter.clock.now() + RENEW_INTERVAL_S)
-        del reserved.keys[:]
+    return max(replies, key=lambda reply: (reply.HasField("error"), not reply.reservation.existed))
 
 
 def _by_shard(keys: Sequence[ReservedKey], shards: Sequence[Shard]) -> list[list[ReservedKey]]:

@@ -10,6 +10,7 @@ and only earlier ranges count against a reservation.
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import count
@@ -80,7 +81,7 @@ class _Queue:
     def __init__(self) -> None:
         self.readers = 0
         self.writers = 0
-        self.waiters: dict[Place, int] = {}
+        self.waiters = OrderedDict[Place, int]()  # A dict would scan its deleted entries to find the first one.
 
     def admits(self, use: int) -> bool:
         return not ((use & READS and self.writers) or (use & WRITES and self.readers))

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
@@ -81,8 +82,9 @@ class Reservations:
         self._clock = clock
         self._wake = wake
         self._stats = applier.stats.contention
-        self._all: dict[int, _Reservation] = {}
+        self._all = OrderedDict[int, _Reservation]()
         """The reservations by their id, in the order of their expiry."""
+        self._by_client: dict[int, dict[_Reservation, None]] = {}
         self._timer: Timer | None = None
         self._waiting = DeadlineQueue[None](clock, on_drop=self._on_drop)
         """The requests that have their read index, and wait for their keys or for earlier writes."""
@@ -152,6 +154,7 @@ class Reservations:
         for reservation in self._all.values():
             self._memory.give_back(reservation.client, reservation.size_bytes)
         self._all.clear()
+        self._by_client.clear()
         self._granted.clear()
         self.queues = Queues()
         return self._waiting.take()
@@ -167,10 +170,14 @@ class Reservations:
             reservation = None
         reservation = reservation or _Reservation(request.reservation, request.client)
 
-        size = self._memory.take(reservation.client, request.keys)
-        if not size:
+        place = self.queues.places.get(reservation.id)
+        new = [each for each in request.keys if place is None or not (each.range_end or each.key in place.held)]
+        size = self._memory.take(reservation.client, new) if new else 0
+        if new and not size:
             self._stats.denied += 1
             return
+
+        self._by_client.setdefault(reservation.client, {})[reservation] = None
         reservation.size_bytes += size
         reservation.call = call
         reservation.after_slot = self._last_proposed_slot + bool(self._proposer.writes.queued)
@@ -284,6 +291,9 @@ class Reservations:
     def _end(self, reservation: _Reservation) -> None:
         """Pass a reservation's keys on. If its own request is waiting, that now only reads."""
         del self._all[reservation.id]
+        del self._by_client[reservation.client][reservation]
+        if not self._by_client[reservation.client]:
+            del self._by_client[reservation.client]
         self._memory.give_back(reservation.client, reservation.size_bytes)
         self._unblock(reservation.call)
 
@@ -308,8 +318,8 @@ class Reservations:
 
     def _renew(self, reservation: _Reservation) -> None:
         reservation.expires_at = self._clock.now() + RESERVATION_TTL_S
-        self._all.pop(reservation.id, None)
         self._all[reservation.id] = reservation
+        self._all.move_to_end(reservation.id)
         if self._timer is None:
             self._timer = self._clock.call_at(reservation.expires_at, self._expire)
 
@@ -328,9 +338,9 @@ class Reservations:
     def _expire_client_of(self, expired: _Reservation) -> None:
         """End all reservations of a client that has stopped renewing, so that it delays the others only once."""
         self._stats.expired += 1
-        same_client = [each for each in self._all.values() if each.client == expired.client]
+        same_client = list(self._by_client[expired.client]) if expired.client else [expired]
         same_client.sort(key=lambda each: each.call is None)  # Its waiters end first, so that none is granted a key.
-        for reservation in same_client if expired.client else [expired]:
+        for reservation in same_client:
             self._end_id(reservation.id)
 
 
