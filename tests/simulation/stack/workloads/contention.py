@@ -49,7 +49,7 @@ WORK_S, SWEEP_S = (0.0, 0.02, 0.06), 0.25
 
 ENDS_WITHIN_S = 3.5
 """The time for two rounds of all callers, and for the expiry of one holder."""
-RUSH_S = 4.0
+RUSH_S = 5.0
 VICTIM_INTERVAL_S, FROZEN_S = 5.0, 3.0
 """The minimum time between two holders that are killed or frozen, and the duration of a freeze."""
 DRAINED_WITHIN_S = 30.0
@@ -147,8 +147,8 @@ class ContentionLoad:
             await client.split(FIRST_SPLIT, timeout=10.0)
 
     async def _repeat(self, client: SimulatedClient, random: Random) -> None:
-        with suppress(OstrakaError):
-            await client.get(TIPS)  # The client learns the feature level meanwhile.
+        with suppress(OstrakaError):  # A client does not yield until it knows the feature level.
+            await client._core.caller.wait_for_first_refresh(client.process.clock.now() + TIMEOUT_S)
         while not self._is_stopped:
             await self._transact(client, random)
             await client.process.clock.sleep(0.001 + self._pause_s * random.expovariate(1))
@@ -340,7 +340,7 @@ class ContentionLoad:
         for host in [host for host in self._cluster.nodes if host.serves]:
             for group in host.up.replicas.groups.values():
                 reservations = group.reservations
-                if reservations or reservations.queues.places or reservations.queues._queues:
+                if reservations or reservations._by_client or reservations.queues.places or reservations.queues._queues:
                     yield f"{host.name} has reservations in group {group.id}"
                 elif reservations._memory.size_bytes:
                     yield f"{host.name} counts {reservations._memory.size_bytes} bytes for reservations"
