@@ -64,7 +64,7 @@ class _Held:
 
     def __init__(self, scatter: Scatter, reservation: int) -> None:
         self.has_ended = False
-        """Whether the request has given up its keys, and only reads the remaining ones."""
+        """Whether the request has released its keys, and only reads the remaining ones."""
         self._scatter = scatter
         self._reservation = reservation
         self._keys: list[ReservedKey] = []
@@ -89,7 +89,7 @@ class _Held:
             await self.release()
 
     async def release(self) -> None:
-        """Give up all keys."""
+        """Release all keys."""
         self.has_ended = True
         request = ReservationRequest(reservation=self._reservation, keys=self._keys)
         self._keys = []
