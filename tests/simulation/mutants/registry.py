@@ -24,6 +24,7 @@ from tests.simulation.mutants import (
     moving,
     node,
     queueing,
+    reserving,
     retrying,
     sealing,
     serving,
@@ -33,6 +34,7 @@ from tests.simulation.mutants import (
 )
 from tests.simulation.mutants.mutant import Mutant, Patches
 from tests.simulation.stack.scenarios import deletions
+from tests.simulation.stack.scenarios.lost_commits import lose_responses_to_commits
 from tests.simulation.stack.scenarios.missed_split import crash_after_the_parents_snapshot
 from tests.simulation.stack.scenarios.resent_increments import resend_increments
 from tests.simulation.stack.scenarios.slow_child import seal_before_the_copy
@@ -91,6 +93,11 @@ def _committing(number: int | None, bug: Callable[[], Patches], *faults: Fault) 
 def _counting(bug: Callable[[], Patches]) -> Mutant:
     """A bug that only clients of counters notice."""
     return Mutant(frozenset(("C14",)), bug, frozenset(), None, "txns")
+
+
+def _reserving(invariants: str, bug: Callable[[], Patches], script: Callable[[int], object] | None = None) -> Mutant:
+    """A bug that only transactions on contended keys notice."""
+    return Mutant(frozenset(invariants.split()), bug, frozenset(), None, "contention", script)
 
 
 def _watching(bug: Callable[[], Patches], *faults: Fault) -> Mutant:
@@ -260,6 +267,13 @@ MUTANTS: dict[str, Mutant] = {
     "weaker reads pass claims": _committing(22, committing.weaker_reads_pass_claims, Fault.WITHHELD),
     "increments not saved": replace(_counting(counting.increments_not_saved), script=resend_increments),
     "increments not staged": _counting(counting.increments_not_staged),
+    "doubt resent with reservation": _reserving(
+        "T6", reserving.doubt_resent_with_reservation, lose_responses_to_commits
+    ),
+    "last in, first out": _reserving("T7", reserving.last_in_first_out),
+    "reservations never expire": _reserving("T7 T8", reserving.reservations_never_expire),
+    "commits do not yield": _reserving("T7", reserving.commits_do_not_yield),
+    "reserved memory leaks": _reserving("T8", reserving.reserved_memory_leaks),
     "eviction unnoticed": _watching(watching.eviction_unnoticed),
     "large delete not replayed": _watching(watching.large_delete_not_replayed),
     "buffer survives snapshot": _watching(watching.buffer_survives_snapshot, Fault.SHORT_LOG, Fault.PARTITION),

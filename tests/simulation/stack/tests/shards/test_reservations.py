@@ -11,6 +11,7 @@ from ostraka.v1.cluster_pb2 import StatusRequest
 from ostraka.v1.common_pb2 import DEADLINE, INVALID, RESERVED
 from ostraka.v1.kv_pb2 import TxnRequest
 from ostraka.v1.reservation_pb2 import ReservationRequest, ReservedKey, ReserveRequest
+from ostraka_server.config import Placement
 from tests.simulation.network import Conditions
 from tests.simulation.stack.helpers.access_setup import ROOT, as_user, new_user, token_of, turn_on
 from tests.simulation.stack.helpers.rpcs import Rpc, call
@@ -119,6 +120,34 @@ def test_a_queue_of_cross_shard_transactions_gives_way_when_their_other_shard_fa
         assert [each.value for each in await client.get_many(["a", "z"])] == [b"21", b"20"]
 
     run(scenario)
+
+
+@pytest.mark.long
+def test_requests_for_a_shard_whose_nodes_have_crashed_do_not_keep_healthy_keys_reserved():
+    async def scenario(cluster):
+        client, stuck = await two_shards(cluster), cluster.client()
+
+        def only_in_the_second():
+            return [host for host in cluster.voters(SECOND_SHARD) if host not in cluster.voters(1)]
+
+        await cluster.until(lambda: len(only_in_the_second()) >= 2, 120)
+        await cluster.sleep(3.0)
+        for host in only_in_the_second()[:2]:
+            host.kill()
+        await cluster.sleep(6.0)
+        await asyncio.gather(client.put("a", "0"), stuck.put("a", "0"))
+
+        callers = []
+        for _ in range(20):  # Their waits for a leader end at different times.
+            callers.append(asyncio.create_task(stuck.transact(reserves_both, timeout=8)))
+            await cluster.sleep(0.1)
+        began = cluster.now
+        for _ in range(5):
+            await client.transact(incrementing(cluster, "a"))
+        assert cluster.now - began < 0.5
+        assert all(isinstance(each, OstrakaError) for each in await asyncio.gather(*callers, return_exceptions=True))
+
+    run(scenario, size=5, placement=Placement(replicas=3))
 
 
 @pytest.mark.long
