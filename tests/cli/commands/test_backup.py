@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import pty
+import shlex
 import signal
 import subprocess
 import sys
@@ -71,7 +72,7 @@ class Shell:
         self._capture = capture
 
     def __call__(self, line: str) -> Outcome:
-        return Outcome(run([*self.prefix, *line.split()]), *self._capture.readouterr())
+        return Outcome(run([*self.prefix, *shlex.split(line)]), *self._capture.readouterr())
 
     def start(self, line: str, program: tuple[str, ...] = ("-m", "ostraka")) -> subprocess.Popen[bytes]:
         pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "start_new_session": True}
@@ -155,6 +156,19 @@ def test_a_reader_that_exits_early_fails_the_backup(backup, recorded) -> None:
     assert b"the backup is incomplete" in outcome.err
 
 
+def test_an_uploaded_backup_is_recorded(backup, recorded) -> None:
+    outcome = backup("""create 'my shop.db' --json --upload 'cp "$BACKUP_FILE" copy.db && echo copied'""")
+    assert (outcome.code, outcome.err, cuts_of("copy.db")) == (Exit.OK, b"copied\n", 1)
+    assert recorded == [json.loads(outcome.out)["time_ms"]]
+
+
+@pytest.mark.parametrize(("command", "ending"), [("exit 7", b"exited with code 7"), ("kill -9 $$", b"by signal 9")])
+def test_a_failed_upload_fails_the_backup_and_keeps_the_file(backup, recorded, command: str, ending: bytes) -> None:
+    outcome = backup(f"create shop.db --upload '{command}'")
+    assert (outcome.code, recorded, cuts_of("shop.db")) == (Exit.USAGE, [], 1)
+    assert ending in outcome.err
+
+
 def test_a_terminal_does_not_get_a_backup(backup, monkeypatch) -> None:
     controller, terminal = pty.openpty()
     with open(controller, "rb"), open(terminal, "w") as out, monkeypatch.context() as patch:
@@ -179,6 +193,8 @@ def test_a_stale_backup_is_marked_and_replaces_a_consistent_one_only_on_request(
     [
         ("create notes.txt", "is not a backup"),
         ("create missing/shop.db", "cannot write missing/shop.db"),
+        ("create - --upload true", "needs a regular file"),
+        ("create shop.db --upload ''", "--upload is empty"),
         ("update notes.txt", "is not a backup"),
         ("update missing.db --follow", "cannot read missing.db"),
         ("update -", "only a regular file"),

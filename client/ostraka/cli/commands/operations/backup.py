@@ -7,6 +7,7 @@ import os
 import shutil
 import signal
 import stat
+import subprocess
 import sys
 import tempfile
 from collections.abc import Awaitable, Callable, Iterator
@@ -51,6 +52,7 @@ T = TypeVar("T")
 CLOCK_TOLERANCE_MS: Final = 60_000
 """The amount by which a cut's time may differ from this machine's clock without a warning."""
 COMPRESSED_SUFFIXES: Final = (".gz", ".tgz", ".zst", ".xz", ".bz2", ".lz4", ".zip")
+STDERR_DESCRIPTOR: Final = 2
 
 _no_confirm = click.option(
     "--no-confirm", is_flag=True, help="Do not compare the rows with the hashes of the replicas, which takes time."
@@ -88,9 +90,23 @@ def backup() -> None:
 @click.option(
     "--verify", "should_verify", is_flag=True, help="Verify the backup before it replaces FILE and updates the metric."
 )
+@click.option(
+    "--upload",
+    metavar="COMMAND",
+    help="Run this shell command when FILE is complete, and update the metric only if it succeeds. The variable "
+    "BACKUP_FILE contains the path of FILE.",
+)
 @_no_confirm
 @pass_session
-def create(session: Session, file: Path, stale: bool, overwrite: bool, should_verify: bool, no_confirm: bool) -> None:
+def create(
+    session: Session,
+    file: Path,
+    stale: bool,
+    overwrite: bool,
+    should_verify: bool,
+    upload: str | None,
+    no_confirm: bool,
+) -> None:
     """Write a consistent backup of the cluster.
 
     The cluster keeps serving requests, and keeps the history that the backup needs. FILE is replaced only when the new
@@ -108,7 +124,7 @@ def create(session: Session, file: Path, stale: bool, overwrite: bool, should_ve
     Exit codes:
       0    The backup is complete.
       2    FILE cannot be written, or exists and is not a backup, or --verify
-           has found damage.
+           has found damage, or the command of --upload has failed.
       3    The cluster was unavailable at the start, or for 60 s afterwards.
       4    FILE is a backup that --overwrite must allow to be replaced, the
            cluster has not been upgraded to 0.3 or later, or the cut was compacted.
@@ -119,16 +135,24 @@ def create(session: Session, file: Path, stale: bool, overwrite: bool, should_ve
     \b
     Examples:
       ostraka backup create shop.db
-      ostraka backup create - | rclone rcat s3:bucket/shop.db
+      ostraka backup create - | gzip > shop.db.gz
+      ostraka backup create shop.db --upload 'rclone copy "$BACKUP_FILE" s3:bucket'
       ostraka backup create --stale --endpoints db3:7401 rescued.db
     """
+    if upload is not None and not upload.strip():
+        raise click.UsageError("--upload is empty; pass a shell command that copies $BACKUP_FILE")
+    if upload and is_stream(file):
+        raise click.UsageError("--upload needs a regular file; pass a file name as FILE")
+
     require_sqlite_utils()
     began_ms = SystemWallClock().unix_ms()
     write = partial(_create, session, stale=stale, should_verify=should_verify, should_confirm=not no_confirm)
     if is_stream(file):
         result = _create_in_stream(session, file, partial(write, overwrite=True, should_record=False))
     else:
-        result = write(file, overwrite=overwrite, should_record=True)
+        result = write(file, overwrite=overwrite, should_record=not upload)
+        if upload:
+            result = _upload(session, file, upload, result)
         if file.suffix.lower() in COMPRESSED_SUFFIXES:
             warn(
                 "despite its name, the file is not compressed; to compress a backup, use a pipe such as "
@@ -174,6 +198,23 @@ def _create(
             )
 
     return _run(session, creating)
+
+
+def _upload(session: Session, file: Path, command: str, result: Result) -> Result:
+    """Run the command of --upload, and record the backup if it succeeds."""
+    from ostraka.backup.job import record
+
+    # The command's output goes to standard error, so that standard output has only the summary, which may be JSON.
+    variables = {**os.environ, "BACKUP_FILE": str(file.absolute())}
+    code = subprocess.run(command, shell=True, env=variables, stdout=STDERR_DESCRIPTOR).returncode
+    if code != 0:
+        ending = f"exited with code {code}" if code > 0 else f"was stopped by signal {-code}"
+        raise click.ClickException(
+            f"the command of --upload {ending}, so {printable(os.fsencode(file))} is complete but does not count as "
+            "a backup; fix the upload, and create the backup again"
+        )
+
+    return session.run(lambda client: record(client, result), reports_outages=True)
 
 
 def _create_in_stream(session: Session, file: Path, write: Callable[[Path], Result]) -> Result:
