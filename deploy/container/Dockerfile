@@ -1,4 +1,4 @@
-# An image with the Ostraka server and command line. Build it from the root of the repository:
+# An image with the Ostraka server, the command line and rclone. Build it from the root of the repository:
 #   docker build --file deploy/container/Dockerfile --tag ostraka .
 ARG PYTHON=3.13
 
@@ -17,6 +17,12 @@ RUN /build/bin/hatchling build --target wheel --directory /packages \
  && python3 -m venv --without-pip /opt/ostraka \
  && /build/bin/pip --python /opt/ostraka/bin/python install --no-index --find-links /packages 'ostraka[server,cli]' \
  && /build/bin/pip --python /opt/ostraka/bin/python uninstall --yes pip
+# backup.sh uploads with rclone, which is a single file that needs only the C library.
+RUN apt-get update \
+ && apt-get download rclone \
+ && dpkg-deb --extract rclone_*.deb /rclone \
+ && install /rclone/usr/bin/rclone /opt/ostraka/bin/ \
+ && install -D --mode=0644 /rclone/usr/share/doc/rclone/copyright /opt/ostraka/share/doc/rclone/copyright
 
 FROM python:${PYTHON}-slim
 COPY --from=build /opt/ostraka /opt/ostraka

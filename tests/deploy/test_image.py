@@ -1,4 +1,4 @@
-"""The image contains the server and the command line, and nothing unnecessary."""
+"""The image contains the server, the command line and rclone, and nothing unnecessary."""
 
 from __future__ import annotations
 
