@@ -1,8 +1,12 @@
+# Generated from ../chart by scripts/manifests.py. In your own copy, you can edit this file.
 # Daily backups on a volume of their own. See "Backups in Kubernetes" in ../README.md.
 # The pods do not have the label of the nodes, so the Services and the disruption budget do not count them.
 apiVersion: v1
 kind: PersistentVolumeClaim
-metadata: {name: ostraka-backups, labels: {app.kubernetes.io/name: ostraka-backup}}
+metadata:
+  name: ostraka-backups
+  labels: {app.kubernetes.io/name: ostraka-backup}
+  annotations: {helm.sh/resource-policy: keep} # `helm uninstall` does not delete the backups.
 spec:
   # Set storageClassName to storage that does not fail together with the nodes' volumes.
   accessModes: [ReadWriteOnce]
@@ -26,12 +30,13 @@ spec:
           automountServiceAccountToken: false
           enableServiceLinks: false
           securityContext:
-            runAsNonRoot: true
-            runAsUser: 65532
-            runAsGroup: 65532
             fsGroup: 65532
             fsGroupChangePolicy: OnRootMismatch
-            seccompProfile: {type: RuntimeDefault}
+            runAsGroup: 65532
+            runAsNonRoot: true
+            runAsUser: 65532
+            seccompProfile:
+              type: RuntimeDefault
           containers:
             - name: backup
               image: ostraka
@@ -42,8 +47,11 @@ spec:
                   value: ostraka-0.ostraka.$(NAMESPACE).svc:7401,ostraka-1.ostraka.$(NAMESPACE).svc:7401,ostraka-2.ostraka.$(NAMESPACE).svc:7401
                 - {name: OSTRAKA_TIMEOUT, value: "60"}
               resources:
-                requests: {cpu: 250m, memory: 256Mi}
-                limits: {memory: 512Mi}
+                limits:
+                  memory: 512Mi
+                requests:
+                  cpu: 250m
+                  memory: 256Mi
               securityContext:
                 allowPrivilegeEscalation: false
                 readOnlyRootFilesystem: true
@@ -79,12 +87,13 @@ spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
       securityContext:
-        runAsNonRoot: true
-        runAsUser: 65532
-        runAsGroup: 65532
         fsGroup: 65532
         fsGroupChangePolicy: OnRootMismatch
-        seccompProfile: {type: RuntimeDefault}
+        runAsGroup: 65532
+        runAsNonRoot: true
+        runAsUser: 65532
+        seccompProfile:
+          type: RuntimeDefault
       containers:
         - name: backup
           image: ostraka
@@ -95,8 +104,11 @@ spec:
               value: ostraka-0.ostraka.$(NAMESPACE).svc:7401,ostraka-1.ostraka.$(NAMESPACE).svc:7401,ostraka-2.ostraka.$(NAMESPACE).svc:7401
             - {name: OSTRAKA_TIMEOUT, value: "60"}
           resources:
-            requests: {cpu: 250m, memory: 256Mi}
-            limits: {memory: 512Mi}
+            limits:
+              memory: 512Mi
+            requests:
+              cpu: 250m
+              memory: 256Mi
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

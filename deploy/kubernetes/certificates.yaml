@@ -1,14 +1,27 @@
+# Generated from ../chart by scripts/manifests.py. In your own copy, you can edit this file.
 # One CA for nodes, one CA for clients, and the certificates that they issue. cert-manager renews the certificates, and the nodes
 # reload them without a restart.
 apiVersion: cert-manager.io/v1
 kind: Issuer
-metadata: {name: ostraka-self-signed}
+metadata: {name: ostraka-self-signed, labels: {app.kubernetes.io/name: ostraka}}
 spec:
   selfSigned: {}
 ---
 apiVersion: cert-manager.io/v1
+kind: Issuer
+metadata: {name: ostraka-ca, labels: {app.kubernetes.io/name: ostraka}}
+spec:
+  ca: {secretName: ostraka-ca}
+---
+apiVersion: cert-manager.io/v1
+kind: Issuer
+metadata: {name: ostraka-client-ca, labels: {app.kubernetes.io/name: ostraka}}
+spec:
+  ca: {secretName: ostraka-client-ca}
+---
+apiVersion: cert-manager.io/v1
 kind: Certificate
-metadata: {name: ostraka-ca}
+metadata: {name: ostraka-ca, labels: {app.kubernetes.io/name: ostraka}}
 spec:
   isCA: true
   commonName: Ostraka nodes
@@ -18,14 +31,8 @@ spec:
   issuerRef: {name: ostraka-self-signed, kind: Issuer}
 ---
 apiVersion: cert-manager.io/v1
-kind: Issuer
-metadata: {name: ostraka-ca}
-spec:
-  ca: {secretName: ostraka-ca}
----
-apiVersion: cert-manager.io/v1
 kind: Certificate
-metadata: {name: ostraka-client-ca}
+metadata: {name: ostraka-client-ca, labels: {app.kubernetes.io/name: ostraka}}
 spec:
   isCA: true
   commonName: Ostraka clients
@@ -34,16 +41,10 @@ spec:
   privateKey: {algorithm: ECDSA, size: 256, rotationPolicy: Never} # Issued certificates stay valid when the CA is renewed.
   issuerRef: {name: ostraka-self-signed, kind: Issuer}
 ---
-apiVersion: cert-manager.io/v1
-kind: Issuer
-metadata: {name: ostraka-client-ca}
-spec:
-  ca: {secretName: ostraka-client-ca}
----
 # All pods share one certificate. They use the same template, so with one Secret per node, every pod would still mount all keys.
 apiVersion: cert-manager.io/v1
 kind: Certificate
-metadata: {name: ostraka-node}
+metadata: {name: ostraka-node, labels: {app.kubernetes.io/name: ostraka}}
 spec:
   secretName: ostraka-node
   duration: 720h
@@ -58,7 +59,10 @@ spec:
     ostraka-30, ostraka-31, ostraka-32, ostraka-33, ostraka-34, ostraka-35, ostraka-36, ostraka-37, ostraka-38, ostraka-39,
     # Clients connect by these names, to a pod or to the client Service. Prometheus verifies ostraka-client.
     # The first one is also the value of OSTRAKA_TLS_NODE_NAMES in statefulset.yaml.
-    "*.ostraka.ostraka.svc", ostraka-client.ostraka.svc, ostraka-client, localhost,
+    "*.ostraka.ostraka.svc",
+    "ostraka-client.ostraka.svc",
+    "ostraka-client",
+    "localhost",
   ]
   ipAddresses: [127.0.0.1]
   issuerRef: {name: ostraka-ca, kind: Issuer}
@@ -66,23 +70,10 @@ spec:
 # The certificate of commands that run in a node's pod, with `kubectl exec`. A node's own certificate identifies no user.
 apiVersion: cert-manager.io/v1
 kind: Certificate
-metadata: {name: ostraka-admin}
+metadata: {name: ostraka-admin, labels: {app.kubernetes.io/name: ostraka}}
 spec:
   secretName: ostraka-admin
-  commonName: admin
-  duration: 720h
-  renewBefore: 240h
-  privateKey: {algorithm: ECDSA, size: 256, rotationPolicy: Always}
-  usages: [digital signature, client auth]
-  issuerRef: {name: ostraka-client-ca, kind: Issuer}
----
-# The certificate for one application. It needs tls.crt and tls.key from this Secret, and ca.crt from the Secret ostraka-node.
-apiVersion: cert-manager.io/v1
-kind: Certificate
-metadata: {name: ostraka-client}
-spec:
-  secretName: ostraka-client
-  commonName: client
+  commonName: "admin"
   duration: 720h
   renewBefore: 240h
   privateKey: {algorithm: ECDSA, size: 256, rotationPolicy: Always}
@@ -92,10 +83,23 @@ spec:
 # The certificate of the pods in backup.yaml.
 apiVersion: cert-manager.io/v1
 kind: Certificate
-metadata: {name: ostraka-backup}
+metadata: {name: ostraka-backup, labels: {app.kubernetes.io/name: ostraka}}
 spec:
   secretName: ostraka-backup
-  commonName: backup
+  commonName: "backup"
+  duration: 720h
+  renewBefore: 240h
+  privateKey: {algorithm: ECDSA, size: 256, rotationPolicy: Always}
+  usages: [digital signature, client auth]
+  issuerRef: {name: ostraka-client-ca, kind: Issuer}
+---
+# The certificate for one application. It needs tls.crt and tls.key from this Secret, and ca.crt from the Secret ostraka-node.
+apiVersion: cert-manager.io/v1
+kind: Certificate
+metadata: {name: ostraka-client, labels: {app.kubernetes.io/name: ostraka}}
+spec:
+  secretName: ostraka-client
+  commonName: "client"
   duration: 720h
   renewBefore: 240h
   privateKey: {algorithm: ECDSA, size: 256, rotationPolicy: Always}

@@ -1,3 +1,4 @@
+# Generated from ../chart by scripts/manifests.py. In your own copy, you can edit this file.
 # A headless Service, which gives each pod a stable DNS name. Its own name resolves to all pods, and new pods join through it.
 apiVersion: v1
 kind: Service
@@ -30,6 +31,6 @@ spec:
     - ports: [{port: client}]
     # This rule admits Prometheus. Probes need no rule, because traffic from a pod's own host is always allowed.
     - ports: [{port: http}]
-      from: [{namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: monitoring}}}]
+      from: [{namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: "monitoring"}}}]
     - ports: [{port: replica}]
       from: [{podSelector: {matchLabels: {app.kubernetes.io/name: ostraka}}}]

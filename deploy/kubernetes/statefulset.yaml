@@ -1,3 +1,4 @@
+# Generated from ../chart by scripts/manifests.py. In your own copy, you can edit this file.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata: {name: ostraka, labels: {app.kubernetes.io/name: ostraka}}
@@ -10,24 +11,27 @@ spec:
   # A pod is not ready without a quorum, so OrderedReady would wait forever for the first pod.
   podManagementPolicy: Parallel
   # With Parallel, RollingUpdate can delete a pod while another is down, and it ignores the PodDisruptionBudget. That loses the quorum.
-  # After changing the pod template, run update.py to replace the pods.
+  # After a change of the pod template, run update.py to replace the pods.
   updateStrategy:
     type: OnDelete
     rollingUpdate: null # Clears the default of an existing StatefulSet, which OnDelete does not allow.
   selector: {matchLabels: {app.kubernetes.io/name: ostraka}}
   template:
-    metadata: {labels: {app.kubernetes.io/name: ostraka}}
+    metadata:
+      labels:
+        app.kubernetes.io/name: ostraka
     spec:
       automountServiceAccountToken: false
-      enableServiceLinks: false
       terminationGracePeriodSeconds: 90 # Time to transfer leaderships and to finish sending snapshots.
+      enableServiceLinks: false
       securityContext:
-        runAsNonRoot: true
-        runAsUser: 65532
-        runAsGroup: 65532
         fsGroup: 65532
         fsGroupChangePolicy: OnRootMismatch
-        seccompProfile: {type: RuntimeDefault}
+        runAsGroup: 65532
+        runAsNonRoot: true
+        runAsUser: 65532
+        seccompProfile:
+          type: RuntimeDefault
       affinity:
         podAntiAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
@@ -91,9 +95,13 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 10
             failureThreshold: 6
-          resources: # There is no CPU limit, because a throttled node loses its leaderships.
-            requests: {cpu: 500m, memory: 1Gi}
-            limits: {memory: 2Gi} # A node derives its limits on clients from this: about 13,000.
+          # A node derives its limits on clients from its memory limit. Avoid a CPU limit, because a throttled node loses its leaderships.
+          resources:
+            limits:
+              memory: 2Gi
+            requests:
+              cpu: 500m
+              memory: 1Gi
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

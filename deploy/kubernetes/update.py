@@ -1,8 +1,9 @@
 #!/usr/bin/env python3
-"""Replace the outdated pods of the StatefulSet `ostraka` one at a time, without losing the quorum.
+"""Replace the outdated pods of Ostraka's StatefulSet one at a time, without losing the quorum.
 
-Run this after each change to the pod template. A pod is replaced only while all other pods are ready. The script uses
-the current context of kubectl. It keeps no state, so you can interrupt it and run it again.
+Run this after each change to the pod template, unless the setup Job of the Helm chart does so. A pod is replaced only
+while all other pods are ready. The script uses the current context of kubectl. It keeps no state, so you can interrupt
+it and run it again.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-NAME = "ostraka"
+CONTAINER = "ostraka"
 POLL_S = 2
 KUBECTL_TIMEOUT_S = 30
 READY_CHECK = ("python", "/opt/ostraka/healthcheck.py", "/readyz")
@@ -40,30 +41,30 @@ class Pod:
 class StatefulSet:
     """The StatefulSet and its pods, accessed through kubectl. Every method raises NotNow if kubectl fails."""
 
-    def __init__(self, namespace: str) -> None:
+    def __init__(self, namespace: str, name: str = "ostraka") -> None:
         self._namespace = namespace
+        self._name = name
 
     def pods(self) -> list[Pod]:
         """Return a pod for each replica. A missing or terminating pod is neither ready nor outdated."""
-        found = json.loads(self._kubectl("get", "statefulset", NAME, "--output=json"))
+        found = self._read_stateful_set()
         if found["status"].get("observedGeneration") != found["metadata"]["generation"]:
             raise NotNow("the controller has not processed the latest change yet")
-        listed = json.loads(self._kubectl("get", "pods", f"--selector=app.kubernetes.io/name={NAME}", "--output=json"))
+        listed = self._list_pods(f"app.kubernetes.io/name={self._name}")
         by_name = {each["metadata"]["name"]: each for each in listed["items"]}
-        names = (f"{NAME}-{number}" for number in range(found["spec"]["replicas"]))
+        names = (f"{self._name}-{number}" for number in range(found["spec"]["replicas"]))
         return [_parse_pod(name, by_name.get(name), found["status"]["updateRevision"]) for name in names]
 
     def confirm_ready(self, pod: Pod) -> None:
         """Query the node itself. Kubernetes can take most of a minute to notice that a pod or its host has failed."""
         try:
-            self._kubectl("exec", pod.name, f"--container={NAME}", "--", *READY_CHECK)
+            self._check_readiness(pod)
         except NotNow as error:
             raise NotNow(f"the readiness check in {pod.name} failed: {error}") from error
 
     def confirm_members(self, witness: Pod, pods: list[Pod]) -> None:
         """Check that every node of the cluster is one of the pods. If `replicas` is too low, a voter may be down."""
-        response = json.loads(self._kubectl("exec", witness.name, f"--container={NAME}", "--", *LIST_MEMBERS))
-        if absent := sorted({member["node"] for member in response["members"]} - {pod.name for pod in pods}):
+        if absent := sorted(self._list_members(witness) - {pod.name for pod in pods}):
             raise NotNow(
                 f"the cluster has nodes without a pod: {', '.join(absent)}; raise `replicas` again, or remove them "
                 "with `ostraka node remove`"
@@ -77,6 +78,24 @@ class StatefulSet:
             "metadata": {"name": pod.name, "namespace": self._namespace},
             "deleteOptions": {"preconditions": {"uid": pod.uid}},
         }
+        self._post_eviction(pod, eviction)
+
+    # The chart's setup Job has no kubectl, and overrides the next five methods.
+
+    def _read_stateful_set(self) -> Any:
+        return json.loads(self._kubectl("get", "statefulset", self._name, "--output=json"))
+
+    def _list_pods(self, selector: str) -> Any:
+        return json.loads(self._kubectl("get", "pods", f"--selector={selector}", "--output=json"))
+
+    def _check_readiness(self, pod: Pod) -> None:
+        self._kubectl("exec", pod.name, f"--container={CONTAINER}", "--", *READY_CHECK)
+
+    def _list_members(self, witness: Pod) -> set[str]:
+        response = json.loads(self._kubectl("exec", witness.name, f"--container={CONTAINER}", "--", *LIST_MEMBERS))
+        return {member["node"] for member in response["members"]}
+
+    def _post_eviction(self, pod: Pod, eviction: dict[str, Any]) -> None:
         path = f"/api/v1/namespaces/{self._namespace}/pods/{pod.name}/eviction"
         self._kubectl("create", f"--raw={path}", "--filename=-", stdin=json.dumps(eviction))
 
@@ -142,10 +161,11 @@ def main() -> None:
     """Run the update, and exit with 1 if it does not finish."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--namespace", default="ostraka", help="the StatefulSet's namespace (default: %(default)s)")
+    parser.add_argument("--name", default="ostraka", help="the StatefulSet's name (default: %(default)s)")
     parser.add_argument("--timeout", type=float, default=600, help="seconds to wait per pod (default: %(default)s)")
     options = parser.parse_args()
     try:
-        update(StatefulSet(options.namespace), options.timeout)
+        update(StatefulSet(options.namespace, options.name), options.timeout)
     except FileNotFoundError:
         sys.exit("kubectl was not found. Install it, or add it to the PATH.")
     except NotNow as reason:

@@ -1,24 +1,29 @@
-"""Emulates what cert-manager and the kubelet create from the manifests in deploy/kubernetes."""
+"""Emulates what cert-manager and the kubelet create from the manifests in deploy/kubernetes, or from the chart's."""
 
 from __future__ import annotations
 
-import os
-import re
 import shutil
-from collections.abc import Iterator, Mapping
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 import yaml
 
 from ostraka.cli.certificate_authority import Authority
-from tests.deploy.container import Container, Mount
+from tests.deploy.container import Container
 from tests.deploy.hosts import Host
 from tests.deploy.image import Image
+from tests.deploy.worker import Manifest, NotFound, Worker
 from tests.repo.sources import ROOT
 
 DIRECTORY = ROOT / "deploy" / "kubernetes"
-Manifest = dict[str, Any]
+RELEASE_0_4 = Path(__file__).with_name("manifests-0.4.yaml")
+IMMUTABLE = {
+    "StatefulSet": ("selector", "serviceName", "podManagementPolicy", "volumeClaimTemplates"),
+    "Deployment": ("selector",),
+    "Service": ("clusterIP",),
+    "PersistentVolumeClaim": ("accessModes", "storageClassName", "resources"),
+}
 
 
 def manifests() -> list[Manifest]:
@@ -34,9 +39,23 @@ def kustomization() -> Manifest:
     return document
 
 
+def find(objects: Sequence[Manifest], kind: str, name: str) -> Manifest:
+    (found,) = (each for each in objects if (each["kind"], each["metadata"]["name"]) == (kind, name))
+    return found
+
+
+def immutable_fields(objects: Sequence[Manifest]) -> dict[tuple[str, str, str], Any]:
+    """Return the fields that Kubernetes does not let an update change, except those of Jobs."""
+    return {
+        (each["kind"], each["metadata"]["name"], field): each["spec"].get(field)
+        for each in objects
+        for field in IMMUTABLE.get(each["kind"], ())
+    }
+
+
 def named(kind: str, name: str, *components: str) -> Manifest:
     """Return one manifest, with the patches of the given Kustomize components."""
-    (found,) = (each for each in manifests() if (each["kind"], each["metadata"]["name"]) == (kind, name))
+    found = find(manifests(), kind, name)
     for component in components:
         for patch in yaml.safe_load((DIRECTORY / component / "kustomization.yaml").read_text())["patches"]:
             if patch["target"] == {"kind": kind, "name": name}:
@@ -58,9 +77,10 @@ def _append(manifest: Manifest, operation: Manifest) -> None:
 class Secrets:
     """The Secrets that cert-manager would create for the Certificates, each stored as a directory."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, objects: Sequence[Manifest]) -> None:
         self._directory = directory
-        for manifest in manifests():
+        self._objects = objects
+        for manifest in objects:
             if manifest["kind"] == "Certificate":
                 self._issue(manifest["spec"])
 
@@ -71,8 +91,8 @@ class Secrets:
         return (self._directory / name).exists()
 
     def create(self, name: str, key: str, content: str) -> None:
-        """Add a Secret with one key, as `kubectl create secret generic` does."""
-        (self._directory / name).mkdir()
+        """Add a key to a new or an existing Secret."""
+        (self._directory / name).mkdir(exist_ok=True)
         (self._directory / name / key).write_text(content)
 
     def _issue(self, spec: Manifest) -> None:
@@ -83,7 +103,7 @@ class Secrets:
             Authority.load_or_create(crt, key, spec["commonName"])
             (secret / "ca.crt").write_bytes(crt.read_bytes())
             return
-        issuer = self._directory / named("Issuer", spec["issuerRef"]["name"])["spec"]["ca"]["secretName"]
+        issuer = self._directory / find(self._objects, "Issuer", spec["issuerRef"]["name"])["spec"]["ca"]["secretName"]
         names = [*spec.get("dnsNames", ()), *spec.get("ipAddresses", ())]
         name = spec.get("commonName") or names.pop(0)
         Authority.load_or_create(issuer / "tls.crt", issuer / "tls.key", "").sign(crt, key, name, names, days=1)
@@ -91,90 +111,63 @@ class Secrets:
 
 
 class Pods:
-    """The pods of the StatefulSet."""
+    """The pods of the StatefulSet in the plain manifests with these components, or else in the `rendered` chart."""
 
-    def __init__(self, image: Image, directory: Path, *components: str) -> None:
-        self.spec: Manifest = named("StatefulSet", "ostraka", *components)["spec"]
+    def __init__(self, image: Image, directory: Path, *components: str, rendered: Sequence[Manifest] = ()) -> None:
+        self._objects = rendered or [named(each["kind"], each["metadata"]["name"], *components) for each in manifests()]
+        (stateful_set,) = (each for each in self._objects if each["kind"] == "StatefulSet")
+        self.name: str = stateful_set["metadata"]["name"]
+        self.spec: Manifest = stateful_set["spec"]
         self.main: Manifest = self.spec["template"]["spec"]["containers"][0]
-        self._image = image
-        self._directory = directory
-        self.secrets = Secrets(directory / "secrets")
+        self.secrets = Secrets(directory / "secrets", self._objects)
         self.zones: dict[str, str] = {}
         """The zone labels of the pods. A pod without one gets an empty variable, as in Kubernetes."""
+        self._namespace = stateful_set["metadata"].get("namespace") or kustomization()["namespace"]
+        self._worker = Worker(image, directory, self._read)
 
     def names(self) -> list[str]:
-        return [f"ostraka-{number}" for number in range(self.spec["replicas"])]
+        return [f"{self.name}-{number}" for number in range(self.spec["replicas"])]
 
     def service_domain(self) -> str:
         """The name of the headless Service, which resolves to every pod, whether it is ready or not."""
-        service = named("Service", self.spec["serviceName"])
+        service = find(self._objects, "Service", self.spec["serviceName"])
         assert service["spec"]["clusterIP"] == "None"
         assert service["spec"]["publishNotReadyAddresses"]
-        return f"{service['metadata']['name']}.{kustomization()['namespace']}.svc"
+        return f"{service['metadata']['name']}.{self._namespace}.svc"
 
     def domain(self, pod: str) -> str:
         """The name that the headless Service gives a pod."""
         return f"{pod}.{self.service_domain()}"
 
     def delete_volumes(self, pod: str) -> None:
-        shutil.rmtree(self._directory / pod)
+        for volume in self._claims(pod):
+            shutil.rmtree(self._worker.claim(volume["persistentVolumeClaim"]["claimName"]))
 
     def container(self, pod: str, host: Host) -> Container:
         """Return the container of a pod. Its volumes are created if they do not exist yet."""
-        return self._container(self.spec["template"]["spec"], pod, host)
+        spec = self.spec["template"]["spec"]
+        return self._container({**spec, "volumes": spec["volumes"] + self._claims(pod)}, pod, host)
 
     def backup_container(self, template: Manifest, host: Host) -> Container:
         """Return the container of a pod in backup.yaml. All such pods share one volume for the backups."""
+        for volume in template["spec"]["volumes"]:
+            if claim := volume.get("persistentVolumeClaim"):
+                assert find(self._objects, "PersistentVolumeClaim", claim["claimName"])
         return self._container(template["spec"], "backup", host)
 
-    def _container(self, spec: Manifest, pod: str, host: Host) -> Container:
-        security, (main,) = spec["securityContext"], spec["containers"]
-        assert main["securityContext"]["readOnlyRootFilesystem"]
-        mounts = [self._mount(spec, each, pod) for each in main["volumeMounts"]]
-        user = f"{security['runAsUser']}:{security['runAsGroup']}"
-        variables = {**self._image.environment, **self._variables(main, pod)}
-        return Container(self._image.layer, variables, user, mounts, host)
-
     def command(self) -> list[str]:
-        return [*self._image.entrypoint, *self.main["args"]]
+        return self._worker.command(self.main)
 
-    def _variables(self, container: Manifest, pod: str) -> Mapping[str, str]:
-        fields = {"metadata.name": pod, "metadata.namespace": kustomization()["namespace"]}
-        fields["metadata.labels['topology.kubernetes.io/zone']"] = self.zones.get(pod, "")
-        found: dict[str, str] = {}
-        for each in container["env"]:
-            text = each.get("value") or fields[each["valueFrom"]["fieldRef"]["fieldPath"]]
-            found[each["name"]] = re.sub(r"\$\((\w+)\)", lambda match: found[match[1]], text)
-        return found
+    def _claims(self, pod: str) -> list[Manifest]:
+        names = (each["metadata"]["name"] for each in self.spec["volumeClaimTemplates"])
+        return [{"name": name, "persistentVolumeClaim": {"claimName": f"{name}-{pod}"}} for name in names]
 
-    def _mount(self, spec: Manifest, mount: Manifest, pod: str) -> Mount:
-        volumes = {each["metadata"]["name"]: each for each in self.spec["volumeClaimTemplates"]}
-        volume = (volumes | {each["name"]: each for each in spec["volumes"]})[mount["name"]]
-        directory, group = self._directory / pod / mount["name"], spec["securityContext"]["fsGroup"]
-        if "emptyDir" in volume:
-            return Mount(mount["mountPath"])
-        if "persistentVolumeClaim" in volume:
-            assert named("PersistentVolumeClaim", volume["persistentVolumeClaim"]["claimName"])
-        if "projected" in volume:
-            self._project(volume["projected"], directory, group)
-        elif not directory.exists():
-            # As on a new file system, only root can read it.
-            (directory / "lost+found").mkdir(mode=0o700, parents=True)
-            os.chown(directory, 0, group)
-            directory.chmod(0o2775)
-        return Mount(mount["mountPath"], directory, writable=not mount.get("readOnly"))
+    def _container(self, spec: Manifest, pod: str, host: Host) -> Container:
+        labels = {"topology.kubernetes.io/zone": self.zones.get(pod, "")}
+        metadata = {"name": pod, "namespace": self._namespace, "labels": labels}
+        return self._worker.container({"metadata": metadata, "spec": spec}, host)
 
-    def _project(self, volume: Manifest, directory: Path, group: int) -> None:
-        directory.mkdir(parents=True, exist_ok=True)
-        for name, content in self._projected(volume):
-            (directory / name).write_bytes(content)
-            os.chown(directory / name, 0, group)
-            (directory / name).chmod(volume["defaultMode"])
-
-    def _projected(self, volume: Manifest) -> Iterator[tuple[str, bytes]]:
-        for source in volume["sources"]:
-            if source["secret"].get("optional") and source["secret"]["name"] not in self.secrets:
-                continue
-            secret = self.secrets[source["secret"]["name"]]
-            items = source["secret"].get("items", [{"key": key, "path": key} for key in secret])
-            yield from ((item["path"], secret[item["key"]]) for item in items)
+    def _read(self, kind: str, name: str) -> dict[str, bytes]:
+        if kind != "secret" or name not in self.secrets:
+            raise NotFound(f"{kind} {name}")
+        return self.secrets[name]

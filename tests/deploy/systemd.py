@@ -19,6 +19,8 @@ FILE = ROOT / "deploy" / "systemd" / "ostraka.service"
 
 BACKUP = FILE.with_name("ostraka-backup.service")
 
+FOLLOW = FILE.with_name("ostraka-backup-follow.service")
+
 TRACE = "/trace"
 """The path of the trace file inside the container."""
 

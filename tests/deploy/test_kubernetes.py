@@ -40,6 +40,18 @@ def test_a_manifest_is_valid(manifest: kubernetes.Manifest) -> None:
     kubernetes_validate.validate(manifest, kubernetes_validate.latest_version(), strict=True)
 
 
+def test_the_manifests_keep_the_objects_and_the_identities_of_release_0_4() -> None:
+    old = list(yaml.safe_load_all(kubernetes.RELEASE_0_4.read_text()))
+    assert kubernetes.immutable_fields(kubernetes.manifests()) == kubernetes.immutable_fields(old)
+    for each in old:
+        current = kubernetes.named(each["kind"], each["metadata"]["name"])
+        if each["kind"] in ("Issuer", "Certificate"):
+            assert current["spec"] == each["spec"]
+        if each["kind"] == "StatefulSet":  # The variables have the names and the addresses of the cluster's nodes.
+            before, after = (it["spec"]["template"]["spec"]["containers"][0]["env"] for it in (each, current))
+            assert [variable for variable in before if variable not in after] == []
+
+
 def test_every_file_is_applied() -> None:
     files = {path.name for path in kubernetes.DIRECTORY.glob("*.y*ml")}
     assert files == {*kubernetes.kustomization()["resources"], "kustomization.yaml"}
@@ -57,7 +69,7 @@ def test_pods_are_scraped_and_backed_up_with_access_control_on(image: Image, tmp
             for name, container in zip(names, containers, strict=True)
         ]
         with serving(nodes, containers[1], _init()):
-            set_up = containers[0].run("sh", "-euc", "\n".join(_documented_in_a_pod("Kubernetes")))
+            set_up = containers[0].run("sh", "-euc", "\n".join(_documented_in_a_pod("Plain manifests")))
             assert (set_up.returncode, set_up.stderr) == (0, "")
             as_node = ("--cert", "/etc/ostraka/certs/tls.crt", "--key", "/etc/ostraka/certs/tls.key")
             assert containers[0].run("ostraka", *as_node, "get", "greeting").returncode != 0
@@ -191,7 +203,9 @@ def test_with_the_etcd_component_an_application_reaches_every_pod_through_both_p
             for name, container in zip(names, containers, strict=True)
         ]
         with serving(nodes, containers[0], _init()):
-            commands = _documented_in_a_pod("Kubernetes") + _documented_in_a_pod("Serve etcd's API")
+            commands = _documented_in_a_pod("Plain manifests") + _documented_in_a_pod(
+                "Serve etcd's API with the manifests"
+            )
             containers[0].output("sh", "-euc", "\n".join(commands))
 
             def etcdctl(endpoint, *arguments):
@@ -224,7 +238,7 @@ def _documented_in_a_pod(heading: str) -> list[str]:
 
 def _init() -> str:
     """Return the command with which the README forms the cluster."""
-    (command,) = (each for each in _documented_in_a_pod("Kubernetes") if each.startswith("ostraka init"))
+    (command,) = (each for each in _documented_in_a_pod("Plain manifests") if each.startswith("ostraka init"))
     return command
 
 

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import re
 import shlex
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from string import Template
 
@@ -17,7 +19,7 @@ from tests.deploy.container import Container, Mount
 from tests.deploy.hosts import Host, network
 from tests.deploy.image import PATH, pip_settings
 from tests.e2e.commands import output
-from tests.e2e.harness import tool
+from tests.e2e.harness import tool, until
 from tests.e2e.tools.packages import export
 from tests.repo.sources import ROOT
 
@@ -50,7 +52,7 @@ class Server:
     turn_on_access_control: str
 
 
-@pytest.mark.parametrize("unit", [systemd.FILE, systemd.BACKUP], ids=lambda unit: unit.name)
+@pytest.mark.parametrize("unit", [systemd.FILE, systemd.BACKUP, systemd.FOLLOW], ids=lambda unit: unit.name)
 def test_a_service_has_a_low_exposure_score(unit: Path) -> None:
     report = output(tool("systemd-analyze"), "security", "--offline=true", "--no-pager", str(unit))
     exposure = re.search(r"Overall exposure level for \S+: ([\d.]+)", report)
@@ -85,6 +87,7 @@ def test_servers_form_a_cluster_and_make_no_forbidden_system_call(tmp_path: Path
             assert "backup" in nodes[0].container.output(*emergency, "--endpoints=db1", "user", "list")
             assert "denied" not in nodes[0].container.output(*emergency, "--endpoints=db1", "status")
             _back_up(server, tmp_path / "backup", hosts[1])
+            _follow(server, tmp_path / "follow", hosts[1])
     assert systemd.forbidden_calls(trace.read_text()) == []
 
 
@@ -105,7 +108,7 @@ def test_a_forbidden_system_call_is_detected(call: str) -> None:
 def _set_up(directory: Path) -> Server:
     """Set up a server with the commands in deploy/README.md."""
     install, certs, configure, start, form, check, token, install_token, turn_on = _documented_commands("Servers")
-    install_backup, _ = _documented_commands("Backups with systemd")
+    install_backup, *_ = _documented_commands("Backups with systemd")
     assert start.startswith("systemctl "), "the skipped step must be the one that needs a running systemd"
     layer = directory / "layer"
     layer.mkdir()
@@ -129,24 +132,57 @@ def _user(layer: Path, unit: Path) -> str:
     return found[1]
 
 
-def _back_up(server: Server, directory: Path, host: Host) -> None:
-    """Run the backup unit's command, and check its result and its system calls."""
+def _backup_host(server: Server, unit: Path, directory: Path, host: Host) -> tuple[Container, list[str]]:
+    """Return the environment of a backup unit, whose state is in `directory`/state, and its traced command."""
     for name in ("SystemCallFilter", "RestrictAddressFamilies"):  # The trace is checked against the node's unit.
-        assert systemd.setting(name, systemd.BACKUP) == systemd.setting(name)
-    user, state, trace = _user(server.layer, systemd.BACKUP), directory / "state", directory / "trace"
+        assert systemd.setting(name, unit) == systemd.setting(name)
+    user, state, trace = _user(server.layer, unit), directory / "state", directory / "trace"
     state.mkdir(mode=0o700, parents=True)
     trace.touch()
     for path in (state, trace):
         os.chown(path, *map(int, user.split(":")))
-    variables = dict(each.split("=") for each in systemd.setting("Environment", systemd.BACKUP).split())
-    command = Template(systemd.setting("ExecStart", systemd.BACKUP)).substitute(variables).split()
-    target = f"/var/lib/{systemd.setting('StateDirectory', systemd.BACKUP)}"
-    mounts = [Mount(target, state), Mount("/tmp"), Mount(systemd.TRACE, trace)]
-    machine = Container(server.layer, variables, user, mounts, host)
-    machine.output(*systemd.tracing(), *command)
-    (backup,) = state.glob("*.db")
-    assert "hello" in machine.output("ostraka", "backup", "query", f"{target}/{backup.name}", "select * from kv_text")
-    assert systemd.forbidden_calls(trace.read_text()) == []
+
+    variables = dict(each.split("=") for each in systemd.setting("Environment", unit).split())
+    command = shlex.split(Template(systemd.setting("ExecStart", unit)).substitute(variables))
+    mounts = [Mount(f"/var/lib/{systemd.setting('StateDirectory', unit)}", state), Mount("/tmp")]
+    machine = Container(server.layer, variables, user, [*mounts, Mount(systemd.TRACE, trace)], host)
+    return machine, [*systemd.tracing(), *command]
+
+
+def _back_up(server: Server, directory: Path, host: Host) -> None:
+    """Run the backup unit's command, and check its result and its system calls."""
+    machine, command = _backup_host(server, systemd.BACKUP, directory, host)
+    machine.output(*command)
+    (backup,) = (directory / "state").glob("*.db")
+    path = f"{machine.mounts[0].target}/{backup.name}"
+    assert "hello" in machine.output("ostraka", "backup", "query", path, "select * from kv_text")
+    assert systemd.forbidden_calls((directory / "trace").read_text()) == []
+
+
+def _follow(server: Server, directory: Path, host: Host) -> None:
+    """Start the continuous backup twice. It must create the file, continue it, and leave a damaged file alone."""
+    machine, command = _backup_host(server, systemd.FOLLOW, directory, host)
+    machine = replace(machine, environment={**machine.environment, "BACKUP_INTERVAL": "1s"})
+    query = ("ostraka", "backup", "query", machine.environment["BACKUP_FILE"], "select value from versions")
+
+    async def has_saved(value: str) -> bool:
+        return value in machine.run(*query).stdout
+
+    # The first value can be in the initial backup. Each later one needs an update.
+    for values in (("initial", "updated"), ("restarted",)):
+        with machine.running(*command) as process:
+            for value in values:
+                machine.output("ostraka", "put", "followed", value)
+                asyncio.run(until(partial(has_saved, value), f"the backup has the value {value}"))
+            process.terminate()
+            assert process.wait() == 0
+    assert "initial" in machine.output(*query)
+    assert systemd.forbidden_calls((directory / "trace").read_text()) == []
+
+    (file,) = (directory / "state").glob("*.db")
+    file.write_text("damaged")
+    assert str(machine.run(*command).returncode) in systemd.setting("RestartPreventExitStatus", systemd.FOLLOW).split()
+    assert file.read_text() == "damaged"
 
 
 def _verify(server: Server) -> None:

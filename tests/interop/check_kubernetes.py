@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 import yaml
 
+from tests.deploy.kubernetes import RELEASE_0_4
 from tests.interop import kubernetes
 from tests.interop.programs import CommandFailed, Programs, until
 from tests.interop.store import SecuredStore, Store
@@ -126,10 +127,12 @@ def test_kubernetes_accepts_the_manifests_and_creates_a_backup_job(store: Store,
     strictly = ("--namespace=ostraka", "--warnings-as-errors")
     shutil.copytree(MANIFESTS, programs.directory / "manifests")
     default = (MANIFESTS / "kustomization.yaml").read_text()
+    versions = [RELEASE_0_4.read_text()]
     for kustomization in (default, default.replace("#components:", "components:")):
         programs.write("manifests/kustomization.yaml", kustomization)
-        built = yaml.safe_load_all(programs.output("kubectl", "kustomize", "manifests"))
-        known = [each for each in built if not each["apiVersion"].startswith("cert-manager.io/")]
+        versions.append(programs.output("kubectl", "kustomize", "manifests"))
+    for built in versions:  # Each is applied over the previous one.
+        known = [each for each in yaml.safe_load_all(built) if not each["apiVersion"].startswith("cert-manager.io/")]
         manifest = programs.write("built.yaml", yaml.safe_dump_all(known))
         server.kubectl(*strictly, "apply", "--validate=strict", f"--filename={manifest}")
     pod = json.loads(server.kubectl(*strictly, "get", "statefulset", "ostraka", "--output=json"))["spec"]["template"]

@@ -34,7 +34,7 @@ class ApiServer:
 
     def __init__(self, programs: Programs, *etcd_options: str, name: str = "kube-apiserver") -> None:
         self._programs, self._name = programs, name
-        (self._port,), self._token = find_free(1), secrets.token_hex()
+        (self.port,), self._token = find_free(1), secrets.token_hex()
         self._local = threading.local()
         key = ec.generate_private_key(ec.SECP256R1()).private_bytes(
             serialization.Encoding.PEM, serialization.PrivateFormat.TraditionalOpenSSL, serialization.NoEncryption()
@@ -48,7 +48,7 @@ class ApiServer:
             "--bind-address=127.0.0.1",
             "--advertise-address=127.0.0.1",
             "--endpoint-reconciler-type=none",  # An Endpoints object cannot contain a loopback address.
-            f"--secure-port={self._port}",
+            f"--secure-port={self.port}",
             "--cert-dir=certs",
             "--token-auth-file=tokens.csv",
             "--authorization-mode=RBAC",
@@ -57,7 +57,7 @@ class ApiServer:
             "--service-account-signing-key-file=accounts.key",
             "--service-cluster-ip-range=10.0.0.0/24",
         )
-        cluster = {"server": f"https://127.0.0.1:{self._port}", "certificate-authority": "certs/apiserver.crt"}
+        cluster = {"server": f"https://127.0.0.1:{self.port}", "certificate-authority": "certs/apiserver.crt"}
         config = {
             "clusters": [{"name": "local", "cluster": cluster}],
             "users": [{"name": "admin", "user": {"token": self._token}}],
@@ -66,6 +66,7 @@ class ApiServer:
         }
         self._kubeconfig = f"--kubeconfig={programs.write('kubeconfig', json.dumps(config))}"
         self.command = ("kubectl", self._kubeconfig)
+        self.helm_command = ("helm", self._kubeconfig)
         until(self._is_ready, "kube-apiserver is ready", START_SECONDS_MAX)
         until(lambda: self.request("GET", "/api/v1/namespaces/default"), "the default namespace exists")
 
@@ -73,8 +74,8 @@ class ApiServer:
         assert self.process.poll() is None, "kube-apiserver has exited"
         return self._send("GET", "/readyz").read() == b"ok"
 
-    def start_controllers(self) -> subprocess.Popen[str]:
-        """Start kube-controller-manager with its default controllers."""
+    def start_controllers(self, *options: str) -> subprocess.Popen[str]:
+        """Start kube-controller-manager, with its default controllers unless `options` selects others."""
         return self._programs.start(
             f"{self._name}-controllers",
             "kube-controller-manager",
@@ -85,6 +86,7 @@ class ApiServer:
             "--kube-api-burst=400",
             "--service-account-private-key-file=accounts.key",
             "--flex-volume-plugin-dir=plugins",
+            *options,
         )
 
     def log(self) -> str:
@@ -116,10 +118,11 @@ class ApiServer:
     def _send(self, method: str, path: str, body: object = None) -> HTTPResponse:
         if not hasattr(self._local, "connection"):
             tls = ssl.create_default_context(cafile=self._programs.directory / "certs" / "apiserver.crt")
-            self._local.connection = HTTPSConnection("127.0.0.1", self._port, timeout=SECONDS_MAX, context=tls)
+            self._local.connection = HTTPSConnection("127.0.0.1", self.port, timeout=SECONDS_MAX, context=tls)
             self._programs.cleanup.callback(self._local.connection.close)
         connection = self._local.connection
-        headers = {"Authorization": f"Bearer {self._token}", "Content-Type": "application/apply-patch+yaml"}
+        content_type = "application/apply-patch+yaml" if method == "PATCH" else "application/json"
+        headers = {"Authorization": f"Bearer {self._token}", "Content-Type": content_type}
         try:
             connection.request(method, path, None if body is None else json.dumps(body), headers)
             response = connection.getresponse()

@@ -1,0 +1,1 @@
+../../prometheus/ostraka.rules.yml

@@ -1,0 +1,44 @@
+"""Makes the users, roles and access mode of a cluster match the chart's values."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from ostraka import Client
+from ostraka.v1 import access_pb2 as pb
+
+ROLE_PREFIX = "chart-"
+"""Each user of the chart has a role of its own with this prefix. Other users and roles are left alone."""
+
+ADMINS = [{"name": name, "grants": [{"permissions": ["admin"]}]} for name in ("admin", "backup")]
+
+
+def apply_access(client: Client, mode: str, users: list[dict[str, Any]]) -> None:
+    """Apply the value `access`. The grants change atomically, so a permission that stays is never missing."""
+    policy = client.access.policy()
+    wanted = {user["name"]: _role(user) for user in (*ADMINS, *users)}
+    roles = {role.name: role for role in policy.roles if role.name.startswith(ROLE_PREFIX)}
+
+    changes = []
+    for user in policy.users:
+        if user.name not in wanted and ROLE_PREFIX + user.name in user.roles:
+            changes += [pb.PolicyChange(remove_user=user.name), pb.PolicyChange(remove_role=ROLE_PREFIX + user.name)]
+    for name, role in wanted.items():
+        if role.name in roles and roles[role.name].grants:
+            changes.append(pb.PolicyChange(revoke=roles[role.name]))
+        edit = pb.PolicyChange.EditUser(name=name, add_roles=[role.name], add_certificates=[name])
+        changes += [pb.PolicyChange(grant=role), pb.PolicyChange(edit_user=edit)]
+    client.access.change(*changes)
+
+    # The cluster accepts the mode "on" only from an existing admin.
+    client.access.set_mode(mode)
+
+
+def _role(user: dict[str, Any]) -> pb.Role:
+    role = pb.Role(name=ROLE_PREFIX + user["name"])
+    for grant in user["grants"]:
+        start = grant.get("prefix", "").encode()
+        end = start[:-1] + bytes([start[-1] + 1]) if start else b""  # UTF-8 never contains the byte 255.
+        for permission in grant["permissions"]:
+            role.grants.add(permission=permission.upper(), start=start, end=end)
+    return role

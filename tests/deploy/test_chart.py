@@ -1,0 +1,195 @@
+"""The Helm chart renders valid objects, rejects harmful values, and is the source of the plain manifests.
+
+tests/interop/check_helm.py installs it.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import subprocess
+import tarfile
+import tomllib
+from collections.abc import Iterator
+from pathlib import Path
+
+import kubernetes_validate
+import pytest
+import yaml
+
+from ostraka_server.config import Config
+from scripts import manifests
+from tests.deploy import kubernetes
+from tests.deploy.chart import CHART, Rejected, documented_values, render
+from tests.deploy.kubernetes import Manifest, find
+from tests.e2e.harness import tool
+from tests.e2e.tools.prometheus import OFFERED
+from tests.repo.sources import ROOT
+
+EVERYTHING = {
+    **documented_values("Serve etcd's API"),
+    **documented_values("Add applications"),
+    **documented_values("Upload to S3"),
+    **documented_values("Scrape the pods"),
+    "image": {"repository": "registry.example.com:5000/ostraka", "pullPolicy": "Always", "pullSecrets": ["registry"]},
+    "storage": {"className": "fast"},
+    "spread": {"hosts": "preferred", "zones": "required"},
+    "podLabels": {"team": "shop"},
+    "podAnnotations": {"restart": "1"},
+    "priorityClassName": "high",
+    "nodeSelector": {"pool": "storage"},
+    "tolerations": [{"key": "storage", "operator": "Exists"}],
+    "podSecurityContext": {"runAsUser": None, "runAsGroup": None, "fsGroup": None},
+}
+"""Values that turn on every optional part."""
+RELEASES = ("ostraka", "shop", "ostraka-backup", "ostraka-client", "1.2", "x" * 32, "x" * 52 + "a", "x" * 52 + "b")
+
+
+def pod_templates(objects: list[Manifest]) -> Iterator[Manifest]:
+    for each in objects:
+        spec = each.get("spec", {})
+        spec = spec.get("jobTemplate", {}).get("spec", spec)
+        if "template" in spec:
+            yield spec["template"]
+
+
+def names(objects: list[Manifest], kind: str) -> list[str]:
+    return [each["metadata"]["name"] for each in objects if each["kind"] == kind]
+
+
+def test_the_chart_and_the_manifests_have_the_version_of_the_package() -> None:
+    version = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
+    chart = yaml.safe_load((CHART / "Chart.yaml").read_text())
+    assert {chart["version"], chart["appVersion"], kubernetes.kustomization()["images"][0]["newTag"]} == {version}
+
+
+@pytest.mark.long
+def test_the_plain_manifests_are_up_to_date() -> None:
+    generated = manifests.generate(tool("helm"))
+    assert {path: path.read_text() for path in generated} == generated, "run `python -m scripts.manifests`"
+    assert {path.name for path in generated} == {*kubernetes.kustomization()["resources"], "kustomization.yaml"}
+
+
+@pytest.mark.long
+def test_every_object_is_valid_and_is_the_same_in_every_rendering() -> None:
+    objects = render("shop", "12345", **EVERYTHING)
+    assert objects == render("shop", "12345", **EVERYTHING)
+    for each in objects:
+        assert each["metadata"]["namespace"] == "12345"
+        assert "helm.sh/hook" not in each["metadata"].get("annotations", {})
+        if not each["apiVersion"].startswith("monitoring."):
+            kubernetes_validate.validate(each, kubernetes_validate.latest_version(), strict=True)
+    for template in pod_templates(objects):
+        assert template["spec"]["imagePullSecrets"] == [{"name": "registry"}]
+        assert "runAsUser" not in template["spec"]["securityContext"]
+
+
+@pytest.mark.long
+def test_releases_have_valid_names_and_select_only_their_own_pods() -> None:
+    releases = [render(release, "n" * 63, **EVERYTHING) for release in RELEASES]
+    identities = [(each["kind"], each["metadata"]["name"]) for objects in releases for each in objects]
+    assert len(set(identities)) == len(identities)
+    for kind, name in identities:
+        assert re.fullmatch("[a-z][-a-z0-9]*", name) and "ostraka" in name
+        assert len(name) <= (52 if kind in ("StatefulSet", "CronJob") else 63)
+
+    labels = [{each["metadata"]["labels"]["app.kubernetes.io/name"] for each in pod_templates(it)} for it in releases]
+    assert len(set().union(*labels)) == sum(map(len, labels))
+    for objects, own in zip(releases, labels, strict=True):
+        assert set(re.findall(r'"app.kubernetes.io/name": "(.*?)"', json.dumps(objects))) == own
+
+
+@pytest.mark.long
+def test_scaling_and_new_users_do_not_restart_the_pods_but_run_new_jobs() -> None:
+    before, after = render(), render(replicas=7, **documented_values("Add applications"))
+    first, second = (find(objects, "StatefulSet", "ostraka")["spec"] for objects in (before, after))
+    assert {**first, "replicas": 7} == second
+    assert [name.rpartition("-")[0] for name in set(names(before, "Job")) & set(names(after, "Job"))] == [
+        "ostraka-volume"
+    ]
+
+
+@pytest.mark.long
+def test_a_new_version_changes_no_immutable_field(tmp_path: Path) -> None:
+    """This uses a package, which must also contain the files to which the chart's symbolic links lead."""
+    package = [tool("helm"), "package", CHART, "--version=9.0.0", "--app-version=9.0.0", f"--destination={tmp_path}"]
+    subprocess.run(package, check=True, capture_output=True)
+    with tarfile.open(tmp_path / "ostraka-9.0.0.tgz") as archive:
+        assert (
+            archive.extractfile("ostraka/files/ostraka.rules.yml").read()
+            == (OFFERED / "ostraka.rules.yml").read_bytes()
+        )
+
+    before, after = render(), render(chart=tmp_path / "ostraka-9.0.0.tgz")
+    assert kubernetes.immutable_fields(before) == kubernetes.immutable_fields(after)
+    assert set(names(before, "Job")).isdisjoint(names(after, "Job"))
+
+
+@pytest.mark.long
+def test_the_monitoring_objects_match_the_files_for_prometheus() -> None:
+    objects = render(**documented_values("Scrape the pods"))
+    rules, monitor = (
+        yaml.safe_load((OFFERED / name).read_text()) for name in ("ostraka.rules.yml", "pod-monitor.yaml")
+    )
+    assert find(objects, "PrometheusRule", "ostraka")["spec"] == rules
+    assert find(objects, "PodMonitor", "ostraka")["spec"] == monitor["spec"]
+    assert find(objects, "PodMonitor", "ostraka")["metadata"]["labels"]["release"] == "prometheus"
+
+
+@pytest.mark.long
+def test_a_node_understands_the_settings() -> None:
+    settings = {"history.revisions": 20_000_000, "history.age_ms": "6h", "check.repair": False}
+    (container,) = find(render(settings=settings), "StatefulSet", "ostraka")["spec"]["template"]["spec"]["containers"]
+    variables = {each["name"]: each["value"] for each in container["env"][-len(settings) :]}
+    required = {"CLUSTER": "shop", "NODE": "n1", "DATA_DIR": "data", "MEMBERS": "n1=127.0.0.1:7501/127.0.0.1:7401"}
+    config = Config.from_sources(None, variables | {f"OSTRAKA_{name}": value for name, value in required.items()}, {})
+    assert (config.history.revisions, config.history.age_ms, config.check.repair) == (20_000_000, 21_600_000, False)
+
+
+@pytest.mark.long
+def test_only_the_certificate_depends_on_the_cluster_domain() -> None:
+    objects = render(clusterDomain="corp.example", tls={"source": "cert-manager", "extraNames": ["db.example"]})
+    certificate = find(objects, "Certificate", "ostraka-node")
+    assert {"ostraka-client.ostraka.svc.corp.example", "db.example"} <= set(certificate["spec"]["dnsNames"])
+    assert not re.search("corp.example|cluster.local", json.dumps([each for each in objects if each != certificate]))
+
+
+@pytest.mark.long
+def test_the_optional_parts_can_be_left_out() -> None:
+    off = {name: {"enabled": False} for name in ("setup", "backup", "networkPolicy")}
+    kinds = {each["kind"] for each in render(tls={"source": "existing"}, **off)}
+    assert kinds == {"StatefulSet", "Service", "PodDisruptionBudget"}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("endpoint", "port"), [("", 443), ("http://s3.example", 80), ("https://[::1]:9000/", 9000)])
+def test_the_backup_pods_can_reach_the_port_of_s3(endpoint: str, port: int) -> None:
+    objects = render(backup={"s3": {"bucket": "backups", "credentialsSecret": "s3", "endpoint": endpoint}})
+    assert {"ports": [{"port": port}]} in find(objects, "NetworkPolicy", "ostraka-backup")["spec"]["egress"]
+
+
+def users(*names: str, **grant: object) -> dict[str, object]:
+    return {"access": {"users": [{"name": name, "grants": [{"permissions": ["read"], **grant}]} for name in names]}}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("values", "message"),
+    [
+        ({"image": {}}, "image.repository is required"),
+        ({"image": {"repository": "ostraka:0.5.0"}}, "repository"),
+        ({"replicaCount": 3}, "replicaCount"),
+        ({"replicas": 2}, "replicas"),
+        ({"replicas": 41}, "replicas"),
+        ({"access": {"mode": False}}, "mode"),
+        ({"settings": {"tls.ca": "other.crt"}}, "the chart sets tls.ca itself"),
+        ({"backup": {"s3": {"bucket": "backups"}}}, "needs backup.s3.credentialsSecret"),
+        ({"backup": {"keep": 0}}, "keep"),
+        (users("shop"), "permissions"),
+        (users("node", prefix=""), "give the user node another name"),
+        (users("shop", "shop", prefix=""), "a name appears twice"),
+    ],
+)
+def test_harmful_values_are_rejected(values: dict[str, object], message: str) -> None:
+    with pytest.raises(Rejected, match=message):
+        render(**values)
