@@ -12,6 +12,9 @@ RUN python3 -m venv /build \
 COPY pyproject.toml LICENSE ./
 COPY client client
 COPY server server
+# The wheel includes the manual, for `ostraka docs`.
+COPY docs docs
+COPY deploy/README.md deploy/
 # sqlite-utils depends on pip only to install its plugins, so pip is removed again.
 RUN /build/bin/hatchling build --target wheel --directory /packages \
  && python3 -m venv --without-pip /opt/ostraka \

@@ -25,6 +25,10 @@ def test_the_image_has_the_command_line(image: Image) -> None:
     assert image.container().output(*image.entrypoint, "version").startswith("ostraka ")
 
 
+def test_the_image_has_the_manual(image: Image) -> None:
+    assert image.container().output(*image.entrypoint, "docs", "limits").startswith("# ")
+
+
 def test_a_node_does_not_start_without_tls(image: Image) -> None:
     plain = dict.fromkeys(("OSTRAKA_TLS_CA", "OSTRAKA_TLS_CERT", "OSTRAKA_TLS_KEY", "OSTRAKA_TLS_CLIENT_CA"), "")
     result = image.container({**NODE, **plain}).run(*image.entrypoint, *image.command)

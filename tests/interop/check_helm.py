@@ -161,3 +161,6 @@ def test_two_helm_releases_share_a_namespace_and_lost_volumes_form_no_empty_clus
     cluster.run(f"kubectl -n {NAMESPACE} scale deployment ostraka-backup-shell --replicas 0")
     cluster.upgrade("--set setup.timeoutSeconds=600")
     assert cluster.ostraka("get owner") == f"{first}\n"
+
+    cluster.upgrade("--set replicas=3")
+    assert cluster.ostraka("get owner", PODS[2]) == f"{first}\n"
