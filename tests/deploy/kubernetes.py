@@ -26,11 +26,16 @@ IMMUTABLE = {
 }
 
 
-def manifests() -> list[Manifest]:
-    """Return every manifest that `kubectl apply --kustomize` would apply."""
-    return [
+def manifests(*components: str) -> list[Manifest]:
+    """Return every manifest that `kubectl apply --kustomize` would apply with the given Kustomize components."""
+    objects = [
         each for name in kustomization()["resources"] for each in yaml.safe_load_all((DIRECTORY / name).read_text())
     ]
+    for component in components:
+        for patch in yaml.safe_load((DIRECTORY / component / "kustomization.yaml").read_text())["patches"]:
+            for operation in yaml.safe_load(patch["patch"]):
+                _append(find(objects, **patch["target"]), operation)
+    return objects
 
 
 def kustomization() -> Manifest:
@@ -55,13 +60,7 @@ def immutable_fields(objects: Sequence[Manifest]) -> dict[tuple[str, str, str], 
 
 def named(kind: str, name: str, *components: str) -> Manifest:
     """Return one manifest, with the patches of the given Kustomize components."""
-    found = find(manifests(), kind, name)
-    for component in components:
-        for patch in yaml.safe_load((DIRECTORY / component / "kustomization.yaml").read_text())["patches"]:
-            if patch["target"] == {"kind": kind, "name": name}:
-                for operation in yaml.safe_load(patch["patch"]):
-                    _append(found, operation)
-    return found
+    return find(manifests(*components), kind, name)
 
 
 def _append(manifest: Manifest, operation: Manifest) -> None:
@@ -114,7 +113,7 @@ class Pods:
     """The pods of the StatefulSet in the plain manifests with these components, or else in the `rendered` chart."""
 
     def __init__(self, image: Image, directory: Path, *components: str, rendered: Sequence[Manifest] = ()) -> None:
-        self._objects = rendered or [named(each["kind"], each["metadata"]["name"], *components) for each in manifests()]
+        self._objects = rendered or manifests(*components)
         (stateful_set,) = (each for each in self._objects if each["kind"] == "StatefulSet")
         self.name: str = stateful_set["metadata"]["name"]
         self.spec: Manifest = stateful_set["spec"]

@@ -42,9 +42,10 @@ def test_a_manifest_is_valid(manifest: kubernetes.Manifest) -> None:
 
 def test_the_manifests_keep_the_objects_and_the_identities_of_release_0_4() -> None:
     old = list(yaml.safe_load_all(kubernetes.RELEASE_0_4.read_text()))
-    assert kubernetes.immutable_fields(kubernetes.manifests()) == kubernetes.immutable_fields(old)
+    new = kubernetes.manifests()
+    assert kubernetes.immutable_fields(new) == kubernetes.immutable_fields(old)
     for each in old:
-        current = kubernetes.named(each["kind"], each["metadata"]["name"])
+        current = kubernetes.find(new, each["kind"], each["metadata"]["name"])
         if each["kind"] in ("Issuer", "Certificate"):
             assert current["spec"] == each["spec"]
         if each["kind"] == "StatefulSet":  # The variables have the names and the addresses of the cluster's nodes.
