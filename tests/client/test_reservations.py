@@ -238,6 +238,14 @@ async def test_a_transaction_that_waits_too_long_is_aborted_and_names_the_key(cl
 
 
 @virtual_time
+async def test_a_slow_function_that_nobody_has_delayed_is_not_reported_as_contended(clock):
+    async with clients(clock) as (_, one, _):
+        with pytest.raises(Aborted, match="exceeded its timeout of 1 s") as aborted:
+            await one.transact(incrementing(clock, "a", work_s=2, for_update=True), timeout=1)
+        assert aborted.value.key is None
+
+
+@virtual_time
 async def test_a_queue_that_is_longer_than_the_timeout_keeps_committing(clock):
     async def send_slowly(scatter, request):
         if request.keys[0].key == b"z":

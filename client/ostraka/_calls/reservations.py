@@ -286,15 +286,12 @@ class Reservation:
 
     def out_of_time(self) -> Aborted:
         """Return the exception for a transaction whose time has run out."""
-        if self.conflicts:
-            return self.aborted(
-                f"the transaction conflicted with other writes {self.conflicts} times in {self._timeout:g} s"
-            )
-        if self._has_waited:
-            return self.aborted(
-                f"the transaction waited for other transactions, and ran out of its {self._timeout:g} s"
-            )
-        return self.aborted(f"the transaction function exceeded its timeout of {self._timeout:g} s")
+        timeout = f"{self._timeout:g} s"
+        if self.conflicts > 1:
+            return self.aborted(f"the transaction conflicted with other writes {self.conflicts} times in {timeout}")
+        if self.conflicts or self.conflict_key:
+            return self.aborted(f"the transaction met another write, and could not commit within {timeout}")
+        return self.aborted(f"the transaction function exceeded its timeout of {timeout}")
 
     def aborted(self, why: str) -> Aborted:
         """Return an exception that names the key of the latest conflict, if that is known."""
