@@ -184,7 +184,7 @@ class Reservation:
 
     @property
     def is_supported(self) -> bool:
-        """Whether the cluster has reservations, and has not rejected one of this transaction for good."""
+        """Whether the cluster has reservations, and has not permanently rejected one of this transaction."""
         return self.reserver.caller.router.feature_level >= RESERVATIONS_LEVEL and not self._is_disabled
 
     def deadline(self, timeout: float | None) -> float:

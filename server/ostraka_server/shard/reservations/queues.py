@@ -40,7 +40,7 @@ class Item(NamedTuple):
 
 @dataclass(eq=False, slots=True)
 class Place:
-    """One reservation's keys in one shard."""
+    """The keys that one reservation holds and wants in one shard."""
 
     id: int
     number: int

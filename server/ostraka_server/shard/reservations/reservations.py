@@ -45,7 +45,7 @@ _USES = {ReservedKey.UPDATE: READS | WRITES, ReservedKey.READ: READS, ReservedKe
 
 @dataclass(eq=False, slots=True)
 class _Reservation:
-    """What the leader knows of a reservation, apart from its keys."""
+    """The client, the request and the expiry of a reservation. `Place` has its keys."""
 
     id: int
     client: int
@@ -165,7 +165,7 @@ class Reservations:
         if not items:
             return
         reservation = self._all.get(request.reservation)
-        if reservation is not None and reservation.call is not None:  # The client has given up on the earlier call.
+        if reservation is not None and reservation.call is not None:  # The client has abandoned the earlier call.
             self._end(reservation)
             reservation = None
         reservation = reservation or _Reservation(request.reservation, request.client)
