@@ -89,6 +89,9 @@ class Level(IntEnum):
     RESERVATIONS = 12
     """Reservations, with which transactions take turns at contended keys."""
 
+    CROSS_SHARD_BATCHES = 12
+    """Batches of cross-shard transactions, which share one two-phase commit."""
+
 
 SUPPORTED: Final = frozenset(Level)
 HIGHEST: Final = max(Level)

@@ -284,6 +284,8 @@ def _nested(case: Case) -> Iterator[Case]:
         yield Case(lock.FencedRequest(fences=[_FENCE], txn=deep), needs | locking(OTHER))
         if not any(grant.end == b"" or grant.end >= SPLIT_KEY for grant in needs):
             yield Case(TxnsRequest(txns=[{"then": [{"put": harmless}]}, deep]), needs | write(b"h"))
+        across = TxnsRequest(txns=[{"then": [{"put": harmless}]}, {"then": [operation]}])
+        yield Case(Command(cross_shard_txns=across), needs | write(b"h"))
     members = [_within(Command, request)]
     if (fenced := _within(lock.FencedRequest, request)) is not None:
         fenced.fences.add(**_FENCE)

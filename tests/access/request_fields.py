@@ -44,6 +44,7 @@ _OSTRAKA: Mapping[str, Mapping[Effect, str]] = {
     "Call": {NESTS: "command", DELIVERY: "id timeout_ms forwarded elsewhere"},
     "Command": {
         NESTS: "get gets range put puts update ttl delete txn txns changes leased_put fenced batch register close "
+        "cross_shard_txns "
         "grant create_lease renew revoke leases lease_keys acquire release proclaim locks wait "
         "reserve renew_reservation release_reservation",
         ADMIN: "compact pin token_floor hold describe_shard export_leases "

@@ -75,6 +75,7 @@ async def test_a_denial_names_the_user_the_permission_and_the_range(clock: Virtu
         Command(gets={"keys": [b"a/1", b"b/1"]}),
         Command(batch={"commands": [put(b"a/1"), put(b"b/1")]}),
         Command(txns={"txns": [{"then": [{"put": {"key": key}}]} for key in (b"a/1", b"b/1")]}),
+        Command(cross_shard_txns={"txns": [{"then": [{"put": {"key": key}}]} for key in (b"a/1", b"b/1")]}),
     ],
     ids=lambda batch: batch.WhichOneof("request"),
 )

@@ -74,6 +74,7 @@ ONE_KEY = {
     "range": scan(b"k"),
     "changes": Command(changes={"key": b"k"}),
     "puts": puts((b"k", b"")),
+    "cross_shard_txns": Command(cross_shard_txns={"txns": [{"then": [{"put": {"key": b"k"}}]}]}),
     "txns": Command(txns={"txns": [{"then": [{"put": {"key": b"k"}}]}]}),
     "gets": gets(b"k"),
     "txn": txn(then=[put(b"k")]),

@@ -26,7 +26,8 @@ def test_the_table_has_exactly_the_commands_of_the_api() -> None:
 @pytest.mark.parametrize("field", FIELDS, ids=lambda field: field.name)
 def test_a_command_has_a_handler_for_reading_or_writing_as_it_needs(field: FieldDescriptor) -> None:
     spec = SPECS[field.name]
-    assert (spec in empty().handlers) is (spec.read_only is not always), "see Machine._create_handlers"
+    is_logged = spec.read_only is not always and spec.cross_shard is not CrossShard.COORDINATE
+    assert (spec in empty().handlers) is is_logged, "see Machine._create_handlers"
     is_served_by_shard = spec is CHANGES or spec in RESERVATION_REQUESTS  # See shard/watches/ and shard/reservations/.
     has_reader = spec in READERS or spec in LEASE_READERS or is_served_by_shard
     assert has_reader is (spec.read_only is not never), "see calls/responses.py"

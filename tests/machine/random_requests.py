@@ -162,8 +162,19 @@ class Requests:
     def here(self):
         return {"start": self.machine.key_range.start, "end": self.machine.key_range.end}
 
+    def share(self):
+        """Return one shard's share of a member of a cross-shard batch. Some are malformed, and must be skipped."""
+        compares = [dict(each, range_end=b"") for each in self.some(self.compare)[:1]]
+        then = self.some(lambda: self.one("put", "put", "update", "delete", "get"))
+        return {"txn": {"compares": compares, "then": then}}
+
     def stage(self):
         """Coordinators stage only the shard's own keys, and only for transactions that the gateway accepted."""
+        while self.maybe():
+            shares = self.some(self.share, 1)
+            if not self.machine.key_range.check(TXN, Command(txn={"then": shares}).txn):
+                part = {"operations": shares, "members": range(len(shares))}
+                return dict(self.here(), attempt=self.attempt(), part=part)
         while True:
             operations, compares = self.some(self.operation), self.some(self.compare)[:1]
             whole = Command(txn={"compares": compares, "then": operations}).txn
@@ -179,7 +190,11 @@ class Requests:
         if not stages:
             return dict(self.here(), attempt=self.attempt())
         stage = self.pick(stages)
-        staged = [] if self.maybe() else [{"group": stage.group, "slot": stage.slot}]
+        staged = (
+            []
+            if self.maybe()
+            else [{"group": stage.group, "slot": stage.slot, "members": self.random.sample(range(3), 2)}]
+        )
         return dict(self.here(), attempt=stage.attempt, staged=staged)
 
     def outcome(self):
@@ -202,7 +217,7 @@ class Requests:
 def comparable(result):
     """Return a result in a form that does not distinguish lists from tuples."""
     if isinstance(result, StagedResult):
-        return (*result[:4], list(map(comparable, result.results)))
+        return (*result[:4], list(map(comparable, result.results)), list(result.members))
     if type(result).__name__ in ("Done", "OutcomeResult"):
         return result
     encode_result(encoded := Answer(), result)

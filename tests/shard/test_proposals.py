@@ -129,6 +129,16 @@ def test_multi_put_that_replaces_too_much_is_rejected_without_affecting_others()
     assert not proposals.next_batch()
 
 
+def test_a_part_of_a_cross_shard_batch_that_replaces_too_much_is_rejected() -> None:
+    proposals = pending(lambda call: [REPLACED_BYTES_MAX // 2] * len(call.spec.written_keys(call.request)))
+    share = {"txn": {"then": [{"put": {"key": b"large"}}]}}
+    call = RecordedCall(Command(commit={"part": {"operations": [share] * 3, "members": range(3)}}))
+    proposals.add(call)
+
+    assert not proposals.next_batch()
+    assert (call.error.detail.reason, call.error.detail.surely_not_done) == (Reason.TOO_LARGE, True)
+
+
 def test_many_tiny_commands_do_not_make_an_entry_longer_than_its_bound() -> None:
     assert 500 < len(payloads_for([put(b"k", b"")] * 500, window_bytes=1000)[0]) <= 1050
 

@@ -23,6 +23,8 @@ Rules:
 8. A transaction that its batch has skipped had no effect. It is sent separately, which yields its result or its error,
    unless the response says that it has met a reservation.
 9. While a rate limit delays the user, every batch accumulates calls for `HOLD_S`, so that few requests are rejected.
+10. Cross-shard transactions share a batch only if they span the same shards, for the reason in rule 1. A cancelled one
+    delays only later writes to its own keys, because its batch may be waiting for any of those shards.
 """
 
 from __future__ import annotations
@@ -54,7 +56,7 @@ from ostraka.errors import (
 from ostraka.transport.connection import HALF_MIN, resolve_in_halves
 from ostraka.v1.common_pb2 import CLAIMED, RESERVED, ErrorDetail
 from ostraka.v1.exchange_pb2 import Command, Reply
-from ostraka.v1.kv_pb2 import TxnResponse
+from ostraka.v1.kv_pb2 import TxnRequest, TxnResponse
 from ostraka.values import KeyValue, PutResult
 
 CALLS_MAX: Final = 256
@@ -76,14 +78,16 @@ Many calls pass the time that remains until a deadline, so their timeouts are ne
 """
 TXN_BATCHES_LEVEL: Final = 10
 """The feature level from which shards accept batches of transactions, and updates in batches."""
+CROSS_SHARD_BATCHES_LEVEL: Final = 12
+"""The feature level from which shards accept batches of cross-shard transactions."""
 
 Request = TypeVar("Request")
 Result = TypeVar("Result")
 Task = asyncio.Task[None]
 TxnOutcome = TxnResponse | ErrorDetail | None
 """The response to a transaction in a batch, the reason for its rejection, or None if it must be sent separately."""
-Lane = tuple[int, float | None]
-"""The shard and the class of timeouts that all calls of a batch share."""
+Lane = tuple[int | frozenset[int], float | None]
+"""The shard or shards, and the class of timeouts that all calls of a batch share."""
 
 
 class Batcher:
@@ -99,7 +103,8 @@ class Batcher:
         self._puts = _Queue(self._send_puts, caller, clock, writer)
         self._gets = _Queue(self._send_gets, caller, clock, None)
         self._writes = _Queue(self._send_writes, caller, clock, writer)
-        self._txns = _Queue(self._send_txns, caller, clock, writer)
+        self._txns = _Queue(partial(self._send_txns, "txns"), caller, clock, writer)
+        self._cross_shard_txns = _Queue(partial(self._send_txns, "cross_shard_txns"), caller, clock, writer)
 
     def put(self, key: bytes, value: bytes, timeout: float) -> Coroutine[Any, Any, PutResult]:
         """Return a coroutine that sets a key."""
@@ -132,14 +137,17 @@ class Batcher:
     async def txn(self, command: Command, keys: Sequence[bytes], timeout: float) -> TxnResponse:
         """Execute a transaction that writes, and that accesses only the single keys and locks `keys`."""
         router, key = self._caller.router, min(keys)
-        if (
-            router.feature_level >= TXN_BATCHES_LEVEL
-            and (not router.is_sharded or router.shard_of(key) == router.shard_of(max(keys)))
-            and key
-            and command.ByteSize() <= CALL_BYTES_MAX
-        ):
+        if not router.is_sharded or router.shard_of(key) == router.shard_of(max(keys)):
+            queue = self._txns
+            is_accepted = router.feature_level >= TXN_BATCHES_LEVEL
+            keys = ()
+        else:
+            queue = self._cross_shard_txns
+            is_accepted = router.feature_level >= CROSS_SHARD_BATCHES_LEVEL and not _sets_expiry(command.txn)
+
+        if is_accepted and key and command.ByteSize() <= CALL_BYTES_MAX:
             deadline = self._clock.now() + timeout
-            response = await self._txns.call((key, command), key, timeout)
+            response = await queue.call((key, command), key, timeout, keys)
             if isinstance(response, TxnResponse):
                 return response
             if response is not None:
@@ -152,7 +160,7 @@ class Batcher:
 
     async def close(self) -> None:
         """Wait until every batch has ended. Close the caller first, which ends them."""
-        for queue in (self._puts, self._gets, self._writes, self._txns):
+        for queue in (self._puts, self._gets, self._writes, self._txns, self._cross_shard_txns):
             await queue.close()
 
     async def _put_alone(self, key: bytes, value: bytes, timeout: float) -> PutResult:
@@ -182,12 +190,15 @@ class Batcher:
                 getattr(reply, result).header.shard = response.header.shard
         return response.replies
 
-    async def _send_txns(self, txns: Sequence[tuple[bytes, Command]], timeout: float) -> Sequence[TxnOutcome]:
+    async def _send_txns(
+        self, kind: str, txns: Sequence[tuple[bytes, Command]], timeout: float
+    ) -> Sequence[TxnOutcome]:
+        """Execute a batch as the field `kind` of a command."""
         if len(txns) == 1:
             key, command = txns[0]
             return [(await self._writer.write(command, key, timeout)).txn]
         batch = Command()
-        batch.txns.txns.extend([command.txn for _, command in txns])
+        getattr(batch, kind).txns.extend([command.txn for _, command in txns])
         done = (await self._write_batch(batch, [key for key, _ in txns], timeout)).txns
         responses: list[TxnOutcome] = [*done.responses[:]]
         for index in done.skipped:
@@ -287,12 +298,17 @@ class _Queue(Generic[Request, Result]):
         """The most recently sent batch for each shard and timeout, until it has its response."""
         self._pending_calls = 0
 
-    async def call(self, request: Request, key: bytes, timeout: float) -> Result:
-        """Add a request to the batch for its shard and timeout, and return its result."""
+    async def call(self, request: Request, key: bytes, timeout: float, keys: Sequence[bytes] = ()) -> Result:
+        """Add a request to the batch for its shard and timeout, and return its result.
+
+        `key` is the request's lowest key. If the request spans shards, `keys` has all its keys.
+        """
         if self._caller.direct.current() is not None:  # The call is alone, and runs on its own thread.
             return (await self._send((request,), timeout))[0]
         timeout_class = math.log2(timeout) * LANES_PER_DOUBLING // 1 if 0 < timeout < math.inf else None
-        loop, lane = self._caller.check_loop(), (self._caller.router.shard_of(key), timeout_class)
+        loop = self._caller.check_loop()
+        shard_of = self._caller.router.shard_of
+        lane = frozenset(map(shard_of, keys)) if keys else shard_of(key), timeout_class
         batch = self._filling.get(lane)
         if batch is None or len(batch.calls) == CALLS_MAX:
             start = partial(self._start, after=self._in_flight.get(lane) if self._caller.router.is_sharded else None)
@@ -305,7 +321,7 @@ class _Queue(Generic[Request, Result]):
         try:
             return await call.result
         except asyncio.CancelledError:
-            self._cancel(call.batch, key)
+            self._cancel(call.batch, key, keys)
             raise
         finally:
             self._pending_calls -= 1
@@ -315,11 +331,11 @@ class _Queue(Generic[Request, Result]):
         """Wait until every batch has ended."""
         await self._background.ended()
 
-    def _cancel(self, batch: _Batch[Request, Result], key: bytes) -> None:
+    def _cancel(self, batch: _Batch[Request, Result], key: bytes, keys: Sequence[bytes]) -> None:
         """Handle a cancelled call. An unsent batch leaves it out, and a sent batch continues for its other calls."""
         if batch.sent_at < math.inf:
             if self._writer is not None:
-                self._writer.abandon(batch.task, key)
+                self._writer.abandon(batch.task, keys or (key,), spans_shards=bool(keys))
             if not batch.waiting:
                 batch.task.cancel()
 
@@ -369,6 +385,11 @@ class _Queue(Generic[Request, Result]):
             kind = ConnectionLost if self._writer is None else OutcomeUnknown
             batch.fail(kind("the task that carried this call was cancelled"))
         batch.calls = []  # The calls would otherwise form reference cycles with their batch.
+
+
+def _sets_expiry(request: TxnRequest) -> bool:
+    """Return whether a transaction creates a lease, for which a cross-shard batch would skip it."""
+    return any(operation.update.ttl_ms for operation in request.then[:] + request.otherwise[:])
 
 
 def _remove(batches: dict[Lane, _Batch[Request, Result]], batch: _Batch[Request, Result]) -> None:

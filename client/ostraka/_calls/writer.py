@@ -20,6 +20,7 @@ Rules for writes:
 7. A write that was cancelled or stayed in doubt is never applied after a later write to the same key. The later write
    reports that the abandoned sequence number has ended, or first sends a no-op that does (`abandoned.py`). If a
    cancelled write is part of a batch that continues, later writes that may touch its shard wait for that batch.
+   If that batch spans shards, only later writes to the same keys wait.
 8. A session has one holder at a time: the event loop, or a write that began on its caller's thread (`direct.py`). The
    loop lends its idle sessions, and takes one back when it needs it. If that one is borrowed, it uses a spare session.
 9. A commit that is in doubt is resent without its `reservation`, which does not affect what it does. A leader would
@@ -87,6 +88,13 @@ _LOOP: Final = "the event loop"
 _BLOCKED: Final = "this write had to wait for an earlier write that was cancelled or timed out and is still in flight"
 
 
+class _Orphans(NamedTuple):
+    """The cancelled writes in a batch that continues."""
+
+    keys: set[bytes]
+    spans_shards: bool
+
+
 class Writer:
     """Gives each write of one client a sequence number and retries it, so that it is applied at most once."""
 
@@ -97,7 +105,7 @@ class Writer:
         self.on_resend: Callable[[], None] = lambda: None
         """Called once for each write that is in doubt, before it is resent without its reservation (rule 9)."""
         self._sessions = Sessions(caller, clock, rng)
-        self._orphaned: dict[asyncio.Task[None], list[bytes]] = {}
+        self._orphaned: dict[asyncio.Task[None], _Orphans] = {}
         """The tasks that are still sending a batch of partly cancelled writes, with the cancelled writes' keys."""
         self._abandoned: AbandonedWrites[Session] = AbandonedWrites()  # Subscripting fails at interpreter exit.
         self._fencing = 0
@@ -142,11 +150,12 @@ class Writer:
             if self._clock.now() >= deadline:
                 raise DeadlineExceeded(f"the cluster repeatedly evicted this client's session for {timeout:g} s")
 
-    def abandon(self, task: asyncio.Task[None], key: bytes) -> None:
-        """Record that `task` continues to send a write to `key` whose caller was cancelled."""
+    def abandon(self, task: asyncio.Task[None], keys: Sequence[bytes], *, spans_shards: bool) -> None:
+        """Record that `task` continues to send a write to `keys` whose caller was cancelled."""
         if task not in self._orphaned:
             task.add_done_callback(self._orphaned.pop)
-        self._orphaned.setdefault(task, []).append(key)
+            self._orphaned[task] = _Orphans(set(), spans_shards)
+        self._orphaned[task].keys.update(keys)
 
     def lend_sessions(self) -> None:
         """Let writes on other threads use the sessions that are idle."""
@@ -194,8 +203,12 @@ class Writer:
     async def _wait_for_orphaned(self, command: Command, keys: Sequence[bytes], deadline: float) -> None:
         shard_of = self._caller.router.shard_of
         shards, may_cross_shards = set(map(shard_of, keys)), _may_cross_shards(command)
-        for task, own in list(self._orphaned.items()):
-            if may_cross_shards or not shards.isdisjoint(map(shard_of, own)):
+        for task, (own, spans_shards) in list(self._orphaned.items()):
+            if spans_shards:
+                must_wait = not own.isdisjoint(keys)
+            else:
+                must_wait = may_cross_shards or not shards.isdisjoint(map(shard_of, own))
+            if must_wait:
                 await self._caller.pause(deadline, task)
         if self._clock.now() >= deadline:
             raise self._caller.timed_out(_BLOCKED)
@@ -473,13 +486,14 @@ class Sessions:
 
 def _may_cross_shards(command: Command) -> bool:
     """Return whether a write can change keys outside the shard to which it is routed."""
-    return command.WhichOneof("request") in ("txn", "fenced") or bool(command.delete.range_end)
+    return command.WhichOneof("request") in ("txn", "fenced", "cross_shard_txns") or bool(command.delete.range_end)
 
 
 def _without_reservations(data: bytes) -> bytes:
     """Return a serialized write that does not yield to reservations (rule 9)."""
     command = Command.FromString(data)
-    yielding = [txn for txn in (command.txn, command.fenced.txn, *command.txns.txns) if txn.HasField("reservation")]
+    txns = command.txn, command.fenced.txn, *command.txns.txns, *command.cross_shard_txns.txns
+    yielding = [txn for txn in txns if txn.HasField("reservation")]
     for txn in yielding:
         txn.ClearField("reservation")
     return command.SerializeToString() if yielding else data

@@ -155,6 +155,7 @@ class Command(_message.Message):
     RESERVE_FIELD_NUMBER: _builtins.int
     RENEW_RESERVATION_FIELD_NUMBER: _builtins.int
     RELEASE_RESERVATION_FIELD_NUMBER: _builtins.int
+    CROSS_SHARD_TXNS_FIELD_NUMBER: _builtins.int
     client: _builtins.int
     """The id of a registered client (see the Session service), which makes a write take effect at most once however often
     it is sent. 0 means no session.
@@ -293,6 +294,10 @@ class Command(_message.Message):
 
     @_builtins.property
     def release_reservation(self) -> _reservation_pb2.ReservationRequest: ...
+    @_builtins.property
+    def cross_shard_txns(self) -> Global___TxnsRequest:
+        """Like `txns`, for transactions that span shards. Its response is Reply.txns. It requires feature level 12."""
+
     def __init__(
         self,
         *,
@@ -348,12 +353,13 @@ class Command(_message.Message):
         reserve: _reservation_pb2.ReserveRequest | None = ...,
         renew_reservation: _reservation_pb2.ReservationRequest | None = ...,
         release_reservation: _reservation_pb2.ReservationRequest | None = ...,
+        cross_shard_txns: Global___TxnsRequest | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["acquire", b"acquire", "actor", b"actor", "batch", b"batch", "changes", b"changes", "close", b"close", "commit", b"commit", "compact", b"compact", "create_lease", b"create_lease", "delete", b"delete", "describe_shard", b"describe_shard", "export_leases", b"export_leases", "fenced", b"fenced", "forget", b"forget", "get", b"get", "gets", b"gets", "grant", b"grant", "hold", b"hold", "lease_keys", b"lease_keys", "leased_put", b"leased_put", "leases", b"leases", "locks", b"locks", "outcome", b"outcome", "pin", b"pin", "proclaim", b"proclaim", "put", b"put", "puts", b"puts", "range", b"range", "register", b"register", "release", b"release", "release_reservation", b"release_reservation", "renew", b"renew", "renew_reservation", b"renew_reservation", "request", b"request", "reserve", b"reserve", "resolve", b"resolve", "restore_begin", b"restore_begin", "restore_cancel", b"restore_cancel", "restore_finish", b"restore_finish", "restore_import", b"restore_import", "restore_reset", b"restore_reset", "restore_state", b"restore_state", "revoke", b"revoke", "stage", b"stage", "token_floor", b"token_floor", "ttl", b"ttl", "txn", b"txn", "txns", b"txns", "update", b"update", "wait", b"wait"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["acquire", b"acquire", "actor", b"actor", "batch", b"batch", "changes", b"changes", "close", b"close", "commit", b"commit", "compact", b"compact", "create_lease", b"create_lease", "cross_shard_txns", b"cross_shard_txns", "delete", b"delete", "describe_shard", b"describe_shard", "export_leases", b"export_leases", "fenced", b"fenced", "forget", b"forget", "get", b"get", "gets", b"gets", "grant", b"grant", "hold", b"hold", "lease_keys", b"lease_keys", "leased_put", b"leased_put", "leases", b"leases", "locks", b"locks", "outcome", b"outcome", "pin", b"pin", "proclaim", b"proclaim", "put", b"put", "puts", b"puts", "range", b"range", "register", b"register", "release", b"release", "release_reservation", b"release_reservation", "renew", b"renew", "renew_reservation", b"renew_reservation", "request", b"request", "reserve", b"reserve", "resolve", b"resolve", "restore_begin", b"restore_begin", "restore_cancel", b"restore_cancel", "restore_finish", b"restore_finish", "restore_import", b"restore_import", "restore_reset", b"restore_reset", "restore_state", b"restore_state", "revoke", b"revoke", "stage", b"stage", "token_floor", b"token_floor", "ttl", b"ttl", "txn", b"txn", "txns", b"txns", "update", b"update", "wait", b"wait"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acquire", b"acquire", "actor", b"actor", "answered_below", b"answered_below", "attempt", b"attempt", "batch", b"batch", "changes", b"changes", "client", b"client", "close", b"close", "commit", b"commit", "compact", b"compact", "create_lease", b"create_lease", "delete", b"delete", "describe_shard", b"describe_shard", "export_leases", b"export_leases", "fenced", b"fenced", "forget", b"forget", "get", b"get", "gets", b"gets", "grant", b"grant", "hold", b"hold", "lease_keys", b"lease_keys", "leased_put", b"leased_put", "leases", b"leases", "locks", b"locks", "outcome", b"outcome", "pin", b"pin", "proclaim", b"proclaim", "put", b"put", "puts", b"puts", "range", b"range", "register", b"register", "release", b"release", "release_reservation", b"release_reservation", "renew", b"renew", "renew_reservation", b"renew_reservation", "request", b"request", "reserve", b"reserve", "resolve", b"resolve", "restore_begin", b"restore_begin", "restore_cancel", b"restore_cancel", "restore_finish", b"restore_finish", "restore_import", b"restore_import", "restore_reset", b"restore_reset", "restore_state", b"restore_state", "revoke", b"revoke", "sequence", b"sequence", "stage", b"stage", "token_floor", b"token_floor", "ttl", b"ttl", "txn", b"txn", "txns", b"txns", "update", b"update", "wait", b"wait"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acquire", b"acquire", "actor", b"actor", "answered_below", b"answered_below", "attempt", b"attempt", "batch", b"batch", "changes", b"changes", "client", b"client", "close", b"close", "commit", b"commit", "compact", b"compact", "create_lease", b"create_lease", "cross_shard_txns", b"cross_shard_txns", "delete", b"delete", "describe_shard", b"describe_shard", "export_leases", b"export_leases", "fenced", b"fenced", "forget", b"forget", "get", b"get", "gets", b"gets", "grant", b"grant", "hold", b"hold", "lease_keys", b"lease_keys", "leased_put", b"leased_put", "leases", b"leases", "locks", b"locks", "outcome", b"outcome", "pin", b"pin", "proclaim", b"proclaim", "put", b"put", "puts", b"puts", "range", b"range", "register", b"register", "release", b"release", "release_reservation", b"release_reservation", "renew", b"renew", "renew_reservation", b"renew_reservation", "request", b"request", "reserve", b"reserve", "resolve", b"resolve", "restore_begin", b"restore_begin", "restore_cancel", b"restore_cancel", "restore_finish", b"restore_finish", "restore_import", b"restore_import", "restore_reset", b"restore_reset", "restore_state", b"restore_state", "revoke", b"revoke", "sequence", b"sequence", "stage", b"stage", "token_floor", b"token_floor", "ttl", b"ttl", "txn", b"txn", "txns", b"txns", "update", b"update", "wait", b"wait"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["get", "range", "put", "delete", "txn", "compact", "register", "close", "puts", "gets", "leased_put", "fenced", "grant", "renew", "revoke", "leases", "acquire", "release", "proclaim", "locks", "wait", "batch", "stage", "commit", "resolve", "outcome", "forget", "token_floor", "changes", "txns", "update", "ttl", "hold", "describe_shard", "export_leases", "restore_state", "restore_begin", "restore_import", "restore_finish", "restore_cancel", "create_lease", "lease_keys", "pin", "restore_reset", "reserve", "renew_reservation", "release_reservation"]  # noqa: Y015
+    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["get", "range", "put", "delete", "txn", "compact", "register", "close", "puts", "gets", "leased_put", "fenced", "grant", "renew", "revoke", "leases", "acquire", "release", "proclaim", "locks", "wait", "batch", "stage", "commit", "resolve", "outcome", "forget", "token_floor", "changes", "txns", "update", "ttl", "hold", "describe_shard", "export_leases", "restore_state", "restore_begin", "restore_import", "restore_finish", "restore_cancel", "create_lease", "lease_keys", "pin", "restore_reset", "reserve", "renew_reservation", "release_reservation", "cross_shard_txns"]  # noqa: Y015
     _WhichOneofArgType_request: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_request) -> _WhichOneofReturnType_request | None: ...
 
@@ -457,6 +463,13 @@ class TxnsRequest(_message.Message):
     - Its response does not fit. The responses of one batch are limited to about 256 KiB.
 
     The whole batch is rejected if it spans shards, or if a transaction exceeds one of the node's size limits.
+
+    As Command.cross_shard_txns, the batch may span shards, and its session belongs to the shard of its lowest key. Its
+    transactions then take effect in any order. A transaction is also skipped in these cases:
+    - Its lowest key is in another shard than the lowest key of the batch.
+    - It attaches a key to a lease or sets an expiry.
+    - A compare is false, and `otherwise` is not empty.
+    - It conflicts with an earlier transaction of the batch, outside the shard of the lowest key.
     """
 
     DESCRIPTOR: _descriptor.Descriptor

@@ -26,7 +26,7 @@ from ostraka.v1 import common_pb2 as ostraka_dot_v1_dot_common__pb2
 from ostraka.v1 import kv_pb2 as ostraka_dot_v1_dot_kv__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1costraka/v1/transaction.proto\x12\nostraka.v1\x1a\x17ostraka/v1/common.proto\x1a\x13ostraka/v1/kv.proto\"\xa8\x01\n\x07\x41ttempt\x12\r\n\x05group\x18\x01 \x01(\r\x12\r\n\x05round\x18\x02 \x01(\x04\x12\x0f\n\x07replica\x18\x03 \x01(\x06\x12\x0e\n\x06number\x18\x04 \x01(\x04\x12\x0e\n\x06\x61nchor\x18\x05 \x01(\x0c\x12\x13\n\x0bpriority_ms\x18\x06 \x01(\x04\x12\x0f\n\x07is_read\x18\x07 \x01(\x08\x12\x18\n\x0breservation\x18\x08 \x01(\x06H\x00\x88\x01\x01\x42\x0e\n\x0c_reservation\"\x95\x02\n\x04Part\x12&\n\x06\x63hecks\x18\x01 \x03(\x0b\x32\x16.ostraka.v1.Part.Check\x12)\n\noperations\x18\x02 \x03(\x0b\x32\x15.ostraka.v1.Operation\x1a\xb9\x01\n\x05\x43heck\x12%\n\x08\x63ompares\x18\x01 \x03(\x0b\x32\x13.ostraka.v1.Compare\x12\x31\n\x08\x65xpected\x18\x02 \x01(\x0e\x32\x1f.ostraka.v1.Part.Check.Expected\x12$\n\x07partial\x18\x03 \x03(\x0b\x32\x13.ostraka.v1.Compare\"0\n\x08\x45xpected\x12\x07\n\x03\x41NY\x10\x00\x12\x0c\n\x08\x41LL_HOLD\x10\x01\x12\r\n\tSOME_FAIL\x10\x02\"O\n\x06Staged\x12\r\n\x05group\x18\x01 \x01(\r\x12\x0c\n\x04slot\x18\x02 \x01(\x04\x12\r\n\x05start\x18\x03 \x01(\x0c\x12\x0b\n\x03\x65nd\x18\x04 \x01(\x0c\x12\x0c\n\x04many\x18\x05 \x01(\x08\"\x96\x01\n\x0cStageRequest\x12$\n\x07\x61ttempt\x18\x01 \x01(\x0b\x32\x13.ostraka.v1.Attempt\x12\x1e\n\x04part\x18\x02 \x01(\x0b\x32\x10.ostraka.v1.Part\x12\r\n\x05waits\x18\x03 \x01(\x08\x12\r\n\x05start\x18\x04 \x01(\x0c\x12\x0b\n\x03\x65nd\x18\x05 \x01(\x0c\x12\x15\n\rholds_nothing\x18\x06 \x01(\x08\"\x98\x01\n\rStageResponse\x12*\n\x06header\x18\x01 \x01(\x0b\x32\x1a.ostraka.v1.ResponseHeader\x12\r\n\x05group\x18\x02 \x01(\r\x12\x0c\n\x04slot\x18\x03 \x01(\x04\x12\x0c\n\x04held\x18\x04 \x03(\x08\x12\x30\n\tresponses\x18\x05 \x03(\x0b\x32\x1d.ostraka.v1.OperationResponse\"\x9f\x01\n\x06Others\x12\x0f\n\x07guesses\x18\x01 \x03(\x08\x12*\n\x05parts\x18\x02 \x03(\x0b\x32\x1b.ostraka.v1.Others.Answered\x1aX\n\x08\x41nswered\x12\r\n\x05start\x18\x01 \x01(\x0c\x12\x0b\n\x03\x65nd\x18\x02 \x01(\x0c\x12\x30\n\tresponses\x18\x03 \x03(\x0b\x32\x1d.ostraka.v1.OperationResponse\"\xc8\x01\n\rCommitRequest\x12$\n\x07\x61ttempt\x18\x01 \x01(\x0b\x32\x13.ostraka.v1.Attempt\x12\x1e\n\x04part\x18\x02 \x01(\x0b\x32\x10.ostraka.v1.Part\x12\"\n\x06staged\x18\x03 \x03(\x0b\x32\x12.ostraka.v1.Staged\x12\"\n\x06others\x18\x04 \x01(\x0b\x32\x12.ostraka.v1.Others\x12\r\n\x05waits\x18\x05 \x01(\x08\x12\r\n\x05start\x18\x06 \x01(\x0c\x12\x0b\n\x03\x65nd\x18\x07 \x01(\x0c\"\xc6\x01\n\x0e\x43ommitResponse\x12*\n\x06header\x18\x01 \x01(\x0b\x32\x1a.ostraka.v1.ResponseHeader\x12$\n\x07\x61ttempt\x18\x02 \x01(\x0b\x32\x13.ostraka.v1.Attempt\x12\x0c\n\x04held\x18\x03 \x03(\x08\x12\x30\n\tresponses\x18\x04 \x03(\x0b\x32\x1d.ostraka.v1.OperationResponse\x12\"\n\x06others\x18\x05 \x01(\x0b\x32\x12.ostraka.v1.Others\"v\n\x0eResolveRequest\x12$\n\x07\x61ttempt\x18\x01 \x01(\x0b\x32\x13.ostraka.v1.Attempt\x12\r\n\x05start\x18\x02 \x01(\x0c\x12\x0b\n\x03\x65nd\x18\x03 \x01(\x0c\x12\"\n\x06staged\x18\x04 \x03(\x0b\x32\x12.ostraka.v1.Staged\"`\n\x0fResolveResponse\x12*\n\x06header\x18\x01 \x01(\x0b\x32\x1a.ostraka.v1.ResponseHeader\x12!\n\x05\x65nded\x18\x02 \x03(\x0b\x32\x12.ostraka.v1.Staged\"6\n\x0eOutcomeRequest\x12$\n\x07\x61ttempt\x18\x01 \x01(\x0b\x32\x13.ostraka.v1.Attempt\"r\n\x0fOutcomeResponse\x12*\n\x06header\x18\x01 \x01(\x0b\x32\x1a.ostraka.v1.ResponseHeader\x12\x0f\n\x07pending\x18\x02 \x01(\x08\x12\"\n\x06staged\x18\x03 \x03(\x0b\x32\x12.ostraka.v1.Staged\"6\n\rForgetRequest\x12%\n\x08\x61ttempts\x18\x01 \x03(\x0b\x32\x13.ostraka.v1.Attempt\"<\n\x0e\x46orgetResponse\x12*\n\x06header\x18\x01 \x01(\x0b\x32\x1a.ostraka.v1.ResponseHeaderb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1costraka/v1/transaction.proto\x12\nostraka.v1\x1a\x17ostraka/v1/common.proto\x1a\x13ostraka/v1/kv.proto\"\xa8\x01\n\x07\x41ttempt\x12\r\n\x05group\x18\x01 \x01(\r\x12\r\n\x05round\x18\x02 \x01(\x04\x12\x0f\n\x07replica\x18\x03 \x01(\x06\x12\x0e\n\x06number\x18\x04 \x01(\x04\x12\x0e\n\x06\x61nchor\x18\x05 \x01(\x0c\x12\x13\n\x0bpriority_ms\x18\x06 \x01(\x04\x12\x0f\n\x07is_read\x18\x07 \x01(\x08\x12\x18\n\x0breservation\x18\x08 \x01(\x06H\x00\x88\x01\x01\x42\x0e\n\x0c_reservation\"\xa6\x02\n\x04Part\x12&\n\x06\x63hecks\x18\x01 \x03(\x0b\x32\x16.ostraka.v1.Part.Check\x12)\n\noperations\x18\x02 \x03(\x0b\x32\x15.ostraka.v1.Operation\x12\x0f\n\x07members\x18\x03 \x03(\r\x1a\xb9\x01\n\x05\x43heck\x12%\n\x08\x63ompares\x18\x01 \x03(\x0b\x32\x13.ostraka.v1.Compare\x12\x31\n\x08\x65xpected\x18\x02 \x01(\x0e\x32\x1f.ostraka.v1.Part.Check.Expected\x12$\n\x07partial\x18\x03 \x03(\x0b\x32\x13.ostraka.v1.Compare\"0\n\x08\x45xpected\x12\x07\n\x03\x41NY\x10\x00\x12\x0c\n\x08\x41LL_HOLD\x10\x01\x12\r\n\tSOME_FAIL\x10\x02\"v\n\x06Staged\x12\r\n\x05group\x18\x01 \x01(\r\x12\x0c\n\x04slot\x18\x02 \x01(\x04\x12\r\n\x05start\x18\x03 \x01(\x0c\x12\x0b\n\x03\x65nd\x18\x04 \x01(\x0c\x12\x0c\n\x04many\x18\x05 \x01(\x08\x12\x0f\n\x07members\x18\x06 \x03(\r\x12\x14\n\x0creservations\x18\x07 \x03(\x06\"\x96\x01\n\x0cStageRequest\x12$\n\x07\x61ttempt\x18\x01 \x01(\x0b\x32\x13.ostraka.v1.Attempt\x12\x1e\n\x04part\x18\x02 \x01(\x0b\x32\x10.ostraka.v1.Part\x12\r\n\x05waits\x18\x03 \x01(\x08\x12\r\n\x05start\x18\x04 \x01(\x0c\x12\x0b\n\x03\x65nd\x18\x05 \x01(\x0c\x12\x15\n\rholds_nothing\x18\x06 \x01(\x08\"\xa9\x01\n\rStageResponse\x12*\n\x06header\x18\x01 \x01(\x0b\x32\x1a.ostraka.v1.ResponseHeader\x12\r\n\x05group\x18\x02 \x01(\r\x12\x0c\n\x04slot\x18\x03 \x01(\x04\x12\x0c\n\x04held\x18\x04 \x03(\x08\x12\x30\n\tresponses\x18\x05 \x03(\x0b\x32\x1d.ostraka.v1.OperationResponse\x12\x0f\n\x07members\x18\x06 \x03(\r\"\xb0\x01\n\x06Others\x12\x0f\n\x07guesses\x18\x01 \x03(\x08\x12*\n\x05parts\x18\x02 \x03(\x0b\x32\x1b.ostraka.v1.Others.Answered\x1ai\n\x08\x41nswered\x12\r\n\x05start\x18\x01 \x01(\x0c\x12\x0b\n\x03\x65nd\x18\x02 \x01(\x0c\x12\x30\n\tresponses\x18\x03 \x03(\x0b\x32\x1d.ostraka.v1.OperationResponse\x12\x0f\n\x07members\x18\x04 \x03(\r\"\xc8\x01\n\rCommitRequest\x12$\n\x07\x61ttempt\x18\x01 \x01(\x0b\x32\x13.ostraka.v1.Attempt\x12\x1e\n\x04part\x18\x02 \x01(\x0b\x32\x10.ostraka.v1.Part\x12\"\n\x06staged\x18\x03 \x03(\x0b\x32\x12.ostraka.v1.Staged\x12\"\n\x06others\x18\x04 \x01(\x0b\x32\x12.ostraka.v1.Others\x12\r\n\x05waits\x18\x05 \x01(\x08\x12\r\n\x05start\x18\x06 \x01(\x0c\x12\x0b\n\x03\x65nd\x18\x07 \x01(\x0c\"\xd7\x01\n\x0e\x43ommitResponse\x12*\n\x06header\x18\x01 \x01(\x0b\x32\x1a.ostraka.v1.ResponseHeader\x12$\n\x07\x61ttempt\x18\x02 \x01(\x0b\x32\x13.ostraka.v1.Attempt\x12\x0c\n\x04held\x18\x03 \x03(\x08\x12\x30\n\tresponses\x18\x04 \x03(\x0b\x32\x1d.ostraka.v1.OperationResponse\x12\"\n\x06others\x18\x05 \x01(\x0b\x32\x12.ostraka.v1.Others\x12\x0f\n\x07members\x18\x06 \x03(\r\"v\n\x0eResolveRequest\x12$\n\x07\x61ttempt\x18\x01 \x01(\x0b\x32\x13.ostraka.v1.Attempt\x12\r\n\x05start\x18\x02 \x01(\x0c\x12\x0b\n\x03\x65nd\x18\x03 \x01(\x0c\x12\"\n\x06staged\x18\x04 \x03(\x0b\x32\x12.ostraka.v1.Staged\"`\n\x0fResolveResponse\x12*\n\x06header\x18\x01 \x01(\x0b\x32\x1a.ostraka.v1.ResponseHeader\x12!\n\x05\x65nded\x18\x02 \x03(\x0b\x32\x12.ostraka.v1.Staged\"6\n\x0eOutcomeRequest\x12$\n\x07\x61ttempt\x18\x01 \x01(\x0b\x32\x13.ostraka.v1.Attempt\"r\n\x0fOutcomeResponse\x12*\n\x06header\x18\x01 \x01(\x0b\x32\x1a.ostraka.v1.ResponseHeader\x12\x0f\n\x07pending\x18\x02 \x01(\x08\x12\"\n\x06staged\x18\x03 \x03(\x0b\x32\x12.ostraka.v1.Staged\"6\n\rForgetRequest\x12%\n\x08\x61ttempts\x18\x01 \x03(\x0b\x32\x13.ostraka.v1.Attempt\"<\n\x0e\x46orgetResponse\x12*\n\x06header\x18\x01 \x01(\x0b\x32\x1a.ostraka.v1.ResponseHeaderb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -36,35 +36,35 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_ATTEMPT']._serialized_start=91
   _globals['_ATTEMPT']._serialized_end=259
   _globals['_PART']._serialized_start=262
-  _globals['_PART']._serialized_end=539
-  _globals['_PART_CHECK']._serialized_start=354
-  _globals['_PART_CHECK']._serialized_end=539
-  _globals['_PART_CHECK_EXPECTED']._serialized_start=491
-  _globals['_PART_CHECK_EXPECTED']._serialized_end=539
-  _globals['_STAGED']._serialized_start=541
-  _globals['_STAGED']._serialized_end=620
-  _globals['_STAGEREQUEST']._serialized_start=623
-  _globals['_STAGEREQUEST']._serialized_end=773
-  _globals['_STAGERESPONSE']._serialized_start=776
-  _globals['_STAGERESPONSE']._serialized_end=928
-  _globals['_OTHERS']._serialized_start=931
-  _globals['_OTHERS']._serialized_end=1090
-  _globals['_OTHERS_ANSWERED']._serialized_start=1002
-  _globals['_OTHERS_ANSWERED']._serialized_end=1090
-  _globals['_COMMITREQUEST']._serialized_start=1093
-  _globals['_COMMITREQUEST']._serialized_end=1293
-  _globals['_COMMITRESPONSE']._serialized_start=1296
-  _globals['_COMMITRESPONSE']._serialized_end=1494
-  _globals['_RESOLVEREQUEST']._serialized_start=1496
-  _globals['_RESOLVEREQUEST']._serialized_end=1614
-  _globals['_RESOLVERESPONSE']._serialized_start=1616
-  _globals['_RESOLVERESPONSE']._serialized_end=1712
-  _globals['_OUTCOMEREQUEST']._serialized_start=1714
-  _globals['_OUTCOMEREQUEST']._serialized_end=1768
-  _globals['_OUTCOMERESPONSE']._serialized_start=1770
-  _globals['_OUTCOMERESPONSE']._serialized_end=1884
-  _globals['_FORGETREQUEST']._serialized_start=1886
-  _globals['_FORGETREQUEST']._serialized_end=1940
-  _globals['_FORGETRESPONSE']._serialized_start=1942
-  _globals['_FORGETRESPONSE']._serialized_end=2002
+  _globals['_PART']._serialized_end=556
+  _globals['_PART_CHECK']._serialized_start=371
+  _globals['_PART_CHECK']._serialized_end=556
+  _globals['_PART_CHECK_EXPECTED']._serialized_start=508
+  _globals['_PART_CHECK_EXPECTED']._serialized_end=556
+  _globals['_STAGED']._serialized_start=558
+  _globals['_STAGED']._serialized_end=676
+  _globals['_STAGEREQUEST']._serialized_start=679
+  _globals['_STAGEREQUEST']._serialized_end=829
+  _globals['_STAGERESPONSE']._serialized_start=832
+  _globals['_STAGERESPONSE']._serialized_end=1001
+  _globals['_OTHERS']._serialized_start=1004
+  _globals['_OTHERS']._serialized_end=1180
+  _globals['_OTHERS_ANSWERED']._serialized_start=1075
+  _globals['_OTHERS_ANSWERED']._serialized_end=1180
+  _globals['_COMMITREQUEST']._serialized_start=1183
+  _globals['_COMMITREQUEST']._serialized_end=1383
+  _globals['_COMMITRESPONSE']._serialized_start=1386
+  _globals['_COMMITRESPONSE']._serialized_end=1601
+  _globals['_RESOLVEREQUEST']._serialized_start=1603
+  _globals['_RESOLVEREQUEST']._serialized_end=1721
+  _globals['_RESOLVERESPONSE']._serialized_start=1723
+  _globals['_RESOLVERESPONSE']._serialized_end=1819
+  _globals['_OUTCOMEREQUEST']._serialized_start=1821
+  _globals['_OUTCOMEREQUEST']._serialized_end=1875
+  _globals['_OUTCOMERESPONSE']._serialized_start=1877
+  _globals['_OUTCOMERESPONSE']._serialized_end=1991
+  _globals['_FORGETREQUEST']._serialized_start=1993
+  _globals['_FORGETREQUEST']._serialized_end=2047
+  _globals['_FORGETRESPONSE']._serialized_start=2049
+  _globals['_FORGETRESPONSE']._serialized_end=2109
 # @@protoc_insertion_point(module_scope)

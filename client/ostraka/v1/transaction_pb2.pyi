@@ -137,21 +137,30 @@ class Part(_message.Message):
 
     CHECKS_FIELD_NUMBER: _builtins.int
     OPERATIONS_FIELD_NUMBER: _builtins.int
+    MEMBERS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def checks(self) -> _containers.RepeatedCompositeFieldContainer[Global___Part.Check]: ...
     @_builtins.property
     def operations(self) -> _containers.RepeatedCompositeFieldContainer[_kv_pb2.Operation]:
         """The operations of all selected branches, in order. Nested transactions are flattened."""
 
+    @_builtins.property
+    def members(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """If set, the part belongs to a batch of transactions, and has no checks. Each operation is then a `txn` with the
+        reservation of one transaction, and with its compares and `then` operations in this shard. This list has the index
+        of that transaction in the batch. Since 0.5.
+        """
+
     def __init__(
         self,
         *,
         checks: _abc.Iterable[Global___Part.Check] | None = ...,
         operations: _abc.Iterable[_kv_pb2.Operation] | None = ...,
+        members: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["checks", b"checks", "operations", b"operations"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checks", b"checks", "members", b"members", "operations", b"operations"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -168,6 +177,8 @@ class Staged(_message.Message):
     START_FIELD_NUMBER: _builtins.int
     END_FIELD_NUMBER: _builtins.int
     MANY_FIELD_NUMBER: _builtins.int
+    MEMBERS_FIELD_NUMBER: _builtins.int
+    RESERVATIONS_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     slot: _builtins.int
     start: _builtins.bytes
@@ -175,6 +186,14 @@ class Staged(_message.Message):
     """The exclusive end of the range. Empty means unbounded."""
     many: _builtins.bool
     """True if the part may change an unbounded number of keys."""
+    @_builtins.property
+    def members(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """For a batch, the indexes of the transactions that have committed. The anchor sets them. Since 0.5."""
+
+    @_builtins.property
+    def reservations(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The reservations of those transactions, which end when the part is resolved. Since 0.5."""
+
     def __init__(
         self,
         *,
@@ -183,10 +202,12 @@ class Staged(_message.Message):
         start: _builtins.bytes = ...,
         end: _builtins.bytes = ...,
         many: _builtins.bool = ...,
+        members: _abc.Iterable[_builtins.int] | None = ...,
+        reservations: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["end", b"end", "group", b"group", "many", b"many", "slot", b"slot", "start", b"start"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["end", b"end", "group", b"group", "many", b"many", "members", b"members", "reservations", b"reservations", "slot", b"slot", "start", b"start"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -245,6 +266,7 @@ class StageResponse(_message.Message):
     SLOT_FIELD_NUMBER: _builtins.int
     HELD_FIELD_NUMBER: _builtins.int
     RESPONSES_FIELD_NUMBER: _builtins.int
+    MEMBERS_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     slot: _builtins.int
     """The log slot that staged the part, or 0 if nothing was staged."""
@@ -256,6 +278,12 @@ class StageResponse(_message.Message):
 
     @_builtins.property
     def responses(self) -> _containers.RepeatedCompositeFieldContainer[_kv_pb2.OperationResponse]: ...
+    @_builtins.property
+    def members(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """For a batch, the index of the transaction to which each response belongs. A transaction without a response was
+        skipped. Since 0.5.
+        """
+
     def __init__(
         self,
         *,
@@ -264,10 +292,11 @@ class StageResponse(_message.Message):
         slot: _builtins.int = ...,
         held: _abc.Iterable[_builtins.bool] | None = ...,
         responses: _abc.Iterable[_kv_pb2.OperationResponse] | None = ...,
+        members: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "header", b"header", "held", b"held", "responses", b"responses", "slot", b"slot"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "header", b"header", "held", b"held", "members", b"members", "responses", b"responses", "slot", b"slot"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -288,21 +317,27 @@ class Others(_message.Message):
         START_FIELD_NUMBER: _builtins.int
         END_FIELD_NUMBER: _builtins.int
         RESPONSES_FIELD_NUMBER: _builtins.int
+        MEMBERS_FIELD_NUMBER: _builtins.int
         start: _builtins.bytes
         """The shard's key range at the time of the attempt is [start, end)."""
         end: _builtins.bytes
         @_builtins.property
         def responses(self) -> _containers.RepeatedCompositeFieldContainer[_kv_pb2.OperationResponse]: ...
+        @_builtins.property
+        def members(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+            """As in StageResponse."""
+
         def __init__(
             self,
             *,
             start: _builtins.bytes = ...,
             end: _builtins.bytes = ...,
             responses: _abc.Iterable[_kv_pb2.OperationResponse] | None = ...,
+            members: _abc.Iterable[_builtins.int] | None = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["end", b"end", "responses", b"responses", "start", b"start"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["end", b"end", "members", b"members", "responses", b"responses", "start", b"start"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -386,6 +421,7 @@ class CommitResponse(_message.Message):
     HELD_FIELD_NUMBER: _builtins.int
     RESPONSES_FIELD_NUMBER: _builtins.int
     OTHERS_FIELD_NUMBER: _builtins.int
+    MEMBERS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     @_builtins.property
@@ -400,6 +436,10 @@ class CommitResponse(_message.Message):
     def responses(self) -> _containers.RepeatedCompositeFieldContainer[_kv_pb2.OperationResponse]: ...
     @_builtins.property
     def others(self) -> Global___Others: ...
+    @_builtins.property
+    def members(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """As in StageResponse."""
+
     def __init__(
         self,
         *,
@@ -408,10 +448,11 @@ class CommitResponse(_message.Message):
         held: _abc.Iterable[_builtins.bool] | None = ...,
         responses: _abc.Iterable[_kv_pb2.OperationResponse] | None = ...,
         others: Global___Others | None = ...,
+        members: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "header", b"header", "others", b"others"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "header", b"header", "held", b"held", "others", b"others", "responses", b"responses"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "header", b"header", "held", b"held", "members", b"members", "others", b"others", "responses", b"responses"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

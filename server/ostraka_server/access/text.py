@@ -13,6 +13,7 @@ OPERATIONS = {
     "acquire": "lock request",
     "changes": "watch",
     "create_lease": "grant",
+    "cross_shard_txns": "transaction",
     "fenced": "fenced write",
     "gets": "get",
     "hold": "compaction hold",

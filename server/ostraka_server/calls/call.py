@@ -17,11 +17,13 @@ from google.protobuf.message import Message
 
 from ostraka.v1.common_pb2 import LINEARIZABLE
 from ostraka.v1.exchange_pb2 import Actor, Command, Reply
-from ostraka.v1.kv_pb2 import GetRequest, RangeRequest
+from ostraka.v1.kv_pb2 import GetRequest, RangeRequest, TxnRequest
+from ostraka.v1.transaction_pb2 import Part
 from ostraka_server.calls import errors
 from ostraka_server.commands.bounds import Bounds
+from ostraka_server.commands.members import remove_members
 from ostraka_server.commands.spec import CommandSpec
-from ostraka_server.commands.table import BATCH, FENCED, PUTS, TXN, Request, request_in
+from ostraka_server.commands.table import BATCH, COMMIT, FENCED, PUTS, STAGE, TXN, Request, request_in
 
 
 class Queue(Protocol):
@@ -152,6 +154,20 @@ class Call:
         if self._requests is None:
             self._requests = list(map(request_in, self.parsed.batch.commands[:]))
         return self._requests
+
+    @property
+    def batch_part(self) -> Part | None:
+        """The part of a stage or a commit if it belongs to a batch of cross-shard transactions, or else None."""
+        if self.spec is not STAGE and self.spec is not COMMIT:
+            return None
+        part = self.parsed.stage.part if self.spec is STAGE else self.parsed.commit.part
+        return part if part.members else None
+
+    def skip_members(self, is_skipped: Callable[[TxnRequest], bool]) -> None:
+        """Remove from `batch_part` the transactions whose share satisfies `is_skipped`, before it is proposed."""
+        part = self.batch_part
+        if part is not None and remove_members(part, lambda _, share: is_skipped(share)):
+            self.command = self.parsed.SerializeToString()
 
     def expire(self, now: float) -> None:
         """Fail the call if it has waited too long for the leader. The call must not have had any effect yet."""

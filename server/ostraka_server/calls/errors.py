@@ -119,6 +119,13 @@ def fenced(message: str, token: int) -> Reply:
     return Condition.FENCED.reply(message, token=token)
 
 
+def sequence_reused() -> Reply:
+    """Build the error for a reused sequence number, whose saved result belongs to a different request."""
+    return invalid(
+        "this sequence number was already used for a different request: use a new sequence number for each write"
+    )
+
+
 def answer_lost() -> Reply:
     """Build the error for a retried write that was already applied, but whose response was too large to save."""
     message = (

@@ -16,7 +16,7 @@ from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
 from ostraka_server.calls.call import Call
-from ostraka_server.commands.table import ACQUIRE, LEASED_PUT, RESERVE, SPECS, STAGE, UPDATE
+from ostraka_server.commands.table import ACQUIRE, CROSS_SHARD_TXNS, LEASED_PUT, RESERVE, SPECS, STAGE, UPDATE
 from ostraka_server.levels import Level
 
 
@@ -43,6 +43,10 @@ GUARDED: Final[Mapping[str, Feature]] = {
     "ostraka.v1.Attempt.priority_ms": _PRIORITIES,
     "ostraka.v1.StageRequest.holds_nothing": _PRIORITIES,
     "ostraka.v1.Attempt.is_read": Feature(Level.RELEASE_0_5, "a cross-shard read that does not wait for its anchor"),
+    "ostraka.v1.Part.members": _COMMANDS[CROSS_SHARD_TXNS],
+    "ostraka.v1.Staged.members": _COMMANDS[CROSS_SHARD_TXNS],
+    "ostraka.v1.Staged.reservations": _COMMANDS[CROSS_SHARD_TXNS],
+    "ostraka.v1.Others.Answered.members": _COMMANDS[CROSS_SHARD_TXNS],
     "ostraka.v1.RenewRequest.confirm": Feature(Level.RELEASE_0_4, "confirming the copies of a lease"),
     "ostraka.v1.Position.cluster": Feature(Level.RELEASE_0_4, "a position that names its cluster", writes_only=True),
     "ostraka.v1.TxnRequest.reservation": _COMMANDS[RESERVE],

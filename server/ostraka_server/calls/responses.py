@@ -87,17 +87,19 @@ class ReplyBuilder:
             try:
                 header = _fill_by_request(reply, call, result, machine)
             except (KeyError, ValueError):
-                return _sequence_reused()
+                return errors.sequence_reused()
         elif isinstance(result, results.StagedResult):
             header, reply.stage.group, reply.stage.slot = reply.stage.header, result.group, result.slot
             reply.stage.held.extend(result.held)
+            reply.stage.members.extend(result.members)
             _fill_responses(reply.stage.responses, result.results)
         elif isinstance(result, results.CommitResult):
             if call.spec is not COMMIT:
-                return _sequence_reused()
+                return errors.sequence_reused()
             header = reply.commit.header
             reply.commit.attempt.CopyFrom(result.attempt)
             reply.commit.others.CopyFrom(result.others)
+            reply.commit.members.extend(result.members)
             _fill_responses(reply.commit.responses, result.results)
         elif isinstance(result, results.OutcomeResult):
             header = reply.outcome.header
@@ -217,13 +219,6 @@ def _fill_ended_reads(reply: Reply, call: Call, machine: Machine) -> None:
     for stage in machine.staging.ended_reads:
         if stage.attempt == call.parsed.resolve.attempt:
             reply.resolve.ended.add(group=stage.group, slot=stage.slot)
-
-
-def _sequence_reused() -> Reply:
-    """Build the error for a reused sequence number, whose saved result belongs to a different request."""
-    return errors.invalid(
-        "this sequence number was already used for a different request: use a new sequence number for each write"
-    )
 
 
 def _fill_by_request(

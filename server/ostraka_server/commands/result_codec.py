@@ -143,6 +143,7 @@ def encode_result(to: Answer, result: Result | OperationResult) -> None:
         to.commit.revision = result.revision
         to.commit.attempt.CopyFrom(result.attempt)
         to.commit.others.CopyFrom(result.others)
+        to.commit.members.extend(result.members)
         for done in result.results:
             encode_result(to.commit.results.add(), done)
     elif isinstance(result, Rejected):
@@ -202,7 +203,7 @@ def decode_result(answer: Answer) -> Result | OperationResult:
         case "commit":
             commit = answer.commit
             done = [cast(OperationResult, decode_result(each)) for each in commit.results]
-            return CommitResult(commit.revision, commit.attempt, done, commit.others)
+            return CommitResult(commit.revision, commit.attempt, done, commit.others, tuple(commit.members))
         case "refused":
             rejected = answer.refused
             return Rejected(rejected.reason, rejected.message, rejected.compact_revision, rejected.token)

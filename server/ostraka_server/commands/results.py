@@ -81,6 +81,8 @@ class StagedResult(NamedTuple):
     held: Sequence[bool]
     """For each group of compares that the shard evaluated, whether all of them were true."""
     results: Sequence[OperationResult]
+    members: Sequence[int] = ()
+    """For a batch, the index of the transaction to which each result belongs."""
 
 
 class CommitResult(NamedTuple):
@@ -94,6 +96,8 @@ class CommitResult(NamedTuple):
     attempt: Attempt
     results: Sequence[OperationResult]
     others: Others
+    members: Sequence[int] = ()
+    """For a batch, the index of the transaction to which each result belongs."""
 
 
 class OutcomeResult(NamedTuple):

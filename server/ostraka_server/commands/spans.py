@@ -327,6 +327,12 @@ def transactions_written_keys(transactions: Sequence[kv.TxnRequest]) -> list[byt
     return keys
 
 
+def part_written_keys(part: Part) -> list[bytes]:
+    if part.members:
+        return transactions_written_keys([operation.txn for operation in part.operations[:]])
+    return written_keys_of(of_part(part))
+
+
 _OPERATIONS: Mapping[str, Callable[[Any], Iterable[Span]]] = {
     "get": of_get,
     "range": of_range,

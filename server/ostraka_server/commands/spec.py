@@ -56,6 +56,9 @@ class CrossShard(Enum):
     TRANSACTION = auto()
     """A request that spans shards runs as a cross-shard transaction."""
 
+    COORDINATE = auto()
+    """A request always runs with two-phase commit, even in one shard, so its saved result has only one form."""
+
     REPLAN = auto()
     """The request is a two-phase commit step for a shard that has since split.
 

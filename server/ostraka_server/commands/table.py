@@ -164,9 +164,7 @@ TXN = CommandSpec(
     cross_shard=CrossShard.TRANSACTION,
     read_only=txn_validation.is_read_only,
 )
-TXNS = CommandSpec(
-    "txns",
-    TxnsRequest,
+_TXNS = _shared(
     spans=spans.of_transactions,
     custom_bounds=lambda request: spans.transactions_bounds(request.txns[:]),
     custom_written_keys=lambda request: spans.transactions_written_keys(request.txns[:]),
@@ -174,10 +172,17 @@ TXNS = CommandSpec(
     growth=lambda request: map(growth.of_transaction, request.txns),
     check=validation.check_transactions,
     check_limits=validation.limit_transactions,
-    level=Level.TXN_BATCHES,
-    feature="a batch of transactions",
     size=lambda request: len(request.txns),
     counted_as="txn",
+)
+TXNS = CommandSpec("txns", TxnsRequest, level=Level.TXN_BATCHES, feature="a batch of transactions", **_TXNS)
+CROSS_SHARD_TXNS = CommandSpec(
+    "cross_shard_txns",
+    TxnsRequest,
+    level=Level.CROSS_SHARD_BATCHES,
+    feature="a batch of cross-shard transactions",
+    cross_shard=CrossShard.COORDINATE,
+    **_TXNS,
 )
 CHANGES = CommandSpec(
     "changes",
@@ -499,6 +504,7 @@ _STEP_WITH_PART = _shared(
     **_STEP,
     spans=lambda request: spans.of_part(request.part),
     custom_bounds=spans.declared_bounds,
+    custom_written_keys=lambda request: spans.part_written_keys(request.part),
     deletes_ranges=lambda request: any(each.delete.range_end for each in request.part.operations),
 )
 STAGE = CommandSpec(

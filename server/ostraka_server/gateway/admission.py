@@ -17,7 +17,7 @@ from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.calls.call import Call
 from ostraka_server.calls.conditions import should_retry_separately
-from ostraka_server.commands.table import BATCH, CHANGES, GETS, RESERVE, SPECS, TXNS, WAIT
+from ostraka_server.commands.table import BATCH, CHANGES, CROSS_SHARD_TXNS, GETS, RESERVE, SPECS, TXNS, WAIT
 from ostraka_server.metrics.histogram import seconds
 
 MIN_CALLS, MIN_BYTES = 400, 1 << 20
@@ -210,7 +210,7 @@ class Tally:
             operation, calls = spec.label, call.size if spec.counted_as else 1
             if spec is GETS:
                 calls = reply.range.count or calls  # The keys that did not fit are requested again.
-            elif spec is TXNS:
+            elif spec is TXNS or spec is CROSS_SHARD_TXNS:
                 calls -= len(reply.txns.skipped)  # The client sends these again.
             self.count(operation, each, calls)
             if seconds is not None:

@@ -367,6 +367,9 @@ class Gateway:
         call.is_cross_shard = False
         if spec.routing is Routing.SHARD_NUMBER:
             return self._locate_by_number(call)
+        if spec.cross_shard is CrossShard.COORDINATE:
+            call.is_cross_shard = True
+            return layout.shard_of(b"" if (bounds := call.bounds) is None else bounds.start).group
         has_position = spec is RANGE and call.parsed.range.HasField("position")
         if len(layout.shards) == 1 and not has_position:
             return layout.shards[0].group

@@ -16,6 +16,8 @@ from typing import NamedTuple
 
 from sortedcontainers import SortedDict
 
+from ostraka.v1.kv_pb2 import TxnRequest
+from ostraka_server.commands.members import key_of
 from ostraka_server.commands.spans import KEYS, LOCKS, Span
 
 _KEY, _LEASE, _LOCK = b"k", b"e", b"n"
@@ -91,6 +93,17 @@ def claims_in(spans: Iterable[Span]) -> Iterator[Claim]:
             yield Claim(_KEY + start, _AFTER_KEYS if end is None else _KEY + end, writes)
         else:
             yield _single(_LOCK if namespace is LOCKS else _LEASE, start, writes=writes)
+
+
+def claims_of_share(share: TxnRequest) -> list[Claim]:
+    """Return the claims (intents) of a member of a cross-shard batch. This is a shortcut for `claims_in` its spans."""
+    writes = {(_LOCK if each.HasField("held") else _KEY) + each.key: False for each in share.compares[:]}
+    for operation in share.then[:]:
+        if operation.HasField("get"):
+            writes.setdefault(_KEY + operation.get.key, False)
+        else:
+            writes[_KEY + key_of(operation)] = True
+    return [Claim(start, start + b"\0", is_written) for start, is_written in writes.items()]
 
 
 class Claims:

@@ -93,6 +93,8 @@ def _members(call: Call) -> Iterable[Iterable[_Write]]:
         return ([_Write(key, len(value))] for key, value in zip(command.puts.keys, command.puts.values, strict=True))
     if call.spec is table.TXNS:
         return (_writes("txn", each) for each in command.txns.txns)
+    if call.spec is table.CROSS_SHARD_TXNS:
+        return (_writes("txn", each) for each in command.cross_shard_txns.txns)
     return (_writes(spec.name, request) for spec, request in call.requests)
 
 

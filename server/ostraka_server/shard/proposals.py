@@ -117,7 +117,7 @@ class PendingWrites:
                 size > self._entry_bytes_max or replaced > REPLACED_BYTES_MAX or len(calls) >= ENTRY_COMMANDS_MAX
             ):
                 break
-            if replaced > REPLACED_BYTES_MAX and call.spec.size is not None:
+            if replaced > REPLACED_BYTES_MAX and (call.spec.size is not None or call.batch_part is not None):
                 call.respond(
                     errors.too_large(
                         f"this batch of writes replaces or deletes more than {REPLACED_BYTES_MAX} bytes of old values "

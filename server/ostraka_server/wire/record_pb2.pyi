@@ -684,6 +684,7 @@ class CommitAnswer(_message.Message):
     ATTEMPT_FIELD_NUMBER: _builtins.int
     RESULTS_FIELD_NUMBER: _builtins.int
     OTHERS_FIELD_NUMBER: _builtins.int
+    MEMBERS_FIELD_NUMBER: _builtins.int
     revision: _builtins.int
     @_builtins.property
     def attempt(self) -> _transaction_pb2.Attempt: ...
@@ -691,6 +692,10 @@ class CommitAnswer(_message.Message):
     def results(self) -> _containers.RepeatedCompositeFieldContainer[Global___Answer]: ...
     @_builtins.property
     def others(self) -> _transaction_pb2.Others: ...
+    @_builtins.property
+    def members(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """For a batch, the index of the transaction to which each result belongs, from feature level 12 on."""
+
     def __init__(
         self,
         *,
@@ -698,10 +703,11 @@ class CommitAnswer(_message.Message):
         attempt: _transaction_pb2.Attempt | None = ...,
         results: _abc.Iterable[Global___Answer] | None = ...,
         others: _transaction_pb2.Others | None = ...,
+        members: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "others", b"others"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "others", b"others", "results", b"results", "revision", b"revision"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "members", b"members", "others", b"others", "results", b"results", "revision", b"revision"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -748,6 +754,7 @@ class StagedPart(_message.Message):
     WRITES_FIELD_NUMBER: _builtins.int
     GROUP_FIELD_NUMBER: _builtins.int
     SLOT_FIELD_NUMBER: _builtins.int
+    MEMBERS_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     """`group` and `slot` identify the entry that staged the part."""
     slot: _builtins.int
@@ -759,6 +766,10 @@ class StagedPart(_message.Message):
     def writes(self) -> _containers.RepeatedCompositeFieldContainer[_kv_pb2.Operation]:
         """The writes to apply if the transaction commits."""
 
+    @_builtins.property
+    def members(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """For a batch, the index of the transaction to which each write belongs, from feature level 12 on."""
+
     def __init__(
         self,
         *,
@@ -767,10 +778,11 @@ class StagedPart(_message.Message):
         writes: _abc.Iterable[_kv_pb2.Operation] | None = ...,
         group: _builtins.int = ...,
         slot: _builtins.int = ...,
+        members: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "claims", b"claims", "group", b"group", "slot", b"slot", "writes", b"writes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "claims", b"claims", "group", b"group", "members", b"members", "slot", b"slot", "writes", b"writes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

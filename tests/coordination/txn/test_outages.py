@@ -8,8 +8,9 @@ from contextlib import contextmanager
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka.v1.transaction_pb2 import Attempt
 from ostraka_server.coordination.scatter import Slice
-from ostraka_server.coordination.txn.attempt import AttemptRun, Retry
+from ostraka_server.coordination.txn.attempt import AttemptRun
 from ostraka_server.coordination.txn.plan import Plan
+from ostraka_server.coordination.txn.run import Retry
 from tests.machine.commands import put, txn
 from tests.rigs.clocks import turns, virtual_time
 from tests.shard.calls import RecordedCall

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any
 from unittest.mock import patch
 
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import Operation
-from ostraka.v1.transaction_pb2 import Part
 from ostraka_server.machine import machine, sessions
 from ostraka_server.machine.txn import evaluation, participant
 from tests.simulation.mutants.mutant import Patches
@@ -26,8 +26,8 @@ def increments_not_saved() -> Patches:
 def increments_not_staged() -> Patches:
     """A shard responds to the updates in its part of a cross-shard transaction, but does not stage their writes."""
 
-    def staged_writes(part: Part, workspace: Any) -> list[Operation]:
-        others = Part(operations=[each for each in part.operations if not each.HasField("update")])
+    def staged_writes(operations: Iterable[Operation], workspace: Any) -> list[Operation]:
+        others = [each for each in operations if not each.HasField("update")]
         return evaluation.staged_writes(others, workspace)
 
     return [patch.object(participant, "staged_writes", staged_writes)]

@@ -14,6 +14,7 @@ from tests.simulation.faults import Fault
 from tests.simulation.mutants import (
     admitting,
     agreeing,
+    batching,
     bookkeeping,
     committing,
     coordinating,
@@ -265,6 +266,8 @@ MUTANTS: dict[str, Mutant] = {
     "aborted in doubt": _committing(20, committing.aborted_in_doubt, Fault.WITHHELD),
     "last role wins": _committing(22, committing.last_role_wins, Fault.WITHHELD),
     "weaker reads pass claims": _committing(22, committing.weaker_reads_pass_claims, Fault.WITHHELD),
+    "skipped members applied": _committing(None, batching.skipped_members_applied),
+    "members overlap": _committing(None, batching.members_overlap),
     "increments not saved": replace(_counting(counting.increments_not_saved), script=resend_increments),
     "increments not staged": _counting(counting.increments_not_staged),
     "doubt resent with reservation": _reserving(

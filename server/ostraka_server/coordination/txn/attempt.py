@@ -7,11 +7,8 @@ lowest key.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Sequence
-from enum import Enum
-from functools import partial
+from collections.abc import Sequence
 
-from ostraka.clock import Interrupt, interruptible
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.kv_pb2 import TxnResponse
 from ostraka.v1.lock_pb2 import LocksRequest
@@ -20,7 +17,6 @@ from ostraka.v1.transaction_pb2 import (
     CommitRequest,
     CommitResponse,
     Others,
-    Part,
     ResolveRequest,
     Staged,
     StageRequest,
@@ -28,13 +24,12 @@ from ostraka.v1.transaction_pb2 import (
 )
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
-from ostraka_server.calls.conditions import is_claimed, is_not_upgraded, is_reserved, is_too_large, is_transient
-from ostraka_server.calls.stamping import actor_of
+from ostraka_server.calls.conditions import is_not_upgraded, is_reserved, is_too_large
 from ostraka_server.commands.spans import bounds_of, of_part
 from ostraka_server.commands.table import FENCED
 from ostraka_server.coordination.scatter import Slice, fan_out
-from ostraka_server.coordination.txn.outages import Outages
-from ostraka_server.coordination.txn.plan import ANCHOR, Plan, as_reply, as_transaction, never_true
+from ostraka_server.coordination.txn.plan import ANCHOR, Plan, as_reply, as_transaction
+from ostraka_server.coordination.txn.run import Retry, Run, after_error
 from ostraka_server.gateway.shard_client import ShardClient
 from ostraka_server.machine.txn.evaluation import TXN_RESPONSE_BYTES_MAX
 
@@ -42,19 +37,8 @@ ORDERED_MAX = 3
 """The number of participants that an attempt may stage one after another. A transaction with more is *wide*."""
 
 
-class Retry(Enum):
-    """Why a transaction attempt had no effect although the next one may succeed.
-
-    The names are labels in the metrics.
-    """
-
-    MOVED = "a shard was split, or its leader has changed or is down"
-    CLAIMED = "another transaction holds some of the same keys"
-    GUESSED = "a compare had a different outcome than expected"
-
-
-class AttemptRun:
-    """Sends the requests of one cross-shard transaction attempt, and records which shards must release their keys."""
+class AttemptRun(Run):
+    """One attempt at a single cross-shard transaction of any kind."""
 
     def __init__(
         self, shards: ShardClient, call: Call, plan: Plan, attempt: Attempt, *, waits: bool, has_priorities: bool
@@ -64,72 +48,23 @@ class AttemptRun:
         If `waits` is set, the attempt waits for conflicting transactions (rules X10 and X13 in `DESIGN.md`).
         `has_priorities` says whether the shards are expected to know rule X13.
         """
-        self._shards = shards
-        self._call = call
+        super().__init__(shards, call, attempt, plan.slices, plan.participants)
         self._plan = plan
-        self.attempt = attempt
         self._waits = waits
         self.has_priorities = has_priorities
         """Becomes false if a shard has not been upgraded far enough for priorities, or for `Attempt.is_read`."""
         self.holds_nothing = False
         """Whether the attempt has sent nothing but a single stage that waits, and so has no claims yet."""
         self._responses: dict[int, StageResponse] = {}
-        self._awaited: set[int] = set()
-        """The shards whose response is outstanding, by their index in key order. A write's commit does not count."""
-        self._is_abandoned = False
         self._rejection: Reply | None = None
         """An error that a shard returned for one of the transaction's operations.
 
         It is returned to the client only if the transaction's compares turn out to select that operation's branch.
         """
-        self.staged: dict[int, Staged] = {}
-        """The shards' parts of the transaction that may have been prepared, by the shard's index in key order."""
-        self.commit_sent = False
-        """Whether the commit request of a transaction that writes was sent."""
-        self.committed = False
-        self.in_doubt = False
-        """Whether the commit request was sent and its outcome is unknown.
-
-        A read-only transaction is never in doubt (rule X12 in `DESIGN.md`).
-        """
         self.guesses: Sequence[bool] = plan.guesses
         """The outcomes to assume for the transaction's compares in its next attempt, which select the branches to
         prepare.
         """
-
-    async def saved_reply(self) -> Reply | None:
-        """Return the reply that the client's session has saved for this write, if any.
-
-        A saved reply takes precedence over any new attempt at the transaction (rule X5 in `DESIGN.md`). This sends a
-        commit whose check always fails, so it has no effect.
-        """
-        key, check = self.attempt.anchor, Part.Check(compares=[never_true(b"\0")], expected=Part.Check.ALL_HOLD)
-        request = CommitRequest(attempt=self.attempt, part=Part(checks=[check]), start=key, end=key + b"\0")
-        reply = await self._send(self._in_session(request))
-        if reply.HasField("commit"):
-            return await self._reply(reply.commit)
-        return None if reply.HasField("stage") or reply.HasField("error") else reply
-
-    async def run(self, outages: Outages) -> Reply | Retry:
-        """Run two-phase commit once. Return the reply, or the reason why the transaction must be retried.
-
-        The attempt takes no claims while one of its shards is down, and ends if one fails (rule X14 in `DESIGN.md`).
-        """
-        keys = (self._plan.slices[index].start for index in self._plan.participants)
-        if await outages.wait_for(keys, self._call.deadline):
-            async with interruptible() as interrupt:
-                with outages.watch(self._awaited_with_claims, partial(self._abandon, interrupt)):
-                    return await self._stage_and_commit()
-        return Retry.MOVED
-
-    def _abandon(self, interrupt: Interrupt) -> None:
-        # The interrupt takes effect one iteration later. A commit that was sent meanwhile would leave a write in doubt.
-        self._is_abandoned = True
-        interrupt.fire()
-
-    def _awaited_with_claims(self) -> Collection[bytes]:
-        """Return a key of each shard for which the attempt waits while it may have claims in another shard."""
-        return [self._plan.slices[index].start for index in self._awaited if self.staged.keys() - {index}]
 
     async def _stage_and_commit(self) -> Reply | Retry:
         rounds = self._rounds()
@@ -204,7 +139,7 @@ class AttemptRun:
             if is_not_upgraded(reply) and (request.holds_nothing or self.attempt.priority_ms or self.attempt.is_read):
                 self.has_priorities = False
                 return Retry.MOVED
-            failure = _after_error(reply)
+            failure = after_error(reply)
             if isinstance(failure, Retry) or is_reserved(reply) or not (part.operations and self._plan.has_compares):
                 return failure
             self._rejection = self._rejection or failure
@@ -229,7 +164,7 @@ class AttemptRun:
         reply = await self._send_part(ANCHOR, Command(commit=self._commit_request()))
         if reply.HasField("stage"):
             return self._guess_again(ANCHOR, reply.stage)
-        return rejection if reply.HasField("commit") else _after_error(reply)
+        return rejection if reply.HasField("commit") else after_error(reply)
 
     async def _commit(self) -> Reply | Retry:
         request, others, is_write = self._commit_request(), self._other_responses(), not self._call.is_read
@@ -257,7 +192,7 @@ class AttemptRun:
         if is_too_large(reply):  # This may have happened before any compare was evaluated.
             self.commit_sent = False
             return await self._confirm(reply)
-        return _after_error(reply)
+        return after_error(reply)
 
     def _commit_request(self) -> CommitRequest:
         key, part = self.attempt.anchor, self._plan.parts[ANCHOR]
@@ -298,35 +233,7 @@ class AttemptRun:
             f"lock {fence.name!r} is not held with token {fence.token}: acquire it again and use the new token", token
         )
 
-    def _in_session(self, request: CommitRequest) -> Command:
-        """Wrap a transaction's commit request in a command with the client's session and sequence number, for
-        deduplication.
-        """
-        write = self._call.parsed
-        return Command(
-            commit=request, client=write.client, sequence=write.sequence, answered_below=write.answered_below
-        )
-
-    async def _send_part(self, index: int, command: Command) -> Reply:
-        """Send a request that cannot commit a write, and that may therefore be abandoned if its shard is down."""
-        self._awaited.add(index)
-        try:
-            return await self._send(command)
-        finally:
-            self._awaited.discard(index)
-
-    async def _send(self, command: Command) -> Reply:
-        """Send a request on behalf of the transaction's user, whom each shard compares with the owners of leases."""
-        if (actor := actor_of(self._call.parsed)) is not None:
-            command.actor.CopyFrom(actor)
-        return await self._shards.request(command, self._call.deadline)
-
 
 def is_wide(plan: Plan) -> bool:
     """Return whether a transaction has too many participants to stage them one after another."""
     return len(plan.participants) > ORDERED_MAX
-
-
-def _after_error(reply: Reply) -> Reply | Retry:
-    """Return the reason to retry a cross-shard transaction after a shard's error, or the error if it is final."""
-    return Retry.CLAIMED if is_claimed(reply) else Retry.MOVED if is_transient(reply) else reply

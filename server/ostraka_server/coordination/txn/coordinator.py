@@ -19,11 +19,16 @@ from ostraka.v1.transaction_pb2 import Attempt
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
 from ostraka_server.calls.stamping import actor_of
+from ostraka_server.commands.table import CROSS_SHARD_TXNS
 from ostraka_server.coordination.scatter import CallTasks, split
-from ostraka_server.coordination.txn.attempt import AttemptRun, Retry, is_wide
+from ostraka_server.coordination.txn.attempt import AttemptRun, is_wide
+from ostraka_server.coordination.txn.batch import BatchRun
+from ostraka_server.coordination.txn.batch_plan import BatchPlan
 from ostraka_server.coordination.txn.outages import Outages
 from ostraka_server.coordination.txn.plan import Plan, as_transaction, cross_shard_problem
 from ostraka_server.coordination.txn.resolver import Resolver, UnfinishedTransaction
+from ostraka_server.coordination.txn.run import Retry, Run
+from ostraka_server.gateway.routing import Shard
 from ostraka_server.gateway.shard_client import ShardClient
 from ostraka_server.levels import Level
 from ostraka_server.machine.txn.staging import name_of
@@ -70,7 +75,7 @@ class Coordinator:
         self._attempts_started = 0
         self._running: set[bytes] = set()
         """The ids of the transaction attempts that are running."""
-        self._latest: dict[Call, AttemptRun] = {}
+        self._latest: dict[Call, Run] = {}
         """The latest transaction attempt of each call."""
 
     async def run(self) -> None:
@@ -108,6 +113,8 @@ class Coordinator:
     async def _coordinate(self, call: Call) -> Reply | None:
         """Run the transaction and return its reply, or None if this node no longer leads the shard that decides it."""
         try:
+            if call.spec is CROSS_SHARD_TXNS:
+                return await self._retry_batch_until_done(call)
             return await self._grant_lease(call) or await self._retry_until_done(call)
         finally:
             self._latest.pop(call, None)
@@ -128,9 +135,7 @@ class Coordinator:
         waits, has_priorities, began_ms, yields, pauses = False, True, 0, 0, 0
         while self._clock.now() < call.deadline:
             shards = self._shards.table.layout.within(*bounds)
-            anchor = self._shards.local.groups.get(shards[0].group)
-            if anchor is None or not anchor.leads:
-                self.stats.ended["passed on"] += 1
+            if (anchor := self._led_anchor(call, shards)) is None:
                 return None
             if anchor.reservations and (rejection := anchor.reservations.check(call)) is not None:
                 return rejection  # The commit would be rejected too, but only after the other shards have staged.
@@ -164,7 +169,42 @@ class Coordinator:
                 await self._clock.sleep(RETRY_BACKOFF.pause_s(pauses, self._shards.random))
         return errors.deadline(surely_not_done=True)
 
-    async def _run(self, call: Call, run: AttemptRun, anchor: Group) -> Reply | Retry:
+    async def _retry_batch_until_done(self, call: Call) -> Reply | None:
+        bounds = call.bounds
+        if bounds is None or not bounds.start:
+            return errors.invalid("the batch has no key, or an empty one: send each transaction separately")
+
+        while self._clock.now() < call.deadline:
+            shards = self._shards.table.layout.within(*bounds)
+            if (anchor := self._led_anchor(call, shards)) is None:
+                return None
+
+            request = call.parsed.cross_shard_txns
+            reserved = anchor.reservations.overtaking(request) if anchor.reservations else []
+            if len(reserved) == call.size:
+                return errors.reserved()
+
+            plan = BatchPlan(request, split(shards), reserved)
+            run = BatchRun(self._shards, call, plan, self._next_attempt(anchor, bounds.start))
+            outcome = await self._run(call, run, anchor)
+            self._release(run)
+            if isinstance(outcome, Reply):
+                self._count(call, run, failed=outcome.HasField("error"))
+                return outcome
+
+            self.stats.repeated[outcome.name.lower()] += 1
+            await self._clock.sleep(RETRY_BACKOFF.pause_s(1, self._shards.random))
+        return errors.deadline(surely_not_done=True)
+
+    def _led_anchor(self, call: Call, shards: Sequence[Shard]) -> Group | None:
+        """Return the replica of the first of a call's shards. If it does not lead, count the call as passed on."""
+        anchor = self._shards.local.groups.get(shards[0].group)
+        if anchor is not None and anchor.leads:
+            return anchor
+        self.stats.ended["passed on"] += call.size
+        return None
+
+    async def _run(self, call: Call, run: Run, anchor: Group) -> Reply | Retry:
         """Run one attempt at a cross-shard transaction.
 
         If the call times out or is cancelled first, release the keys that the attempt has prepared in other shards
@@ -183,7 +223,7 @@ class Coordinator:
         finally:
             self._running.discard(name_of(run.attempt))
 
-    def _release(self, run: AttemptRun) -> asyncio.Task[bool] | None:
+    def _release(self, run: Run) -> asyncio.Task[bool] | None:
         """Start to apply or discard the parts that a finished transaction attempt has prepared, which releases their
         keys.
 
@@ -198,9 +238,9 @@ class Coordinator:
             return self._resolver.abort(run.attempt, staged)
         return None
 
-    def _count(self, call: Call, run: AttemptRun, *, failed: bool) -> None:
-        self.stats.ended["in doubt" if run.in_doubt else "refused" if failed else "committed"] += 1
-        self.stats.seconds.observe(self._clock.now() - call.received_at)
+    def _count(self, call: Call, run: Run, *, failed: bool) -> None:
+        self.stats.ended["in doubt" if run.in_doubt else "refused" if failed else "committed"] += run.transactions
+        self.stats.seconds.observe(self._clock.now() - call.received_at, run.transactions)
 
     def _next_attempt(self, group: Group, anchor_key: bytes) -> Attempt:
         self._attempts_started += 1

@@ -146,7 +146,7 @@ class Plan:
     def merge(self, responses: Sequence[Sequence[OperationResponse]], whole: TxnResponse) -> None:
         """Fill in the response to the transaction from the responses of each shard."""
         for part, staged in zip(self.parts[1:], responses[1:], strict=True):
-            _clear_staged_revision(part.operations, staged)
+            clear_staged_revision(part.operations, staged)
         _nest(self._request, iter(self.guesses), self._merge_operations(responses), whole)
 
     def _flatten(self, request: TxnRequest, guesses: Iterator[bool]) -> None:
@@ -264,7 +264,7 @@ def _has_a_key(compare: Compare, keys: Slice) -> Compare:
     return Compare(key=share.key, range_end=share.range_end, operator=Compare.GREATER, version=0)
 
 
-def _clear_staged_revision(operations: Sequence[Operation], responses: Sequence[OperationResponse]) -> None:
+def clear_staged_revision(operations: Sequence[Operation], responses: Sequence[OperationResponse]) -> None:
     """Report the revision of a prepared shard's writes as 0, because they get one only when they are applied."""
     staged = 0
     for operation, each in zip(operations, responses, strict=True):

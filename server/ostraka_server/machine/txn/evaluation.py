@@ -111,13 +111,13 @@ def execute_part(part: Part, workspace: Workspace, view: View, lessor: Lessor) -
         return _TOO_MUCH
 
 
-def staged_writes(part: Part, workspace: Workspace) -> list[Operation]:
-    """Return the writes of a part that was executed in `workspace`, for `apply_staged`.
+def staged_writes(operations: Iterable[Operation], workspace: Workspace) -> list[Operation]:
+    """Return the writes among the operations of a part that were executed in `workspace`, for `apply_staged`.
 
     An update becomes a put of its outcome, so applying it cannot fail or differ from its response.
     """
     writes = []
-    for operation in part.operations:
+    for operation in operations:
         kind = operation.WhichOneof("request")
         if kind in ("put", "delete", "leased_put"):
             writes.append(operation)

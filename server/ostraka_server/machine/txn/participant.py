@@ -5,12 +5,13 @@ Each handler takes the shard's revision and returns the new one, which is higher
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Container, Iterable, Mapping
 
 from ostraka.v1 import common_pb2
 from ostraka.v1.exchange_pb2 import TxnsRequest
-from ostraka.v1.kv_pb2 import TxnRequest
-from ostraka.v1.transaction_pb2 import CommitRequest, ForgetRequest, OutcomeRequest, ResolveRequest, StageRequest
+from ostraka.v1.kv_pb2 import Operation, TxnRequest
+from ostraka.v1.transaction_pb2 import CommitRequest, ForgetRequest, OutcomeRequest, Part, ResolveRequest, StageRequest
+from ostraka_server.commands.members import committed_parts, keys_if_share, shares_of
 from ostraka_server.commands.results import (
     BatchResult,
     CommitResult,
@@ -26,7 +27,7 @@ from ostraka_server.commands.spans import of_part, of_transaction
 from ostraka_server.commands.txn_validation import keys_if_simple
 from ostraka_server.commands.validation import check_part
 from ostraka_server.levels import Level
-from ostraka_server.machine.claims import Claim, claims_in, leases_in, of_lease
+from ostraka_server.machine.claims import Claim, claims_in, claims_of_share, leases_in, of_lease
 from ostraka_server.machine.key_range import KeyRange
 from ostraka_server.machine.lease.leases import Lease
 from ostraka_server.machine.lease.lessor import Lessor
@@ -113,21 +114,32 @@ class Participant:
 
     def transact_each(self, request: TxnsRequest, revision: int, digest: StateDigest) -> Steps[Applied]:
         """Execute the transactions of a batch in order. One that fails has no effect, and the others continue."""
+        reserved = frozenset(request.reserved if self.level >= Level.RESERVATIONS else ())
+        results, revision = yield from self._transact_all(request.txns[:], keys_if_simple, revision, digest, reserved)
+        return BatchResult(revision, results), revision
+
+    def _transact_all(
+        self,
+        transactions: Iterable[TxnRequest],
+        keys_if_allowed: Callable[[TxnRequest], list[bytes] | None],
+        revision: int,
+        digest: StateDigest,
+        reserved: Container[int] = (),
+    ) -> Steps[tuple[list[TxnResult | Rejected], int]]:
         results: list[TxnResult | Rejected] = []
         bytes_left = BATCH_RESPONSE_BYTES_MAX
-        reserved = frozenset(request.reserved if self.level >= Level.RESERVATIONS else ())
-        for index, each in enumerate(request.txns[:]):
+        for index, each in enumerate(transactions):
             result: TxnResult | Rejected = _NOT_SIMPLE
             if index in reserved:
                 result = _RESERVED
-            elif keys_if_simple(each) is not None:
+            elif keys_if_allowed(each) is not None:
                 result, revision = yield from self.transact(each, revision, digest, bytes_left)
             if type(result) is Rejected:
                 digest.reject(result.reason)
             else:
                 bytes_left -= content_bytes(result)
             results.append(result)
-        return BatchResult(revision, results), revision
+        return results, revision
 
     def _write(self, workspace: Workspace, digest: StateDigest, *, succeeded: bool = True) -> Steps[int]:
         """Apply a transaction's buffered writes to the shard, and return the new revision."""
@@ -162,6 +174,8 @@ class Participant:
 
     def stage(self, request: StageRequest, revision: int, digest: StateDigest) -> Steps[Applied]:
         part, attempt, claims = request.part, request.attempt, self._staging.claims
+        if self._is_batch(part):
+            return (yield from self._stage_batch(request, revision, digest))
         if (rejected := check_part(part)) is not None:
             return rejected, revision
         wanted = tuple(claims_in(of_part(part)))
@@ -182,10 +196,53 @@ class Participant:
         stage = duplicate
         if stage is None:
             claimed = (*wanted, *self._grant_new_leases(workspace, digest))
-            stage = Stage(attempt, self._group, self.slot, claimed, staged_writes(part, workspace))
+            stage = Stage(attempt, self._group, self.slot, claimed, staged_writes(part.operations, workspace))
             self._staging.stage(stage)
         digest.stage(b"staged", stage.name)
         return StagedResult(revision, self._group, self.slot, done.held, done.results), revision
+
+    def _is_batch(self, part: Part) -> bool:
+        return bool(part.members) and self.level >= Level.CROSS_SHARD_BATCHES
+
+    def _stage_batch(self, request: StageRequest, revision: int, digest: StateDigest) -> Steps[Applied]:
+        """Stage those members of a batch whose compares are true, and that neither conflict nor fail."""
+        if self._staging.of(request.attempt):
+            return _STAGED_ALREADY, revision  # In the same entry, a copy would have the same id but other members.
+
+        claims = self._staging.claims
+        claimed: dict[bytes, Claim] = {}
+        writes: list[Operation] = []
+        writers: list[int] = []
+        results: dict[int, TxnResult] = {}
+        bytes_left = BATCH_RESPONSE_BYTES_MAX
+        staged_revision = revision
+
+        for member, share in shares_of(request.part):
+            if keys_if_share(share) is None:
+                continue
+            wanted = claims_of_share(share)
+            if (claims and claims.conflict_with(wanted)) or _conflicts_within(wanted, claimed):
+                continue
+
+            workspace = Workspace(self._layers, revision)
+            result = yield from execute(share, workspace, self._view(workspace), self._lessor, bytes_left)
+            if isinstance(result, Rejected):
+                continue
+            results[member] = result
+            bytes_left -= content_bytes(result)
+
+            if result.succeeded:
+                own = staged_writes(share.then[:], workspace)
+                writes += own
+                writers += [member] * len(own)
+                claimed.update((claim.start, claim) for claim in wanted)
+                staged_revision = max(staged_revision, workspace.revision)
+
+        stage = Stage(request.attempt, self._group, self.slot, tuple(claimed.values()), writes, writers)
+        self._staging.stage(stage)
+        digest.stage(b"staged", stage.name)
+        staged = StagedResult(staged_revision, self._group, self.slot, (), list(results.values()), tuple(results))
+        return staged, staged_revision
 
     def _grant_new_leases(self, workspace: Workspace, digest: StateDigest) -> list[Claim]:
         """Grant the leases that the updates of a part create, and return the claims (intents) that keep them alive.
@@ -207,6 +264,8 @@ class Participant:
         attempt = request.attempt
         if not self._staging.may_commit(attempt):
             return _DEPOSED, revision
+        if self._is_batch(request.part):
+            return (yield from self._commit_batch(request, revision, digest))
         if (rejected := check_part(request.part)) is not None:
             return rejected, revision
         claims = self._staging.claims
@@ -224,12 +283,25 @@ class Participant:
             self._staging.commit(attempt, list(request.staged))
         return CommitResult(revision, attempt, done.results, request.others), revision
 
+    def _commit_batch(self, request: CommitRequest, revision: int, digest: StateDigest) -> Steps[Applied]:
+        """Execute the anchor's share of each member of a batch, which commits the member if that share succeeds."""
+        attempt, shares = request.attempt, dict(shares_of(request.part))
+        digest.stage(b"commits", name_of(attempt))
+        outcomes, revision = yield from self._transact_all(shares.values(), keys_if_share, revision, digest)
+        results = {member: each for member, each in zip(shares, outcomes, strict=True) if type(each) is TxnResult}
+
+        if request.staged:
+            committed = [member for member, result in results.items() if result.succeeded]
+            self._staging.commit(attempt, committed_parts(request, committed))
+        return CommitResult(revision, attempt, list(results.values()), request.others, tuple(results)), revision
+
     def resolve(self, request: ResolveRequest, revision: int, digest: StateDigest) -> Steps[Applied]:
-        committed = {(each.group, each.slot) for each in request.staged}
+        committed = {(each.group, each.slot): each for each in request.staged}
         for stage in self._staging.of(request.attempt):
-            if (stage.group, stage.slot) in committed:
+            staged = committed.get((stage.group, stage.slot))
+            for writes in () if staged is None else stage.committed_writes(staged):
                 workspace = Workspace(self._layers, revision)
-                yield from apply_staged(stage.writes, workspace, self._lessor)
+                yield from apply_staged(writes, workspace, self._lessor)
                 revision = yield from self._write(workspace, digest)
             digest.stage(b"ended", stage.name)
             self._staging.end(stage)
@@ -249,10 +321,16 @@ class Participant:
         return Done(revision), revision
 
 
+def _conflicts_within(wanted: Iterable[Claim], claimed: Mapping[bytes, Claim]) -> bool:
+    """Return whether a member's claims conflict with those of the earlier members, which are indexed by their start."""
+    return any(each.start in claimed and each.conflicts_with(claimed[each.start]) for each in wanted)
+
+
 CLAIMED = Rejected(
     common_pb2.CLAIMED,
     "an unfinished cross-shard transaction holds keys, locks or leases that the request needs: try again",
 )
+_STAGED_ALREADY = Rejected(common_pb2.NOT_LEADER, "the batch was already prepared in this shard: retry the batch")
 _DEPOSED = Rejected(
     common_pb2.NOT_LEADER, "the coordinator of the transaction is no longer the leader: retry the transaction"
 )

@@ -43,11 +43,24 @@ class Stage:
     claimed: Sequence[Claim]
     writes: Sequence[Operation]
     """The writes to apply once the transaction is known to have committed."""
+    members: Sequence[int] = ()
+    """For a batch, the index of the transaction to which each write belongs."""
 
     @property
     def name(self) -> bytes:
         """The unique id of one shard's share of a cross-shard transaction. Its prefix is the id of the attempt."""
         return name_of(self.attempt) + _ENTRY.pack(self.group, self.slot)
+
+    def committed_writes(self, staged: Staged) -> Iterable[Sequence[Operation]]:
+        """Return the writes of each transaction that a commit has applied. `staged` is its entry for this part."""
+        if not self.members:
+            return (self.writes,)
+
+        writes: dict[int, list[Operation]] = {member: [] for member in staged.members}
+        for member, write in zip(self.members, self.writes, strict=True):
+            if member in writes:
+                writes[member].append(write)
+        return filter(None, writes.values())
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,7 +104,8 @@ class Staging:
         for _, data in named(records, STAGE):
             record = decoded(StagedPart, data)
             claimed = [Claim(each.start, each.end, each.writes) for each in record.claims]
-            stages.append(Stage(record.attempt, record.group, record.slot, claimed, list(record.writes)))
+            writes, members = list(record.writes), list(record.members)
+            stages.append(Stage(record.attempt, record.group, record.slot, claimed, writes, members))
         for stage in sorted(stages, key=lambda each: (each.slot, each.name)):
             self._keep(stage)
         for name, data in named(records, COMMIT):
@@ -116,6 +130,7 @@ class Staging:
         if stage is None:
             return None
         record = StagedPart(attempt=stage.attempt, writes=stage.writes, group=stage.group, slot=stage.slot)
+        record.members.extend(stage.members)
         for each in stage.claimed:
             record.claims.add(**each._asdict())
         return record.SerializeToString()
@@ -181,7 +196,8 @@ class Staging:
         start, end = self._key_range.range
         for stage in list(self.stages.values()):
             self.end(stage)
-            writes = (clipped_operation(each, start, end) for each in stage.writes)
+            writes = [clipped_operation(each, start, end) for each in stage.writes]
+            stage.members = [member for member, each in zip(stage.members, writes, strict=False) if each is not None]
             stage.writes = [each for each in writes if each is not None]
             stage.claimed = [part for each in stage.claimed if (part := each.within(start, end)) is not None]
             if stage.claimed:

@@ -6,7 +6,9 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from ostraka.v1.kv_pb2 import Compare, TxnRequest
+from ostraka.v1.transaction_pb2 import Part
 from ostraka_server.calls.call import Call
+from ostraka_server.commands.members import shares_of
 from ostraka_server.commands.results import BatchResult, CommitResult, Result, StagedResult, TxnResult
 from ostraka_server.commands.spans import KEYS, Span
 from ostraka_server.commands.table import COMMIT, FENCED, STAGE, TXN, TXNS
@@ -47,6 +49,8 @@ def applied_in(call: Call, result: Result) -> Iterator[Applied]:
                 yield from _applied_transaction(txn, each)
     elif type(result) is TxnResult:
         yield from _applied_transaction(call.parsed.fenced.txn if call.spec is FENCED else call.parsed.txn, result)
+    elif (part := call.batch_part) is not None:
+        yield from _applied_members(call, part, result)
     elif (reservation := reservation_of(call)) is None:
         return
     elif type(result) is CommitResult:
@@ -54,6 +58,15 @@ def applied_in(call: Call, result: Result) -> Iterator[Applied]:
     elif type(result) is StagedResult and not result.slot:
         part = (call.parsed.stage if call.spec is STAGE else call.parsed.commit).part
         yield Applied(reservation, [compare for check in part.checks for compare in check.compares])
+
+
+def _applied_members(call: Call, part: Part, result: Result) -> Iterator[Applied]:
+    """Yield the members of a cross-shard batch that have committed, or whose compares were false in this shard."""
+    if type(result) is StagedResult or (type(result) is CommitResult and result.attempt == call.parsed.commit.attempt):
+        shares = dict(shares_of(part))
+        for member, each in zip(result.members, result.results, strict=True):
+            if type(each) is TxnResult and (call.spec is COMMIT or not each.succeeded):
+                yield from _applied_transaction(shares[member], each)
 
 
 def _applied_transaction(txn: TxnRequest, result: TxnResult) -> Iterator[Applied]:

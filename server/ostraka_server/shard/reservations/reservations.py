@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 from ostraka.clock import Clock, Timer
 from ostraka.v1.exchange_pb2 import Command, Reply, TxnsRequest
-from ostraka.v1.kv_pb2 import Compare
+from ostraka.v1.kv_pb2 import Compare, TxnRequest
 from ostraka.v1.reservation_pb2 import ReservedKey
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
@@ -224,7 +224,11 @@ class Reservations:
             return self._take_batch(call)
         if call.spec is RESOLVE and call.parsed.resolve.staged:
             # The transaction has committed. The next holder's read waits for its claims.
-            self._end_id(call.parsed.resolve.attempt.reservation)
+            resolve = call.parsed.resolve
+            for reservation in (resolve.attempt.reservation, *resolve.staged[0].reservations):
+                self._end_id(reservation)
+        elif call.batch_part is not None:
+            call.skip_members(self._would_overtake)
         elif call.spec in COMMITS and (rejection := self.check(call)) is not None:
             call.respond(rejection)
             return True
@@ -246,13 +250,22 @@ class Reservations:
             self._stats.count_key(key, self._clock.now())
         return key
 
-    def _take_batch(self, call: Call) -> bool:
-        request = call.parsed.txns
-        skipped = [
+    def overtaking(self, request: TxnsRequest) -> list[int]:
+        """Return the indexes of a batch's members that would overtake a reservation here, and count those conflicts."""
+        return [
             index
             for index, txn in enumerate(request.txns[:])
             if txn.HasField("reservation") and self.conflict(txn.reservation, written_by(of_transaction(txn)))
         ]
+
+    def _would_overtake(self, share: TxnRequest) -> bool:
+        # The conflict is counted when the client sends the skipped member again.
+        written = written_by(of_transaction(share))
+        return share.HasField("reservation") and self.queues.conflict(share.reservation, written) is not None
+
+    def _take_batch(self, call: Call) -> bool:
+        request = call.parsed.txns
+        skipped = self.overtaking(request)
         if len(skipped) == len(request.txns):
             call.respond(errors.reserved())
             return True

@@ -15,6 +15,7 @@ staged or waiting here. It is rejected instead, which prevents deadlocks (rule X
 A stage without claims elsewhere is rejected only if such an attempt waits behind it.
 Rule 8. Only the leader can keep later transactions behind a waiting read. A follower therefore passes a read to the
 leader if the transactions that blocked it have finished, and others have claimed its keys meanwhile.
+Rule 9. A batch of cross-shard transactions never waits. The members that would have to wait are skipped.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ from ostraka_server.calls.call import Call
 from ostraka_server.calls.deadlines import DeadlineQueue
 from ostraka_server.commands.table import COMMIT, RESOLVE, STAGE
 from ostraka_server.machine import Machine
-from ostraka_server.machine.claims import Claim, Claims
+from ostraka_server.machine.claims import Claim, Claims, claims_of_share
 from ostraka_server.machine.txn.staging import name_of
 
 BATCH_WAIT_S = 0.25
@@ -104,8 +105,11 @@ class ClaimWaits:
             return True
         if not (self._waiting or machine.lessor.overdue):
             return False
+        if call.batch_part is not None:
+            call.skip_members(lambda share: self._would_wait(call, claims_of_share(share), machine))
+            return False
         wanted = machine.claims_of(call.spec, call.request)
-        if not (self._wanted.conflict_with(wanted) or _prolongs_lease(call, wanted, machine)):
+        if not self._would_wait(call, wanted, machine):
             return False
         if _never_waits(call):
             call.respond(errors.claimed("earlier requests are waiting for the same keys: retry the transaction"))
@@ -156,6 +160,9 @@ class ClaimWaits:
     def take_all(self, *, only_for_leader: bool = False) -> list[Call]:
         """Remove and return the calls that wait for transactions: all of them, or only those that need the leader."""
         return [self._release(call) for call in list(self._waiting) if not (only_for_leader and call.spec.any_replica)]
+
+    def _would_wait(self, call: Call, wanted: Sequence[Claim], machine: Machine) -> bool:
+        return self._wanted.conflict_with(wanted) or _prolongs_lease(call, wanted, machine)
 
     def _hold(self, call: Call, claims: Sequence[Claim], machine: Machine) -> None:
         if call.is_shared:

@@ -44,7 +44,14 @@ class Counters:
     async def increment(self, client: SimulatedClient, random: Random, timeout: float) -> int:
         """Increment one counter with a command, or up to three with a transaction. Return their number."""
         keys = random.sample(list(self._history), random.choice((1, 1, 1, 2, 3)))
-        amount, ttl = 1 + (random.getrandbits(TAG_BITS) << COUNT_BITS), random.choice((None, TTL_S))
+        await self.increment_all(client, random, keys, random.choice((None, TTL_S)), timeout)
+        return len(keys)
+
+    async def increment_all(
+        self, client: SimulatedClient, random: Random, keys: Sequence[str], ttl: float | None, timeout: float
+    ) -> None:
+        """Increment these counters atomically."""
+        amount = 1 + (random.getrandbits(TAG_BITS) << COUNT_BITS)
         attempts = [Attempted(amount, self._stamp()) for _ in keys]
         for key, attempt in zip(keys, attempts, strict=True):
             self._history[key].append(attempt)
@@ -62,7 +69,6 @@ class Counters:
             raise
         for attempt, result in zip(attempts, results, strict=True):
             attempt.ended, attempt.result = self._stamp(), result
-        return len(keys)
 
     async def change_expiry(self, client: SimulatedClient, random: Random, timeout: float) -> None:
         """Replace or remove a counter's lease, which must not change its value."""

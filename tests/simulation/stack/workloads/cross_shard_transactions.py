@@ -8,10 +8,14 @@ C14  Each increment of a counter takes effect exactly once (`counters.py`).
 The keys of each kind are adjacent, so that splits divide all kinds. The lists start in three shards, so that
 transactions have three participants. A request often names one key in several roles: compared, read before and after
 its write, inside a range, leased, and as the name of a lock. Lists are read with every option that promises freshness.
+
+Further lists and counters lie in *rows* across the same three shards. Concurrent transactions on them form cross-shard
+batches, whose members sometimes conflict with each other.
 """
 
 import asyncio
 from contextlib import nullcontext
+from itertools import chain
 
 from ostraka.checking import Outcome
 from ostraka.checking.calls import Stamps
@@ -34,12 +38,17 @@ KINDS = {
     "leave": 12,
     "look": 4,
     "append_together": 8,
+    "append_across": 4,
     "increment": 25,
+    "increment_across": 5,
     "change_expiry": 4,
 }
 """The kinds of calls and their weights. Each kind has a method."""
-SEVERAL_CALLS = "append", "append_together", "take", "hold", "read", "read_all"
+SEVERAL_CALLS = "append", "append_together", "append_across", "increment_across", "take", "hold", "read", "read_all"
 HOLD_S = 2.0
+ROWS = 4
+MEMBERS = 3
+"""The number of concurrent transactions on the rows that one call makes."""
 IN_FLIGHT_MAX = 8
 """After healing, no call starts while this many are in flight.
 
@@ -57,6 +66,9 @@ class TxnLoad:
         self._number, self._stopped, self._stamp = 0, False, Stamps(lambda: cluster.now)
         self._seen, self._wrong = [], []
         self._counters = Counters(("key", _key(12), _key(13)), self._stamp)  # They are in the first and last shards.
+        self._list_rows = [[f"{key}~list {row}" for key in self._lists[:3]] for row in range(ROWS)]
+        self._counter_rows = [[f"{key}~counter {row}" for key in self._lists[:3]] for row in range(ROWS)]
+        self._row_counters = Counters(list(chain.from_iterable(self._counter_rows)), self._stamp)
         self._healed_at, self._in_flight = cluster.now + plan.duration_s, 0
         for number in range(plan.clients):
             self.add_client(plan.random(f"client {number}"))
@@ -117,10 +129,41 @@ class TxnLoad:
         """Append concurrently to the two lists that share a shard, so that the SDK batches the transactions."""
         numbers = number, self._number + 1, self._number + 2
         self._number += 2
-        appends = (self._append(client, random, each, timeout, self._lists[2:]) for each in numbers)
-        for outcome in await asyncio.gather(*appends, return_exceptions=True):
-            if outcome is not None:
-                raise outcome
+        await _all(self._append(client, random, each, timeout, self._lists[2:]) for each in numbers)
+
+    async def _append_across(self, client, random, number, timeout):
+        """Read all rows of lists, and then append to some of them in one cross-shard batch."""
+        numbers = range(self._number + 1, self._number + 1 + MEMBERS)
+        self._number += MEMBERS
+
+        keys = list(chain.from_iterable(self._list_rows))
+        begun = self._stamp()
+        with prompt(client.process, timeout):
+            found = (await client.txn(then=[Get(key) for key in keys], timeout=timeout)).results
+        previous = dict(zip(keys, found, strict=True))
+        self._note(begun, self._stamp(), Outcome.OK, [ReadList(key, _values(kv)) for key, kv in previous.items()])
+
+        members = zip(numbers, _draw_members(random, self._list_rows), strict=True)
+        await _all(
+            self._append_if_unchanged(client, each, timeout, {key: previous[key] for key in own})
+            for each, own in members
+        )
+
+    async def _append_if_unchanged(self, client, number, timeout, previous):
+        unchanged = [mod_revision(key) == (kv.mod_revision if kv else 0) for key, kv in previous.items()]
+        puts = [Put(key, (kv.value if kv else b"") + b"%d," % number) for key, kv in previous.items()]
+        steps = [Append(key, number) for key in previous]
+
+        begun = self._stamp()
+        try:
+            with prompt(client.process, timeout):
+                done = await client.txn(unchanged, then=puts, timeout=timeout)
+        except (AnswerLost, OutcomeUnknown, asyncio.CancelledError):
+            self._note(begun, None, Outcome.UNKNOWN, steps)
+            raise
+        if done.succeeded:
+            read = [ReadList(key, _values(kv)) for key, kv in previous.items()]
+            self._note(begun, self._stamp(), Outcome.OK, read + steps)
 
     async def _append(self, client, random, number, timeout, lists=None):
         """Append to one or more lists, provided that they have not changed since they were read."""
@@ -267,17 +310,39 @@ class TxnLoad:
     async def _increment(self, client, random, number, timeout):
         self._cluster.trace.count(f"incremented {await self._counters.increment(client, random, timeout)}")
 
+    async def _increment_across(self, client, random, number, timeout):
+        """Increment counters in one cross-shard batch. Without compares, a member that is applied twice shows."""
+
+        async def increment(keys):
+            with prompt(client.process, timeout):
+                await self._row_counters.increment_all(client, random, keys, None, timeout)
+
+        await _all(map(increment, _draw_members(random, self._counter_rows)))
+
     async def _change_expiry(self, client, random, number, timeout):
         await self._counters.change_expiry(client, random, timeout)
 
     def check(self):
-        for problem in self._counters.problems():
+        for problem in chain(self._counters.problems(), self._row_counters.problems()):
             raise Violation("C14", problem)
         for rule, what in self._wrong:
             raise Violation(rule, what)
         result = check_lists(self._seen)
         if not result.ok:
             raise Violation("C2", str(result))
+
+
+async def _all(calls):
+    """Run calls concurrently until all have ended, and then raise the first error."""
+    for outcome in await asyncio.gather(*calls, return_exceptions=True):
+        if outcome is not None:
+            raise outcome
+
+
+def _draw_members(random, rows):
+    """Return the keys of transactions that span the same two or three shards. Each key is from a random row."""
+    shards = random.sample(range(3), random.choice((2, 2, 3)))
+    return [[random.choice(rows)[shard] for shard in shards] for _ in range(MEMBERS)]
 
 
 def _key(number):

@@ -1,0 +1,80 @@
+"""Runs one attempt at a batch of cross-shard transactions, with one stage per participant and one commit.
+
+The attempt never waits for a claim. `DESIGN.md` has the rules, under "Batches".
+"""
+
+from __future__ import annotations
+
+from ostraka.v1.exchange_pb2 import Command, Reply
+from ostraka.v1.transaction_pb2 import Attempt, CommitRequest, CommitResponse, Staged, StageRequest, StageResponse
+from ostraka_server.calls import errors
+from ostraka_server.calls.call import Call
+from ostraka_server.calls.conditions import is_transient
+from ostraka_server.commands.members import committed_parts
+from ostraka_server.coordination.scatter import fan_out
+from ostraka_server.coordination.txn.batch_plan import BatchPlan, committed_members, merge
+from ostraka_server.coordination.txn.plan import ANCHOR
+from ostraka_server.coordination.txn.run import Retry, Run, after_error
+from ostraka_server.gateway.shard_client import ShardClient
+
+
+class BatchRun(Run):
+    """One attempt at a batch of cross-shard transactions, each of which commits or is skipped on its own."""
+
+    def __init__(self, shards: ShardClient, call: Call, plan: BatchPlan, attempt: Attempt) -> None:
+        super().__init__(shards, call, attempt, plan.slices, plan.participants)
+        self._plan = plan
+        self._responses: dict[int, StageResponse] = {}
+
+    async def _stage_and_commit(self) -> Reply | Retry:
+        may_continue = await fan_out(map(self._stage, self._participants))
+        if not all(may_continue) or self._is_abandoned:
+            return Retry.MOVED
+
+        # Even a batch without a remaining member commits, because only the session can make a skip final (rule B5).
+        request = CommitRequest(attempt=self.attempt, start=self.attempt.anchor, end=self._slices[ANCHOR].end)
+        self._plan.conclude(self._responses, request.others)
+        request.part.CopyFrom(self._plan.parts[ANCHOR])
+        request.staged.extend(self.staged.values())
+
+        self.commit_sent = True
+        self.in_doubt = True
+        reply = await self._send(self._in_session(request))
+        self.in_doubt = reply.HasField("error") and not reply.error.detail.surely_not_done
+        if not reply.HasField("commit"):
+            return after_error(reply) if reply.HasField("error") and not self.in_doubt else reply
+
+        self.committed = reply.commit.attempt == self.attempt
+        if self.committed:
+            staged = committed_parts(request, committed_members(reply.commit))
+            self.staged = dict(zip(self.staged, staged, strict=True))
+        return await self._reply(reply.commit)
+
+    async def _stage(self, index: int) -> bool:
+        """Stage one shard's part, and return whether the attempt can continue."""
+        keys = self._slices[index]
+        request = StageRequest(attempt=self.attempt, part=self._plan.parts[index], start=keys.start, end=keys.end)
+        self.staged[index] = Staged(start=keys.start, end=keys.end)
+
+        reply = await self._send_part(index, Command(stage=request))
+        if reply.HasField("stage"):
+            self.staged[index].group = reply.stage.group
+            self.staged[index].slot = reply.stage.slot
+            self._responses[index] = reply.stage
+            return True
+
+        if is_transient(reply):
+            return False
+        # An error such as an exceeded quota may concern only one member. Each gets its own when it is sent again.
+        del self.staged[index]
+        return True
+
+    async def _reply(self, commit: CommitResponse) -> Reply:
+        reply = Reply()
+        try:
+            merge(self._call.parsed.cross_shard_txns, commit, reply.txns)
+        except LookupError:
+            return errors.sequence_reused()
+        reply.txns.reserved.extend(member for member in self._plan.reserved if member in reply.txns.skipped)
+        self.transactions -= len(reply.txns.skipped)
+        return reply

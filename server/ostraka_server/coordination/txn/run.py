@@ -1,0 +1,129 @@
+"""The base class of an attempt at a two-phase commit, for one transaction or for a batch."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Collection, Sequence
+from enum import Enum
+from functools import partial
+
+from ostraka.clock import Interrupt, interruptible
+from ostraka.v1.exchange_pb2 import Command, Reply
+from ostraka.v1.transaction_pb2 import Attempt, CommitRequest, CommitResponse, Part, Staged
+from ostraka_server.calls.call import Call
+from ostraka_server.calls.conditions import is_claimed, is_transient
+from ostraka_server.calls.stamping import actor_of
+from ostraka_server.coordination.scatter import Slice
+from ostraka_server.coordination.txn.outages import Outages
+from ostraka_server.coordination.txn.plan import never_true
+from ostraka_server.gateway.shard_client import ShardClient
+
+
+class Retry(Enum):
+    """Why a transaction attempt had no effect although the next one may succeed.
+
+    The names are labels in the metrics.
+    """
+
+    MOVED = "a shard was split, or its leader has changed or is down"
+    CLAIMED = "another transaction holds some of the same keys"
+    GUESSED = "a compare had a different outcome than expected"
+
+
+class Run(ABC):
+    """Sends the requests of one attempt at a two-phase commit, and records which shards must release their keys."""
+
+    def __init__(
+        self, shards: ShardClient, call: Call, attempt: Attempt, slices: Sequence[Slice], participants: Sequence[int]
+    ) -> None:
+        """Set up an attempt. `participants` has the indexes of those `slices` in which it stages a part."""
+        self._shards = shards
+        self._call = call
+        self.attempt = attempt
+        self._slices = slices
+        self._participants = participants
+        self._awaited: set[int] = set()
+        """The shards whose response is outstanding, by their index in key order. A write's commit does not count."""
+        self._is_abandoned = False
+        self.staged: dict[int, Staged] = {}
+        """The shards' parts of the transaction that may have been prepared, by the shard's index in key order."""
+        self.commit_sent = False
+        """Whether the commit request of a transaction that writes was sent."""
+        self.committed = False
+        self.in_doubt = False
+        """Whether the commit request was sent and its outcome is unknown.
+
+        A read-only transaction is never in doubt (rule X12 in `DESIGN.md`).
+        """
+        self.transactions = call.size
+        """The number of transactions that get their outcome from this attempt, if it is the last one."""
+
+    @abstractmethod
+    async def _stage_and_commit(self) -> Reply | Retry:
+        """Send the stages and then the commit, unless the attempt has failed or was abandoned by then."""
+
+    @abstractmethod
+    async def _reply(self, commit: CommitResponse) -> Reply:
+        """Build the client's reply from the commit of this attempt, or of an earlier one."""
+
+    async def saved_reply(self) -> Reply | None:
+        """Return the reply that the client's session has saved for this write, if any.
+
+        A saved reply takes precedence over any new attempt at the transaction (rule X5 in `DESIGN.md`). This sends a
+        commit whose check always fails, so it has no effect.
+        """
+        key, check = self.attempt.anchor, Part.Check(compares=[never_true(b"\0")], expected=Part.Check.ALL_HOLD)
+        request = CommitRequest(attempt=self.attempt, part=Part(checks=[check]), start=key, end=key + b"\0")
+        reply = await self._send(self._in_session(request))
+        if reply.HasField("commit"):
+            return await self._reply(reply.commit)
+        return None if reply.HasField("stage") or reply.HasField("error") else reply
+
+    async def run(self, outages: Outages) -> Reply | Retry:
+        """Run two-phase commit once. Return the reply, or the reason why the transaction must be retried.
+
+        The attempt takes no claims while one of its shards is down, and ends if one fails (rule X14 in `DESIGN.md`).
+        """
+        keys = (self._slices[index].start for index in self._participants)
+        if await outages.wait_for(keys, self._call.deadline):
+            async with interruptible() as interrupt:
+                with outages.watch(self._awaited_with_claims, partial(self._abandon, interrupt)):
+                    return await self._stage_and_commit()
+        return Retry.MOVED
+
+    def _abandon(self, interrupt: Interrupt) -> None:
+        # The interrupt takes effect one iteration later. A commit that was sent meanwhile would leave a write in doubt.
+        self._is_abandoned = True
+        interrupt.fire()
+
+    def _awaited_with_claims(self) -> Collection[bytes]:
+        """Return a key of each shard for which the attempt waits while it may have claims in another shard."""
+        return [self._slices[index].start for index in self._awaited if self.staged.keys() - {index}]
+
+    def _in_session(self, request: CommitRequest) -> Command:
+        """Wrap a transaction's commit request in a command with the client's session and sequence number, for
+        deduplication.
+        """
+        write = self._call.parsed
+        return Command(
+            commit=request, client=write.client, sequence=write.sequence, answered_below=write.answered_below
+        )
+
+    async def _send_part(self, index: int, command: Command) -> Reply:
+        """Send a request that cannot commit a write, and that may therefore be abandoned if its shard is down."""
+        self._awaited.add(index)
+        try:
+            return await self._send(command)
+        finally:
+            self._awaited.discard(index)
+
+    async def _send(self, command: Command) -> Reply:
+        """Send a request on behalf of the transaction's user, whom each shard compares with the owners of leases."""
+        if (actor := actor_of(self._call.parsed)) is not None:
+            command.actor.CopyFrom(actor)
+        return await self._shards.request(command, self._call.deadline)
+
+
+def after_error(reply: Reply) -> Reply | Retry:
+    """Return the reason to retry a cross-shard transaction after a shard's error, or the error if it is final."""
+    return Retry.CLAIMED if is_claimed(reply) else Retry.MOVED if is_transient(reply) else reply
