@@ -71,10 +71,11 @@ HOLD_SHARE: Final = 0.05
 It also bounds how much earlier than its own deadline a call can fail, because a batch has the deadline of its first
 call.
 """
-LANES_PER_DOUBLING: Final = 32
-"""Timeouts share a lane if their base-2 logarithms agree to this precision, so they differ by at most 2.2 %.
+LANE_RATIO: Final = 0.95
+"""The timeouts in one lane differ by at most this factor, so a call can fail up to 5 % before its own deadline.
 
-Many calls pass the time that remains until a deadline, so their timeouts are never equal.
+Many calls pass the time that remains until a deadline, so their timeouts are never equal. One lane begins at the
+client's default timeout. By default, it therefore has all calls that transactions make in their first 250 ms.
 """
 TXN_BATCHES_LEVEL: Final = 10
 """The feature level from which shards accept batches of transactions, and updates in batches."""
@@ -96,15 +97,16 @@ class Batcher:
     Each call ends within its `timeout`, and raises OstrakaError if it fails.
     """
 
-    def __init__(self, caller: Caller, writer: Writer, clock: Clock) -> None:
+    def __init__(self, caller: Caller, writer: Writer, clock: Clock, timeout: float) -> None:
+        """Create a batcher. `timeout` is the client's default timeout."""
         self._caller = caller
         self._writer = writer
         self._clock = clock
-        self._puts = _Queue(self._send_puts, caller, clock, writer)
-        self._gets = _Queue(self._send_gets, caller, clock, None)
-        self._writes = _Queue(self._send_writes, caller, clock, writer)
-        self._txns = _Queue(partial(self._send_txns, "txns"), caller, clock, writer)
-        self._cross_shard_txns = _Queue(partial(self._send_txns, "cross_shard_txns"), caller, clock, writer)
+        self._puts = _Queue(self._send_puts, caller, clock, writer, timeout)
+        self._gets = _Queue(self._send_gets, caller, clock, None, timeout)
+        self._writes = _Queue(self._send_writes, caller, clock, writer, timeout)
+        self._txns = _Queue(partial(self._send_txns, "txns"), caller, clock, writer, timeout)
+        self._cross_shard_txns = _Queue(partial(self._send_txns, "cross_shard_txns"), caller, clock, writer, timeout)
 
     def put(self, key: bytes, value: bytes, timeout: float) -> Coroutine[Any, Any, PutResult]:
         """Return a coroutine that sets a key."""
@@ -282,6 +284,7 @@ class _Queue(Generic[Request, Result]):
         caller: Caller,
         clock: Clock,
         writer: Writer | None,
+        default_timeout: float,
     ) -> None:
         """Create a queue that combines calls into batches.
 
@@ -293,6 +296,8 @@ class _Queue(Generic[Request, Result]):
         self._caller = caller
         self._clock = clock
         self._writer = writer
+        # The margin covers the rounding of a timeout that is computed from a deadline.
+        self._lane_top = 1.001 * default_timeout if 0 < default_timeout < math.inf else 1.0
         self._filling: dict[Lane, _Batch[Request, Result]] = {}
         self._in_flight: dict[Lane, _Batch[Request, Result]] = {}
         """The most recently sent batch for each shard and timeout, until it has its response."""
@@ -305,7 +310,7 @@ class _Queue(Generic[Request, Result]):
         """
         if self._caller.direct.current() is not None:  # The call is alone, and runs on its own thread.
             return (await self._send((request,), timeout))[0]
-        timeout_class = math.log2(timeout) * LANES_PER_DOUBLING // 1 if 0 < timeout < math.inf else None
+        timeout_class = math.log(timeout / self._lane_top, LANE_RATIO) // 1 if 0 < timeout < math.inf else None
         loop = self._caller.check_loop()
         shard_of = self._caller.router.shard_of
         lane = frozenset(map(shard_of, keys)) if keys else shard_of(key), timeout_class

@@ -77,7 +77,7 @@ class Core:
         """The source of ids. `_rng` would repeat them in every process that is forked before the first call."""
         self.caller = caller = _new_caller(options, self._rng)
         self.writer = Writer(caller, clock, self.ids)
-        self.batcher = Batcher(caller, self.writer, clock)
+        self.batcher = Batcher(caller, self.writer, clock, self.timeout)
         self.leasing = Leasing(caller, self.batcher, clock, self.ids, self.timeout)
         self.watching = Watching(caller, clock)
         self.reserver = Reserver(caller, clock, self.ids, self.timeout)

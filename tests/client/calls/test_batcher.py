@@ -394,3 +394,12 @@ async def test_calls_with_nearly_equal_timeouts_share_a_batch_that_has_the_earli
         assert batch_sizes(cluster) == [3, 1, 1]
         batch, _, alone = cluster.nodes[0].calls
         assert batch.timeout_ms == pytest.approx(alone.timeout_ms, abs=1)
+
+
+@virtual_time
+async def test_the_lane_of_the_default_timeout_extends_to_almost_5_percent_below_it(clock):
+    cluster = FakeCluster(1)
+    async with client_of(cluster, clock) as client:
+        timeouts = None, 0.98 * client._core.timeout, 0.955 * client._core.timeout, 0.94 * client._core.timeout
+        await asyncio.gather(*(client.get(f"k{at}", timeout=each) for at, each in enumerate(timeouts)))
+        assert batch_sizes(cluster) == [3, 1]

@@ -39,7 +39,7 @@ KEPT: Mapping[str, Set[str]] = {
     "sink.SnapshotSink": {"installed", "refused", "received_bytes", "_too_large", "_owner", "_requests", "_unanswered"},
     # in clients, and between nodes
     "batcher.Batcher": set(),
-    "batcher._Queue": set(),
+    "batcher._Queue": {"_lane_top"},
     "writer.Sessions": {"_current", "_registrations"},
     "writer.Writer": set(),
     "writer.Session": {"client", "shard", "key", "_next", "_lowest", "_slot"},
