@@ -54,7 +54,7 @@ def compare(recorded: Offer, offered: Offer) -> None:
     assert not lines, "\n".join(["programs that rely on this break:", *lines])
 
 
-@pytest.mark.parametrize("record", short_and_long(RECORDS[-2:], RECORDS[:-2]), ids=lambda folder: folder.name)
+@pytest.mark.parametrize("record", short_and_long(RECORDS[-1:], RECORDS[:-1]), ids=lambda folder: folder.name)
 def test_the_sdk(record):
     recorded = load(record / "sdk.json")
     compare(recorded, sdk.offered(sdk.names_of(recorded)))

@@ -16,6 +16,8 @@ FUNCTION_LINES_MAX = 60
 def _oversized(path: Path) -> Iterator[str]:
     lines = path.read_text().split("\n")
     for function in _functions(sources.parsed(path)):
+        if len(_line_numbers(function)) <= FUNCTION_LINES_MAX:
+            continue
         count = _count_code(function, lines)
         if count > FUNCTION_LINES_MAX:
             yield f"{function.name}() has {count} lines of code; the limit is {FUNCTION_LINES_MAX}"

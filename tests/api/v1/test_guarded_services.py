@@ -179,7 +179,8 @@ async def test_a_revocation_ends_observe_and_removes_a_waiter_from_the_queue(clo
 async def test_a_node_without_a_policy_reports_no_keys_in_its_status(clock: VirtualClock) -> None:
     node = GuardedNode(clock)
     full = {"version": "1", "locks": [{"name": b"lock"}], "transactions": [{"anchor": b"key"}]}
-    reports = SimpleNamespace(report=lambda with_samples: StatusResponse(**full))
+    full["contended_keys"] = [{"key": b"key"}]
+    reports = SimpleNamespace(report=lambda with_samples, with_keys: StatusResponse(**full))
     rpc: Any = SimpleNamespace(request=StatusRequest(), node=SimpleNamespace(status=reports))
     node.source.policy = Policy()
     with acting_as(node.caller(None)):

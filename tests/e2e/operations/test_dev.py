@@ -86,6 +86,7 @@ def test_a_dead_node_is_restarted_and_all_nodes_exit_with_the_command(tmp_path: 
 
 
 @pytest.mark.e2e
+@pytest.mark.long
 def test_nodes_are_replaced_while_the_cluster_runs_and_it_restarts_with_them(tmp_path: Path) -> None:
     directory = tmp_path / "data"
 
