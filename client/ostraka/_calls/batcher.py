@@ -20,6 +20,8 @@ Rules:
    must belong to the resulting shard that responds.
 7. Transactions are batched only after the nodes have reported that every shard accepts such batches. A rejection by an
    older node would cost a round trip, and would leave the batch in doubt if an earlier attempt had no response.
+   Other small writes are not batched while the nodes report that a shard lacks batches. A new cluster asks the client
+   to retry such a batch until its level has been raised, which would delay the writes that it can already serve.
 8. A transaction that its batch has skipped had no effect. It is sent separately, which yields its result or its error,
    unless the response says that it has met a reservation.
 9. While a rate limit delays the user, every batch accumulates calls for `HOLD_S`, so that few requests are rejected.
@@ -77,6 +79,8 @@ LANE_RATIO: Final = 0.95
 Many calls pass the time that remains until a deadline, so their timeouts are never equal. One lane begins at the
 client's default timeout. By default, it therefore has all calls that transactions make in their first 250 ms.
 """
+WRITE_BATCHES_LEVEL: Final = 9
+"""The feature level from which shards accept a `BatchRequest`."""
 TXN_BATCHES_LEVEL: Final = 10
 """The feature level from which shards accept batches of transactions, and updates in batches."""
 CROSS_SHARD_BATCHES_LEVEL: Final = 12
@@ -120,7 +124,8 @@ class Batcher:
 
     async def write(self, command: Command, key: bytes, timeout: float) -> Reply:
         """Execute any write that a `BatchRequest` accepts, and return its successful reply."""
-        if command.ByteSize() > CALL_BYTES_MAX or command.HasField("batch"):  # Batches cannot be nested.
+        is_rejected = 0 < self._caller.router.feature_level < WRITE_BATCHES_LEVEL
+        if is_rejected or command.ByteSize() > CALL_BYTES_MAX or command.HasField("batch"):  # Batches cannot be nested.
             return await self._writer.write(command, key, timeout)
         deadline = self._clock.now() + timeout
         reply = await self._writes.call((key, command), key, timeout)

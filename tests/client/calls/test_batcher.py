@@ -148,6 +148,16 @@ async def test_calls_are_sent_separately_if_the_node_does_not_support_batches(cl
 
 
 @virtual_time
+async def test_small_writes_are_sent_separately_while_a_shard_is_known_to_reject_batches(clock):
+    cluster = FakeCluster(1)
+    async with client_of(cluster, clock) as client:
+        await client.put("a", "v")
+        client._core.caller.router.feature_level = 4
+        await asyncio.gather(*map(client.delete, "ab"))
+    assert batch_sizes(cluster) == [1, 1, 1]
+
+
+@virtual_time
 async def test_the_rejection_of_one_key_does_not_fail_the_other_calls(clock: VirtualClock) -> None:
     cluster = FakeCluster(1)
     node = cluster.nodes[0]
