@@ -17,7 +17,7 @@ NAME = "store"
 def stored_value(connection: sqlite3.Connection, key: bytes) -> bytes:
     """Return the current value of `key`, which must exist."""
     tables = queries.INLINE if read_ledger(connection, NAME) is None else queries.CONVERTING
-    return bytes(connection.execute(queries.point(tables), (key,)).fetchone()[1])
+    return bytes(connection.execute(queries.point(tables), {"key": key}).fetchone()[1])
 
 
 def overwrite(connection: sqlite3.Connection, key: bytes, row: Row | None) -> None:

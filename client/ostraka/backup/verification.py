@@ -25,9 +25,9 @@ _FIRST: Final = float("-inf")
 
 # Each query selects the columns of a row, `cut`, `until_cut`, and two columns that depend on the table.
 _ROWS: Final = f"""
-    SELECT {schema.ROW_COLUMNS}, cut, NULL, key_is_text, value_is_text FROM kv WHERE (key, cut) > (?1, ?2) UNION ALL
+    SELECT {schema.ROW_COLUMNS}, cut, NULL, key_is_text, value_is_text FROM kv WHERE (key, cut) > (?, ?) UNION ALL
     SELECT {schema.ROW_COLUMNS}, cut, coalesce(until_cut, 0), key_is_text, value_is_text FROM history
-    WHERE (key, cut) > (?1, ?2) ORDER BY key, cut"""
+    WHERE (key, cut) > (?, ?) ORDER BY key, cut"""
 _OTHERS: Final = "SELECT {}, cut, until_cut, rowid FROM {} WHERE rowid > ? ORDER BY rowid"
 
 
@@ -119,7 +119,7 @@ class _Sums:
 def _sum_rows(backup: BackupReader, advance: Callable[[int], None] | None) -> _Sums:
     sums = _Sums(backup.name, "keys")
     # The order is that of (key, cut), which an append does not change when it moves a row from `kv` to `history`.
-    for page in _pages(backup, sums, _ROWS, (_FIRST, _FIRST), lambda row: (row[0], row[6])):
+    for page in _pages(backup, sums, _ROWS, 2 * (_FIRST, _FIRST), lambda row: 2 * (row[0], row[6])):
         if any(row[8] != schema.is_text(row[0]) or row[9] != schema.is_text(row[1]) for row in page):
             raise BackupDamaged.because(backup.name, "a key or value does not match its text flag")
         if advance:

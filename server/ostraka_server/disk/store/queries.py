@@ -44,10 +44,9 @@ def _select(table: str, where: str, *, values: bool, marks_hidden: bool) -> str:
 
 @cache
 def point(tables: Tables) -> str:
-    """Select the row of the key `?1`."""
-    return (
-        " UNION ALL ".join(_select(each, "key = ?1", values=True, marks_hidden=False) for each in tables) + " LIMIT 1"
-    )
+    """Select the row of the key `:key`."""
+    selects = (_select(each, "key = :key", values=True, marks_hidden=False) for each in tables)
+    return " UNION ALL ".join(selects) + " LIMIT 1"
 
 
 @cache

@@ -159,7 +159,7 @@ class Store:
 
     def get(self, key: bytes) -> Row | None:
         """Return the current row of `key`, or None if the key does not exist."""
-        row = self._one(queries.point, (key,))
+        row = self._one(queries.point, {"key": key})
         return None if row is None else checked(row, self._name)
 
     def find(self, keys: Sequence[bytes], leases: LeaseIds) -> Sequence[Row]:
