@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from hashlib import scrypt
+from unittest.mock import patch
 
 import pytest
 
 from ostraka._shared import tokens
 from ostraka.v1.access_pb2 import ACCESS_ON, Password
+from ostraka_server.access import passwords
 from ostraka_server.access.passwords import PASSWORD_BYTES_MAX, WAITING_MAX, Passwords
 from ostraka_server.calls.conditions import is_overloaded
 from ostraka_server.calls.errors import RequestFailed
+from ostraka_server.levels import HIGHEST
 from tests.api.etcd.http.json_node import JsonNode
 from tests.rigs.clocks import VirtualClock, virtual_time
 
@@ -22,14 +26,19 @@ class Node:
     """Hashes one password at a time, cheaply, and counts the hashes."""
 
     def __init__(self, clock: VirtualClock) -> None:
-        self.passwords, self.hashes = Passwords(self._in_thread), 0
+        self.passwords, self.hashes, self.passes = Passwords(self._in_thread), 0, 0
         self._clock, self._thread = clock, asyncio.Lock()
 
     async def _in_thread(self, work: Callable[[], bytes]) -> bytes:
         self.hashes += 1
         async with self._thread:
             await self._clock.sleep(HASH_S)
-        return work(n=2)  # type: ignore[call-arg]
+        with patch.object(passwords, "scrypt", self._cheap_scrypt):
+            return work()
+
+    def _cheap_scrypt(self, password, *, n, p, **options):
+        self.passes += p
+        return scrypt(password, n=2, p=p, **options)
 
     def start(self, password: str, stored: Password | None) -> asyncio.Task[tokens.Secret | None]:
         return asyncio.create_task(self.passwords.log_in(password, stored))
@@ -49,19 +58,34 @@ def test_a_stored_password_keeps_its_token() -> None:
 @virtual_time
 async def test_every_node_derives_the_same_token_until_the_password_is_set_again(clock: VirtualClock) -> None:
     one, other = Node(clock).passwords, Node(clock).passwords
-    stored = await one.hash("secret")
+    stored = await one.hash("secret", HIGHEST)
     token = await one.log_in("secret", stored)
     assert token is not None and token == await other.log_in("secret", stored)
     for wrong in ("Secret", "", token, stored.hash.hex(), "x" * (PASSWORD_BYTES_MAX + 1)):
         assert await one.log_in(wrong, stored) is None
-    assert await one.log_in("secret", await one.hash("secret")) not in (None, token)
+    assert await one.log_in("secret", await one.hash("secret", HIGHEST)) not in (None, token)
     with pytest.raises(RequestFailed):
-        await one.hash("x" * (PASSWORD_BYTES_MAX + 1))
+        await one.hash("x" * (PASSWORD_BYTES_MAX + 1), HIGHEST)
+
+
+@virtual_time
+async def test_only_a_hash_of_level_12_has_the_higher_cost_but_every_failed_login_does(clock):
+    node = Node(clock)
+    older, newer = await node.passwords.hash("secret", 11), await node.passwords.hash("secret", 12)
+    assert older == Password(salt=older.salt, hash=older.hash)
+    assert (newer.n, newer.r, newer.p) == (1 << 14, 8, 5)
+
+    successes = [(older, "secret", 1), (newer, "secret", 5)]
+    failures = [(each, "x", 5) for each in (older, newer, None)]
+    for stored, password, passes in successes + failures:
+        node = Node(clock)
+        assert bool(await node.start(password, stored)) == (password == "secret")
+        assert node.passes == passes
 
 
 @virtual_time
 async def test_many_logins_of_one_user_cost_one_hash(clock: VirtualClock) -> None:
-    node, stored = Node(clock), await Node(clock).passwords.hash("secret")
+    node, stored = Node(clock), await Node(clock).passwords.hash("secret", HIGHEST)
     assert all(await asyncio.gather(*(node.start("secret", stored) for _ in range(WAITING_MAX))))
     assert node.hashes == 1
     node.passwords.retain(lambda token_hash: token_hash == stored.hash)
@@ -74,7 +98,7 @@ async def test_many_logins_of_one_user_cost_one_hash(clock: VirtualClock) -> Non
 @virtual_time
 async def test_a_wrong_password_takes_a_hash_even_if_it_is_cancelled_or_has_no_user(clock: VirtualClock) -> None:
     node = Node(clock)
-    stored = await node.passwords.hash("secret")
+    stored = await node.passwords.hash("secret", HIGHEST)
     await node.start("secret", stored)
     started_at, guess = clock.now(), node.start("guess", stored)
     await clock.sleep(HASH_S / 10)
@@ -85,7 +109,7 @@ async def test_a_wrong_password_takes_a_hash_even_if_it_is_cancelled_or_has_no_u
 
 @virtual_time
 async def test_a_flood_of_logins_is_bounded_and_delays_another_user_by_one_hash(clock: VirtualClock) -> None:
-    node, stored = Node(clock), await Node(clock).passwords.hash("secret")
+    node, stored = Node(clock), await Node(clock).passwords.hash("secret", HIGHEST)
     flood = [node.start("guess", None) for _ in range(WAITING_MAX + 2)]
     with pytest.raises(RequestFailed) as rejected:
         await flood.pop()

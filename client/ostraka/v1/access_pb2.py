@@ -26,17 +26,17 @@ from ostraka.v1 import common_pb2 as ostraka_dot_v1_dot_common__pb2
 from ostraka.v1 import exchange_pb2 as ostraka_dot_v1_dot_exchange__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17ostraka/v1/access.proto\x12\nostraka.v1\x1a\x17ostraka/v1/common.proto\x1a\x19ostraka/v1/exchange.proto\"U\n\x0b\x41\x63\x63\x65ssGrant\x12*\n\npermission\x18\x01 \x01(\x0e\x32\x16.ostraka.v1.Permission\x12\r\n\x05start\x18\x02 \x01(\x0c\x12\x0b\n\x03\x65nd\x18\x03 \x01(\x0c\"=\n\x04Role\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\'\n\x06grants\x18\x02 \x03(\x0b\x32\x17.ostraka.v1.AccessGrant\"\xbf\x01\n\x04User\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05roles\x18\x02 \x03(\t\x12\x14\n\x0c\x63\x65rtificates\x18\x03 \x03(\t\x12!\n\x06tokens\x18\x04 \x03(\x0b\x32\x11.ostraka.v1.Token\x12&\n\x06limits\x18\x05 \x01(\x0b\x32\x16.ostraka.v1.UserLimits\x12\x11\n\tfrom_etcd\x18\x06 \x01(\x08\x12&\n\x08password\x18\x07 \x01(\x0b\x32\x14.ostraka.v1.Password\"&\n\x08Password\x12\x0c\n\x04salt\x18\x01 \x01(\x0c\x12\x0c\n\x04hash\x18\x02 \x01(\x0c\"V\n\x05Token\x12\x0c\n\x04hash\x18\x01 \x01(\x0c\x12\x17\n\x0f\x63reated_unix_ms\x18\x02 \x01(\x04\x12\x17\n\x0f\x65xpires_unix_ms\x18\x03 \x01(\x04\x12\r\n\x05label\x18\x04 \x01(\t\"]\n\nUserLimits\x12\x18\n\x10operations_per_s\x18\x01 \x01(\x04\x12\x13\n\x0b\x62ytes_per_s\x18\x02 \x01(\x04\x12\x0f\n\x07streams\x18\x03 \x01(\r\x12\x0f\n\x07watches\x18\x04 \x01(\r\"\x0f\n\rWhoAmIRequest\"\xab\x01\n\x0eWhoAmIResponse\x12*\n\x06header\x18\x01 \x01(\x0b\x32\x1a.ostraka.v1.ResponseHeader\x12$\n\x04mode\x18\x02 \x01(\x0e\x32\x16.ostraka.v1.AccessMode\x12\x1e\n\x04user\x18\x03 \x01(\x0b\x32\x10.ostraka.v1.User\x12\'\n\x06grants\x18\x04 \x03(\x0b\x32\x17.ostraka.v1.AccessGrant\"\x12\n\x10GetPolicyRequest\"\xe9\x01\n\x11GetPolicyResponse\x12*\n\x06header\x18\x01 \x01(\x0b\x32\x1a.ostraka.v1.ResponseHeader\x12\x0f\n\x07version\x18\x02 \x01(\x04\x12$\n\x04mode\x18\x03 \x01(\x0e\x32\x16.ostraka.v1.AccessMode\x12\x1f\n\x05users\x18\x04 \x03(\x0b\x32\x10.ostraka.v1.User\x12\x1f\n\x05roles\x18\x05 \x03(\x0b\x32\x10.ostraka.v1.Role\x12\x19\n\x11unconfirmed_nodes\x18\x06 \x03(\t\x12\x14\n\x0c\x63hanges_lost\x18\x07 \x01(\x08\"\xce\x05\n\x0cPolicyChange\x12*\n\x08set_mode\x18\x01 \x01(\x0e\x32\x16.ostraka.v1.AccessModeH\x00\x12\x36\n\tedit_user\x18\x02 \x01(\x0b\x32!.ostraka.v1.PolicyChange.EditUserH\x00\x12\x15\n\x0bremove_user\x18\x03 \x01(\tH\x00\x12!\n\x05grant\x18\x04 \x01(\x0b\x32\x10.ostraka.v1.RoleH\x00\x12\"\n\x06revoke\x18\x05 \x01(\x0b\x32\x10.ostraka.v1.RoleH\x00\x12\x15\n\x0bremove_role\x18\x06 \x01(\tH\x00\x12\x36\n\tadd_token\x18\x07 \x01(\x0b\x32!.ostraka.v1.PolicyChange.AddTokenH\x00\x12\x16\n\x0cremove_token\x18\x08 \x01(\x0cH\x00\x1a\xc3\x02\n\x08\x45\x64itUser\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x12\n\nmust_exist\x18\x02 \x01(\x08\x12\x11\n\tadd_roles\x18\x03 \x03(\t\x12\x14\n\x0cremove_roles\x18\x04 \x03(\t\x12\x18\n\x10\x61\x64\x64_certificates\x18\x05 \x03(\t\x12\x1b\n\x13remove_certificates\x18\x06 \x03(\t\x12\x1d\n\x10operations_per_s\x18\x07 \x01(\x04H\x00\x88\x01\x01\x12\x18\n\x0b\x62ytes_per_s\x18\x08 \x01(\x04H\x01\x88\x01\x01\x12\x14\n\x07streams\x18\t \x01(\rH\x02\x88\x01\x01\x12\x14\n\x07watches\x18\n \x01(\rH\x03\x88\x01\x01\x12\x13\n\x0bmust_be_new\x18\x0b \x01(\x08\x42\x13\n\x11_operations_per_sB\x0e\n\x0c_bytes_per_sB\n\n\x08_streamsB\n\n\x08_watches\x1a\x45\n\x08\x41\x64\x64Token\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\x0c\n\x04hash\x18\x02 \x01(\x0c\x12\x0e\n\x06ttl_ms\x18\x03 \x01(\x04\x12\r\n\x05label\x18\x04 \x01(\tB\x08\n\x06\x63hange\"\xa5\x01\n\x13\x43hangePolicyRequest\x12)\n\x07\x63hanges\x18\x01 \x03(\x0b\x32\x18.ostraka.v1.PolicyChange\x12\x17\n\nif_version\x18\x02 \x01(\x04H\x00\x88\x01\x01\x12\x11\n\tforwarded\x18\x03 \x01(\x08\x12(\n\x06\x61uthor\x18\x04 \x01(\x0b\x32\x18.ostraka.v1.ChangeAuthorB\r\n\x0b_if_version\"\x91\x01\n\x14\x43hangePolicyResponse\x12*\n\x06header\x18\x01 \x01(\x0b\x32\x1a.ostraka.v1.ResponseHeader\x12\x0f\n\x07version\x18\x02 \x01(\x04\x12\x0f\n\x07\x63hanged\x18\x03 \x01(\x08\x12\x19\n\x11unconfirmed_nodes\x18\x04 \x03(\t\x12\x10\n\x08\x65nforced\x18\x05 \x01(\x08\"c\n\x0e\x45xplainRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\x12&\n\x07\x63ommand\x18\x02 \x01(\x0b\x32\x13.ostraka.v1.CommandH\x00\x12\x10\n\x06method\x18\x03 \x01(\tH\x00\x42\t\n\x07request\"\xaa\x02\n\x0f\x45xplainResponse\x12*\n\x06header\x18\x01 \x01(\x0b\x32\x1a.ostraka.v1.ResponseHeader\x12$\n\x04mode\x18\x02 \x01(\x0e\x32\x16.ostraka.v1.AccessMode\x12\x0c\n\x04user\x18\x03 \x01(\t\x12\x0f\n\x07\x61llowed\x18\x04 \x01(\x08\x12=\n\x0crequirements\x18\x05 \x03(\x0b\x32\'.ostraka.v1.ExplainResponse.Requirement\x12\x0f\n\x07summary\x18\x06 \x01(\t\x1aV\n\x0bRequirement\x12\'\n\x06needed\x18\x01 \x01(\x0b\x32\x17.ostraka.v1.AccessGrant\x12\x0f\n\x07granted\x18\x02 \x01(\x08\x12\r\n\x05roles\x18\x03 \x03(\t*=\n\nAccessMode\x12\x0e\n\nACCESS_OFF\x10\x00\x12\x10\n\x0c\x41\x43\x43\x45SS_AUDIT\x10\x01\x12\r\n\tACCESS_ON\x10\x02*_\n\nPermission\x12\x1a\n\x16PERMISSION_UNSPECIFIED\x10\x00\x12\x08\n\x04READ\x10\x01\x12\t\n\x05WRITE\x10\x02\x12\x08\n\x04LOCK\x10\x03\x12\x0b\n\x07MONITOR\x10\x04\x12\t\n\x05\x41\x44MIN\x10\x05\x32\xaa\x02\n\x06\x41\x63\x63\x65ss\x12?\n\x06WhoAmI\x12\x19.ostraka.v1.WhoAmIRequest\x1a\x1a.ostraka.v1.WhoAmIResponse\x12H\n\tGetPolicy\x12\x1c.ostraka.v1.GetPolicyRequest\x1a\x1d.ostraka.v1.GetPolicyResponse\x12Q\n\x0c\x43hangePolicy\x12\x1f.ostraka.v1.ChangePolicyRequest\x1a .ostraka.v1.ChangePolicyResponse\x12\x42\n\x07\x45xplain\x12\x1a.ostraka.v1.ExplainRequest\x1a\x1b.ostraka.v1.ExplainResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17ostraka/v1/access.proto\x12\nostraka.v1\x1a\x17ostraka/v1/common.proto\x1a\x19ostraka/v1/exchange.proto\"U\n\x0b\x41\x63\x63\x65ssGrant\x12*\n\npermission\x18\x01 \x01(\x0e\x32\x16.ostraka.v1.Permission\x12\r\n\x05start\x18\x02 \x01(\x0c\x12\x0b\n\x03\x65nd\x18\x03 \x01(\x0c\"=\n\x04Role\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\'\n\x06grants\x18\x02 \x03(\x0b\x32\x17.ostraka.v1.AccessGrant\"\xbf\x01\n\x04User\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05roles\x18\x02 \x03(\t\x12\x14\n\x0c\x63\x65rtificates\x18\x03 \x03(\t\x12!\n\x06tokens\x18\x04 \x03(\x0b\x32\x11.ostraka.v1.Token\x12&\n\x06limits\x18\x05 \x01(\x0b\x32\x16.ostraka.v1.UserLimits\x12\x11\n\tfrom_etcd\x18\x06 \x01(\x08\x12&\n\x08password\x18\x07 \x01(\x0b\x32\x14.ostraka.v1.Password\"G\n\x08Password\x12\x0c\n\x04salt\x18\x01 \x01(\x0c\x12\x0c\n\x04hash\x18\x02 \x01(\x0c\x12\t\n\x01n\x18\x03 \x01(\r\x12\t\n\x01r\x18\x04 \x01(\r\x12\t\n\x01p\x18\x05 \x01(\r\"V\n\x05Token\x12\x0c\n\x04hash\x18\x01 \x01(\x0c\x12\x17\n\x0f\x63reated_unix_ms\x18\x02 \x01(\x04\x12\x17\n\x0f\x65xpires_unix_ms\x18\x03 \x01(\x04\x12\r\n\x05label\x18\x04 \x01(\t\"]\n\nUserLimits\x12\x18\n\x10operations_per_s\x18\x01 \x01(\x04\x12\x13\n\x0b\x62ytes_per_s\x18\x02 \x01(\x04\x12\x0f\n\x07streams\x18\x03 \x01(\r\x12\x0f\n\x07watches\x18\x04 \x01(\r\"\x0f\n\rWhoAmIRequest\"\xab\x01\n\x0eWhoAmIResponse\x12*\n\x06header\x18\x01 \x01(\x0b\x32\x1a.ostraka.v1.ResponseHeader\x12$\n\x04mode\x18\x02 \x01(\x0e\x32\x16.ostraka.v1.AccessMode\x12\x1e\n\x04user\x18\x03 \x01(\x0b\x32\x10.ostraka.v1.User\x12\'\n\x06grants\x18\x04 \x03(\x0b\x32\x17.ostraka.v1.AccessGrant\"\x12\n\x10GetPolicyRequest\"\xe9\x01\n\x11GetPolicyResponse\x12*\n\x06header\x18\x01 \x01(\x0b\x32\x1a.ostraka.v1.ResponseHeader\x12\x0f\n\x07version\x18\x02 \x01(\x04\x12$\n\x04mode\x18\x03 \x01(\x0e\x32\x16.ostraka.v1.AccessMode\x12\x1f\n\x05users\x18\x04 \x03(\x0b\x32\x10.ostraka.v1.User\x12\x1f\n\x05roles\x18\x05 \x03(\x0b\x32\x10.ostraka.v1.Role\x12\x19\n\x11unconfirmed_nodes\x18\x06 \x03(\t\x12\x14\n\x0c\x63hanges_lost\x18\x07 \x01(\x08\"\xce\x05\n\x0cPolicyChange\x12*\n\x08set_mode\x18\x01 \x01(\x0e\x32\x16.ostraka.v1.AccessModeH\x00\x12\x36\n\tedit_user\x18\x02 \x01(\x0b\x32!.ostraka.v1.PolicyChange.EditUserH\x00\x12\x15\n\x0bremove_user\x18\x03 \x01(\tH\x00\x12!\n\x05grant\x18\x04 \x01(\x0b\x32\x10.ostraka.v1.RoleH\x00\x12\"\n\x06revoke\x18\x05 \x01(\x0b\x32\x10.ostraka.v1.RoleH\x00\x12\x15\n\x0bremove_role\x18\x06 \x01(\tH\x00\x12\x36\n\tadd_token\x18\x07 \x01(\x0b\x32!.ostraka.v1.PolicyChange.AddTokenH\x00\x12\x16\n\x0cremove_token\x18\x08 \x01(\x0cH\x00\x1a\xc3\x02\n\x08\x45\x64itUser\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x12\n\nmust_exist\x18\x02 \x01(\x08\x12\x11\n\tadd_roles\x18\x03 \x03(\t\x12\x14\n\x0cremove_roles\x18\x04 \x03(\t\x12\x18\n\x10\x61\x64\x64_certificates\x18\x05 \x03(\t\x12\x1b\n\x13remove_certificates\x18\x06 \x03(\t\x12\x1d\n\x10operations_per_s\x18\x07 \x01(\x04H\x00\x88\x01\x01\x12\x18\n\x0b\x62ytes_per_s\x18\x08 \x01(\x04H\x01\x88\x01\x01\x12\x14\n\x07streams\x18\t \x01(\rH\x02\x88\x01\x01\x12\x14\n\x07watches\x18\n \x01(\rH\x03\x88\x01\x01\x12\x13\n\x0bmust_be_new\x18\x0b \x01(\x08\x42\x13\n\x11_operations_per_sB\x0e\n\x0c_bytes_per_sB\n\n\x08_streamsB\n\n\x08_watches\x1a\x45\n\x08\x41\x64\x64Token\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\x0c\n\x04hash\x18\x02 \x01(\x0c\x12\x0e\n\x06ttl_ms\x18\x03 \x01(\x04\x12\r\n\x05label\x18\x04 \x01(\tB\x08\n\x06\x63hange\"\xa5\x01\n\x13\x43hangePolicyRequest\x12)\n\x07\x63hanges\x18\x01 \x03(\x0b\x32\x18.ostraka.v1.PolicyChange\x12\x17\n\nif_version\x18\x02 \x01(\x04H\x00\x88\x01\x01\x12\x11\n\tforwarded\x18\x03 \x01(\x08\x12(\n\x06\x61uthor\x18\x04 \x01(\x0b\x32\x18.ostraka.v1.ChangeAuthorB\r\n\x0b_if_version\"\x91\x01\n\x14\x43hangePolicyResponse\x12*\n\x06header\x18\x01 \x01(\x0b\x32\x1a.ostraka.v1.ResponseHeader\x12\x0f\n\x07version\x18\x02 \x01(\x04\x12\x0f\n\x07\x63hanged\x18\x03 \x01(\x08\x12\x19\n\x11unconfirmed_nodes\x18\x04 \x03(\t\x12\x10\n\x08\x65nforced\x18\x05 \x01(\x08\"c\n\x0e\x45xplainRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\x12&\n\x07\x63ommand\x18\x02 \x01(\x0b\x32\x13.ostraka.v1.CommandH\x00\x12\x10\n\x06method\x18\x03 \x01(\tH\x00\x42\t\n\x07request\"\xaa\x02\n\x0f\x45xplainResponse\x12*\n\x06header\x18\x01 \x01(\x0b\x32\x1a.ostraka.v1.ResponseHeader\x12$\n\x04mode\x18\x02 \x01(\x0e\x32\x16.ostraka.v1.AccessMode\x12\x0c\n\x04user\x18\x03 \x01(\t\x12\x0f\n\x07\x61llowed\x18\x04 \x01(\x08\x12=\n\x0crequirements\x18\x05 \x03(\x0b\x32\'.ostraka.v1.ExplainResponse.Requirement\x12\x0f\n\x07summary\x18\x06 \x01(\t\x1aV\n\x0bRequirement\x12\'\n\x06needed\x18\x01 \x01(\x0b\x32\x17.ostraka.v1.AccessGrant\x12\x0f\n\x07granted\x18\x02 \x01(\x08\x12\r\n\x05roles\x18\x03 \x03(\t*=\n\nAccessMode\x12\x0e\n\nACCESS_OFF\x10\x00\x12\x10\n\x0c\x41\x43\x43\x45SS_AUDIT\x10\x01\x12\r\n\tACCESS_ON\x10\x02*_\n\nPermission\x12\x1a\n\x16PERMISSION_UNSPECIFIED\x10\x00\x12\x08\n\x04READ\x10\x01\x12\t\n\x05WRITE\x10\x02\x12\x08\n\x04LOCK\x10\x03\x12\x0b\n\x07MONITOR\x10\x04\x12\t\n\x05\x41\x44MIN\x10\x05\x32\xaa\x02\n\x06\x41\x63\x63\x65ss\x12?\n\x06WhoAmI\x12\x19.ostraka.v1.WhoAmIRequest\x1a\x1a.ostraka.v1.WhoAmIResponse\x12H\n\tGetPolicy\x12\x1c.ostraka.v1.GetPolicyRequest\x1a\x1d.ostraka.v1.GetPolicyResponse\x12Q\n\x0c\x43hangePolicy\x12\x1f.ostraka.v1.ChangePolicyRequest\x1a .ostraka.v1.ChangePolicyResponse\x12\x42\n\x07\x45xplain\x12\x1a.ostraka.v1.ExplainRequest\x1a\x1b.ostraka.v1.ExplainResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'ostraka.v1.access_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_ACCESSMODE']._serialized_start=2544
-  _globals['_ACCESSMODE']._serialized_end=2605
-  _globals['_PERMISSION']._serialized_start=2607
-  _globals['_PERMISSION']._serialized_end=2702
+  _globals['_ACCESSMODE']._serialized_start=2577
+  _globals['_ACCESSMODE']._serialized_end=2638
+  _globals['_PERMISSION']._serialized_start=2640
+  _globals['_PERMISSION']._serialized_end=2735
   _globals['_ACCESSGRANT']._serialized_start=91
   _globals['_ACCESSGRANT']._serialized_end=176
   _globals['_ROLE']._serialized_start=178
@@ -44,35 +44,35 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_USER']._serialized_start=242
   _globals['_USER']._serialized_end=433
   _globals['_PASSWORD']._serialized_start=435
-  _globals['_PASSWORD']._serialized_end=473
-  _globals['_TOKEN']._serialized_start=475
-  _globals['_TOKEN']._serialized_end=561
-  _globals['_USERLIMITS']._serialized_start=563
-  _globals['_USERLIMITS']._serialized_end=656
-  _globals['_WHOAMIREQUEST']._serialized_start=658
-  _globals['_WHOAMIREQUEST']._serialized_end=673
-  _globals['_WHOAMIRESPONSE']._serialized_start=676
-  _globals['_WHOAMIRESPONSE']._serialized_end=847
-  _globals['_GETPOLICYREQUEST']._serialized_start=849
-  _globals['_GETPOLICYREQUEST']._serialized_end=867
-  _globals['_GETPOLICYRESPONSE']._serialized_start=870
-  _globals['_GETPOLICYRESPONSE']._serialized_end=1103
-  _globals['_POLICYCHANGE']._serialized_start=1106
-  _globals['_POLICYCHANGE']._serialized_end=1824
-  _globals['_POLICYCHANGE_EDITUSER']._serialized_start=1420
-  _globals['_POLICYCHANGE_EDITUSER']._serialized_end=1743
-  _globals['_POLICYCHANGE_ADDTOKEN']._serialized_start=1745
-  _globals['_POLICYCHANGE_ADDTOKEN']._serialized_end=1814
-  _globals['_CHANGEPOLICYREQUEST']._serialized_start=1827
-  _globals['_CHANGEPOLICYREQUEST']._serialized_end=1992
-  _globals['_CHANGEPOLICYRESPONSE']._serialized_start=1995
-  _globals['_CHANGEPOLICYRESPONSE']._serialized_end=2140
-  _globals['_EXPLAINREQUEST']._serialized_start=2142
-  _globals['_EXPLAINREQUEST']._serialized_end=2241
-  _globals['_EXPLAINRESPONSE']._serialized_start=2244
-  _globals['_EXPLAINRESPONSE']._serialized_end=2542
-  _globals['_EXPLAINRESPONSE_REQUIREMENT']._serialized_start=2456
-  _globals['_EXPLAINRESPONSE_REQUIREMENT']._serialized_end=2542
-  _globals['_ACCESS']._serialized_start=2705
-  _globals['_ACCESS']._serialized_end=3003
+  _globals['_PASSWORD']._serialized_end=506
+  _globals['_TOKEN']._serialized_start=508
+  _globals['_TOKEN']._serialized_end=594
+  _globals['_USERLIMITS']._serialized_start=596
+  _globals['_USERLIMITS']._serialized_end=689
+  _globals['_WHOAMIREQUEST']._serialized_start=691
+  _globals['_WHOAMIREQUEST']._serialized_end=706
+  _globals['_WHOAMIRESPONSE']._serialized_start=709
+  _globals['_WHOAMIRESPONSE']._serialized_end=880
+  _globals['_GETPOLICYREQUEST']._serialized_start=882
+  _globals['_GETPOLICYREQUEST']._serialized_end=900
+  _globals['_GETPOLICYRESPONSE']._serialized_start=903
+  _globals['_GETPOLICYRESPONSE']._serialized_end=1136
+  _globals['_POLICYCHANGE']._serialized_start=1139
+  _globals['_POLICYCHANGE']._serialized_end=1857
+  _globals['_POLICYCHANGE_EDITUSER']._serialized_start=1453
+  _globals['_POLICYCHANGE_EDITUSER']._serialized_end=1776
+  _globals['_POLICYCHANGE_ADDTOKEN']._serialized_start=1778
+  _globals['_POLICYCHANGE_ADDTOKEN']._serialized_end=1847
+  _globals['_CHANGEPOLICYREQUEST']._serialized_start=1860
+  _globals['_CHANGEPOLICYREQUEST']._serialized_end=2025
+  _globals['_CHANGEPOLICYRESPONSE']._serialized_start=2028
+  _globals['_CHANGEPOLICYRESPONSE']._serialized_end=2173
+  _globals['_EXPLAINREQUEST']._serialized_start=2175
+  _globals['_EXPLAINREQUEST']._serialized_end=2274
+  _globals['_EXPLAINRESPONSE']._serialized_start=2277
+  _globals['_EXPLAINRESPONSE']._serialized_end=2575
+  _globals['_EXPLAINRESPONSE_REQUIREMENT']._serialized_start=2489
+  _globals['_EXPLAINRESPONSE_REQUIREMENT']._serialized_end=2575
+  _globals['_ACCESS']._serialized_start=2738
+  _globals['_ACCESS']._serialized_end=3036
 # @@protoc_insertion_point(module_scope)

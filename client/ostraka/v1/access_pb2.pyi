@@ -184,18 +184,28 @@ class Password(_message.Message):
 
     SALT_FIELD_NUMBER: _builtins.int
     HASH_FIELD_NUMBER: _builtins.int
+    N_FIELD_NUMBER: _builtins.int
+    R_FIELD_NUMBER: _builtins.int
+    P_FIELD_NUMBER: _builtins.int
     salt: _builtins.bytes
     hash: _builtins.bytes
     """The SHA-256 hash of the login token, which scrypt derives from the password and the salt."""
+    n: _builtins.int
+    """The parameters of scrypt, from feature level 12 on. If they are 0, N is 16384, r is 8 and p is 1."""
+    r: _builtins.int
+    p: _builtins.int
     def __init__(
         self,
         *,
         salt: _builtins.bytes = ...,
         hash: _builtins.bytes = ...,
+        n: _builtins.int = ...,
+        r: _builtins.int = ...,
+        p: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["hash", b"hash", "salt", b"salt"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["hash", b"hash", "n", b"n", "p", b"p", "r", b"r", "salt", b"salt"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -150,6 +150,11 @@ class Draft:
         """Whether any user or role that may have changed belongs to etcd's API."""
         return any(self.etcd_roles.values()) or any(user and user.from_etcd for user in self.users.values())
 
+    @property
+    def has_password_parameters(self) -> bool:
+        """Whether any user that may have changed has a password hash that records its parameters."""
+        return any(user and user.password.n for user in self.users.values())
+
     def _is_etcd_role(self, name: str) -> bool:
         return self.etcd_roles.get(name, self.base.etcd_roles.get(name)) is not None
 

@@ -16,6 +16,7 @@ from ostraka._shared import tokens
 from ostraka.v1.access_pb2 import Password
 from ostraka_server.calls import errors
 from ostraka_server.calls.errors import RequestFailed
+from ostraka_server.levels import Level
 
 PASSWORD_BYTES_MAX: Final = 1024
 
@@ -23,7 +24,13 @@ WAITING_MAX: Final = 1024
 """The number of requests that may wait for the hash of another request. It is half of the lowest default `rpcs_max`."""
 
 COST: Final = 1 << 14
-"""The parameter N of scrypt. With r = 8, one hash takes 16 MiB. Stored passwords depend on it."""
+"""The parameter N of scrypt. One hash takes 16 MiB. Stored passwords that record no parameters depend on it."""
+
+BLOCK_SIZE: Final = 8
+"""The parameter r of scrypt, on which those passwords also depend."""
+
+PASSES: Final = 5
+"""The parameter p of scrypt for new passwords. Of OWASP's equivalent minimums, this one needs little memory."""
 
 SALT_BYTES, KEY_BYTES = 16, 32
 
@@ -50,14 +57,18 @@ class Passwords:
         self._new_passwords = _Queue()
         self._waiting = 0
 
-    async def hash(self, password: str) -> Password:
-        """Return the stored form of a new password. Raises RequestFailed."""
+    async def hash(self, password: str, level: int) -> Password:
+        """Return the stored form of a new password for a system group of this feature level. Raises RequestFailed."""
         if len(password.encode()) > PASSWORD_BYTES_MAX:
             raise RequestFailed(errors.invalid(f"a password must have at most {PASSWORD_BYTES_MAX} bytes"))
-        salt = secrets.token_bytes(SALT_BYTES)
+        stored = Password(salt=secrets.token_bytes(SALT_BYTES))
+        if level >= Level.PASSWORD_PARAMETERS:
+            stored.n, stored.r, stored.p = COST, BLOCK_SIZE, PASSES
+
         await self._until_idle(self._new_passwords)
-        key = await self._derive(self._new_passwords, password, salt)
-        return Password(salt=salt, hash=tokens.hash_of(_token(key)))
+        key = await self._derive(self._new_passwords, partial(_key_of, password, stored))
+        stored.hash = tokens.hash_of(_token(key))
+        return stored
 
     async def log_in(self, password: str, stored: Password | None) -> tokens.Secret | None:
         """Return the login token, or None if the password is wrong. Raises RequestFailed if too many logins wait."""
@@ -68,8 +79,10 @@ class Passwords:
         mask = digest(self._secret, stored.salt + password.encode(), "sha256")
         await self._until_idle(queue)
         key = _xor(queue.masked_key, mask)
-        if not (_matches(key, stored) or _matches(key := await self._derive(queue, password, stored.salt), stored)):
-            return None
+        if not _matches(key, stored):
+            key = await self._derive(queue, partial(_key_of_attempt, password, stored))
+            if not _matches(key, stored):
+                return None
         queue.masked_key = _xor(key, mask)
         return _token(key)
 
@@ -88,9 +101,8 @@ class Passwords:
             finally:
                 self._waiting -= 1
 
-    async def _derive(self, queue: _Queue, password: str, salt: bytes) -> bytes:
+    async def _derive(self, queue: _Queue, work: Callable[[], bytes]) -> bytes:
         """Derive a key. The queue stays busy for the whole hash, so that cancelling a wrong guess saves no time."""
-        work = partial(scrypt, password.encode(), salt=salt, n=COST, r=8, p=1, dklen=KEY_BYTES)
 
         async def run() -> bytes:
             try:
@@ -100,6 +112,19 @@ class Passwords:
 
         queue.hashing = asyncio.create_task(run())
         return await asyncio.shield(queue.hashing)
+
+
+def _key_of(password: str, stored: Password) -> bytes:
+    n, r, p = stored.n or COST, stored.r or BLOCK_SIZE, stored.p or 1
+    return scrypt(password.encode(), salt=stored.salt, n=n, r=r, p=p, dklen=KEY_BYTES)
+
+
+def _key_of_attempt(password: str, stored: Password) -> bytes:
+    """Derive the key of a login. A failure takes equally long for older hashes, newer hashes and unknown users."""
+    key = _key_of(password, stored)
+    if not _matches(key, stored) and (remaining := PASSES - (stored.p or 1)) > 0:
+        _key_of(password, Password(salt=stored.salt, p=remaining))
+    return key
 
 
 def _token(key: bytes) -> tokens.Secret:

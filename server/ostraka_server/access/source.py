@@ -94,6 +94,11 @@ class PolicySource:
         return self._freshness.newest
 
     @property
+    def feature_level(self) -> int:
+        """The feature level of the local replica of the system group, or 0 before it has been opened."""
+        return 0 if self._system is None else self._system.group.machine.level
+
+    @property
     def replica_has_newest(self) -> bool:
         """Whether the local replica had the newest known version when it was last read."""
         return self._replica_version >= self.newest.version

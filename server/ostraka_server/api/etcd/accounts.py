@@ -148,7 +148,7 @@ class AccountService:
             why = "the password was sent over the network without TLS: connect with TLS, and choose another password"
             raise EtcdError(Status.FAILED_PRECONDITION, why)
         with translated_errors():
-            return await self._guard.passwords.hash(request.password)
+            return await self._guard.passwords.hash(request.password, self._guard.source.feature_level)
 
     async def _change(self, change: Change, rpc: Rpc) -> etcd.HeaderResponse:
         """Make a change, and wait until it is enforced, also by this node. It is not idempotent."""
