@@ -31,7 +31,7 @@ def _restore_logging() -> Iterator[None]:
 
 def logged(format: Literal["console", "json"], level: str = "info") -> io.StringIO:
     stream = io.StringIO()
-    configure(level, format, stream)
+    configure(level, format, logging.StreamHandler(stream))
     return stream
 
 

@@ -20,13 +20,14 @@ from ostraka.clock import SystemWallClock
 from ostraka.parsing.paths import literal_reason, path
 from ostraka.tls import CertificateError
 from ostraka_server import logging_setup
-from ostraka_server.api import PortTaken
+from ostraka_server.api import AddressMissing, PortTaken
 from ostraka_server.config import Config, ConfigError
 from ostraka_server.disk.directory.data_directory import DirectoryRefused
 from ostraka_server.disk.log import LogError
 from ostraka_server.disk.store import StoreError, check_sqlite
 from ostraka_server.file_system import is_disk_full
 from ostraka_server.levels import UnknownLevel
+from ostraka_server.log_handler import NonBlockingHandler
 from ostraka_server.logging_setup import fields
 from ostraka_server.node.endpoints import MachinePorts
 from ostraka_server.node.memory import available_bytes
@@ -36,11 +37,13 @@ from ostraka_server.paxos.formation import FormationError
 from ostraka_server.tls.certificates import Certificates, shared_ca_problem
 
 SETUP_ERRORS = (CertificateError, DirectoryRefused, FormationError, LogError, PortTaken, StoreError, UnknownLevel)
+STANDARD_ERROR = 2
 
 log = logging.getLogger("ostraka.node")
 
 OK = 0
 FAILED = 1
+"""The failure may pass by itself, so a process manager should start the node again."""
 USAGE = 2
 REFUSED = 4
 """The node cannot run until its configuration, ports or data directory are corrected."""
@@ -48,26 +51,41 @@ REFUSED = 4
 
 def run(config: Config) -> int:
     """Run a node until it receives SIGTERM or SIGINT, and return the exit code for the process."""
-    logging_setup.configure(config.logging.level, config.logging.format)
+    output = NonBlockingHandler(STANDARD_ERROR)
+    logging_setup.configure(config.logging.level, config.logging.format, output)
+    try:
+        _run_event_loop(config)
+    except Exception as error:
+        if (failure := _expected_failure(error)) is None:
+            raise
+        output.write_line(f"ostraka: {_explain(failure, config)}")
+        return REFUSED if _needs_operator(error) else FAILED
+    finally:
+        output.drain()
+    return OK
+
+
+def _run_event_loop(config: Config) -> None:
     try:
         import uvloop
     except ImportError:  # uvloop is not available on every platform.
         runner = asyncio.Runner()
     else:
         runner = asyncio.Runner(loop_factory=uvloop.new_event_loop)
-    try:
-        check_sqlite()
-        with runner:
-            runner.run(_run(config))
-    except SETUP_ERRORS as error:
-        sys.stderr.write(f"ostraka: {_explain(error, config)}\n")
-        return REFUSED
-    except Exception as error:
-        if (failure := _disk_failure(error)) is None:
-            raise
-        sys.stderr.write(f"ostraka: {_explain(failure, config)}\n")
-        return FAILED
-    return OK
+
+    check_sqlite()
+    with runner:
+        runner.run(_run(config))
+
+
+def _expected_failure(error: Exception) -> BaseException | None:
+    """Return the error whose message explains why the node has stopped, or None if a traceback is needed."""
+    return error if isinstance(error, SETUP_ERRORS) else _disk_failure(error)
+
+
+def _needs_operator(error: Exception) -> bool:
+    """Return whether a restart cannot help. An address can still appear, and other programs can free disk space."""
+    return isinstance(error, SETUP_ERRORS) and not (isinstance(error, AddressMissing) or is_disk_full(error))
 
 
 def _disk_failure(error: BaseException) -> BaseException | None:
@@ -106,6 +124,7 @@ async def _run(config: Config) -> None:
     loop = asyncio.get_running_loop()
     for signal_number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(signal_number, node.stop)
+    loop.add_signal_handler(signal.SIGHUP, log.info, "ignored SIGHUP: restart the node to apply a new configuration")
     _log_data_directory(config)  # The first log line implies that the signal handlers are installed.
     if certificates is not None and certificates.expiry() * 1000 < SystemWallClock().unix_ms():
         what = "this node's certificate has expired, so clients and peers will reject it: replace tls.cert and tls.key"

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import json
 import logging
-import sys
 from collections.abc import Mapping
 from datetime import UTC, datetime
-from typing import Literal, TextIO
+from typing import Literal
 
 from ostraka.clock import Clock
+from ostraka_server.log_handler import NonBlockingHandler
 
 Field = str | int | float | bool | None
 """The types that a log field may have. `bytes` is excluded, because keys and values are user data."""
@@ -32,13 +32,17 @@ def fields(**values: Field) -> Mapping[str, object]:
     return {"fields": values}
 
 
-def configure(level: str, format: Literal["console", "json"], stream: TextIO | None = None) -> None:
-    """Send logs to `stream`, which defaults to standard error. This replaces any earlier logging configuration."""
-    handler = logging.StreamHandler(stream or sys.stderr)
+def configure(level: str, format: Literal["console", "json"], handler: logging.Handler) -> None:
+    """Send logs to `handler`. This replaces any earlier logging configuration."""
     handler.setFormatter(JsonFormatter() if format == "json" else ConsoleFormatter())
     logging.basicConfig(level=_FOREIGN_LEVEL, handlers=[handler], force=True)
     logging.getLogger("ostraka").setLevel(level.upper())
     logging.getLogger("ostraka.audit").setLevel(logging.INFO)  # A quieter log must not lose audit records.
+
+
+def dropped_lines() -> int:
+    """Return how many log lines this process could not write."""
+    return sum(each.dropped for each in logging.getLogger().handlers if isinstance(each, NonBlockingHandler))
 
 
 class LogLimiter:

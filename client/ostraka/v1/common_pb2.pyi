@@ -335,6 +335,7 @@ class ErrorDetail(_message.Message):
     ORIGINAL_STATUS_FIELD_NUMBER: _builtins.int
     ORIGINAL_MESSAGE_FIELD_NUMBER: _builtins.int
     KEY_FIELD_NUMBER: _builtins.int
+    IS_USER_LIMIT_FIELD_NUMBER: _builtins.int
     reason: Global___Reason.ValueType
     surely_not_done: _builtins.bool
     """If true, this attempt was definitely not applied and never will be. If false, a write may have been applied."""
@@ -361,6 +362,8 @@ class ErrorDetail(_message.Message):
     """For RESERVED, a key that the transaction would write, unless a whole batch was rejected. For the DEADLINE of a
     request to reserve keys, the key for which it was waiting. Since 0.5.
     """
+    is_user_limit: _builtins.bool
+    """For OVERLOADED, whether the user has reached a limit of its own. The node itself may be idle. Since 0.5."""
     def __init__(
         self,
         *,
@@ -376,10 +379,11 @@ class ErrorDetail(_message.Message):
         original_status: _builtins.int = ...,
         original_message: _builtins.str = ...,
         key: _builtins.bytes = ...,
+        is_user_limit: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["compact_revision", b"compact_revision", "key", b"key", "layout", b"layout", "leader_address", b"leader_address", "leader_node", b"leader_node", "never_done", b"never_done", "original_message", b"original_message", "original_status", b"original_status", "reason", b"reason", "retry_after_ms", b"retry_after_ms", "surely_not_done", b"surely_not_done", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["compact_revision", b"compact_revision", "is_user_limit", b"is_user_limit", "key", b"key", "layout", b"layout", "leader_address", b"leader_address", "leader_node", b"leader_node", "never_done", b"never_done", "original_message", b"original_message", "original_status", b"original_status", "reason", b"reason", "retry_after_ms", b"retry_after_ms", "surely_not_done", b"surely_not_done", "token", b"token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -186,4 +186,5 @@ def _over_limit(user: str, limit: str, remedy: str, wait_ms: int = Condition.RAT
         f"user {show(user)} has reached its limit of {limit} on this node: {remedy}, or ask an admin to raise the limit"
     )
     reply.error.detail.retry_after_ms = wait_ms
+    reply.error.detail.is_user_limit = True
     return reply

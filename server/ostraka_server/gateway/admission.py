@@ -13,6 +13,7 @@ from itertools import repeat
 from math import inf
 from typing import Protocol
 
+from ostraka.errors import Status
 from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.calls.call import Call
@@ -189,16 +190,18 @@ class Tally:
         self.operations: Counter[tuple[str, int]] = Counter({(operation, 0): 0 for operation in OPERATIONS})
         """The number of completed calls by operation and gRPC status code."""
         self.errors: Counter[Reason.ValueType] = Counter(dict.fromkeys(_REASONS, 0))
-        """The calls that failed, by the reason of the error."""
+        """The calls that failed, by the reason of the error, except those in `rate_limited`."""
+        self.rate_limited = Counter[str]()
+        """The calls that a user's own limit rejected, by operation. They say nothing about the node's health."""
         self.seconds = {operation: seconds() for operation in OPERATIONS}
         """The latency of the admitted calls, by operation."""
 
     def without_long_polls(self) -> Counter[int]:
-        """Return the number of completed calls by gRPC status code, leaving out long polls."""
+        """Return the number of completed calls by gRPC status code, leaving out long polls and rate-limited calls."""
         codes = Counter[int]()
         for (operation, code), count in self.operations.items():
             if operation not in LONG_POLLS:
-                codes[code] += count
+                codes[code] += count - (self.rate_limited[operation] if code == Status.RESOURCE_EXHAUSTED else 0)
         return codes
 
     def end(self, call: Call, reply: Reply, seconds: float | None = None) -> None:
@@ -223,5 +226,8 @@ class Tally:
             return
         error = reply.error
         self.operations[operation, error.code] += calls
+        if error.detail.is_user_limit:
+            self.rate_limited[operation] += calls
+            return
         reason = error.detail.reason  # A node of another release may report an unknown reason.
         self.errors[reason if reason in _REASONS else Reason.REASON_UNSPECIFIED] += calls

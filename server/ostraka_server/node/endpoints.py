@@ -12,12 +12,12 @@ from ostraka_server.api.grpc.channelz import channelz_server
 from ostraka_server.api.grpc.health import Health
 from ostraka_server.api.grpc.interceptor import RpcStats
 from ostraka_server.api.grpc.orca import LoadService
-from ostraka_server.api.grpc.server import Server, listen, new_server
+from ostraka_server.api.grpc.server import Server, check_address, listen, new_server
 from ostraka_server.api.grpc.services import FrontEnd, add_services, service_names
 from ostraka_server.api.http.page_server import Handler, PageServer, Restricted
 from ostraka_server.api.http.pages import pages
 from ostraka_server.api.http.status_page import status_page
-from ostraka_server.config import Address
+from ostraka_server.config import Address, Config
 from ostraka_server.logging_setup import fields
 from ostraka_server.metrics.registry import Metrics
 from ostraka_server.node import metric_definitions
@@ -35,6 +35,8 @@ if TYPE_CHECKING:
     from ostraka_server.node.etcd_ports import EtcdPorts
 
 log = logging.getLogger("ostraka.node")
+
+LISTEN_SETTINGS = tuple(name for name in Config.__annotations__ if name.startswith("listen_"))
 
 
 class MachinePorts:
@@ -105,6 +107,10 @@ class MachinePorts:
     async def open(self) -> None:
         self._aging = StreamAging(self._node.surroundings.clock, self._open_streams)
         config, load = self._node.config, LoadService(self._load, self._node.surroundings.clock)
+        for setting in LISTEN_SETTINGS:
+            if (wanted := getattr(config, setting)) is not None:
+                check_address(wanted, setting)
+
         bound: dict[str, Address] = {}
         for name, (front_end, address) in self._front_ends.items():
             add = partial(

@@ -38,6 +38,7 @@ from ostraka_server.gateway.routing import SYSTEM_GROUP, RoutingTable
 from ostraka_server.hosting.hosted_group import HostedGroup
 from ostraka_server.hosting.replicas import Replicas
 from ostraka_server.levels import HIGHEST
+from ostraka_server.logging_setup import dropped_lines
 from ostraka_server.metrics.registry import Labelled, Labels, Metric, Metrics
 from ostraka_server.peers.clock_offsets import ClockOffsets
 from ostraka_server.peers.connections import Peers
@@ -93,7 +94,9 @@ def operations(gateway: Gateway) -> Labelled:
 
 
 def rejected(gateway: Gateway) -> Labelled:
-    return {(Reason.Name(reason),): count for reason, count in gateway.tally.errors.items()}
+    counts = {Reason.Name(reason): count for reason, count in gateway.tally.errors.items()}
+    counts["RATE_LIMITED"] = gateway.tally.rate_limited.total()
+    return {(name,): count for name, count in counts.items()}
 
 
 def latency(gateway: Gateway) -> Labelled:
@@ -546,6 +549,7 @@ OF_NODE: tuple[Metric[NodeStatus], ...] = (
         ("version",),
     ),
     Metric(G, "ostraka_feature_level", "Highest feature level that this node's release supports.", lambda n: HIGHEST),
+    Metric(C, "ostraka_logging_dropped_lines_total", "Log lines that could not be written.", lambda n: dropped_lines()),
     Metric(G, "ostraka_ready", "1 if the node is ready, as reported by /readyz.", lambda n: n.ready),
     Metric(G, "ostraka_group_voter", "1 if this node's replica votes, and 0 if it is a learner.", voting, BY_GROUP),
     Metric(

@@ -75,6 +75,17 @@ async def test_a_unary_rejection_by_a_limit_is_delayed(clock: VirtualClock) -> N
 
 
 @virtual_time
+async def test_a_rejection_by_a_limit_does_not_count_as_a_failure_of_the_node(clock):
+    node = GuardedNode(clock)
+    node.set_user("a", operations_per_s=2)
+    await open_stream(node, clock).send(*[put(b"a/1")] * 5)
+
+    tally = node.gateway.tally
+    assert (tally.rate_limited.total(), tally.errors[OVERLOADED]) == (3, 0)
+    assert +tally.without_long_polls() == {0: 2}
+
+
+@virtual_time
 async def test_a_stream_over_its_limit_is_paused_but_its_renewals_are_served(clock: VirtualClock) -> None:
     node = GuardedNode(clock)
     node.set_user("a", operations_per_s=2)

@@ -22,7 +22,7 @@ from tests.e2e.workloads.background_load import undisturbed
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
-USAGE, REFUSED = 2, 4
+FAILED, USAGE, REFUSED = 1, 2, 4
 
 
 @pytest.fixture(scope="module")
@@ -89,6 +89,14 @@ def test_a_port_in_use(cluster: Cluster, n3: Member, tmp_path: Path, kind: str) 
         error = _startup_error(cluster, n3.node.config_file, tmp_path, REFUSED)
     assert re.search(rf"cannot listen.* on {HOST}:{port}.*in use.*stop what uses it, or set listen_{kind}",
                      error, re.IGNORECASE)  # fmt: skip
+
+
+@pytest.mark.parametrize("kind", ["client", "replica", "http"])
+def test_an_address_that_may_still_appear_is_not_a_final_error(cluster, n3, tmp_path, kind):
+    advertised = {f"advertise_{each}": f"{HOST}:{getattr(n3.node, f'{each}_port')}" for each in ("client", "replica")}
+    config = _with(n3, tmp_path / "node.toml", **advertised, **{f"listen_{kind}": "192.0.2.1:7401"})
+    error = _startup_error(cluster, config, tmp_path, FAILED)
+    assert re.search(rf"192.0.2.1:7401, because it is not an address of this machine.*set listen_{kind}", error)
 
 
 def test_the_directory_of_another_node(cluster: Cluster, n3: Member, tmp_path: Path) -> None:

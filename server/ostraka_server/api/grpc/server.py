@@ -11,7 +11,7 @@ import grpc
 
 from ostraka.clock import BootClock, Clock
 from ostraka_server.access.guard import Guard
-from ostraka_server.api import PortTaken
+from ostraka_server.api import AddressMissing, PortTaken
 from ostraka_server.api.capacity import ConnectionQuota, LongRpcs
 from ostraka_server.api.grpc.builtin.guest import Guest
 from ostraka_server.api.grpc.builtin.server import BuiltinServer
@@ -104,6 +104,17 @@ def listen(
             f"or set {setting}"
         ) from error
     return Address(address.host, port)
+
+
+def check_address(address: Address, setting: str) -> None:
+    """Raise AddressMissing, whose message names `setting`, unless the host resolves to an address of this machine."""
+    try:
+        _own_addresses(address)
+    except OSError as error:
+        raise AddressMissing(
+            f"cannot listen on {address}, because it is not an address of this machine ({error.strerror}): start the "
+            f"node again when the network is up, or set {setting}"
+        ) from error
 
 
 def _own_addresses(address: Address) -> list[str]:
