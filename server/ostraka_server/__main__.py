@@ -43,7 +43,7 @@ log = logging.getLogger("ostraka.node")
 
 OK = 0
 FAILED = 1
-"""The failure may pass by itself, so a process manager should start the node again."""
+"""The failure may be temporary, so a process manager should start the node again."""
 USAGE = 2
 REFUSED = 4
 """The node cannot run until its configuration, ports or data directory are corrected."""
