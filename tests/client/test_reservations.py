@@ -157,21 +157,24 @@ async def test_increments_that_have_waited_for_a_holder_commit_together(clock):
         assert cluster.node.groups[1].stats.proposals - proposals < 10
 
 
+@in_one_and_two_shards
 @virtual_time
-async def test_plain_calls_never_wait_and_the_holder_keeps_its_place(clock):
+async def test_plain_calls_never_wait_and_the_holder_keeps_its_place(clock, cuts):
     order = []
 
     async def first(tx):
         found = await tx.get("a", for_update=True)
+        await tx.get("z", for_update=True)
         await clock.sleep(0.5)
         tx.put("a", found.value + b"1")
+        tx.put("z", "1")
         order.append(1)
 
     async def second(tx):
         tx.put("a", (await tx.get("a", for_update=True)).value + b"2")
         order.append(2)
 
-    async with clients(clock) as (_, one, other):
+    async with clients(clock, cuts) as (_, one, other):
         both = asyncio.gather(one.transact(first), other.transact(second))
         await clock.sleep(0.1)
         began = clock.now()

@@ -143,7 +143,8 @@ class Coordinator:
             if problem := cross_shard_problem(request, slices):
                 return errors.invalid(f"the transaction spans {len(shards)} shards: {problem}")
             plan, attempt = Plan(request, guesses, slices), self._next_attempt(anchor, bounds.start)
-            if (reservation := reservation_of(call)) is not None:
+            # The commit of an attempt ends its reservation, which a transaction with a false compare must keep.
+            if plan.guesses[0] and (reservation := reservation_of(call)) is not None:
                 attempt.reservation = reservation
             has_priorities &= anchor.machine.level >= Level.TXN_PRIORITIES
             began_ms = began_ms or max(1, anchor.wall.unix_ms())
