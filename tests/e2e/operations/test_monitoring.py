@@ -43,6 +43,14 @@ async def call(client: Client) -> None:
             await client.get("a/0", revision=FUTURE_REVISION)
 
 
+async def contend(client):
+    """Repeatedly hold a key for a while, so that other callers of this function wait for their turn."""
+    while True:
+        async with client.transaction(timeout=SECONDS_MAX) as tx:
+            await tx.get("a/contended", for_update=True)
+            await client.put("a/while it is held", "")
+
+
 def queries_without_data(server: Prometheus) -> list[str]:
     """Return the queries that have no data, each with its purpose."""
     expected = [(purpose, query) for purpose, query in queries() if purpose not in NO_DATA]
@@ -70,6 +78,7 @@ def test_every_query_finds_data(tmp_path: Path) -> None:
             await server.until_ready()
             async with asyncio.TaskGroup() as group:
                 callers = [group.create_task(call(client)) for _ in range(CALLERS)]
+                callers += [group.create_task(contend(client)) for _ in range(CALLERS)]
                 try:
                     await until(all_have_data, "all queries have data", SECONDS_MAX)
                 except AssertionError as error:
