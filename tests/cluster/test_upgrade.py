@@ -203,6 +203,16 @@ async def test_the_upgrade_finishes_without_a_node_that_died_on_an_old_release(c
     await node.stop()
 
 
+@pytest.mark.parametrize("hellos_of_n3", [[NEW], []], ids=["went down", "never connected"])
+@virtual_time
+async def test_a_group_reaches_the_level_of_the_others_without_a_node_that_is_down(clock, hellos_of_n3):
+    node = Node(clock, Hello(feature_level=HIGHEST, cluster_level=HIGHEST), *hellos_of_n3)
+    node.connections.heard = {"n2"}
+    node.script.lead()
+    assert await node.level(2.0) == HIGHEST
+    await node.stop()
+
+
 @virtual_time
 async def test_a_group_reaches_the_level_of_the_others_while_a_later_upgrade_is_open(clock: VirtualClock) -> None:
     node = Node(clock, NEW, Hello(feature_level=HIGHEST, cluster_level=Level.WATCHES))

@@ -1,7 +1,8 @@
 """Decides when the groups that this node leads are raised to a higher feature level.
 
 1. A leader raises its group to the highest level that all admitted nodes support, and only while all of them are
-   connected. A node that an operator has excluded with `--without` does not count while it is not connected.
+   connected. A node that an operator has excluded with `--without` does not count while it is not connected. No node
+   counts for a level that another group already has, because rule 3 has then taken effect.
 2. It does so immediately if the cluster was formed by nodes that supported the level, if an operator has run
    `ostraka upgrade --finish`, or if another group already has the level. Otherwise it waits until all nodes have
    supported it for `upgrade.finish_after_ms`.
@@ -202,7 +203,8 @@ class Upgrade:
         if self._clock.now() < self._due_at:
             level = min(level, self._decided_level)
 
-        if level <= group.machine.level or not group.replica.serving:
-            return
-        if all(map(self._is_connected, self._nodes)) and group.proposer.raise_level(level):
+        if level < self._levels.cluster or not all(map(self._is_connected, self._nodes)):
+            level = self._levels.cluster
+
+        if level > group.machine.level and group.replica.serving and group.proposer.raise_level(level):
             log.info("raising the feature level", extra=fields(group=group.id, to=level))
