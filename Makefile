@@ -97,7 +97,7 @@ test: $(DEV) ## Run the static checks and the short tier of tests, which needs o
 	@$(MAKE) $(CONCURRENTLY) $(STATIC) $(COMPILED)
 	$(PYTEST) -m 'not long'
 
-test-long: tools $(DEV) ## Run all other tests and the type checks for macOS and Windows; installs programs (about 30 minutes)
+test-long: tools $(DEV) ## Run all other tests and the type checks for macOS and Windows; installs programs (about 35 minutes)
 	@$(MAKE) $(CONCURRENTLY) $(OTHER_PLATFORMS)
 	$(PYTEST) -m long
 

@@ -14,6 +14,7 @@ from ostraka_server.access.guard import Caller, ClientCaller, Credentials, Guard
 from ostraka_server.access.policy import Policy
 from ostraka_server.admin.methods import AUDIENCES
 from ostraka_server.commands.bounds import after_prefix
+from ostraka_server.levels import HIGHEST
 from tests.rigs.clocks import EPOCH_MS
 from tests.rigs.node.stepped import SteppedNode
 
@@ -36,6 +37,7 @@ class _Source:
         self.rejection: Reply | None = None
         self.doubt: Reply | None = None
         self.listeners: list[Any] = []
+        self.feature_level = HIGHEST
 
     async def in_thread(self, work: object, thread: str) -> bytes:
         """Stand in for the hashing of a password, which no user here has."""

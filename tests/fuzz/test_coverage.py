@@ -26,6 +26,7 @@ LOADING = {"json.load", "json.loads", "tomllib.load", "tomllib.loads", "pickle.l
 
 OWN_BYTES = {
     "ostraka._calls.failover:_is_long_poll",
+    "ostraka._calls.writer:_without_reservations",
     "ostraka.transport.relay:Relay.unary",
     "ostraka.transport.relay:_Stream.send",
     "ostraka.transport.relay:_read",
@@ -43,6 +44,7 @@ OWN_BYTES = {
     "cluster.etcd_addresses:EtcdAddressStore.current",
     "events.log:EventLog._read",
     "events.log:EventLog.head",
+    "machine.mvcc.level_11_deletes:made_deterministic",
     "machine.mvcc.write_order:_index_finder",
     "status.locks:contended_locks",
     "status.node_load:OrcaLoad.report",

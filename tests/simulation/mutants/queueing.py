@@ -90,7 +90,7 @@ def enqueue_precedes_commit() -> Patches:
     async def commit(tx: Transaction) -> bool:
         jobs, tx._jobs = tx._jobs, []
         if jobs:
-            await tx._txn([], then=jobs)
+            await tx._txn([], tx._timeout(), then=jobs)
         return await original(tx)
 
     return [patch.object(Transaction, "_commit", commit)]
