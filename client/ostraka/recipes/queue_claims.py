@@ -134,7 +134,9 @@ async def claim_first(mover: Mover, combiner: Combiner, jobs: Sequence[bytes], t
     The claim is not renewed yet. If the outcome is unknown, the claim is deleted, or else it expires.
     """
     leasing = core_of(mover.client).leasing
-    owner, sent_at = b"%d" % leasing.draw(), leasing.clock.now()
+    who = leasing.who("")
+    owner = f"{leasing.draw()} {who.host}:{who.pid}".encode()
+    sent_at = leasing.clock.now()
     try:
         done = await combiner.execute(_claiming(jobs, owner, ttl, only_new=bool(mover.policy)), jobs[0])
     except (Retryable, Permanent):

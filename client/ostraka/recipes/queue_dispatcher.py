@@ -114,6 +114,11 @@ class Dispatcher:
             raise result
         return result
 
+    async def ack_and_take(self, claim: Claim) -> Claim | None:
+        """Acknowledge a job, and return a claim on the next one if that costs no further round trip."""
+        await claim.ack((), None)
+        return None
+
     async def _stop_watching(self) -> None:
         """End the wait for a change, if there is one. This never suspends."""
         if self._watch is not None:
