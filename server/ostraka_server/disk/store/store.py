@@ -12,7 +12,17 @@ from functools import partial
 from itertools import chain, cycle
 from typing import Any, Self
 
-from ostraka_server.disk.store import conversion, key_index, past, queries, sweeping, trimming, versions, windows
+from ostraka_server.disk.store import (
+    conversion,
+    key_index,
+    past,
+    queries,
+    sampling,
+    sweeping,
+    trimming,
+    versions,
+    windows,
+)
 from ostraka_server.disk.store.checksums import (
     BATCH_ROWS,
     RECORD,
@@ -316,6 +326,16 @@ class Store:
         where, bounds = _between(start, end)
         query = partial(queries.count, keys=where, revisions="mod_revision <= :through")
         return self._count(query, {**bounds, "through": through})
+
+    def sample_keys(self, stride: int, cursor: int) -> tuple[list[bytes], int | None] | None:
+        """Return the next keys of a sample of 1 in `stride`, and the next cursor, which is None at the end.
+
+        The first cursor is 0. Return None if the store still has rows in the inline layout, which cannot be sampled.
+        """
+        if self._tables != queries.INDEXED:
+            return None
+        with translating_errors(self._name):
+            return sampling.sample_keys(self._reader, stride, cursor, self._name)
 
     def write(self, delta: Delta) -> None:
         """Write a batch of the shard's changes in one transaction, unless the store already includes them.
