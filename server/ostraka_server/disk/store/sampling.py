@@ -29,7 +29,7 @@ def sample_keys(connection: sqlite3.Connection, stride: int, cursor: int, name: 
 
     The first cursor is 0. The store must have the indexed layout. Raises DamagedStore, sqlite3.Error.
     """
-    keys = []
+    keys: list[bytes] = []
     for _ in range(LOOKUPS_MAX):
         if (row := connection.execute(_NEXT_ROW, (cursor,)).fetchone()) is None:
             return keys, None
