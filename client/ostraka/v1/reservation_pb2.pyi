@@ -86,7 +86,7 @@ class ReserveRequest(_message.Message):
     reservation: _builtins.int
     """A random id. A further request with the same id adds keys. In the RPC, 0 lets the node choose the id."""
     client: _builtins.int
-    """A random id of the calling process, or 0. If one of its reservations expires, the shard ends its other ones too, so
+    """A random id of the calling process, or 0. If one of its reservations expires, all shards end its other ones too, so
     a frozen process delays other transactions only once. The id also has a share of the node's memory for reservations.
     """
     no_wait: _builtins.bool

@@ -44,6 +44,7 @@ from ostraka_server.runner import TimedRunner
 from ostraka_server.shard.budgets import MemoryBudget
 from ostraka_server.shard.divergence import DigestCheck
 from ostraka_server.shard.group import Group
+from ostraka_server.shard.reservations.expired_clients import ExpiredClients
 from ostraka_server.shard.reservations.memory import ReservedMemory
 from ostraka_server.shard.snapshots.copy_queue import CopyQueue
 from ostraka_server.shard.snapshots.sink import Sources
@@ -123,6 +124,8 @@ class Replicas:
         self._reconciler = Reconciler(self, self._assignments, self._reports, self._peers, board, clock)
         self.driver.for_each_group(_log_changes)
         self.driver.for_each_group(lambda group: group.listeners.append(self._send_news))
+        self.expired_clients = ExpiredClients(self._end_reservations, self._send_news)
+        self.driver.for_each_group(self._report_expired_clients)
 
     def _share(self, config: Config, wall: WallClock, random: Random) -> NodeParts:
         """Create the threads, caches and budgets that all replicas share."""
@@ -260,6 +263,13 @@ class Replicas:
 
     def _send_news(self) -> None:
         self._board.on_news()
+
+    def _report_expired_clients(self, group: Group) -> None:
+        group.reservations.on_expired = self.expired_clients.add
+
+    def _end_reservations(self, clients: Collection[int]) -> None:
+        for group in self.groups.values():
+            group.reservations.end_clients(clients)
 
     # Adding and deleting replicas. See `reconciler.Host`.
 

@@ -426,6 +426,7 @@ class Node:
             etcd=self._etcd_pin_for(serving),
             events=self._recorder_for(serving),
         )
+        self._register(replicas.expired_clients)
         self._register(serving.quotas)
         self._register(running.checker)
 

@@ -209,11 +209,14 @@ class Notices(_message.Message):
     DIRECTORY_VERSION_FIELD_NUMBER: _builtins.int
     FREE_BYTES_FIELD_NUMBER: _builtins.int
     MOVES_FIELD_NUMBER: _builtins.int
+    IS_SLOW_FIELD_NUMBER: _builtins.int
     OBSERVATIONS_FIELD_NUMBER: _builtins.int
     directory_version: _builtins.int
     """The version of the node directory that the node uses."""
     free_bytes: _builtins.int
     """The free disk space beyond the node's reserve."""
+    is_slow: _builtins.bool
+    """True if the node is too slow to lead, or was recently. Releases before 0.5 neither send nor read this hint."""
     @_builtins.property
     def replicas(self) -> _containers.RepeatedCompositeFieldContainer[Global___Notice]: ...
     @_builtins.property
@@ -229,11 +232,12 @@ class Notices(_message.Message):
         directory_version: _builtins.int = ...,
         free_bytes: _builtins.int = ...,
         moves: _abc.Iterable[Global___Move] | None = ...,
+        is_slow: _builtins.bool = ...,
         observations: Global___Observations | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["observations", b"observations"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["directory_version", b"directory_version", "free_bytes", b"free_bytes", "moves", b"moves", "observations", b"observations", "replicas", b"replicas"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["directory_version", b"directory_version", "free_bytes", b"free_bytes", "is_slow", b"is_slow", "moves", b"moves", "observations", b"observations", "replicas", b"replicas"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

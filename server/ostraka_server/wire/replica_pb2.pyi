@@ -281,21 +281,26 @@ Global___Heartbeat: _TypeAlias = Heartbeat  # noqa: Y015
 
 @_typing.final
 class HeartbeatAck(_message.Message):
+    """`is_behind` is a hint for leader transfers (paxos/lag.py). Releases before 0.5 neither send nor read it."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     NONCE_FIELD_NUMBER: _builtins.int
     DECIDED_THROUGH_FIELD_NUMBER: _builtins.int
+    IS_BEHIND_FIELD_NUMBER: _builtins.int
     nonce: _builtins.int
     decided_through: _builtins.int
+    is_behind: _builtins.bool
     def __init__(
         self,
         *,
         nonce: _builtins.int = ...,
         decided_through: _builtins.int = ...,
+        is_behind: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["decided_through", b"decided_through", "nonce", b"nonce"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["decided_through", b"decided_through", "is_behind", b"is_behind", "nonce", b"nonce"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -617,6 +622,7 @@ class Beats(_message.Message):
     ROUND_FIELD_NUMBER: _builtins.int
     NONCE_FIELD_NUMBER: _builtins.int
     DECIDED_THROUGH_FIELD_NUMBER: _builtins.int
+    BEHIND_GROUPS_FIELD_NUMBER: _builtins.int
     answers: _builtins.bool
     @_builtins.property
     def group(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
@@ -628,6 +634,10 @@ class Beats(_message.Message):
     def nonce(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property
     def decided_through(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def behind_groups(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The groups whose acknowledgements have `is_behind`."""
+
     def __init__(
         self,
         *,
@@ -637,10 +647,11 @@ class Beats(_message.Message):
         round: _abc.Iterable[_builtins.int] | None = ...,
         nonce: _abc.Iterable[_builtins.int] | None = ...,
         decided_through: _abc.Iterable[_builtins.int] | None = ...,
+        behind_groups: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answers", b"answers", "decided_through", b"decided_through", "epoch", b"epoch", "group", b"group", "nonce", b"nonce", "round", b"round"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answers", b"answers", "behind_groups", b"behind_groups", "decided_through", b"decided_through", "epoch", b"epoch", "group", b"group", "nonce", b"nonce", "round", b"round"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1014,6 +1025,7 @@ class Report(_message.Message):
     CLOCK_LEADS_FIELD_NUMBER: _builtins.int
     USAGE_FIELD_NUMBER: _builtins.int
     OBSERVATIONS_FIELD_NUMBER: _builtins.int
+    EXPIRED_CLIENTS_FIELD_NUMBER: _builtins.int
     incarnation: _builtins.int
     """Identifies the sender's process."""
     has_joined: _builtins.bool
@@ -1052,6 +1064,10 @@ class Report(_message.Message):
     def observations(self) -> _containers.RepeatedCompositeFieldContainer[_events_pb2.Observation]:
         """The sender's oldest events that the log does not have yet. Only the leader of the system group uses them."""
 
+    @_builtins.property
+    def expired_clients(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The clients of which a reservation has expired on the sender since its last report. This is a hint."""
+
     def __init__(
         self,
         *,
@@ -1067,10 +1083,11 @@ class Report(_message.Message):
         clock_leads: _abc.Iterable[Global___ClockLead] | None = ...,
         usage: _abc.Iterable[_quota_pb2.ShardUsage] | None = ...,
         observations: _abc.Iterable[_events_pb2.Observation] | None = ...,
+        expired_clients: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "notices", b"notices"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "checks", b"checks", "clock_leads", b"clock_leads", "digest_requests", b"digest_requests", "digests", b"digests", "has_joined", b"has_joined", "incarnation", b"incarnation", "notices", b"notices", "observations", b"observations", "peers", b"peers", "sent_unix_ms", b"sent_unix_ms", "usage", b"usage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "checks", b"checks", "clock_leads", b"clock_leads", "digest_requests", b"digest_requests", "digests", b"digests", "expired_clients", b"expired_clients", "has_joined", b"has_joined", "incarnation", b"incarnation", "notices", b"notices", "observations", b"observations", "peers", b"peers", "sent_unix_ms", b"sent_unix_ms", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

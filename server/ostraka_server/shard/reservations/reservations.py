@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 
 from ostraka.clock import Clock, Timer
@@ -74,6 +74,8 @@ class Reservations:
     ) -> None:
         self.queues = Queues()
         """The holders and waiters of the keys. Callers must not modify them."""
+        self.on_expired: Callable[[int], None] = lambda client: None
+        """Called with a client of which a reservation has expired. See `expired_clients.py`."""
         self._replica = replica
         self._applier = applier
         self._proposer = proposer
@@ -297,6 +299,15 @@ class Reservations:
 
     # The end of a reservation
 
+    def end_clients(self, clients: Collection[int]) -> None:
+        """End all reservations of these clients, which have stopped renewing."""
+        if not self._by_client:
+            return
+        ending = [each for client in clients for each in self._by_client.get(client, ())]
+        ending.sort(key=lambda each: each.call is None)  # The waiters end first, so that none is granted a key.
+        for reservation in ending:
+            self._end(reservation)
+
     def _end_id(self, reservation: int) -> None:
         if (found := self._all.get(reservation)) is not None:
             self._end(found)
@@ -351,10 +362,11 @@ class Reservations:
     def _expire_client_of(self, expired: _Reservation) -> None:
         """End all reservations of a client that has stopped renewing, so that it delays the others only once."""
         self._stats.expired += 1
-        same_client = list(self._by_client[expired.client]) if expired.client else [expired]
-        same_client.sort(key=lambda each: each.call is None)  # Its waiters end first, so that none is granted a key.
-        for reservation in same_client:
-            self._end_id(reservation.id)
+        if expired.client:
+            self.end_clients((expired.client,))
+            self.on_expired(expired.client)
+        else:
+            self._end(expired)
 
 
 def _items(keys: Iterable[ReservedKey]) -> list[Item]:

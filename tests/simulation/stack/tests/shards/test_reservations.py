@@ -228,6 +228,24 @@ def test_a_client_of_the_grpc_service_reserves_commits_renews_and_releases():
     run(scenario)
 
 
+def test_an_expiry_ends_the_waiting_reservations_of_its_client_on_other_nodes():
+    async def scenario(cluster):
+        client = await two_shards(cluster)
+        host = cluster.followers[0]
+        holder = asyncio.create_task(client.transact(incrementing(cluster, "z", work_s=0.9)))
+        await cluster.sleep(0.05)
+
+        # A frozen client holds "a". It would be granted "z" just before that reservation expires.
+        began = cluster.now
+        await call(host, RESERVE, ReserveRequest(client=9, keys=keys_of(b"a")), ANYBODY)
+        Rpc(host, RESERVE, ANYBODY, 5.0).send(ReserveRequest(client=9, keys=keys_of(b"z")))
+        await cluster.sleep(0.05)
+        await asyncio.gather(holder, client.transact(incrementing(cluster, "a", "z")))
+        assert 1.0 < cluster.now - began < 1.2
+
+    run(scenario)
+
+
 def test_a_cancelled_request_releases_the_shards_that_it_has_reserved():
     async def scenario(cluster):
         await two_shards(cluster)
