@@ -75,6 +75,11 @@ def test_heartbeats_of_many_groups_are_one_message(kind: type[m.Heartbeat] | typ
         codec.decode(data)
 
 
+def test_batched_acknowledgements_say_which_replicas_are_behind() -> None:
+    beats = [(group, m.HeartbeatAck(Ballot(1, 3, 6), 7, 100, is_behind=group == 2)) for group in (1, 2, 9)]
+    assert codec.decode_all(codec.encode_beats(5, 6, beats)) == [(group, 5, 6, beat) for group, beat in beats]
+
+
 def test_heartbeats_with_a_missing_value_are_malformed() -> None:
     beats = wire.Beats(group=[1, 2], epoch=[1, 1], round=[3, 3], nonce=[1], decided_through=[1, 1])
     with pytest.raises(codec.MalformedMessage):

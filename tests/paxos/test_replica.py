@@ -120,7 +120,7 @@ def test_a_leader_serves_only_once_its_own_barrier_is_decided() -> None:
 def test_proposals_leave_the_window_once_they_are_decided() -> None:
     """The new leader takes office while a fetch is in flight for the slots that it proposes again."""
     script = play("""
-        group 3
+        group 3 election_deferral_timeouts=0
         elapse 850 delivering
         propose 1 a
         drop 1 -> 3
@@ -333,7 +333,7 @@ def test_learning_an_entry_promises_its_ballot() -> None:
 
 
 def test_candidate_that_learns_a_higher_ballot_steps_down_and_retries_above_it() -> None:
-    behind = replica()
+    behind = replica(config=PaxosConfig(election_deferral_timeouts=0))
     behind.tick(now=2.0)
     own = Ballot(1, 1, 1)
     behind.step(2, PrePromise(own, True, NO_BALLOT, 1), now=2.0)

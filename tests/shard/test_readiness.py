@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from ostraka_server.paxos.catchup import CatchUp
 from ostraka_server.paxos.messages import Accept, Heartbeat
-from ostraka_server.shard.status import reaches_quorum, why_not_ready
+from ostraka_server.shard.status import READY_LAG_S, reaches_quorum, why_not_ready
 from ostraka_server.values import Ballot, Entry
 from tests.machine.commands import entry
 from tests.shard.calls import put
@@ -33,9 +32,11 @@ def test_a_follower_is_ready_when_it_hears_a_leader() -> None:
 
 
 def test_replica_with_a_large_apply_backlog_is_not_ready() -> None:
-    script = Script(new_group(unflushed_max=1))
+    script = Script(new_group(unflushed_max=1, now=lambda: script.now))
     count = script.group.replica.config.window_entries + 2
     script.led_by_2(*[entry(put())] * count)
+    assert why_not_ready(script.group) is None
+    script.now += READY_LAG_S + 0.1
     assert "not applied yet" in (why_not_ready(script.group) or "")
 
 
@@ -56,19 +57,10 @@ def test_a_follower_is_not_ready_after_its_start_until_it_has_every_decided_entr
     assert follow(script, 3, 2, 3) is None
 
 
-def test_a_follower_that_has_caught_up_stays_ready_until_it_lacks_more_than_a_window() -> None:
+def test_a_follower_that_has_caught_up_is_judged_by_the_time_since_it_was_current() -> None:
     script = Script()
-    window = script.group.replica.config.window_entries
     assert follow(script, 0) is None
-    assert follow(script, window) is None
-    assert follow(script, window + 1) == f"it is still fetching {window + 1} decided entries from another replica"
-
-
-def test_a_follower_has_caught_up_as_soon_as_a_fetch_closes_its_gap() -> None:
-    catchup = CatchUp(delay_s=0.1, answer_timeout_s=1.0)
-    catchup.reached(1)
-    catchup.compare_with_leader(3, 1)
-    catchup.reached(2)
-    assert not catchup.has_caught_up
-    catchup.reached(3)
-    assert catchup.has_caught_up
+    script.now += READY_LAG_S - 0.1
+    assert follow(script, 1000) is None
+    script.now += 0.2
+    assert follow(script, 1000) == "it is still fetching 1000 decided entries from another replica"

@@ -78,7 +78,7 @@ class Admin:
         if failure is TransferFailure.BUSY:
             raise RequestFailed(errors.transfer_busy(request.shard, failure.value))
         if failure is not None:
-            is_definite = failure is TransferFailure.NOT_CAUGHT_UP
+            is_definite = failure is not TransferFailure.UNCONFIRMED
             raise RequestFailed(
                 errors.transfer_failed(request.shard, request.node, failure.value, surely_not_done=is_definite)
             )

@@ -39,6 +39,10 @@ DECLINED_S = 10.0
 LATE_CHECKS = 2
 """A node is too slow to lead if this many consecutive periodic checks start more than half an election timeout late."""
 
+SLOW_S = 60.0
+SLOW_MAX_S = 3600.0
+"""How long a node that was too slow takes no leaderships. The time doubles if the node is too slow again soon after."""
+
 
 class _Decline(NamedTuple):
     """The reason why a node did not take over a shard's leadership."""
@@ -76,6 +80,8 @@ class LeaderBalancer:
         self._election_timeout_s = election_timeout_s
         self._late_checks = 0
         self._late_checks_tolerated = LATE_CHECKS
+        self._slow_s = SLOW_S
+        self._slow_until = -inf
         self._transferred_at: dict[int, float] = {}
         self._led_since: dict[Group, float] = {}
         self._declined_at: dict[str, float] = {}
@@ -112,6 +118,7 @@ class LeaderBalancer:
                 self._handle_late_check(late_s)
                 continue
             self._late_checks, self._late_checks_tolerated = 0, LATE_CHECKS
+            self._board.is_slow = self._clock.now() < self._slow_until
             shards = [group for number, group in groups.items() if number != SYSTEM_GROUP]
             self._led_since = {group: self._led_since.get(group, due) for group in shards if group.leads}
             self._is_fully_drained = self._is_fully_drained and not self._led_since
@@ -162,16 +169,38 @@ class LeaderBalancer:
         return None if status.ready or self._must_leave else _Decline("it is not ready", is_expected=True)
 
     def _handle_late_check(self, late_s: float) -> None:
-        """Yield all leaderships if the node stays slow. Back off exponentially, because all nodes may be slow."""
-        replicas = (group.replica for group in self._replicas.groups.values())
-        led = [replica.leadership for replica in replicas if replica.leadership and replica.others]
+        """Report that this node is slow. If it stays slow, yield its leaderships to the nodes that are not."""
         self._late_checks += 1
-        if led and self._late_checks >= self._late_checks_tolerated:
+        self._board.is_slow = True  # The others must know this before they decide, in case all nodes are slow.
+        self._board.on_news()
+        if self._late_checks >= LATE_CHECKS:
+            self._stay_slow()
+
+        # The attempts back off, because a node of a release before 0.5 does not report that it is slow.
+        if self._late_checks >= self._late_checks_tolerated and (yielded := self._yield_leaderships()):
             self._late_checks_tolerated = 2 * self._late_checks
             what = "this node is too slow to lead and is giving up leadership: check whether it has enough CPU"
-            log.warning(what, extra=fields(behind_ms=round(1000 * late_s), groups=len(led)))
-            for leadership in led:
-                leadership.yield_leadership()
+            log.warning(what, extra=fields(behind_ms=round(1000 * late_s), groups=yielded))
+
+    def _stay_slow(self) -> None:
+        """Take no leaderships for a while. This node will seem fast without its load, and the next leader slow."""
+        now = self._clock.now()
+        if now >= self._slow_until:
+            is_relapse = now < self._slow_until + SLOW_MAX_S
+            self._slow_s = min(2 * self._slow_s, SLOW_MAX_S) if is_relapse else SLOW_S
+        self._slow_until = now + self._slow_s
+
+    def _yield_leaderships(self) -> int:
+        """Ask other nodes to take over the groups that this node leads, and return the number of those groups."""
+        faster = [node for node in self._roster.directory.in_state(State.ACTIVE) if not self._is_slow(node.id)]
+        yielded = 0
+        for number, group in self._replicas.groups.items():
+            if (leadership := group.replica.leadership) is not None:
+                yielded += leadership.yield_leadership([node.replica_in(number) for node in faster])
+        return yielded
+
+    def _is_slow(self, node: int) -> bool:
+        return (notices := self._board.of_node(node)) is not None and notices.is_slow
 
     def _has_diverged(self, node: int, group: int) -> bool:
         return (notice := self._board.of_replica(node, group)) is not None and notice.diverged
@@ -182,8 +211,10 @@ class LeaderBalancer:
         now = self._clock.now()
         declined = {node for node, at in self._declined_at.items() if now < at + DECLINED_S}
         directory = self._roster.directory
-        active = [node for node in directory.in_state(State.ACTIVE) if not node.is_drained]
         must_leave = self._must_leave
+        active = [node for node in directory.in_state(State.ACTIVE) if not node.is_drained]
+        if not must_leave:
+            active = [node for node in active if not self._is_slow(node.id)]
         if directory.paused and not must_leave:
             return None
         moving = {move.group for _, notices in self._board.current() for move in notices.moves}
@@ -196,7 +227,7 @@ class LeaderBalancer:
             sound = (node for node in active if not self._has_diverged(node.id, group.id))
             eligible = {node.replica_in(group.id) for node in sound if node.name not in declined}
             willing = [other for other in group.replica.others if other in eligible]
-            responsive = [other for other in willing if lead.is_responsive(other, now)]
+            responsive = [other for other in willing if lead.is_responsive(other, now) and not lead.is_behind(other)]
             target = min(responsive, key=lambda other: led[group.voters[other]], default=None)
             if target is not None and (must_leave or led[group.voters[target]] + 2 <= led[group.leader_node]):
                 return group, target

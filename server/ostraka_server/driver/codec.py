@@ -51,6 +51,7 @@ def encode_beats(sender: ReplicaId, receiver: ReplicaId, beats: Sequence[Beat]) 
     body.round.extend([ballot.round for ballot in ballots])
     body.nonce.extend(nonces)
     body.decided_through.extend(decided)
+    body.behind_groups.extend([group for group, each in beats if isinstance(each, m.HeartbeatAck) and each.is_behind])
     return envelope.SerializeToString()
 
 
@@ -74,13 +75,20 @@ def _parse(data: bytes) -> wire.Message:
 
 def _read_beats(envelope: wire.Message) -> Sequence[Addressed]:
     sender, receiver, beats = envelope.sender, envelope.receiver, envelope.beats
-    kind, leader = (m.HeartbeatAck, receiver) if beats.answers else (m.Heartbeat, sender)
     columns = (beats.group, beats.epoch, beats.round, beats.nonce, beats.decided_through)
     if len(set(map(len, columns))) != 1:
         raise MalformedMessage("a batch of heartbeats has fields of different lengths")
+
+    rows = zip(*columns, strict=True)
+    if not beats.answers:
+        return [
+            (group, sender, receiver, m.Heartbeat(Ballot(epoch, round, sender), nonce, through))
+            for group, epoch, round, nonce, through in rows
+        ]
+    behind = frozenset(beats.behind_groups)
     return [
-        (group, sender, receiver, kind(Ballot(epoch, round, leader), nonce, decided_through))
-        for group, epoch, round, nonce, decided_through in zip(*columns, strict=True)
+        (group, sender, receiver, m.HeartbeatAck(Ballot(epoch, round, receiver), nonce, through, group in behind))
+        for group, epoch, round, nonce, through in rows
     ]
 
 
@@ -134,6 +142,7 @@ def _heartbeat(to: wire.Message, message: m.Heartbeat) -> None:
 
 def _heartbeat_ack(to: wire.Message, message: m.HeartbeatAck) -> None:
     to.heartbeat_ack.nonce, to.heartbeat_ack.decided_through = message.nonce, message.decided_through
+    to.heartbeat_ack.is_behind = message.is_behind
 
 
 def _decided(to: wire.Message, message: m.Decided) -> None:
@@ -191,7 +200,7 @@ _DECODERS: dict[str, Callable[[Ballot, Any], ReplicaMessage]] = {
     "accepted": lambda b, x: m.Accepted(b, tuple(x.slots)),
     "nack": lambda b, x: m.Nack(b, _read_ballot(x.promised)),
     "heartbeat": lambda b, x: m.Heartbeat(b, x.nonce, x.decided_through),
-    "heartbeat_ack": lambda b, x: m.HeartbeatAck(b, x.nonce, x.decided_through),
+    "heartbeat_ack": lambda b, x: m.HeartbeatAck(b, x.nonce, x.decided_through, x.is_behind),
     "fetch": lambda b, x: m.Fetch(b, x.first),
     "decided": lambda b, x: m.Decided(b, x.first, _read_slots(x.entries), x.decided_through),
     "take_over": lambda b, x: m.TakeOver(b),

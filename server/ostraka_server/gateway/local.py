@@ -89,9 +89,9 @@ class LocalReplicas:
     def try_execute(self, number: int, call: Call, submit: Submit, *, reaches_leader: bool) -> bool:
         """Execute a call at the local replica of a group. Return False if there is none or it cannot serve the call.
 
-        A follower can serve some reads, but needs a read index for most of them, and therefore `reaches_leader`. A
-        learner or an outvoted follower serves nothing. A follower below a command's feature level may only lag, so the
-        leader decides.
+        A follower can serve some reads, but needs a read index for most of them, and therefore `reaches_leader`. One
+        that is behind leaves those to the leader. A learner or an outvoted follower serves nothing. A follower below a
+        command's feature level may only lag, so the leader decides.
         """
         group = self.groups.get(number)
         if group is None:
@@ -99,7 +99,7 @@ class LocalReplicas:
         is_replica_read = call.spec.any_replica and group.accepts_reads and group.machine.level >= call.spec.level
         if is_replica_read and call.is_local_read and group.can_read_locally(call):
             group.read_locally(call)
-        elif not (group.leads or (is_replica_read and reaches_leader and group.replica.leader is not None)):
+        elif not (group.leads or (is_replica_read and reaches_leader and group.follows_closely)):
             return False
         elif (rejection := self._check(group, call)) is not None:
             call.respond(rejection)

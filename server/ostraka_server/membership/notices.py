@@ -36,6 +36,8 @@ class NoticeBoard:
         """The moves that this node requests with its own notices. Only the leader of the system group sets any."""
         self.observations = Observations()
         """What this node has observed about the other nodes, which it sends with its notices."""
+        self.is_slow = False
+        """Whether this node is too slow to lead, or was recently. It sends that with its notices."""
         self.on_news: Callable[[], object] = lambda: None
         """Call this when one of this node's notices or its `requested_moves` has changed, to send them promptly."""
         self._clock = clock

@@ -18,10 +18,6 @@ class CatchUp:
     def __init__(self, delay_s: float, answer_timeout_s: float) -> None:
         self.deadline = inf
         """The next time at which `due` may return a replica."""
-        self.leader_through = 0
-        """The end of the decided prefix that a leader reported last."""
-        self.has_caught_up = False
-        """Whether this replica has had every entry that a leader reported, at any time since it started."""
         self._delay_s = delay_s
         self._answer_timeout_s = answer_timeout_s
         self._source: ReplicaId | None = None
@@ -37,15 +33,8 @@ class CatchUp:
         elif self.deadline == inf:
             self.deadline = now + self._delay_s
 
-    def compare_with_leader(self, leader_through: int, decided_through: int) -> None:
-        """Record the ends of the leader's decided prefix and of the local one."""
-        self.leader_through = leader_through
-        self.has_caught_up |= decided_through >= leader_through
-        self.reached(decided_through)
-
     def reached(self, decided_through: int) -> None:
         """Record that the local decided prefix now ends at `decided_through`."""
-        self.has_caught_up |= 0 < self.leader_through <= decided_through
         if decided_through >= self._through:
             self.stop()
 

@@ -34,6 +34,9 @@ class PaxosConfig:
     election_lag_entries: int = 10_000
     """A voter grants no pre-vote to a candidate that lags it by more than this number of decided entries."""
 
+    election_deferral_timeouts: int = 3
+    """The number of election timeouts for which a replica that is behind defers. The others start within two."""
+
     @property
     def idle_heartbeat_s(self) -> float:
         """The heartbeat interval of idle groups, of which a node may have many. Two may be lost without an election."""
@@ -43,6 +46,11 @@ class PaxosConfig:
     def election_step_s(self) -> float:
         """In a new epoch or a succession, how much later each voter starts an election than the one before it."""
         return self.heartbeat_s / 2
+
+    @property
+    def election_deferral_s(self) -> float:
+        """How long a replica that is behind leaves the election to the others."""
+        return self.election_deferral_timeouts * self.election_timeout_s
 
     @property
     def first_election_retry_s(self) -> float:

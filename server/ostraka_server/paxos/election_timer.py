@@ -11,6 +11,8 @@ Rule 5: The voters notice such a loss at different times. A pre-vote that was de
 therefore reconsidered when the succession begins, and no candidate has to repeat its request.
 Rule 6: In a succession, a voter that grants a pre-vote skips its own turn. A candidate grants one only to an earlier
 voter, and only until it has promised its own ballot. So if two requests cross, exactly one candidate yields.
+Rule 7: A replica that is behind defers its election until it has caught up, so that a current one wins. It defers for a
+limited time after the loss of a leader, because no other replica may be able to lead.
 """
 
 from __future__ import annotations
@@ -36,6 +38,7 @@ class ElectionTimer:
         self._config = config
         self._random = random
         self._leader_heard_at = self._entering_until = self._succession_until = -inf
+        self._deferring_since = inf
         self._order: Sequence[ReplicaId] = ()
         self._denied: dict[ReplicaId, tuple[PrePrepare, float]] = {}
         self.restart(now)
@@ -48,7 +51,20 @@ class ElectionTimer:
     def hear_leader(self, now: float) -> None:
         """Record a message from the leader."""
         self._leader_heard_at = now
+        self._deferring_since = inf
         self.due_at = now + self._timeout_s
+
+    def defer(self, now: float) -> bool:
+        """Postpone the election of a replica that is behind. Return False if the others have had enough time."""
+        self._deferring_since = min(self._deferring_since, now)
+        if now >= self._deferring_since + self._config.election_deferral_s:
+            return False
+        self.due_at = now + self._config.election_step_s
+        return True
+
+    def stop_deferring(self) -> None:
+        """Record that this replica has become the leader."""
+        self._deferring_since = inf
 
     def forget_leader(self) -> None:
         """Stop vouching for the leader, and end any succession."""

@@ -10,6 +10,7 @@ the next heartbeat. An unacknowledged batch is repeated with backoff.
 Rule 6: Only a response to the latest heartbeat triggers an early heartbeat. Otherwise duplicates would multiply.
 Rule 7: Nothing is proposed after a seal, whether it is new or adopted. A leader that has adopted one never serves.
 Rule 8: Learners receive the periodic heartbeats, and nothing else. Their responses never reach this module.
+Rule 9: Leadership is never handed to a follower that is behind, because the group would pause until it has caught up.
 """
 
 from __future__ import annotations
@@ -279,6 +280,10 @@ class Leadership:
         sent_at = next((sent_at for nonce, sent_at in self._heartbeat_times if nonce >= ack.nonce), at)
         return now - at < timeout_s and at - sent_at < timeout_s / 2
 
+    def is_behind(self, follower: ReplicaId) -> bool:
+        """Return whether the follower has reported that it would have to catch up before it could serve."""
+        return follower in self._acks and self._acks[follower][0].is_behind
+
     # Retransmission
 
     def _retransmit(self, now: float, ready: Ready) -> None:
@@ -357,26 +362,29 @@ class Leadership:
         self.send_heartbeats(now, ready)
         return True
 
-    def yield_leadership(self) -> None:
-        """Ask a follower to start an election without waiting for it to catch up.
+    def yield_leadership(self, candidates: Collection[ReplicaId]) -> bool:
+        """Ask one of `candidates` to start an election without pausing proposals. Return False if none is suitable.
 
         This is for a leader that is too slow for a regular transfer. It picks the most advanced, and then the fastest,
         of the followers that it has not tried yet. It keeps leading until that follower's ballot deposes it. The
         message is sent with the driver's next iteration or with the next heartbeat.
         """
-        if self._successors_tried >= self._acks.keys():
+        acks = {other: each for other, each in self._acks.items() if other in candidates and not self.is_behind(other)}
+        if self._successors_tried >= acks.keys():
             self._successors_tried.clear()
-        ranked = [(ack.decided_through, ack.nonce, -at, other) for other, (ack, at) in self._acks.items()]
+
+        ranked = [(ack.decided_through, ack.nonce, -at, other) for other, (ack, at) in acks.items()]
         if untried := [each for each in ranked if each[-1] not in self._successors_tried]:
             self._successor = max(untried)[-1]
             self._successors_tried.add(self._successor)
+        return bool(untried)
 
     def _hand_over(self, transfer: LeadershipTransfer, ack: HeartbeatAck, now: float, ready: Ready) -> None:
         """Ask the target of a leadership transfer to start an election if it has caught up.
 
         Otherwise, send it the decided prefix soon.
         """
-        if ack.decided_through == self.decided_through and not transfer.asked:
+        if ack.decided_through == self.decided_through and not (transfer.asked or ack.is_behind):
             transfer.asked = True
             ready.before_sync.append(Send(transfer.target, TakeOver(self.ballot)))
         elif ack.decided_through < self.decided_through and ack.nonce == self.nonce:

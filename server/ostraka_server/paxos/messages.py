@@ -91,6 +91,8 @@ class HeartbeatAck:
     ballot: Ballot
     nonce: int
     decided_through: int
+    is_behind: bool = False
+    """Whether the sender would have to catch up before it could serve as the leader (`lag.py`)."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -21,6 +21,7 @@ from ostraka_server.paxos.catchup import CatchUp, is_gapless
 from ostraka_server.paxos.config import PaxosConfig
 from ostraka_server.paxos.election_timer import ElectionTimer
 from ostraka_server.paxos.epoch import ROUND_MAX, Epoch
+from ostraka_server.paxos.lag import Lag
 from ostraka_server.paxos.leadership import Leadership
 from ostraka_server.paxos.messages import (
     Accept,
@@ -70,6 +71,8 @@ class Replica:
         self._epoch = Epoch(replica, configuration, durable.promised)
         self.acceptor = Acceptor(durable)
         self.catchup = CatchUp(config.heartbeat_s, config.election_timeout_s)
+        self.lag = Lag(config, lambda: self.decided_through, self.decided_through)
+        """A host that applies entries some time after they are decided replaces `lag.applied_through`."""
         self._campaign: Campaign | None = None
         self.leadership: Leadership | None = None
         """The leader's state, or None if this replica is not the leader."""
@@ -206,7 +209,8 @@ class Replica:
         if self._campaign is not None or known != (sender, message.ballot, message.ballot, message.decided_through):
             return None
         self._timer.hear_leader(now)
-        return HeartbeatAck(message.ballot, message.nonce, message.decided_through)
+        self.lag.report(message.decided_through, now)
+        return HeartbeatAck(message.ballot, message.nonce, message.decided_through, self.lag.is_behind)
 
     def receive_idle_ack(self, sender: ReplicaId, ack: HeartbeatAck, now: float) -> bool:
         """Process an acknowledgement that only shows liveness. Return False if `step` must handle it instead."""
@@ -409,6 +413,7 @@ class Replica:
         former_leader = self.ballot.replica
         self._abandon_leader(now)
         self.acceptor.enter(self._epoch.opening, self._ready)
+        self.lag.report(self.decided_through, now)  # A recovery may have discarded entries that were reported.
         self._timer.restart(now)
         if self.is_voter:
             self._timer.begin_epoch(self._epoch.election_rank(former_leader), now)
@@ -419,6 +424,10 @@ class Replica:
         epoch = self._epoch
         is_current = epoch.is_configured and self.decided_through >= epoch.configuration.began
         return self.may_lead and epoch.is_voter and is_current and not self.is_sealed and not self._needs_learners
+
+    def _is_behind(self, now: float) -> bool:
+        """Return whether this replica would have to catch up before it could serve, and is not the only voter."""
+        return bool(self.others) and self.lag.seconds(now) > self.config.election_timeout_s
 
     @property
     def _needs_learners(self) -> bool:
@@ -444,7 +453,7 @@ class Replica:
             return
         self._on_leader_contact(sender, message.ballot, now)
         self._mark_decided(sender, message.ballot, message.decided_through, now)
-        ack = HeartbeatAck(message.ballot, message.nonce, self.decided_through)
+        ack = HeartbeatAck(message.ballot, message.nonce, self.decided_through, self.lag.is_behind)
         if self.acceptor.promised_durably == message.ballot:
             # The ack asserts only the promise, so it need not wait for entries to be synced.
             self._before_sync(sender, ack)
@@ -461,7 +470,8 @@ class Replica:
     def _mark_decided(self, leader: ReplicaId, ballot: Ballot, through: int, now: float) -> None:
         if not self.acceptor.mark_decided(ballot, through, self._ready):
             self.catchup.behind(leader, through, now, urgent=not self.is_voter)  # No Accept reaches a learner.
-        self.catchup.compare_with_leader(through, self.decided_through)
+        self.catchup.reached(self.decided_through)
+        self.lag.report(through, now)
         if self.acceptor.is_sealed:
             self._on_sealed(now)
 
@@ -510,6 +520,9 @@ class Replica:
     def _start_pre_vote(self, now: float) -> None:
         """Start a pre-vote, which asks whether a quorum would promise a higher ballot."""
         self._leader = None
+        if self._may_campaign and self._defer_election(now):
+            return
+
         self._timer.restart(now)
         if not self._may_campaign:
             if self.epoch > FIRST_EPOCH or not self.is_voter or self._needs_learners:  # Older releases get no probe.
@@ -523,6 +536,13 @@ class Replica:
             self._before_sync(other, PrePrepare(ballot, self.decided_through))
         if self._campaign.granted(self.id):
             self._prepare(now)
+
+    def _defer_election(self, now: float) -> bool:
+        """Leave the election to the other voters if this replica is behind. Return whether it does."""
+        is_deferred = self._is_behind(now) and self._timer.defer(now)
+        if is_deferred:
+            self._campaign = None
+        return is_deferred
 
     def _on_pre_prepare(self, sender: ReplicaId, message: PrePrepare, now: float) -> None:
         lag, lag_max = self.decided_through - message.decided_through, self.config.election_lag_entries
@@ -539,10 +559,17 @@ class Replica:
         if message.promised.epoch > self.epoch:
             return self._on_later_epoch(sender, message.decided_through, now)
         if message.decided_through > self.decided_through and not self.leads:
+            # A replica that returns after the leader has failed learns only now that it is behind.
+            self.lag.report(max(message.decided_through, self.lag.reported), now)
             self.catchup.behind(sender, message.decided_through, now)
         if campaign is None or campaign.phase is not Phase.PRE_VOTING or message.ballot != campaign.ballot:
             return self._ignore("late pre-promise")
-        if message.granted and campaign.granted(sender):
+        if not (message.granted and campaign.granted(sender)):
+            return None
+
+        if self._defer_election(now):
+            self._fetch_now(sender, message.decided_through, now)
+        else:
             self._prepare(now)
 
     def _prepare(self, now: float) -> None:
@@ -593,6 +620,8 @@ class Replica:
         self._campaign = None
         self._leader = self.id
         self.catchup.stop()
+        self.lag.report(self.decided_through, now)
+        self._timer.stop_deferring()
         lead = Leadership(campaign.ballot, self.others, self.quorum, self.config, self.acceptor, now)
         lead.learners = self._epoch.learners
         lead.begin(adopt(campaign.promises.values(), self.decided_through + 1), now, self._ready)
@@ -601,7 +630,7 @@ class Replica:
     def _on_take_over(self, sender: ReplicaId, message: TakeOver, now: float) -> None:
         if sender != self._leader or message.ballot != self.ballot:
             return self._ignore("take-over from a leader of the past")
-        if not self._may_campaign:
+        if not self._may_campaign or self._is_behind(now):  # A leader before 0.5 does not check the lag.
             return self._ignore("take-over by one that may not lead")
         self._prepare(now)
 

@@ -141,6 +141,7 @@ class Group:
         self._local = LocalReads(replies, reads, replica, clock, wall, step_rows, self._waits.take_read, self.stats)
         self.watches = Watches(replica, self.applier, reads, replies, buffers, clock, self._confirm)
         replica.may_lead = not self.lost
+        replica.lag.applied_through = lambda: self.applier.machine.applied_slot
         self._postponed = DeadlineQueue[None](clock)  # The reads that wait for a large delete.
         self._inbox: list[tuple[ReplicaId, Message]] = []
         self._inbox_bytes = 0
@@ -180,6 +181,11 @@ class Group:
         return not (self.applier.lost or self.is_outvoted or self.is_stalled) and self.replica.is_voter
 
     @property
+    def follows_closely(self) -> bool:
+        """Whether the replica knows a leader and is not behind it, so that it would soon reach a read index."""
+        return self.replica.leader is not None and not self.replica.lag.is_behind
+
+    @property
     def cluster(self) -> int:
         """The ID of the cluster."""
         return self._replies.cluster
@@ -204,6 +210,11 @@ class Group:
         """The node of the known leader. A stalled replica knows none, because it may not process any messages."""
         leader = None if self.is_stalled else self.replica.leader
         return None if leader is None else self.names.get(leader) or self.voters.get(leader)
+
+    @property
+    def lag_s(self) -> float:
+        """The time since the replica's state was last current (`paxos/lag.py`)."""
+        return self.replica.lag.seconds(self._clock.now())
 
     @property
     def queued_writes(self) -> int:

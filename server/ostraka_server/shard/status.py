@@ -15,6 +15,9 @@ from ostraka_server.shard.reservations.contention import Contention
 RATE_DECAY_S = 10.0
 """The time constant of the moving average of request rates."""
 
+READY_LAG_S = 5.0
+"""A replica is not ready while its lag exceeds this. After a start, the lag is infinite until it has caught up once."""
+
 RATE_SAMPLE_S = 0.5
 """The minimum time between two samples of the request rates."""
 
@@ -94,6 +97,8 @@ class GroupState(Protocol):
     def machine(self) -> Machine: ...
     @property
     def lost(self) -> bool: ...
+    @property
+    def lag_s(self) -> float: ...
 
 
 def reaches_quorum(group: GroupState) -> bool:
@@ -107,18 +112,15 @@ def reaches_quorum(group: GroupState) -> bool:
 
 def why_not_ready(group: GroupState) -> str | None:
     """Return the reason why requests would have to wait at this replica, or None if it is ready."""
-    replica, lag = group.replica, group.replica.decided_through - group.machine.applied_slot
+    replica = group.replica
     if group.lost:
         return "it is waiting for a snapshot from another replica, because it is new or has lost its store"
     if not reaches_quorum(group):
         return "no leader is known here"
     if replica.leads and not replica.serving:
         return "it leads, but the first entry of its own ballot is not decided yet"
-    # A lag of one window is normal, because all entries in flight can be decided at the same time.
-    if lag > replica.config.window_entries:
-        return f"{lag} decided entries are not applied yet"
-    # After a start, even a short gap may need a snapshot, and a rolling update must wait for that.
-    missing = replica.catchup.leader_through - replica.decided_through
-    if not replica.leads and missing > (replica.config.window_entries if replica.catchup.has_caught_up else 0):
+    if group.lag_s <= READY_LAG_S:
+        return None
+    if (missing := replica.lag.reported - replica.decided_through) > 0:
         return f"it is still fetching {missing} decided entries from another replica"
-    return None
+    return f"{replica.decided_through - group.machine.applied_slot} decided entries are not applied yet"

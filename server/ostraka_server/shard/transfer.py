@@ -7,6 +7,8 @@ from enum import Enum
 
 from ostraka._shared.waiting import within
 from ostraka.clock import Clock
+from ostraka_server.paxos import PaxosConfig
+from ostraka_server.paxos.leadership import Leadership
 from ostraka_server.shard.group import Group
 from ostraka_server.values import ReplicaId
 
@@ -20,6 +22,9 @@ class TransferFailure(Enum):
     NOT_CAUGHT_UP = "the node did not catch up with the leader in time; check that it is running and reachable"
     """The transfer was abandoned before the target was asked to take over."""
 
+    BEHIND = "the node is still catching up, and the shard would pause until then; retry when `ostraka health` passes"
+    """The leadership transfer did not start."""
+
     UNCONFIRMED = "the node has not taken over in time, but it still may; see `ostraka shards`"
     """The target of the leadership transfer was asked to take over, or may still be asked."""
 
@@ -30,7 +35,9 @@ async def transfer(group: Group, target: ReplicaId, clock: Clock, deadline: floa
     if replica.leader == target:
         return None
     leadership = replica.leadership
-    if leadership is None or not group.transfer(target):
+    if leadership is not None and not await _until_current(leadership, target, replica.config, clock, deadline):
+        return TransferFailure.BEHIND
+    if leadership is None or leadership is not replica.leadership or not group.transfer(target):
         return TransferFailure.BUSY
     attempt = leadership.transfer
     assert attempt is not None, "a leadership transfer that has just started must be in progress"
@@ -44,6 +51,18 @@ async def transfer(group: Group, target: ReplicaId, clock: Clock, deadline: floa
     if may_succeed() and await _until_leader(group, target, clock, deadline):
         return None
     return TransferFailure.UNCONFIRMED if may_succeed() else TransferFailure.NOT_CAUGHT_UP
+
+
+async def _until_current(
+    leadership: Leadership, target: ReplicaId, config: PaxosConfig, clock: Clock, deadline: float
+) -> bool:
+    """Give a target that is behind an election timeout to catch up, while writes continue. Return whether it has."""
+    deadline = min(deadline, clock.now() + config.election_timeout_s)
+    while leadership.is_behind(target):
+        if clock.now() >= deadline:
+            return False
+        await clock.sleep(config.election_step_s)
+    return True
 
 
 async def _until_leader(group: Group, target: ReplicaId, clock: Clock, deadline: float) -> bool:
@@ -61,9 +80,9 @@ async def _until_leader(group: Group, target: ReplicaId, clock: Clock, deadline:
 
 
 async def hand_over(group: Group, clock: Clock) -> None:
-    """Try to transfer leadership to each other voter in order, until this replica no longer leads."""
-    while group.leads and group.replica.others:
-        for target in group.replica.others:
+    """Try to transfer leadership to each other voter, until this replica no longer leads. Current ones come first."""
+    while (leadership := group.replica.leadership) is not None and group.replica.others:
+        for target in sorted(group.replica.others, key=leadership.is_behind):
             await transfer(group, target, clock, clock.now() + 2 * group.replica.config.election_timeout_s)
             if not group.leads:
                 return

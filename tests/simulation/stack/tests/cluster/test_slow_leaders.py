@@ -79,3 +79,32 @@ def test_a_leader_that_is_only_occasionally_late_keeps_its_leadership():
         assert leader.up.group.replica.ballot == ballot
 
     run(scenario)
+
+
+@pytest.mark.long
+def test_nodes_that_are_all_slow_keep_their_leaderships(caplog):
+    async def scenario(cluster: Cluster) -> None:
+        for node in cluster.nodes:
+            balancer = node.up.serving.control.balancer
+            balancer._election_timeout_s = -1.0  # Every check counts as late.
+        ballot = cluster.must_lead.up.group.replica.ballot
+        await cluster.sleep(30.0)
+        assert cluster.must_lead.up.group.replica.ballot == ballot
+
+    run(scenario)
+    assert "too slow to lead" not in caplog.text
+
+
+@pytest.mark.long
+def test_a_load_that_overwhelms_every_leader_does_not_keep_circling():
+    async def scenario(cluster: Cluster) -> None:
+        leaders = [cluster.must_lead]
+        for _ in range(500):
+            for node in cluster.nodes:
+                node.up.serving.control.balancer._election_timeout_s = -1.0 if node.up.group.leads else 0.7
+            await cluster.sleep(0.1)
+            if cluster.leader not in (None, leaders[-1]):
+                leaders.append(cluster.leader)
+        assert len(leaders) == len(set(leaders)) == 3
+
+    run(scenario)

@@ -1,0 +1,67 @@
+"""Measures how far a replica's state is behind the decided entries, in seconds.
+
+A number of entries says little, because one entry can take microseconds or seconds to apply. The *lag* is the time
+since the replica was last current. It is large for exactly as long as the replica needs to catch up, without an
+estimate of that work. It affects only which replica leads and serves, and never the safety of either.
+
+Rule 1: A replica was current at the time of a report if it has now applied the prefix that was reported then. An entry
+that is in the log but is not applied counts as missing.
+Rule 2: A replica that has applied every reported entry has no lag. One that has not been current since its start has an
+infinite lag.
+Rule 3: A leader proposes nothing while it applies a slow entry. While at most one window of entries is missing, the lag
+therefore grows only when the reported prefix does. An entry that is slow everywhere makes no replica lag.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from math import inf
+
+from ostraka_server.paxos.config import PaxosConfig
+
+
+class Lag:
+    """Compares the entries that a replica has applied with the decided prefix that other replicas report."""
+
+    def __init__(self, config: PaxosConfig, applied_through: Callable[[], int], decided_through: int) -> None:
+        """Start with the replica's own decided prefix, which it may still have to apply."""
+        self.applied_through = applied_through
+        """Returns the last slot that the state machine has applied."""
+        self.reported = decided_through
+        """The end of the decided prefix that was reported last."""
+        self.is_behind = False
+        """Whether the lag exceeded an election timeout at the last report."""
+        self._config = config
+        self._grown_at = 0.0
+        self._current_at = -inf
+        self._goal = decided_through
+        self._goal_at = -inf
+        """The earliest report that the replica has not been seen to reach, and its time."""
+
+    def report(self, through: int, now: float) -> None:
+        """Record that another replica has reported the slots up to `through` as decided."""
+        if through > self.reported:
+            self._grown_at = now
+        self.reported = through
+
+        applied = self.applied_through()
+        if applied >= through:
+            self._goal, self._goal_at, self._current_at = through, now, now
+            self.is_behind = False
+            return
+
+        if applied >= self._goal:
+            self._current_at = self._goal_at
+            self._goal, self._goal_at = through, now
+        self.is_behind = self._since(self._current_at, applied, now) > self._config.election_timeout_s
+
+    def seconds(self, now: float) -> float:
+        """Return the lag."""
+        applied = self.applied_through()
+        if applied >= self.reported:
+            return 0.0
+        return self._since(self._goal_at if applied >= self._goal else self._current_at, applied, now)
+
+    def _since(self, current_at: float, applied: int, now: float) -> float:
+        has_moved_on = self.reported - applied > self._config.window_entries
+        return max(0.0, (now if has_moved_on else self._grown_at) - current_at)
