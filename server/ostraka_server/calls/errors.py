@@ -292,19 +292,20 @@ FREE_SPACE = "enlarge the disk, or delete keys and then run `ostraka compact`"
 """The remedy for a full disk."""
 
 
-def disk_low(directory: str, free_bytes: int, needed_bytes: int) -> Reply:
+def disk_low(directory: str, free_bytes: int, needed_bytes: int, history_bytes: int = 0) -> Reply:
     """Build the error for a write that would use the disk space that the node reserves to keep running."""
     return Condition.DISK_LOW.reply(
         f"the disk of {directory} has {free_bytes} bytes free, but writes need {needed_bytes} "
-        f"(disk_reserve_bytes plus one log segment). To create free space, {FREE_SPACE}; writes resume automatically"
+        f"(disk_reserve_bytes plus one log segment). History takes {history_bytes} bytes of that disk. To create free "
+        f"space, {FREE_SPACE}; writes resume automatically"
     )
 
 
-def voters_full(shard: int, nodes: str) -> Reply:
+def voters_full(shard: int, nodes: str, history_bytes: int = 0) -> Reply:
     """Build the error for a write that only a majority with a full disk could store."""
     return Condition.DISK_LOW.reply(
-        f"shard {shard} has no majority with free disk space, because the disk is full on {nodes}. To create free "
-        f"space, {FREE_SPACE}; writes resume automatically"
+        f"shard {shard} has no majority with free disk space, because the disk is full on {nodes}. The shard's history "
+        f"takes {history_bytes} bytes. To create free space, {FREE_SPACE}; writes resume automatically"
     )
 
 
