@@ -371,6 +371,9 @@ class Limits:
             high=WEEK_MS,
         ),
     ] = 90_000
+    queue_metrics_max: Annotated[
+        int, About("Maximum number of work queues for which a node exports metrics. 0 turns these metrics off.", low=0)
+    ] = 100
     default_timeout_ms: Annotated[int, About("Timeout for a request that has no deadline of its own.")] = 5_000
     timeout_ms_max: Annotated[int, About("Maximum timeout of a request. Longer deadlines are shortened to it.")] = (
         60_000

@@ -36,6 +36,7 @@ _UNITS = (
     "operations",
     "replicas",
     "revisions",
+    "metrics",
     "watches",
 )
 
