@@ -4,8 +4,8 @@
         await client.put("greeting", "hello")
         found = await client.get("greeting")
 
-Share one client between all tasks, because it batches concurrent calls. Any call can be cancelled. A client is bound to
-the event loop of its first call, and raises RuntimeError on any other loop.
+Share one client between all tasks, because it batches concurrent calls. Any call can be cancelled. A client also works
+on successive event loops, and on several in different threads. Each loop has its own connections, which end with it.
 """
 
 from __future__ import annotations
@@ -198,7 +198,7 @@ class Client(
         Calls in flight raise `ClientClosed`, or `OutcomeUnknown` if they are writes that have been sent. Watches
         raise `ClientClosed`, and caches and callbacks stop. Closing a closed client has no effect.
         """
-        await self._core.close()
+        await self._cores.close()
 
     def transaction(
         self, *, fence: Fence | Iterable[Fence] | None = None, timeout: Duration | None = None

@@ -7,6 +7,7 @@ successful reload, because its user may no longer see the keys.
 Rule 3. After any interruption, the copy counts as current only once it has reached a position that was read later.
 Rule 4. Only closing the cache or its client ends the attempts to update it.
 Rule 5. The copy is not readable before its first load, because it would report existing keys as missing.
+Rule 6. Each event loop that awaits an asyncio cache has a copy of its own. Other code reads the newest copy.
 """
 
 from __future__ import annotations
@@ -14,8 +15,10 @@ from __future__ import annotations
 import _thread
 import asyncio
 import logging
+import weakref
 from collections.abc import Callable, Container, Generator, ItemsView, Iterator, KeysView, Mapping, Sequence, ValuesView
 from contextlib import suppress
+from functools import partial
 from types import TracebackType
 from typing import Any, Final, Self, TypeVar, overload
 
@@ -102,13 +105,19 @@ class Mirror:
         return self._watching.successor is not None and not self.is_closed
 
     @property
+    def has_lost_its_loop(self) -> bool:
+        """Whether the copy is no longer updated, because its event loop has ended or its client has been closed."""
+        return self._task is not None and (self._task.done() or not self._watching.caller.is_active)
+
+    @property
     def _is_loading(self) -> bool:
         return self.cursor is None or self._is_reloading
 
     @property
     def is_current(self) -> bool:
         """Whether the entries follow the cluster's changes, as far as the client knows."""
-        return not (self.is_closed or self._is_loading or self.is_inherited) and self._overcome == self._interruptions
+        has_stopped = self.is_closed or self.is_inherited or self.has_lost_its_loop
+        return not (has_stopped or self._is_loading) and self._overcome == self._interruptions
 
     def replacement(self) -> Cache:
         """Return a cache of the same keys for the client's new connections. `resume` starts it.
@@ -118,7 +127,8 @@ class Mirror:
         watching = self._watching
         while watching.successor is not None:
             watching = watching.successor
-        heir = (cache := Cache(watching, self._request, self._timeout, in_background=self._in_background))._mirror
+        cache = Cache(lambda: watching, self._request, self._timeout, in_background=self._in_background)
+        heir = cache._mirror
         if self._was_forked:
             heir.entries, heir.cursor, heir.denial, heir._is_reloading = self.entries, self.cursor, self.denial, True
         return cache
@@ -149,9 +159,14 @@ class Mirror:
             await self._startup.run(self._start)
         self.check_loaded()
 
+    @property
+    def has_started(self) -> bool:
+        """Whether the keys are loaded, or are being loaded in the background."""
+        return self.cursor is not None or self._task is not None
+
     def check_started(self) -> None:
-        """Raise RuntimeError unless the keys are loaded, or are being loaded in the background."""
-        if self.cursor is None and self._task is None:
+        """Raise RuntimeError unless the cache has started."""
+        if not self.has_started:
             raise RuntimeError("the cache is not loaded yet: use `await client.cache(...)` or `async with`")
 
     def check_loaded(self) -> None:
@@ -191,6 +206,9 @@ class Mirror:
         self.is_closed = True
         if self._watching.successor is not None:  # The tasks belong to the parent of this process.
             return
+        self._watching.call_on_loop(self._stop)
+
+    def _stop(self) -> None:
         self._startup.cancel()
         self._feed.close()
         for task in filter(None, (self._task, self._catching_up)):
@@ -342,8 +360,7 @@ class _KeyContainer(Container[Bytes]):
 class CacheView(_KeyContainer, Mapping[bytes, bytes]):
     """The methods for reading a cache, which are the same for asyncio and for threads. None of them sends a request."""
 
-    def __init__(self, mirror: Mirror) -> None:
-        self._mirror = mirror
+    _mirror: Mirror
 
     def __repr__(self) -> str:
         return f"<ostraka.Cache: {self._mirror.name}, with {len(self._mirror.entries)} keys>"
@@ -357,8 +374,8 @@ class CacheView(_KeyContainer, Mapping[bytes, bytes]):
         return iter(self.snapshot())
 
     def __len__(self) -> int:
-        with self._loaded().lock:
-            return len(self._mirror.entries)
+        with (mirror := self._loaded()).lock:
+            return len(mirror.entries)
 
     @overload
     def get(self, key: Bytes, default: None = None) -> bytes | None: ...
@@ -387,16 +404,16 @@ class CacheView(_KeyContainer, Mapping[bytes, bytes]):
     def entry(self, key: Bytes) -> KeyValue | None:
         """Return a key with its value and revisions, or None if it does not exist."""
         raw = as_bytes(key)
-        with self._loaded().lock:
-            return self._mirror.entries.get(raw)
+        with (mirror := self._loaded()).lock:
+            return mirror.entries.get(raw)
 
     def snapshot(self) -> dict[bytes, bytes]:
         """Return a copy of the keys and values, in key order. Use it to read several keys from the same state.
 
         `dict(cache)` reads the keys one by one, so on another thread it can find that a key has just been deleted.
         """
-        with self._loaded().lock:
-            entries = list(self._mirror.entries.values())
+        with (mirror := self._loaded()).lock:
+            entries = list(mirror.entries.values())
         return {entry.key: entry.value for entry in sorted(entries)}
 
     def keys(self) -> KeysView[bytes]:
@@ -444,8 +461,8 @@ class CacheView(_KeyContainer, Mapping[bytes, bytes]):
         process.check_fork()
         if self._mirror.is_inherited:
             self._reload_in_child()
-        self._mirror.check_started()
-        return self._mirror
+        (mirror := self._mirror).check_started()
+        return mirror
 
     def _reload_in_child(self) -> None:
         raise ClientClosed("the cache was loaded before the process was forked: call `cache` again in the child")
@@ -466,17 +483,24 @@ class Cache(CacheView):
             assert flags["flags/dark-mode"] == b"on"
     """
 
-    def __init__(self, watching: Watching, request: WatchRequest, timeout: float, *, in_background: bool) -> None:
+    def __init__(
+        self, watching: Callable[[], Watching], request: WatchRequest, timeout: float, *, in_background: bool
+    ) -> None:
         """Create a cache. Applications use `Client.cache` instead."""
-        super().__init__(Mirror(watching, request, timeout, in_background=in_background))
+        self._current_watching = watching
+        self._new_mirror = partial(Mirror, request=request, timeout=timeout, in_background=in_background)
+        self._mirror = self._new_mirror(watching())
+        self._mirrors: dict[asyncio.AbstractEventLoop | None, Mirror] = {}
+        """The copy of each event loop that has awaited the cache (rule 6)."""
+        self._finalizers: dict[Mirror, weakref.finalize[..., Any]] = {}
+        self._is_closed = False
+        self._has_warned = False
 
     def __await__(self) -> Generator[Any, None, Self]:
         return self.__aenter__().__await__()
 
     async def __aenter__(self) -> Self:
-        if self._mirror.cursor is None:
-            close_when_dropped(self, self._mirror.close)
-            await self._mirror.start()
+        await self._start(self._own_mirror())
         return self
 
     async def __aexit__(
@@ -494,8 +518,52 @@ class Cache(CacheView):
             Retryable: The cluster did not respond in time, so the cache may be stale.
             ClientClosed: The cache or its client was closed.
         """
+        if self._mirror.has_started and not (mirror := self._own_mirror()).has_started:
+            await self._start(mirror)
         await self._opened().sync(timeout)
 
     async def close(self) -> None:
         """Stop updating the cache. It stays readable. Closing a closed cache has no effect."""
-        self._mirror.close()
+        self._is_closed = True
+        for mirror in {self._mirror, *self._mirrors.copy().values()}:
+            mirror.close()
+
+    async def _start(self, mirror: Mirror) -> None:
+        if mirror.cursor is None:
+            if mirror not in self._finalizers:
+                self._finalizers[mirror] = close_when_dropped(self, mirror.close)
+            await mirror.start()
+            self._mirror = mirror
+
+    def _own_mirror(self) -> Mirror:
+        """Return the copy of the running event loop, which is created on first use."""
+        loop, watching = asyncio.get_running_loop(), self._current_watching()
+        if (mirror := self._mirrors.get(loop)) is not None:
+            return mirror
+        if self._is_closed or self._mirror.is_inherited:
+            return self._mirror
+
+        for other, ended in self._mirrors.copy().items():
+            if other is None or other.is_closed():
+                self._mirrors.pop(other, None)
+                if (finalizer := self._finalizers.pop(ended, None)) is not None:
+                    finalizer.detach()
+
+        is_own = self._mirror._watching is watching
+        mirror = self._mirrors[loop] = self._mirror if is_own else self._new_mirror(watching)
+        return mirror
+
+    def _opened(self) -> Mirror:
+        process.check_fork()
+        loop = asyncio._get_running_loop()
+        if (own := self._mirrors.get(loop)) is not None and not own.is_inherited:
+            if own.has_started:
+                return own
+        elif loop is not None and self._mirror.has_lost_its_loop and not (self._is_closed or self._has_warned):
+            self._has_warned = True
+            _logger.warning(
+                "%s is no longer updated, because its event loop has ended: `await` the cache on each loop, or use the "
+                "cache of an ostraka.Client, whose reads do not block",
+                self._mirror.name,
+            )
+        return super()._opened()

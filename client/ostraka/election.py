@@ -32,14 +32,17 @@ class Election:
     If the block raises an exception, a failure to resign is logged instead of raised.
     """
 
-    def __init__(self, leasing: Leasing, lock: Lock, value: Bytes) -> None:
+    def __init__(self, lock: Lock, value: Bytes) -> None:
         """Create a participant in a leader election. Applications use `Client.election` instead."""
-        self._leasing = leasing
         self.lock = lock
         """The lock that the election's leader holds. Read its `token` to fence the writes to another system."""
         self.lock._value = as_bytes(value)
         self._blocking_timeout = lock.blocking_timeout
         self._observers = Waits()
+
+    @property
+    def _leasing(self) -> Leasing:
+        return self.lock._leasing
 
     def __repr__(self) -> str:
         state = ", leader" if self else ", campaigning" if self.lock._waits else ""

@@ -16,6 +16,7 @@ import math
 import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from types import TracebackType
 from typing import NamedTuple, Self
@@ -67,7 +68,7 @@ class BaseLock(ABC):
 
     def __init__(
         self,
-        leasing: Leasing,
+        leasing: Callable[[], Leasing],
         name: Bytes,
         timeout: Duration | None,
         *,
@@ -81,7 +82,7 @@ class BaseLock(ABC):
         sleep: float | None = None,
     ) -> None:
         """Create a handle for a named lock without acquiring it. Applications use `Client.lock` instead."""
-        self._leasing = leasing
+        self._current_leasing = leasing
         self._name = as_bytes(name)
         if not self._name:
             raise ValueError(f"the name of a {self._kind} must not be empty")
@@ -250,6 +251,13 @@ class BaseLock(ABC):
 
     # -- ownership
 
+    @property
+    def _leasing(self) -> Leasing:
+        return self._current_leasing()
+
+    def _check_loop(self, hold: Hold) -> None:
+        self._leasing.keeper.check_not_elsewhere(hold.held, f"{self._kind} {self.name!r}")
+
     def _restart_in_child(self) -> None:
         self._parents_blocks += self._blocks
         self._holds, self._blocks = {}, []
@@ -267,13 +275,18 @@ class BaseLock(ABC):
         hold = self._holds.get(me)
         if hold is None and isinstance(me, asyncio.Task):
             around = (each for each in reversed(_inherited.get()) if self._holds.get(each.owner) is each)
-            left = (each for owner, each in self._holds.items() if isinstance(owner, asyncio.Task) and owner.done())
+            left = (each for each in self._holds.copy().values() if self._was_left(each))
             hold = next(around, None) or next(left, None)
         return hold
 
+    def _was_left(self, hold: LockHold) -> bool:
+        """Return whether the task that owns a hold has ended, and the tasks of this event loop may use that hold."""
+        has_ended = isinstance(hold.owner, asyncio.Task) and hold.owner.done()
+        return has_ended and not self._leasing.keeper.is_kept_elsewhere(hold.held)
+
     def _all_holds(self) -> list[LockHold]:
         """Return the records of the acquisitions of all threads and tasks."""
-        return list(self._holds.values())
+        return list(self._holds.copy().values())
 
     def _hold(self) -> LockHold:
         """Return the record of the caller's acquisition of this lock. Raises LockError if there is none.
@@ -361,7 +374,8 @@ class BaseLock(ABC):
         held.on_lost = leasing.reporter(self._on_lost, self, f"{self._kind} {self.name!r}", is_renewed=self._renew)
         self._holds[me] = hold
         if site.is_block:
-            self._blocks = [*(each for each in self._blocks if each.is_in_use()), hold]
+            discard_holds(self._blocks, lambda each: not each.is_in_use())
+            self._blocks.append(hold)
         if isinstance(me, asyncio.Task):
             _inherited.set((*(each for each in _inherited.get() if each.held.is_valid(held.renewed_at)), hold))
         if self._renew:
@@ -372,8 +386,8 @@ class BaseLock(ABC):
 
     async def _undo(self, site: CallSite) -> None:
         """Release the lock in the background if the interrupted call at `site` has acquired it. This never suspends."""
-        self._blocks = [each for each in self._blocks if each.site is not site]
-        for hold in [each for each in self._holds.values() if each.site is site]:
+        discard_holds(self._blocks, lambda each: each.site is site)
+        for hold in [each for each in self._holds.copy().values() if each.site is site]:
             self._forget(hold)
             self._leasing.begin(self._release(hold))
 
@@ -390,7 +404,7 @@ class BaseLock(ABC):
             or own
             or next(iter(self._blocks), None)
         )
-        self._blocks = [each for each in self._blocks if each is not hold]
+        discard_holds(self._blocks, lambda each: each is hold)
         if hold is not None and hold.is_released:  # The block released the lock, and may have acquired it again.
             hold = own if own is not None and not own.site.is_block else None
         await self._release_hold(hold)
@@ -408,6 +422,7 @@ class BaseLock(ABC):
     async def _release_hold(self, hold: Hold | None) -> None:
         if hold is None:
             raise self._error("cannot be released, because it is not held by this thread or task")
+        self._check_loop(hold)
         try:
             self._forget(hold)
             released = await self._release(hold)
@@ -434,6 +449,7 @@ class BaseLock(ABC):
 
     async def _extend(self, ttl_ms: int, *, add: bool) -> bool:
         hold = self._hold()
+        self._check_loop(hold)
         held = hold.held  # A lock that was reported lost stays lost, even if the cluster still has it.
         if held.is_lost or not await self._leasing.call().renew(held, ttl_ms, add=add) or held.is_lost:
             if not hold.is_released:
@@ -547,6 +563,13 @@ def fences_behind(locks: Sequence[BaseLock]) -> list[tuple[bytes, int]]:
     own = [hold for lock in locks if (hold := lock._find()) is not None]
     holds = own or [hold for lock in locks for hold in lock._all_holds()]
     return [(hold.held.key, hold.lock_token) for hold in holds]
+
+
+def discard_holds(holds: list[LockHold], condition: Callable[[LockHold], bool]) -> None:
+    """Remove the holds that meet a condition in place, because the loop of another thread may be adding one."""
+    for hold in filter(condition, holds.copy()):
+        with suppress(ValueError):
+            holds.remove(hold)
 
 
 def _can_release(owner: object, lock: BaseLock) -> Callable[[], bool]:

@@ -95,9 +95,21 @@ class Watching:
         self.subscriptions = weakref.WeakSet[Any]()
         """The subscriptions of a blocking client, which the test kit redirects."""
 
+    @property
+    def is_on_other_loop(self) -> bool:
+        """Whether this object has been used on an event loop, and the caller is running on another one."""
+        return self.caller.loop is not None and asyncio._get_running_loop() not in (None, self.caller.loop)
+
     def pass_to(self, successor: Watching) -> None:
         """Let the caches and queues that use this object continue with `successor`."""
         successor.successor, self.successor = None, successor
+
+    def call_on_loop(self, function: Callable[[], None]) -> None:
+        """Call a function now, or soon if this object belongs to another event loop, unless that has been closed."""
+        if (loop := self.caller.loop) is None or not self.is_on_other_loop:
+            return function()
+        with suppress(RuntimeError):
+            loop.call_soon_threadsafe(function)
 
     def feed(
         self, request: WatchRequest, timeout: float, name: str, on_interrupted: Callable[[], None] = lambda: None
@@ -135,7 +147,7 @@ class Startup:
             task.exception()  # Mark it as retrieved, because nothing may be waiting any more.
 
 
-def close_when_dropped(owner: object, close: Callable[[], None]) -> None:
+def close_when_dropped(owner: object, close: Callable[[], None]) -> weakref.finalize[..., Any]:
     """Call the method `close` on the running event loop once `owner` has been garbage collected.
 
     The method is referenced weakly, because its object may hold an exception whose traceback references `owner`. The
@@ -148,7 +160,9 @@ def close_when_dropped(owner: object, close: Callable[[], None]) -> None:
             with suppress(RuntimeError):  # The loop has been closed.
                 loop.call_soon_threadsafe(method)
 
-    weakref.finalize(owner, schedule).atexit = False
+    finalizer = weakref.finalize(owner, schedule)
+    finalizer.atexit = False
+    return finalizer
 
 
 class Delivery:
@@ -242,17 +256,21 @@ class Watch(AsyncIterator[Event]):
                 saved = watch.position
     """
 
-    def __init__(self, watching: Watching, request: WatchRequest, timeout: float) -> None:
+    def __init__(self, watching: Callable[[], Watching], request: WatchRequest, timeout: float) -> None:
         """Create a watch. Applications use `Client.watch` instead."""
-        self._watching = watching
+        self._current_watching = watching
         self._is_initial = request.initial
         self._request, self._timeout = request, timeout
         self._name = f"the watch of {describe_keys(request)}"
-        self._feed = watching.feed(request, timeout, self._name)
-        self._startup = Startup(watching.background)
+        self._use(watching())
         self._delivery: Delivery | None = None
         self._is_closed = False
         self._yields_at = -inf
+
+    def _use(self, watching: Watching) -> None:
+        self._watching = watching
+        self._feed = watching.feed(self._request, self._timeout, self._name)
+        self._startup = Startup(watching.background)
 
     def __repr__(self) -> str:
         return f"<ostraka.Watch: {self._name}>"
@@ -336,8 +354,11 @@ class Watch(AsyncIterator[Event]):
         """Stop the watch, and end the iteration. `position` stays valid. Closing a closed watch has no effect."""
         self._is_closed = True
         if not self._is_inherited:
-            self._startup.cancel()
-            self._feed.close()
+            self._watching.call_on_loop(self._stop)
+
+    def _stop(self) -> None:
+        self._startup.cancel()
+        self._feed.close()
 
     @property
     def _is_inherited(self) -> bool:
@@ -350,15 +371,23 @@ class Watch(AsyncIterator[Event]):
         request.CopyFrom(self._request)
         request.ClearField("after")
         request.ClearField("after_revision")
-        return Watch(watching, request, self._timeout)
+        return Watch(lambda: watching, request, self._timeout)
 
     def _check_not_inherited(self) -> None:
         if self._is_inherited:
             self._watching.caller.check_open()
 
+    def _check_loop(self) -> None:
+        if self._watching.is_on_other_loop and not self._is_inherited:
+            raise RuntimeError(
+                f"{self._name} was started on another event loop: start a new one here, with after=watch.position"
+            )
+
     async def _start(self) -> None:
         if self._delivery is None and not self._is_closed:
             self._check_not_inherited()
+            if not self._is_inherited and (current := self._current_watching()) is not self._watching:
+                self._use(current)
             await self._startup.run(self._start_feed)
 
     async def _keep_starting(self, gives_up: Callable[[], bool] = lambda: False) -> None:
@@ -407,6 +436,7 @@ class Watch(AsyncIterator[Event]):
         delivery, feed = self._delivery, self._feed
         if self._is_closed or delivery is None:
             return False
+        self._check_loop()
         self._watching.caller.check_open()
         if not delivery.batches:  # A call that a thread has stopped waiting for may have added some.
             await feed.wait(until)
@@ -502,14 +532,17 @@ class Subscription(BaseSubscription):
     async def wait(self) -> None:
         """Wait until the subscription has ended, and raise its `error` if it has one."""
         self._watch._check_not_inherited()
-        await self._attend(asyncio.wait((self._task,)))
+        if not self._task.done():
+            self._watch._check_loop()
+            await self._attend(asyncio.wait((self._task,)))
         if self.error is not None:
             raise self.error
 
     async def close(self) -> None:
         """Stop calling the function, and wait for a call that is in progress, unless that call is the caller."""
         await self._watch.close()
-        if _calling.get() is not self and not self._watch._is_inherited:
+        is_on_this_loop = self._task.get_loop() is asyncio.get_running_loop()
+        if _calling.get() is not self and not self._watch._is_inherited and is_on_this_loop:
             await asyncio.wait((self._task,))
 
     async def _attend(self, wait: Awaitable[object]) -> None:

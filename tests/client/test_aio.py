@@ -268,22 +268,6 @@ def test_repr_shows_the_endpoints() -> None:
     assert repr(Client(["a:1", "b:2"], _transport=FakeCluster())) == "<ostraka.aio.Client of a:1, b:2>"
 
 
-def test_use_from_another_event_loop_is_rejected() -> None:
-    client = Client("a1:1", _transport=FakeCluster())
-    asyncio.run(_put(client))
-    for use in (_put, _status, Client.close):
-        with pytest.raises(RuntimeError, match="another event loop"):
-            asyncio.run(use(client))
-
-
-async def _put(client: Client) -> None:
-    await client.put("k", "v")
-
-
-async def _status(client: Client) -> None:
-    await client.status("a1:1")
-
-
 def test_endpoints_combined_with_a_host_are_rejected() -> None:
     with pytest.raises(ValueError, match="not both"):
         Client("a:1", host="b", _transport=FakeCluster())

@@ -88,6 +88,7 @@ class Portal:
     last of them has been garbage collected."""
 
     def __init__(self, client: BaseClient, *, is_standby: bool = False) -> None:
+        client._cores.is_pinned = True
         link = self._link = _StandbyLink(client) if is_standby else _Link(client)
         self.run, self.complete, self.start, self.close = link.run, link.complete, link.start, link.close
         self.needs_standby = link.needs_standby

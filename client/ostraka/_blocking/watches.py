@@ -200,7 +200,7 @@ async def _await(result: Awaitable[object]) -> None:
 class Cache(cache.CacheView):
     def __init__(self, portal: Portal, inner: cache.Cache) -> None:
         """Load a cache. Applications use `Client.cache` instead."""
-        super().__init__(inner._mirror)
+        self._mirror = inner._mirror
         self._portal = portal
         self._inner = inner
         portal.run(inner.__aenter__())

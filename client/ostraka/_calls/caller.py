@@ -229,6 +229,16 @@ class Caller:
         return self._loop is None
 
     @property
+    def loop(self) -> asyncio.AbstractEventLoop | None:
+        """The event loop of the first call, or None before it."""
+        return self._loop
+
+    @property
+    def is_active(self) -> bool:
+        """Whether a call has been made, and neither this object nor its event loop has been closed since."""
+        return self._loop is not None and not self._closed and not self._loop.is_closed()
+
+    @property
     def is_limited(self) -> bool:
         """Whether a limit has recently delayed this client's user."""
         overload = self.router.overload
@@ -247,8 +257,24 @@ class Caller:
         """Reject all further calls, because the process was forked and the connections belong to its parent."""
         self._closed = self.is_inherited = True
 
+    def learn_from(self, other: Caller) -> None:
+        """Start with the cluster and the members that a caller on another thread knows."""
+        self._transport.cluster = other.cluster
+        self.router.update(other.router._members, ())  # The nodes at the endpoints may have been removed.
+        self.router.stale = True
+
+    def take_over(self, ended: Caller) -> None:
+        """Continue the work of a caller whose event loop has ended, and whose router this one has received."""
+        self._transport.cluster = ended.cluster
+        self._discovery.take_over(ended._discovery)
+
+    async def refresh_if_overdue(self, seconds: float) -> None:
+        """Spend up to `seconds` on a refresh if the recent event loops were all too short to complete one."""
+        if self._discovery.claim_overdue_refresh():
+            await self.refresh(self._clock.now() + seconds)
+
     def close_unused(self) -> None:
-        """Close an object that has made no call, which needs no event loop."""
+        """Close an object that has made no call, or whose event loop has been closed."""
         self._closed = True
 
     def check_open(self) -> None:
@@ -314,7 +340,7 @@ class Caller:
         await self._transport.close()
 
     def check_loop(self) -> asyncio.AbstractEventLoop:
-        """Return the client's event loop. Raises RuntimeError if another loop is running.
+        """Return this object's event loop. Raises RuntimeError if another loop is running.
 
         Connections belong to the loop on which they were created. On any other loop, they fail at random or hang.
         """
@@ -322,8 +348,9 @@ class Caller:
         if self._loop is None:
             process.check_threads()
             self._loop = running
+            self._discovery.resume()
         elif self._loop is not running:
-            raise RuntimeError("this client was first used on another event loop: create one client per loop")
+            raise RuntimeError("this object was started on another event loop: create it again on this one")
         return running
 
     # -- attempts, which raise TransportError if they fail

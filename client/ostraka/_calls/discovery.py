@@ -12,6 +12,7 @@ import logging
 import weakref
 from collections import Counter
 from collections.abc import Callable
+from math import inf
 from typing import Final
 
 from ostraka._codec import SMALLEST_KEY
@@ -86,6 +87,32 @@ class Discovery:
         self._identifying: set[str] = set()
         self._probed: set[str] = set()
         self._closed = False
+        self._has_predecessor = False
+        self._overdue_at = -inf
+        """The time at which the last completed refresh is `REFRESH_INTERVAL_S` old."""
+
+    def take_over(self, ended: Discovery) -> None:
+        """Continue the schedule of a component with the same router, whose event loop has ended."""
+        self._has_predecessor = True
+        self._overdue_at = ended._overdue_at
+        for ejection in self._nodes._ejections.values():
+            ejection.is_probed = False  # The probes have ended with that loop.
+
+    def resume(self) -> None:
+        """Start the periodic refresh after `take_over`. A router that is up to date would never trigger it."""
+        if self._has_predecessor:
+            self._router.stale |= self._clock.now() >= self._overdue_at
+            first = self.first_refresh()
+            if not self._router.stale:
+                first.set_result(None)
+
+    def claim_overdue_refresh(self) -> bool:
+        """Return whether an ending event loop should wait for a refresh. This is true at most once per interval."""
+        now = self._clock.now()
+        if not self._has_predecessor or now < self._overdue_at:
+            return False
+        self._overdue_at = now + REFRESH_INTERVAL_S
+        return True
 
     def poll(self) -> None:
         """Start a refresh of the client's list of nodes and shards, and health probes of nodes, if any are due."""
@@ -176,6 +203,7 @@ class Discovery:
                 if not shards.shards or not all(shard.leader_node for shard in shards.shards):
                     self._nodes.replace_contact(address)  # It may be cut off from the other nodes.
                 self._router.update(members.members, shards.shards, shards.layout)
+                self._overdue_at = self._clock.now() + REFRESH_INTERVAL_S
                 self._find_weighted()
                 return None
         majority = (cluster for cluster, count in others.items() if 2 * count > len(self._nodes.seeds))

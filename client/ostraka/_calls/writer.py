@@ -139,7 +139,7 @@ class Writer:
                 if was_evicted:  # The key has probably moved to another shard.
                     await self._caller.refresh(deadline)
                 was_evicted = True
-            except (asyncio.CancelledError, OutcomeUnknown):
+            except (asyncio.CancelledError, GeneratorExit, OutcomeUnknown):
                 self._abandoned.add(keys, session, sequence)
                 raise
             else:
@@ -156,6 +156,17 @@ class Writer:
             task.add_done_callback(self._orphaned.pop)
             self._orphaned[task] = _Orphans(set(), spans_shards)
         self._orphaned[task].keys.update(keys)
+
+    @property
+    def has_sessions(self) -> bool:
+        """Whether any session is registered."""
+        return bool(self._sessions.all())
+
+    def take_over(self, ended: Writer) -> None:
+        """Continue with the sessions of a writer whose event loop has ended, so that rule 7 holds across loops."""
+        self._sessions.take_over(ended._sessions)
+        if self._caller.is_unused:  # Otherwise this writer takes over only to close the sessions.
+            self._abandoned = ended._abandoned
 
     def lend_sessions(self) -> None:
         """Let writes on other threads use the sessions that are idle."""
@@ -395,6 +406,18 @@ class Sessions:
         """Return the session that the key's shard used last, without taking it. This is thread-safe."""
         return self._current.get(self._caller.router.shard_of(key))
 
+    def all(self) -> list[Session]:
+        """Return the sessions of all shards."""
+        return list(dict.fromkeys(chain(self._current.values(), *self._spares.values())))
+
+    def take_over(self, ended: Sessions) -> None:
+        """Move the idle sessions of an object whose event loop has ended to this one."""
+        for shard, session in ended._current.items():
+            ended._spares.setdefault(shard, []).append(session)
+        for shard, sessions in ended._spares.items():
+            self._spares.setdefault(shard, []).extend(each for each in sessions if each.is_idle)
+        ended._current, ended._spares = {}, {}
+
     def lend(self) -> None:
         """Release the idle sessions that the event loop holds, so that threads can take them."""
         for session in self._current.values():
@@ -441,7 +464,7 @@ class Sessions:
         self._closed = True
         for registration in self._registrations.values():
             registration.task.cancel()
-        sessions = dict.fromkeys(chain(self._current.values(), *self._spares.values()))
+        sessions = self.all()
         self._current, self._spares = {}, {}
         await asyncio.gather(*(self._close(each) for each in sessions if each.take(_LOOP) and each.is_idle))
 

@@ -2,45 +2,75 @@
 
 from __future__ import annotations
 
+from asyncio import _get_running_loop
 from typing import TYPE_CHECKING, Protocol
 
+from ostraka._client.cores import Cores
 from ostraka.transport import process
 
 if TYPE_CHECKING:
     from ostraka._client.core import Core
+    from ostraka._leases.lease import Leasing
+    from ostraka.watches import Watching
 
 
 class HasCore(Protocol):
     """An asyncio client."""
 
-    _core: Core
+    @property
+    def _core(self) -> Core: ...
 
 
 class BaseClient(process.Local):
-    """Holds the core. Each part of `ostraka.aio.Client` is a subclass that adds methods, but no state."""
+    """Holds the cores. Each part of `ostraka.aio.Client` is a subclass that adds methods, but no state."""
 
     def __init__(self, core: Core) -> None:
-        self._core = core
+        self._cores = Cores(core)
         process.restart_after_fork(self)
 
+    @property
+    def _core(self) -> Core:
+        """The core of the running event loop. Every call reads this, so the common case makes no further call."""
+        cores = self._cores
+        core = cores.latest
+        if cores.is_pinned or (core.loop is _get_running_loop() and not core.has_retired):
+            return core
+        return cores.current()
+
+    def _current_leasing(self) -> Leasing:
+        return self._core.leasing
+
+    def _current_watching(self) -> Watching:
+        return self._core.watching
+
     def _restart_in_child(self) -> None:
-        if (core := self._core.after_fork()) is not self._core:
-            replace_core(self, core)
+        previous = self._cores
+        core = previous.latest.after_fork()
+        for other in previous:
+            if other is not previous.latest:
+                _hand_over(other, other.after_fork())
+        replace_cores(self, Cores(core, is_pinned=previous.is_pinned))
 
 
 def core_of(client: HasCore) -> Core:
-    """Return the current core of a client. An object that outlives one call must ask again for each call."""
+    """Return a client's core for the running loop. An object that outlives one call must ask again for each call."""
     return client._core
 
 
-def replace_core(client: HasCore, core: Core) -> None:
-    """Make a client, with its locks, leases and caches, use another core.
+def replace_cores(client: BaseClient, cores: Cores) -> None:
+    """Make a client, with its locks, leases and caches, use other cores.
 
-    The previous core keeps its state, so it can be closed or put back.
+    The previous cores keep their state, so they can be closed or put back.
     """
-    previous = client._core
-    # Locks and leases reference the client's `Leasing`, so that object stays with the client and its state moves.
+    _hand_over(client._cores.latest, cores.latest)
+    client._cores = cores
+
+
+def _hand_over(previous: Core, core: Core) -> None:
+    if core is previous:
+        return
+
+    # Calls in flight and claims on jobs reference a `Leasing`, so that object stays in use and its state moves.
     previous.leasing.exchange_state(core.leasing)
     previous.leasing, core.leasing = core.leasing, previous.leasing
     previous.watching.pass_to(core.watching)
-    client._core = core

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
 import random
-from collections.abc import Iterator, Mapping
+import weakref
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass, field
-from typing import Any, Final
+from dataclasses import dataclass, field, replace
+from typing import Any, Final, TypeVar, cast
 
 from google.protobuf.message import Message
 
@@ -15,6 +17,7 @@ from ostraka._calls.batcher import Batcher
 from ostraka._calls.caller import Caller
 from ostraka._calls.reservations import Reserver
 from ostraka._calls.writer import CLOSE_TIMEOUT_S, Writer
+from ostraka._client import loops
 from ostraka._codec import Duration, seconds_of
 from ostraka._leases.lease import Leasing
 from ostraka._routing.nodes import Nodes
@@ -33,6 +36,8 @@ from ostraka.watches import Watching
 
 BACKOFF: Final = Backoff(0.1)
 """The pause before a change of the cluster is retried, or before the list of shards is requested again."""
+
+State = TypeVar("State")
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,21 +66,26 @@ class Options:
 
 
 class Core:
-    """The connections, sessions, leases and watches that a client has with one cluster in one process.
+    """The connections, sessions, leases and watches that a client has with one cluster on one event loop.
 
-    A core is never reset. A fork and the test kit give the client a new one instead (`base.replace_core`).
+    A core is never reset. Another loop, a fork and the test kit give the client a new one instead.
     """
 
-    def __init__(self, options: Options) -> None:
+    def __init__(self, options: Options, router: Router | None = None) -> None:
         """Create a core, which connects when the first call is made. Raises ValueError if an option is invalid."""
         self.options = options
+        self.loop: asyncio.AbstractEventLoop | None = None
+        """The application's event loop to which `Cores` has given this core. A blocking client's core has none."""
+        self.has_retired = False
+        """Whether that loop has ended, so that the core serves no further calls."""
+        self._states = weakref.WeakKeyDictionary[object, object]()
         self.name = ", ".join(options.seeds)
         self.clock = clock = options.clock
         self.timeout = _checked_timeout(options.timeout)
         self._rng = options.rng or random.Random()
         self.ids = options.rng or random.SystemRandom()
         """The source of ids. `_rng` would repeat them in every process that is forked before the first call."""
-        self.caller = caller = _new_caller(options, self._rng)
+        self.caller = caller = _new_caller(options, router or _new_router(options, self._rng))
         self.writer = Writer(caller, clock, self.ids)
         self.batcher = Batcher(caller, self.writer, clock, self.timeout)
         self.leasing = Leasing(caller, self.batcher, clock, self.ids, self.timeout)
@@ -128,6 +138,20 @@ class Core:
                 # The error describes only the last attempt, and an earlier one may have been applied.
                 raise OutcomeUnknown(f"an attempt got no response; then {error.what}: {error.why}") from None
 
+    def state_of(self, owner: object, create: Callable[[], State]) -> State:
+        """Return the state that `owner` has on this core, which `create` makes on first use.
+
+        An object that works on any event loop keeps its tasks and futures here. They must not reference `owner`.
+        """
+        if (state := self._states.get(owner)) is None:
+            state = self._states[owner] = create()
+        return cast(State, state)
+
+    @property
+    def has_sockets(self) -> bool:
+        """Whether the core connects through the operating system, and not through a simulated transport."""
+        return _grpc_of(self.options.transport) is not None
+
     def lend(self) -> None:
         """Let the next blocking call use the idle connections and sessions on its own thread."""
         direct = self.caller.direct
@@ -137,7 +161,8 @@ class Core:
 
     def after_fork(self) -> Core:
         """Return the core with which a forked process continues. It is this one only if no call has been made."""
-        if self.caller.is_unused:
+        if self.caller.is_unused and not (self.has_retired or self.writer.has_sessions):
+            self.loop = None
             if self.options.rng is None:
                 self._rng.seed()  # Otherwise all workers would choose the same nodes and retry at the same times.
             return self
@@ -145,18 +170,55 @@ class Core:
         self.caller.disown()
         core = Core(self.options)
         if self.leasing.is_closed:
-            core.leasing.is_closed = True
-            core.caller.close_unused()
+            core.close_unused()
         return core
 
     def standby(self) -> Core:
         """Return a core with the same cluster, credentials and timeout, which can run on another event loop."""
         options = self.options
         core = Core(Options(options.seeds, _twin(options.transport), options.timeout, options.has_certificate))
-        router = core.caller.router
-        router.update(self.caller.router._members, ())  # The nodes at the endpoints may have been removed.
-        router.stale = True
+        core.caller.learn_from(self.caller)
         return core
+
+    def twin(self) -> Core:
+        """Return a core with the same options for an event loop that runs at the same time as this core's."""
+        core = Core(replace(self.options, transport=_twin(self.options.transport)))
+        core.caller.learn_from(self.caller)
+        return core
+
+    def successor(self) -> Core:
+        """Return a core for another event loop that takes over the routing and the sessions of this retired one."""
+        core = Core(self.options, self.caller.router)
+        core.caller.take_over(self.caller)
+        core.writer.take_over(self.writer)
+        self.leasing.keeper.warn_of_stopped()
+        return core
+
+    async def retire(self) -> None:
+        """Close the connections and watches, because the loop is ending. Sessions, locks and leases are not ended."""
+        try:
+            if not (self.caller.is_unused or self.caller.is_closed):
+                await self.leasing.retire(CLOSE_TIMEOUT_S)
+                await self.reserver.close(CLOSE_TIMEOUT_S)
+                await self.caller.refresh_if_overdue(CLOSE_TIMEOUT_S)
+        finally:
+            self._mark_retired()
+            await self._disconnect()
+
+    def abandon(self) -> None:
+        """Do what `retire` does for a core whose loop has been closed. Any thread can call this."""
+        self._mark_retired()
+        self.caller.close_unused()
+        self.leasing.keeper.stop()
+        if (loop := self.caller.loop) is not None and loop.is_closed():
+            loops.discard_tasks(loop)
+        if (grpc := _grpc_of(self.options.transport)) is not None:
+            grpc.abandon()
+
+    def close_unused(self) -> None:
+        """Close a core that has made no call, which needs no event loop."""
+        self.leasing.is_closed = True
+        self.caller.close_unused()
 
     async def close(self) -> None:
         """Release the renewed locks and leases, and close the sessions, connections and watches."""
@@ -165,10 +227,17 @@ class Core:
             await self.reserver.close(CLOSE_TIMEOUT_S)
             await self.writer.close()
         finally:
-            await self.caller.close()
-            await self.batcher.close()
-            await self.reserver.ended()
-            await self.watching.background.ended()
+            await self._disconnect()
+
+    def _mark_retired(self) -> None:
+        self.has_retired = True
+        self._states.clear()
+
+    async def _disconnect(self) -> None:
+        await self.caller.close()
+        await self.batcher.close()
+        await self.reserver.ended()
+        await self.watching.background.ended()
 
 
 @contextmanager
@@ -188,18 +257,28 @@ def _checked_timeout(duration: Duration) -> float:
     return timeout
 
 
-def _new_caller(options: Options, rng: random.Random) -> Caller:
+def _new_router(options: Options, rng: random.Random) -> Router:
     reads = options.reads
     balancer = policy(reads.balancer, rng, reads.zone)
     nodes = Nodes(options.seeds, balancer, rng, weights=reads.weights, zone=reads.zone, stay_in_zone=reads.stay_in_zone)
+    return Router(nodes, rng)
+
+
+def _new_caller(options: Options, router: Router) -> Caller:
+    reads = options.reads
     return Caller(
-        Router(nodes, rng),
+        router,
         options.transport,
         options.clock,
         hedge=reads.hedge,
         reads_directly=isinstance(reads.balancer, str),
         has_credentials=options.has_certificate or isinstance(options.transport, WithToken),
     )
+
+
+def _grpc_of(transport: object) -> GrpcTransport | None:
+    inner = transport._transport if isinstance(transport, WithToken) else transport
+    return inner if isinstance(inner, GrpcTransport) else None
 
 
 def _twin(transport: Any) -> Any:

@@ -93,7 +93,8 @@ class KeyMethods(BaseClient):
             print(found.value if found else "no such key")
         """
         if revision is None and at is None and max_staleness is None and min_revision is None and not serializable:
-            return await self._core.batcher.get(as_bytes(key), self._core.seconds(timeout))
+            core = self._core
+            return await core.batcher.get(as_bytes(key), core.seconds(timeout))
         options = ReadOptions(revision, at, serializable, max_staleness, min_revision)
         return get_result((await self._get(key, options, timeout)).get)
 
@@ -179,7 +180,8 @@ class KeyMethods(BaseClient):
             put = Put(key, value, prev=prev, lease=lease, ttl=ttl, keep_ttl=keep_ttl)
             return await self._put_if(conditions_of(key, if_absent, if_value, if_revision), put, fence, timeout)
         if not prev and ttl is None and lease is None and fence is None:
-            return await self._core.batcher.put(key, value, self._core.seconds(timeout))
+            core = self._core
+            return await core.batcher.put(key, value, core.seconds(timeout))
         return await self._put(kv_pb2.PutRequest(key=key, value=value, prev_kv=prev), ttl, lease, fence, timeout)
 
     @traced("delete")

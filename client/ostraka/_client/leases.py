@@ -39,7 +39,7 @@ class LeaseMethods(BaseClient):
             async with client.lease(ttl=10) as lease:
                 await client.put("workers/7", "here", lease=lease)
         """
-        return Lease(self._core.leasing, id, seconds_of(ttl), on_lost, as_bytes(near))
+        return Lease(self._current_leasing, id, seconds_of(ttl), on_lost, as_bytes(near))
 
     def lock(
         self,
@@ -82,7 +82,7 @@ class LeaseMethods(BaseClient):
                 await client.put("orders/17/state", "paid", fence=lock)
         """
         return Lock(
-            self._core.leasing,
+            self._current_leasing,
             as_bytes(name),
             seconds_of(timeout),
             sleep=seconds_of(sleep),
@@ -128,4 +128,4 @@ class LeaseMethods(BaseClient):
         lock = self.lock(
             name, timeout, blocking_timeout=blocking_timeout, thread_local=False, label=label, on_lost=on_lost
         )
-        return Election(self._core.leasing, lock, as_bytes(value))
+        return Election(lock, as_bytes(value))

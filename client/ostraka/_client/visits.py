@@ -9,10 +9,10 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from typing import Final
 
-from ostraka._client.base import HasCore, core_of, replace_core
+from ostraka._client.base import BaseClient, replace_cores
 from ostraka._client.core import Core
+from ostraka._client.cores import Cores
 from ostraka._shared.background import Background
-from ostraka.transport import process
 from ostraka.transport.credentials import TokenSource, WithToken
 from ostraka.transport.grpc import GrpcTransport
 
@@ -20,12 +20,14 @@ _closing: Final = Background()
 
 
 @contextmanager
-def visiting(client: HasCore, endpoints: list[str], token: TokenSource) -> Iterator[None]:
-    """Set a client's core aside, and give it a new one for these endpoints until the block ends."""
-    pid, home, grpc = os.getpid(), core_of(client), GrpcTransport()
+def visiting(client: BaseClient, endpoints: list[str], token: TokenSource) -> Iterator[None]:
+    """Set a client's cores aside, and give it new ones for these endpoints until the block ends."""
+    pid, homes = os.getpid(), client._cores
+    home = homes.latest
     reads = replace(home.options.reads, weights={})
-    visit = Core(replace(home.options, seeds=endpoints, reads=reads, transport=WithToken(grpc, token)))
-    replace_core(client, visit)
+    visit = Core(replace(home.options, seeds=endpoints, reads=reads, transport=WithToken(GrpcTransport(), token)))
+    visits = Cores(visit, is_pinned=homes.is_pinned)
+    replace_cores(client, visits)
     try:
         with ExitStack() as stack:
             for subscription in list(home.watching.subscriptions):
@@ -33,17 +35,20 @@ def visiting(client: HasCore, endpoints: list[str], token: TokenSource) -> Itera
             yield
     finally:
         if os.getpid() == pid:
-            visit.watching.pass_to(home.watching)  # The caches must not end with the visit.
+            for core in visits:
+                core.watching.pass_to(home.watching)  # The caches must not end with the visit.
             try:
-                _close(visit, grpc)  # This comes first, so that an `on_lost` callback cannot write to the real cluster.
+                for core in visits:
+                    _close(core)  # This comes first, so that an `on_lost` callback cannot write to the real cluster.
             finally:
-                replace_core(client, home)
+                visits.latest = visit  # This core has the `Leasing` that the claims from before the visit reference.
+                replace_cores(client, homes)
 
 
-def _close(core: Core, grpc: GrpcTransport) -> None:
+def _close(core: Core) -> None:
     """Close a core on its own event loop, or only its sockets if that loop cannot run any more."""
-    loop, current = core.caller._loop, asyncio._get_running_loop()
-    if loop is None:
+    loop, current = core.caller.loop, asyncio._get_running_loop()
+    if loop is None or core.has_retired:
         core.caller.close_unused()
     elif loop is current:
         _closing.start(core.close())
@@ -52,7 +57,4 @@ def _close(core: Core, grpc: GrpcTransport) -> None:
     elif current is None and not loop.is_closed():
         loop.run_until_complete(core.close())
     else:
-        core.caller.close_unused()
-        process.retain(core, *grpc._open)  # Their finalizers would warn about the loop's unfinished work.
-        for link in grpc._open:
-            link._socket.close()
+        core.abandon()

@@ -65,7 +65,7 @@ class WatchMethods(BaseClient):
                     print(event.kind, event.key, event.value)
         """
         request = watch_request(key, end, prefix, after, until, only, initial=initial, prev_kv=prev_kv)
-        return Watch(self._core.watching, request, self._core.seconds(timeout))
+        return Watch(self._current_watching, request, self._core.seconds(timeout))
 
     def on_change(
         self,
@@ -135,4 +135,4 @@ class WatchMethods(BaseClient):
                 print("dark mode is on")
         """
         request = watch_request(key, end, prefix, None, None, None, initial=True, prev_kv=False)
-        return Cache(self._core.watching, request, self._core.seconds(timeout), in_background=start_in_background)
+        return Cache(self._current_watching, request, self._core.seconds(timeout), in_background=start_in_background)

@@ -78,6 +78,8 @@ class LeaseKeeper:
         self._wake = asyncio.Event()
         self._wakes_at = inf
         self.copying: Copying = {}
+        self._stopped = 0
+        """The number of leases that were being renewed when the event loop ended."""
 
     @property
     def held(self) -> list[HeldLease]:
@@ -86,6 +88,7 @@ class LeaseKeeper:
 
     def keep(self, held: HeldLease) -> None:
         """Start renewing a lease."""
+        held.keeper = self
         for each in held.copies():
             self._held[each.name] = each
             self._enqueue(each)
@@ -97,11 +100,27 @@ class LeaseKeeper:
     def watch(self, held: HeldLease) -> None:
         """Report the loss of a lease when it expires, without renewing it."""
         self._unwatch(held)
+        held.keeper = self
         if held.is_valid(self._clock.now()):
             expiry = min(each.valid_until for each in held.copies())
             self._watched[held] = self._clock.call_at(expiry, lambda: self.watch(held))
         else:
             self.lose(held)
+
+    def is_kept_elsewhere(self, held: HeldLease) -> bool:
+        """Return whether another event loop renews or watches a lease, so that only that loop may change its record."""
+        other = held.keeper
+        if other is self or not isinstance(other, LeaseKeeper) or not other._caller.is_active:
+            return False
+        is_tracked = other._is_kept(held) or held in other._watched
+        return is_tracked and other._caller.loop is not (self._caller.loop or asyncio._get_running_loop())
+
+    def check_not_elsewhere(self, held: HeldLease, name: str) -> None:
+        """Raise RuntimeError if `is_kept_elsewhere` is true of the lock or lease that `name` describes."""
+        if self.is_kept_elsewhere(held):
+            raise RuntimeError(
+                f"{name} is held on another event loop, which has not ended: make this call on that loop"
+            )
 
     def _unwatch(self, held: HeldLease) -> None:
         if (timer := self._watched.pop(held, None)) is not None:
@@ -192,6 +211,22 @@ class LeaseKeeper:
 
     def _is_kept(self, held: HeldLease) -> bool:
         return self._held.get(held.name) is held
+
+    def stop(self) -> None:
+        """Stop renewing and watching leases without reporting a loss, because the event loop is ending."""
+        self._stopped += len(self.held)
+        self._held.clear()
+        for held in list(self._watched):
+            self._unwatch(held)
+
+    def warn_of_stopped(self) -> None:
+        """Log that `stop` has ended renewals. Call this only if the program continues, because otherwise it exits."""
+        if self._stopped:
+            _logger.warning(
+                "an event loop has ended while it held locks, leases or jobs (%d in total), which are no longer "
+                "renewed: release them before the loop ends, or use ostraka.Client to hold them for longer",
+                self._stopped,
+            )
 
     async def close(self) -> None:
         """Stop renewing leases, and report every lease that was being renewed as lost."""

@@ -183,6 +183,12 @@ class Leasing(process.Local):
         endings = [self.begin(self.call(seconds).revoke(each)) for each in held]
         await self._wait_for([*leaving, *endings, *self._tasks], seconds)
 
+    async def retire(self, seconds: float) -> None:
+        """Stop the renewals, and give the releases that are in flight `seconds` to arrive."""
+        self.keeper.stop()
+        await self.keeper.close()
+        await self._wait_for(self._tasks, seconds)
+
     async def _wait_for(self, tasks: Iterable[asyncio.Future[Any]], seconds: float) -> None:
         deadline = self.clock.now() + seconds
         for task in list(tasks):
@@ -198,7 +204,7 @@ class Leasing(process.Local):
         self, leased: Iterable[tuple[bytes, Any]], write: Callable[[float], Awaitable[Reply]], timeout: float
     ) -> Awaitable[Reply]:
         """Execute a write that attaches keys to leases. `write` takes its timeout as an argument."""
-        named = [(key, _held_or_id(lease)) for key, lease in leased]
+        named = [(key, _held_or_id(lease, self.keeper)) for key, lease in leased]
         return self.call(timeout).put(named, write) if named else write(timeout)
 
 
@@ -221,9 +227,9 @@ def logging_failure(*, unless: bool, what: str = "a lock or lease") -> Iterator[
         _logger.warning("releasing %s at the end of a `with` block failed: %s", what, failure)
 
 
-def _held_or_id(lease: Any) -> HeldLease | int:
+def _held_or_id(lease: Any, keeper: LeaseKeeper) -> HeldLease | int:
     lease = getattr(lease, "_inner", lease)  # Unwrap a synchronous client's lease.
-    if isinstance(lease, Lease) and not lease._is_foreign:
+    if isinstance(lease, Lease) and not lease._is_foreign and not keeper.is_kept_elsewhere(lease._held):
         return lease._held
     return int(getattr(lease, "id", lease))
 
@@ -241,20 +247,29 @@ class Lease:
     failure to revoke is logged instead of raised.
     """
 
-    def __init__(self, leasing: Leasing, lease: int | None, ttl: Duration, on_lost: Lost | None, near: bytes) -> None:
+    def __init__(
+        self, leasing: Callable[[], Leasing], lease: int | None, ttl: Duration, on_lost: Lost | None, near: bytes
+    ) -> None:
         """Create a lease that is not yet granted. Applications use `Client.lease` instead."""
-        self._leasing = leasing
+        self._current_leasing = leasing
         self._is_foreign = lease is not None
         """Whether the lease was granted elsewhere, and this client has not yet found its shards."""
         self._ttl = ttl_of(ttl)
         self._on_lost = on_lost
-        self._held = HeldLease(lease or leasing.draw(), near, self._ttl)
+        self._held = HeldLease(lease or leasing().draw(), near, self._ttl)
         self._site: CallSite | None = None
         """The place in the program that granted the lease, or None once the lease is revoked."""
         self._given_id = lease
         self._is_inherited = False
         """Whether the lease belongs to the parent of this process. This process can only put keys with it."""
         process.restart_after_fork(self)
+
+    @property
+    def _leasing(self) -> Leasing:
+        return self._current_leasing()
+
+    def _check_loop(self) -> None:
+        self._leasing.keeper.check_not_elsewhere(self._held, f"lease {self.id}")
 
     def _restart_in_child(self) -> None:
         if self._site is not None or (self._given_id is None and self._held.renewed_at):
@@ -314,6 +329,7 @@ class Lease:
         Raises:
             Retryable, OutcomeUnknown: The cluster was unavailable. It is safe to call this method again.
         """
+        self._check_loop()
         call = self._leasing.call()
         left = await call.renew(self._held) if await self._is_found(call) else 0.0
         if not left and self._site is not None:
@@ -329,6 +345,7 @@ class Lease:
         Raises:
             Retryable, OutcomeUnknown: The cluster was unavailable. The lease is no longer renewed, and expires.
         """
+        self._check_loop()
         was_granted, self._site, self._held.holder = self._site is not None, None, None
         self._leasing.keeper.drop(self._held)
         call = self._leasing.call()
@@ -340,6 +357,7 @@ class Lease:
         return revoked
 
     async def _grant(self, site: CallSite, renew: bool = True, timeout: Duration | None = None) -> None:
+        self._check_loop()
         if self._is_inherited:
             self._held = HeldLease(self._given_id or self._leasing.draw(), self._held.key, self._ttl)
             self._is_foreign, self._is_inherited = self._given_id is not None, False

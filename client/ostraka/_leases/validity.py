@@ -56,6 +56,8 @@ class HeldLease:
     """Returns whether the program can still release the lease."""
     holder: object = None
     """The record of the call that took the lock or lease. This reference keeps it alive during renewals."""
+    keeper: object = None
+    """The `LeaseKeeper` that has last renewed or watched the lease."""
     is_lost: bool = False
     is_confirmed: bool = True
     """Whether the shard is known to have the lease.

@@ -10,7 +10,7 @@ from ostraka._codec import Bytes
 from ostraka._leases.acquisition import Acquisition
 from ostraka._leases.call_site import CallSite
 from ostraka._leases.lease import Hold
-from ostraka.locks import BaseLock, Grant, LockHold
+from ostraka.locks import BaseLock, Grant, LockHold, discard_holds
 from ostraka.recipes.line import Contention, Line
 
 __all__ = ["Permit"]
@@ -30,7 +30,7 @@ class Permit(BaseLock):
 
     def __init__(self, line: Line, name: Bytes, **options: Any) -> None:
         """Create a handle without acquiring it. Applications use `Client.semaphore` or `Client.rwlock` instead."""
-        super().__init__(line.leasing, name, **options)
+        super().__init__(lambda: line.leasing, name, **options)
         self._line = line
         self._covered: list[LockHold] = []
         """The holds whose owners have acquired this object again, oldest first."""
@@ -80,13 +80,15 @@ class Permit(BaseLock):
 
     def _begin(self, site: CallSite, grant: Grant) -> None:
         earlier = self._holds.get(self._me())
-        self._covered = [each for each in (*self._covered, earlier) if each is not None and self._is_valid(each)]
+        if earlier is not None:
+            self._covered.append(earlier)
+        discard_holds(self._covered, lambda each: not self._is_valid(each))
         super()._begin(site, grant)
 
     def _forget(self, hold: Hold) -> None:
         super()._forget(hold)
-        self._covered = [each for each in self._covered if each is not hold]
-        earlier = next((each for each in reversed(self._covered) if each.owner is hold.owner), None)
+        discard_holds(self._covered, lambda each: each is hold)
+        earlier = next((each for each in self._covered[::-1] if each.owner is hold.owner), None)
         if earlier is not None and hold.owner not in self._holds:
             self._covered.remove(earlier)
             self._holds[hold.owner] = earlier

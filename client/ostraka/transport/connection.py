@@ -324,7 +324,7 @@ class Connection:
                         tasks.create_task(self._follow_token())
             finally:
                 stream.close()
-                if self._on_stream_end is not None:
+                if self._on_stream_end is not None and self.ended:  # Otherwise the event loop is ending.
                     self._on_stream_end()
         except TransportError as broken:
             self._end(broken.error)
@@ -332,7 +332,8 @@ class Connection:
             self._end(to_wire(Status.UNAVAILABLE, "the task that carried this connection was cancelled"))
             raise
         finally:
-            self._end(to_wire(Status.INTERNAL, "the connection ended unexpectedly"))
+            if self._loop.is_running():  # Otherwise the task is being discarded together with its loop.
+                self._end(to_wire(Status.INTERNAL, "the connection ended unexpectedly"))
 
     async def _connect(self) -> Stream:
         """Open the stream. Raises TransportError."""

@@ -77,6 +77,10 @@ class Connector:
         """Try this IP address of a name last from now on."""
         self._avoided[address] = ip
 
+    def forget_connections(self) -> None:
+        """Do not count the established connections as failed attempts, because this side is closing them."""
+        self._backoffs = {address: each for address, each in self._backoffs.items() if each.link is None}
+
     async def connect(self, address: str) -> Link:
         """Return a new connection on which calls can start. Raises TransportError."""
         context, last = self.context(), self._backoffs.get(address)

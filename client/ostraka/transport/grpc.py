@@ -125,6 +125,7 @@ class GrpcTransport:
         attempts, links = [each.link for each in self._current.values()], list(self._open)
         self._current.clear()
         self._times_closed += 1
+        self._connector.forget_connections()
         for attempt in attempts:
             attempt.cancel()
         for link in links:
@@ -136,6 +137,14 @@ class GrpcTransport:
                     await asyncio.wait(pending)
             except TimeoutError:  # A signal handler is closing the client, and has interrupted a call on its thread.
                 pass
+
+    def abandon(self) -> None:
+        """Close the sockets after their event loop has been closed. Later calls get new connections."""
+        links = self._open
+        self._current, self._open = {}, set()
+        self._connector.forget_connections()
+        for link in links:
+            link.abandon()
 
     async def _unary(self, address: str, method: str, request: bytes, deadline: float, token: str | None) -> bytes:
         for attempt in range(1, CONNECTIONS_TRIED_MAX + 1):

@@ -122,8 +122,8 @@ class Link(asyncio.BufferedProtocol):
         return None if self._failure is None else to_wire(Status.UNAVAILABLE, describe(self._failure))
 
     def cancel(self, rpc: Rpc) -> None:
-        """End a call immediately. This has no effect if it has ended."""
-        if rpc.status is None:
+        """End a call immediately. This has no effect if it has ended, or if it is discarded with its loop."""
+        if rpc.status is None and self._loop.is_running():
             if self._loan is not None:
                 self._loan.revoke()
             if self._failure is None:
@@ -156,6 +156,12 @@ class Link(asyncio.BufferedProtocol):
         if self._failure is None:
             self._http2.fail(cause)
             self._flush()
+
+    def abandon(self) -> None:
+        """Close the socket after the event loop has been closed."""
+        self._socket.close()
+        with suppress(AttributeError):  # uvloop has closed its transports itself.
+            self._transport._sock = None  # type: ignore[union-attr]  # Its finalizer would warn of an open socket.
 
     # -- the end of a loan
 

@@ -377,7 +377,7 @@ async def test_the_first_call_of_a_batch_is_omitted_if_cancelled_in_the_same_ite
             assert [await client.get(key) is not None for key in ("a", *others)] == [False] + [True] * len(others)
 
 
-def test_another_event_loop_is_rejected_while_a_call_is_queued() -> None:
+def test_a_call_does_not_join_the_batch_of_a_stopped_event_loop() -> None:
     client = Client("a1:1", _transport=FakeCluster(1))
 
     async def leave_behind() -> None:
@@ -387,8 +387,7 @@ def test_another_event_loop_is_rejected_while_a_call_is_queued() -> None:
     loop = asyncio.new_event_loop()
     left = loop.create_task(leave_behind())
     loop.run_forever()
-    with pytest.raises(RuntimeError, match="another event loop"):
-        asyncio.run(client.get("k"))
+    assert asyncio.run(client.get("k")) is None
     left.cancel()
     loop.run_until_complete(asyncio.wait([left]))
     loop.run_until_complete(client.close())
