@@ -1,13 +1,14 @@
-"""A job queue whose workers record each result exactly once, retry failures, and set a hopeless job aside.
+"""A job queue whose worker records each result exactly once, retries failures, and sets a hopeless job aside.
 
-Start a cluster with `make run`, or set OSTRAKA_ENDPOINTS to "host:port,..." to use another one. The workers here are
-threads, but they could be processes on different machines.
+Start a cluster with `make run`, or set OSTRAKA_ENDPOINTS to "host:port,..." to use another one. The worker here has
+three threads, and more workers could run on other machines.
 """
 
 import json
-from concurrent.futures import ThreadPoolExecutor
+import logging
+import sys
 
-from ostraka import Client, Job, JobLost, OutcomeUnknown, Queue, QueueEmpty, Retryable
+from ostraka import Client, Job
 from ostraka.txn import Increment, Put
 
 
@@ -23,29 +24,16 @@ def charge(job: Job) -> None:
     )
 
 
-def work(queue: Queue) -> None:
-    """Process jobs until none is left."""
-    while True:
-        try:
-            with queue.take(timeout=0.5) as job:  # If the block raises or the worker dies, the job is delivered again.
-                charge(job)
-        except (ConnectionError, ValueError, JobLost) as error:
-            print(f"the job has failed: {error}")
-        except QueueEmpty:
-            if not queue.size():  # This includes the jobs that are waiting for their next attempt.
-                return
-        except (Retryable, OutcomeUnknown) as error:  # A job that was not acknowledged is delivered again.
-            print(f"the cluster did not respond, so the worker tries again: {error}")
-
-
-with Client.from_env() as client, ThreadPoolExecutor() as threads:
+logging.basicConfig(stream=sys.stdout, format="%(levelname)s: %(message)s")  # The worker logs each failure.
+with Client.from_env() as client:
     client.delete(prefix="billing/")
     orders = client.queue("orders", backoff=(0.1, 5), max_deliveries=3)
     for number in range(1, 6):
         orders.put(json.dumps({"id": number, "amount": 10 * number}), key=f"order/{number}")
     orders.put("not JSON")
-    for worker in [threads.submit(work, orders) for _ in range(3)]:
-        worker.result()
+    # A permanent worker calls `run` once, without `burst`. This one ends when no job waits for another attempt.
+    while orders.size():
+        orders.run(charge, concurrency=3, time_limit=60, burst=True)
     for kv in client.range(prefix="billing/"):
         print(kv.key.decode(), "=", kv.text)
     for failed in orders.jobs("failed"):

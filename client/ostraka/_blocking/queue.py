@@ -6,63 +6,74 @@ interrupted call asks that thread to release the job.
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from types import TracebackType
 from typing import Any, Self
 
 from ostraka._blocking.locks import _block_exit, _Resource, cancelling
+from ostraka._blocking.worker_threads import HandlerThreads
 from ostraka._blocking.wrapping import Wrapper, blocking_method, documented_like
 from ostraka._codec import Duration, delay_of
 from ostraka.errors import ClientClosed
-from ostraka.recipes import queue
+from ostraka.recipes import queue as aio
 from ostraka.recipes.queue_moves import Ending
+from ostraka.recipes.worker import SHUTDOWN_TIMEOUT_S, Handler, Settings, Worker, routes_of
 
 __all__ = ["Job", "Queue"]
 
 
-@documented_like(queue.Job)
-class Job(_Resource[queue.Job]):
-    ack = blocking_method(queue.Job.ack)
+@documented_like(aio.Job)
+class Job(_Resource[aio.Job]):
+    ack = blocking_method(aio.Job.ack)
 
-    @documented_like(queue.Job.release)
+    @documented_like(aio.Job.release)
     def release(self, *, delay: Duration | None = None, error: BaseException | str | None = None) -> None:
-        ending = Ending.of(error, None if delay is None else delay_of(delay))
+        self._end(Ending.of(error, None if delay is None else delay_of(delay)))
+
+    def _end(self, ending: Ending) -> None:
         try:
-            self._portal.complete(self._inner._release(ending))
+            self._portal.complete(self._inner._end(ending))
         except BaseException:
-            self._portal.start(self._inner._release(ending))  # A second release has no effect.
+            self._portal.start(self._inner._end(ending))  # A second release has no effect.
             raise
 
     @property
-    @documented_like(queue.Job.id)
+    @documented_like(aio.Job.id)
     def id(self) -> int:
         return self._inner.id
 
     @property
-    @documented_like(queue.Job.value)
+    @documented_like(aio.Job.queue)
+    def queue(self) -> str:
+        return self._inner.queue
+
+    @property
+    @documented_like(aio.Job.value)
     def value(self) -> bytes:
         return self._inner.value
 
     @property
-    @documented_like(queue.Job.text)
+    @documented_like(aio.Job.text)
     def text(self) -> str:
         return self._inner.text
 
-    @documented_like(queue.Job.json)
+    @documented_like(aio.Job.json)
     def json(self) -> Any:
         return self._inner.json()
 
     @property
-    @documented_like(queue.Job.deliveries)
+    @documented_like(aio.Job.deliveries)
     def deliveries(self) -> int:
         return self._inner.deliveries
 
     @property
-    @documented_like(queue.Job.attempts)
+    @documented_like(aio.Job.attempts)
     def attempts(self) -> int:
         return self._inner.attempts
 
     @property
-    @documented_like(queue.Job.lost)
+    @documented_like(aio.Job.lost)
     def lost(self) -> bool:
         return self._inner.lost
 
@@ -87,19 +98,18 @@ class Job(_Resource[queue.Job]):
                 raise
 
 
-@documented_like(queue.Queue)
-class Queue(Wrapper[queue.Queue]):
-    put = blocking_method(queue.Queue.put)
-    size = blocking_method(queue.Queue.size)
-    stats = blocking_method(queue.Queue.stats)
-    jobs = blocking_method(queue.Queue.jobs)
-    job = blocking_method(queue.Queue.job)
-    retry = blocking_method(queue.Queue.retry)
-    retry_failed = blocking_method(queue.Queue.retry_failed)
-    delete = blocking_method(queue.Queue.delete)
-    purge = blocking_method(queue.Queue.purge)
-    cancel = cancelling(queue.Queue.cancel)
-    stop = cancelling(queue.Queue.stop)
+@documented_like(aio.Queue)
+class Queue(Wrapper[aio.Queue]):
+    put = blocking_method(aio.Queue.put)
+    size = blocking_method(aio.Queue.size)
+    stats = blocking_method(aio.Queue.stats)
+    jobs = blocking_method(aio.Queue.jobs)
+    job = blocking_method(aio.Queue.job)
+    retry = blocking_method(aio.Queue.retry)
+    retry_failed = blocking_method(aio.Queue.retry_failed)
+    delete = blocking_method(aio.Queue.delete)
+    purge = blocking_method(aio.Queue.purge)
+    cancel = cancelling(aio.Queue.cancel)
 
     def __repr__(self) -> str:
         return repr(self._inner)
@@ -108,13 +118,41 @@ class Queue(Wrapper[queue.Queue]):
         return bytes(self._inner)
 
     @property
-    @documented_like(queue.Queue.name)
+    @documented_like(aio.Queue.name)
     def name(self) -> str:
         return self._inner.name
 
-    @documented_like(queue.Queue.take)
+    @documented_like(aio.Queue.stop)
+    def stop(self) -> None:
+        self._inner.stop()  # Any thread can call it, and it also applies to the calls that have not begun yet.
+
+    @documented_like(aio.Queue.run)
+    def run(
+        self,
+        handler: Callable[[Job], object],
+        *,
+        concurrency: int = 1,
+        time_limit: Duration | None = None,
+        shutdown_timeout: Duration | None = SHUTDOWN_TIMEOUT_S,
+        burst: bool = False,
+        lower_priority: Iterable[Queue] | Mapping[Queue, Callable[[Job], object]] = (),
+        rotate: bool = False,
+        stop_on_sigterm: bool = True,
+    ) -> None:
+        settings = Settings.checked(concurrency, time_limit, shutdown_timeout, burst, rotate, stop_on_sigterm)
+        routes = routes_of(self, handler, lower_priority, is_blocking=True)
+        threads = HandlerThreads(self._portal)
+        starts = [(each._inner, partial(threads.start, partial(self._handle, function))) for each, function in routes]
+        worker = Worker(starts, settings)
+        with worker.stoppable():
+            threads.run(worker)
+
+    def _handle(self, handler: Handler, job: aio.Job) -> object:
+        return handler(Job(self._portal, job))
+
+    @documented_like(aio.Queue.take)
     def take(self, timeout: Duration | None = None) -> Job:
-        taken: list[queue.Job] = []
+        taken: list[aio.Job] = []
 
         async def take() -> None:
             taken.append(await self._inner.take(timeout))

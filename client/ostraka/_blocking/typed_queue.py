@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from types import TracebackType
 from typing import Any, Generic, Self, TypeVar, Unpack
 
@@ -11,9 +13,10 @@ from ostraka._blocking.wrapping import unwrapped
 from ostraka._client.base import core_of
 from ostraka._codec import Duration
 from ostraka._typed.codec import Codec
-from ostraka._typed.jobs import INVALID_JOB_DELAY_S, Take
-from ostraka._typed.options import EnqueueOptions, JobOptions
+from ostraka._typed.jobs import INVALID_JOB_DELAY_S, BaseTypedJob, Take, skipping
+from ostraka._typed.options import EnqueueOptions, JobOptions, RunOptions
 from ostraka.errors import InvalidValue
+from ostraka.recipes.worker import Handler, routes_of
 from ostraka.txn import Operation
 from ostraka.values import TxnResult
 
@@ -91,11 +94,30 @@ class TypedQueue(Generic[Value]):
                 try:
                     return TypedJob(job, self._codec.decode(job.value, bytes(self), job.id))
                 except InvalidValue as error:
-                    with take.releasing(error):
+                    with skipping(self.raw.name, error):
                         job.release(delay=INVALID_JOB_DELAY_S, error=error)
                 timeout = take.left()
         finally:
             self._takes.discard(take)
+
+    def run(
+        self,
+        handler: Callable[[TypedJob[Value]], object],
+        *,
+        lower_priority: Iterable[TypedQueue[Value]] | Mapping[TypedQueue[Any], Callable[[TypedJob[Any]], object]] = (),
+        **options: Unpack[RunOptions],
+    ) -> None:
+        """Call a function for each job that matches the type. The arguments and errors are those of `Queue.run`.
+
+        A job that does not match is skipped, as in `take`. In a dict, the queues of `lower_priority` can have other
+        types.
+
+        Example:
+            emails.run(send_email, concurrency=8)
+        """
+        routes = routes_of(self, handler, lower_priority, is_blocking=True)
+        others = {queue.raw: partial(queue._handle, function) for queue, function in routes[1:]}
+        self.raw.run(partial(self._handle, handler), lower_priority=others, **options)
 
     def size(self, *, timeout: Duration | None = None) -> int:
         """Count the ready, running and delayed jobs, including invalid ones, as `Queue.size` does."""
@@ -111,8 +133,17 @@ class TypedQueue(Generic[Value]):
         """Make the waiting and all later calls of `take` on this object raise `WaitCancelled`, as `Queue.stop` does."""
         self.raw.stop()
 
+    def _handle(self, handler: Handler, job: Job) -> object:
+        try:
+            value = self._codec.decode(job.value, bytes(self), job.id)
+        except InvalidValue as error:
+            with skipping(self.raw.name, error):
+                job.release(delay=INVALID_JOB_DELAY_S, error=error)
+            return None
+        return handler(TypedJob(job, value))
 
-class TypedJob(Generic[Value]):
+
+class TypedJob(BaseTypedJob[Value, Job]):
     """One delivery of a job whose value has been decoded. Get one from `TypedQueue.take`.
 
     As with a `Job`, leaving its `with` block acknowledges the job, and an exception in the block releases it.
@@ -121,36 +152,6 @@ class TypedJob(Generic[Value]):
         with emails.take() as job:
             print(job.id, job.value.to)
     """
-
-    def __init__(self, raw: Job, value: Value) -> None:
-        """Wrap a job. Applications use `TypedQueue.take` instead."""
-        self.value = value
-        """The content of the job."""
-        self.raw = raw
-        """The plain job, with the stored bytes."""
-
-    def __repr__(self) -> str:
-        return repr(self.raw)
-
-    @property
-    def id(self) -> int:
-        """The number that `TypedQueue.put` returned. It is the same in every delivery of the job."""
-        return self.raw.id
-
-    @property
-    def deliveries(self) -> int:
-        """The number of times that the job has been claimed, starting at 1. It is the job's fencing token."""
-        return self.raw.deliveries
-
-    @property
-    def attempts(self) -> int:
-        """The number of deliveries that count toward `max_deliveries`, including this one."""
-        return self.raw.attempts
-
-    @property
-    def lost(self) -> bool:
-        """Whether the claim has expired, as far as the client knows, so that another worker may have the job."""
-        return self.raw.lost
 
     def __enter__(self) -> Self:
         self.raw.__enter__()

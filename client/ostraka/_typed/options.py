@@ -108,6 +108,17 @@ class QueueOptions(TypedDict, total=False):
     max_deliveries: int | None
 
 
+class RunOptions(TypedDict, total=False):
+    """The options of `Queue.run`."""
+
+    concurrency: int
+    time_limit: Duration | None
+    shutdown_timeout: Duration | None
+    burst: bool
+    rotate: bool
+    stop_on_sigterm: bool
+
+
 class EnqueueOptions(TypedDict, total=False):
     """The options of `Transaction.enqueue`."""
 

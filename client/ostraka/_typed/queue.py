@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Coroutine, Generator
+from collections.abc import Callable, Coroutine, Generator, Iterable, Mapping
+from functools import partial
 from types import TracebackType
 from typing import Any, Generic, Self, TypeVar, Unpack
 
 from ostraka._client.base import core_of
 from ostraka._codec import Duration
 from ostraka._typed.codec import Codec
-from ostraka._typed.jobs import INVALID_JOB_DELAY_S, Take
-from ostraka._typed.options import EnqueueOptions, JobOptions
+from ostraka._typed.jobs import INVALID_JOB_DELAY_S, BaseTypedJob, Take, skipping
+from ostraka._typed.options import EnqueueOptions, JobOptions, RunOptions
 from ostraka.errors import InvalidValue
 from ostraka.recipes.queue import Job, Queue
+from ostraka.recipes.worker import Handler, routes_of
 from ostraka.transactions import Transaction
 from ostraka.txn import Operation
 from ostraka.values import TxnResult
@@ -85,6 +87,25 @@ class TypedQueue(Generic[Value]):
         """
         return PendingTypedJob(self._take(timeout))
 
+    async def run(
+        self,
+        handler: Callable[[TypedJob[Value]], object],
+        *,
+        lower_priority: Iterable[TypedQueue[Value]] | Mapping[TypedQueue[Any], Callable[[TypedJob[Any]], object]] = (),
+        **options: Unpack[RunOptions],
+    ) -> None:
+        """Call a function for each job that matches the type. The arguments and errors are those of `Queue.run`.
+
+        A job that does not match is skipped, as in `take`. In a dict, the queues of `lower_priority` can have other
+        types.
+
+        Example:
+            await emails.run(send_email, concurrency=8)
+        """
+        routes = routes_of(self, handler, lower_priority, is_blocking=False)
+        others = {queue.raw: partial(queue._handle, function) for queue, function in routes[1:]}
+        await self.raw.run(partial(self._handle, handler), lower_priority=others, **options)
+
     async def size(self, *, timeout: Duration | None = None) -> int:
         """Count the ready, running and delayed jobs, including invalid ones, as `Queue.size` does."""
         return await self.raw.size(timeout=timeout)
@@ -99,6 +120,15 @@ class TypedQueue(Generic[Value]):
         """Make the waiting and all later calls of `take` on this object raise `WaitCancelled`, as `Queue.stop` does."""
         self.raw.stop()
 
+    async def _handle(self, handler: Handler, job: Job) -> object:
+        try:
+            value = self._codec.decode(job.value, bytes(self), job.id)
+        except InvalidValue as error:
+            with skipping(self.raw.name, error):
+                await job.release(delay=INVALID_JOB_DELAY_S, error=error)
+            return None
+        return handler(TypedJob(job, value))
+
     async def _take(self, timeout: Duration | None) -> TypedJob[Value]:
         take = Take(core_of(self._client), self.raw.name, timeout)
         try:
@@ -108,14 +138,14 @@ class TypedQueue(Generic[Value]):
                 try:
                     return TypedJob(job, self._codec.decode(job.value, bytes(self), job.id))
                 except InvalidValue as error:
-                    with take.releasing(error):
+                    with skipping(self.raw.name, error):
                         await job.release(delay=INVALID_JOB_DELAY_S, error=error)
                 timeout = take.left()
         finally:
             self._takes.discard(take)
 
 
-class TypedJob(Generic[Value]):
+class TypedJob(BaseTypedJob[Value, Job]):
     """One delivery of a job whose value has been decoded. Get one from `TypedQueue.take`.
 
     As with a `Job`, leaving its `with` block acknowledges the job, and an exception in the block releases it.
@@ -124,36 +154,6 @@ class TypedJob(Generic[Value]):
         async with emails.take() as job:
             print(job.id, job.value.to)
     """
-
-    def __init__(self, raw: Job, value: Value) -> None:
-        """Wrap a job. Applications use `TypedQueue.take` instead."""
-        self.value = value
-        """The content of the job."""
-        self.raw = raw
-        """The plain job, with the stored bytes."""
-
-    def __repr__(self) -> str:
-        return repr(self.raw)
-
-    @property
-    def id(self) -> int:
-        """The number that `TypedQueue.put` returned. It is the same in every delivery of the job."""
-        return self.raw.id
-
-    @property
-    def deliveries(self) -> int:
-        """The number of times that the job has been claimed, starting at 1. It is the job's fencing token."""
-        return self.raw.deliveries
-
-    @property
-    def attempts(self) -> int:
-        """The number of deliveries that count toward `max_deliveries`, including this one."""
-        return self.raw.attempts
-
-    @property
-    def lost(self) -> bool:
-        """Whether the claim has expired, as far as the client knows, so that another worker may have the job."""
-        return self.raw.lost
 
     async def __aenter__(self) -> Self:
         await self.raw.__aenter__()

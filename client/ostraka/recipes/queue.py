@@ -11,32 +11,31 @@
 
 from __future__ import annotations
 
-import json
 import logging
 import math
 import weakref
-from collections.abc import Coroutine, Generator, Iterable
+from collections.abc import Callable, Coroutine, Generator, Iterable, Mapping
 from datetime import datetime
+from functools import partial
 from types import TracebackType
-from typing import Any, Final, Literal, Self
+from typing import Any, Final, Literal
 
 from ostraka._calls.scan import PAGE_KEYS
 from ostraka._client.base import core_of
-from ostraka._codec import Bytes, Duration, Fence, delay_of, seconds_of, ttl_of
-from ostraka._leases.lease import logging_failure
+from ostraka._codec import Bytes, Duration, Fence, seconds_of, ttl_of
 from ostraka._leases.waits import Waits
-from ostraka._shared.background import shielded
 from ostraka.errors import WaitCancelled
 from ostraka.recipes import queue_puts
 from ostraka.recipes.queue_claims import Claim
 from ostraka.recipes.queue_dispatcher import Dispatcher
 from ostraka.recipes.queue_inspection import Inspector, JobInfo, QueueStats
+from ostraka.recipes.queue_job import Job
 from ostraka.recipes.queue_keys import CLAIM, Keys
-from ostraka.recipes.queue_moves import UNUSED, Ending, Mover, Policy
+from ostraka.recipes.queue_moves import Mover, Policy
 from ostraka.recipes.store import Store
+from ostraka.recipes.worker import SHUTDOWN_TIMEOUT_S, Settings, Worker, routes_of, start_task
 from ostraka.transport import process
-from ostraka.txn import Enqueue, Operation, Txn
-from ostraka.values import TxnResult
+from ostraka.txn import Enqueue, Txn
 
 __all__ = ["Job", "PendingJob", "Queue"]
 
@@ -81,6 +80,8 @@ class Queue:
         self._inspector = Inspector(client, self._keys.raw_name)
         self._waits = Waits()
         self._is_stopped = False
+        self._on_stop: set[Callable[[], object]] = set()
+        """The functions that stop the workers which serve this object."""
 
     def __repr__(self) -> str:
         return f"<ostraka {self._keys}>"
@@ -159,6 +160,53 @@ class Queue:
         """
         return PendingJob(self._take(_wait_of(timeout)))
 
+    async def run(
+        self,
+        handler: Callable[[Job], object],
+        *,
+        concurrency: int = 1,
+        time_limit: Duration | None = None,
+        shutdown_timeout: Duration | None = SHUTDOWN_TIMEOUT_S,
+        burst: bool = False,
+        lower_priority: Iterable[Queue] | Mapping[Queue, Callable[[Job], object]] = (),
+        rotate: bool = False,
+        stop_on_sigterm: bool = True,
+    ) -> None:
+        """Call a function for each job, until SIGTERM arrives or `stop` is called. Available since 0.5.
+
+        The job is acknowledged when the handler returns, unless the handler has finished it itself. If the handler
+        raises an exception, that is logged and the job is released. The worker keeps running through outages. If this
+        call is cancelled or interrupted, it releases the running jobs immediately.
+
+        Args:
+            handler: A function that takes the job. It runs in a thread with `ostraka.Client`, and is a coroutine
+                function with `ostraka.aio.Client`.
+            concurrency: The maximum number of jobs that run at the same time.
+            time_limit: The seconds after which a job is released as a failed attempt. A coroutine is cancelled. A
+                thread cannot be stopped, so it is replaced, and its `job.lost` becomes true. By default there is no
+                limit.
+            shutdown_timeout: The seconds for which a stopped worker waits for its running jobs before it releases
+                them, or None to wait indefinitely.
+            burst: Return as soon as no job is ready and none is running in this worker. Delayed jobs stay.
+            lower_priority: More queues of the same client. Each is served only while those before it have no ready
+                job. Pass a dict to give each queue its own handler.
+            rotate: Serve the queues in turn instead, so that a busy one cannot starve the others.
+            stop_on_sigterm: Whether to handle SIGTERM, which is possible only on the main thread. A handler that the
+                program has installed earlier is called too.
+
+        Raises:
+            Permanent: No job can be taken, for example because a permission is missing or the client was closed.
+            RuntimeError: More than `concurrency` + 100 handlers still run after their time limit.
+
+        Example:
+            await queue.run(send_email, concurrency=8, time_limit=60)
+        """
+        settings = Settings.checked(concurrency, time_limit, shutdown_timeout, burst, rotate, stop_on_sigterm)
+        routes = routes_of(self, handler, lower_priority, is_blocking=False)
+        worker = Worker([(queue, partial(start_task, function)) for queue, function in routes], settings)
+        with worker.stoppable():
+            await worker.run()
+
     def cancel(self) -> None:
         """Make the calls of `take` that are waiting on this object raise `WaitCancelled`, as `Lock.cancel` does."""
         self._waits.cancel()
@@ -166,9 +214,11 @@ class Queue:
     def stop(self) -> None:
         """Make the waiting and all later calls of `take` on this object raise `WaitCancelled`. Available since 0.4.
 
-        Running jobs can still be finished, so a handler of SIGTERM can call this to stop a worker gracefully.
+        Running jobs can still be finished. `run` waits for them, as it does after SIGTERM, and then returns.
         """
         self._is_stopped = True
+        for stop in self._on_stop.copy():
+            stop()
         self._waits.cancel()
 
     async def size(self, *, timeout: Duration | None = None) -> int:
@@ -242,6 +292,14 @@ class Queue:
             if self._is_stopped:
                 raise WaitCancelled(f"stop() was called on {self._keys}", lock_name=self.name)
             claim = await self._dispatcher.take(seconds)
+        return self._job_of(claim)
+
+    async def _ack_and_take(self, job: Job) -> Job | None:
+        """Acknowledge a job, and return the next one if that costs no further round trip."""
+        claim = await self._dispatcher.ack_and_take(job._claim)
+        return None if claim is None else self._job_of(claim)
+
+    def _job_of(self, claim: Claim) -> Job:
         if claim.job.version > 2:  # The job has returned to its place without a wait or a limit.
             _loops.setdefault(self._client, {}).setdefault(self.name, _LoopWarning()).note(claim, self._client)
         return Job(claim)
@@ -273,130 +331,6 @@ class _LoopWarning:
                 claim.name,
                 job.deliveries,
             )
-
-
-class Job:
-    """One delivery of a job. Get one from `Queue.take`.
-
-    Leaving the job's `with` block acknowledges it, and raises the exceptions of `ack`. The job is released instead if
-    the block raises an exception, or if a call of `ack` inside the block has failed. A job that the program no longer
-    references is delivered again after the queue's `ttl`.
-
-    Example:
-        async with queue.take() as job:
-            await job.ack(Put(f"results/{job.id}", "done"))
-    """
-
-    def __init__(self, claim: Claim) -> None:
-        """Wrap a claim. Applications use `Queue.take` instead."""
-        self._claim = claim
-
-    def __repr__(self) -> str:
-        return f"<ostraka {self._claim.name}, delivery {self.deliveries}>"
-
-    @property
-    def id(self) -> int:
-        """The number that `Queue.put` returned. It is the same in every delivery of the job."""
-        return self._claim.entry.id
-
-    @property
-    def value(self) -> bytes:
-        """The content of the job."""
-        return self._claim.job.value
-
-    @property
-    def text(self) -> str:
-        """The content of the job, decoded as UTF-8."""
-        return self.value.decode()
-
-    def json(self) -> Any:
-        """Return the content of the job, parsed as JSON. Raises ValueError if it is not valid JSON."""
-        return json.loads(self.value)
-
-    @property
-    def deliveries(self) -> int:
-        """The number of times that the job has been claimed, starting at 1. It is the job's fencing token."""
-        return self._claim.entry.deliveries
-
-    @property
-    def attempts(self) -> int:
-        """The number of deliveries that count toward `max_deliveries`, including this one. Available since 0.4.
-
-        It excludes those that a shutdown interrupted, and starts again after `Queue.retry`.
-        """
-        return self._claim.entry.attempts
-
-    @property
-    def lost(self) -> bool:
-        """Whether the claim has expired, as far as the client knows, so that another worker may have the job."""
-        process.check_fork()
-        return self._claim.is_lost
-
-    async def __aenter__(self) -> Self:
-        return self
-
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        await self._leave(error)
-
-    async def ack(self, *operations: Operation[Any], timeout: Duration | None = None) -> TxnResult:
-        """Acknowledge the job, which removes it from the queue. At most one acknowledgement of a job succeeds.
-
-        After any error but `JobLost`, the claim is still renewed, and it is safe to call this method again.
-
-        Args:
-            operations: Operations from `ostraka.txn` that are executed atomically with the acknowledgement.
-                An `Enqueue` may reuse the deduplication key of this job.
-            timeout: The time limit in seconds. The default is the client's timeout.
-
-        Returns:
-            The results of `operations`.
-
-        Raises:
-            JobLost: The claim has expired. The job was not acknowledged, and the operations were not executed.
-            Retryable: The cluster was unavailable, and the job was not acknowledged.
-            OutcomeUnknown: No response arrived in time. The job may have been acknowledged, with the operations.
-            RuntimeError: This delivery was already acknowledged or released.
-        """
-        process.check_fork()
-        return await self._claim.ack(operations, timeout)
-
-    async def release(self, *, delay: Duration | None = None, error: BaseException | str | None = None) -> None:
-        """End this delivery as a failed attempt. The release continues if the call is cancelled.
-
-        The job waits for the queue's `backoff`, and then returns to its place. After `max_deliveries` attempts, it is
-        set aside as failed instead. This has no effect on a job that was acknowledged, released or delivered again.
-
-        Args:
-            delay: The seconds to wait instead of the backoff. Available since 0.4.
-            error: The reason, which is stored as the job's last error. Available since 0.4.
-
-        Raises:
-            Retryable, OutcomeUnknown: The cluster was unavailable. The claim is no longer renewed, and expires.
-            NotUpgraded: `delay` was passed, and a node runs a release before 0.4. The claim expires in this case too.
-        """
-        await self._release(Ending.of(error, None if delay is None else delay_of(delay)))
-
-    async def _release(self, ending: Ending = UNUSED) -> None:
-        process.check_fork()
-        if (releasing := self._claim.release(ending)) is not None:
-            await shielded(releasing)
-
-    async def _leave(self, error: BaseException | None) -> None:
-        process.check_fork()
-        claim = self._claim
-        if claim.is_finished or claim.is_inherited:
-            return
-        if error is not None or claim.ack_was_tried:
-            with logging_failure(unless=False, what=claim.name):
-                await self._release(Ending.of(claim.ack_error if error is None else error))
-            return
-        try:
-            await claim.ack((), None)
-        except BaseException as failure:
-            claim.release(Ending.of(failure))
-            raise
 
 
 class PendingJob(Coroutine[Any, Any, Job]):

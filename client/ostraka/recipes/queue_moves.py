@@ -75,8 +75,11 @@ class Policy:
 class Ending(NamedTuple):
     """How a delivery ended without an acknowledgement."""
 
-    kind: Literal["failed", "abandoned", "interrupted", "unused"] = "failed"
-    """A job is unused if the program never received it, and interrupted if its worker is shutting down."""
+    kind: Literal["failed", "abandoned", "interrupted", "unused", "fatal", "postponed"] = "failed"
+    """A job is unused if the program never received it, and interrupted if its worker is shutting down.
+
+    `Job.fail` is fatal: it skips the remaining attempts. `Job.postpone` does not use an attempt.
+    """
     error: str = ""
     delay: float | None = None
 
@@ -85,6 +88,11 @@ class Ending(NamedTuple):
         """Describe a delivery that ended with this exception or message."""
         is_shutdown = isinstance(error, BaseException) and not isinstance(error, Exception) and delay is None
         return cls("interrupted" if is_shutdown else "failed", describe(error), delay)
+
+    @property
+    def needs_move(self) -> bool:
+        """Whether the job gets another key even in a queue without a policy, where a release only deletes the claim."""
+        return bool(self.delay) or self.kind in ("fatal", "postponed")
 
 
 class Promotion(NamedTuple):
@@ -137,7 +145,10 @@ class Mover:
             entry = entry._replace(attempts=entry.attempts - 1, interruptions=entry.interruptions + is_excused)
             return await self._move(job, keys.ready(entry), conditions)
         entry = entry._replace(deaths=entry.deaths + (ending.kind == "abandoned"))
-        if entry.attempts >= limit:
+        if ending.kind == "postponed":
+            entry = entry._replace(attempts=entry.attempts - 1)
+            limit = math.inf
+        if ending.kind == "fatal" or entry.attempts >= limit:
             target = keys.failed + entry._replace(time_ms=estimate_ms(core)).encode()
         elif delay := self.policy.wait(entry.attempts, core.ids) if ending.delay is None else ending.delay:
             # An old reading is good enough here, because a job that cannot be moved would block the head of the queue.

@@ -1,6 +1,8 @@
 """Tests the `ostraka queue` commands that inspect and change jobs, against a real node in memory."""
 
 import json
+import logging
+import sys
 
 import pytest
 
@@ -66,3 +68,42 @@ def test_retry_and_purge_change_only_the_chosen_jobs(shell, mail):
 )
 def test_an_unclear_selection_is_rejected(ostraka, client, line):
     assert (ostraka("queue", *line.split()).code, client.calls) == (2, [])
+
+
+@pytest.fixture
+def modules(tmp_path, monkeypatch):
+    """A current directory with modules for `queue work`. The command's changes to the process are undone."""
+    (tmp_path / "queue_tasks.py").write_text("async def parse(job): job.json()\nLIMIT = 1\n")
+    (tmp_path / "broken_tasks.py").write_text("import missing_dependency\n")
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "path", sys.path.copy())
+    monkeypatch.setattr(logging, "basicConfig", lambda **options: None)
+    yield
+    sys.modules.pop("queue_tasks", None)
+
+
+@pytest.mark.parametrize(
+    ("options", "state"), [("", "delayed"), ("--max-deliveries 1", "failed"), ("--backoff 0 0", "failed")]
+)
+def test_work_runs_a_function_and_retries_with_a_backoff_by_default(shell, modules, options, state):
+    shell("queue put mail/out invalid")
+    shell("queue put mail/out 2")
+    assert shell(f"queue work mail/out queue_tasks:parse --burst {options}").code == 0
+    assert states(shell) == {1: state}
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        ("queue_tasks.parse", b"as in tasks:send_email"),
+        ("absent.tasks:parse", b"there is no module absent.tasks"),
+        ("queue_tasks:send", b"does not define send"),
+        ("queue_tasks:LIMIT", b"must be a function"),
+        ("broken_tasks:send", b"No module named 'missing_dependency'"),
+        ("queue_tasks:parse --backoff 5 1", b"shortest <= longest"),
+    ],
+)
+def test_work_explains_a_wrong_argument(shell, modules, arguments, message):
+    outcome = shell(f"queue work mail {arguments} --burst")
+    assert outcome.code == 2
+    assert message in outcome.err

@@ -51,6 +51,7 @@ def test_both_clients_have_the_same_signatures_and_docstrings_in_their_source(bl
         (options.ExpiryOptions, aio.Transaction.put, set()),
         (options.EnqueueOptions, aio.Transaction.enqueue, set()),
         (options.JobOptions, aio.Queue.put, set()),
+        (options.RunOptions, aio.Queue.run, {"lower_priority"}),
     ],
 )
 def test_the_declared_options_are_those_of_the_plain_method(declared, method, omitted):

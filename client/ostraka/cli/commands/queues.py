@@ -1,12 +1,15 @@
-"""The `queue` commands, which add, count, list, retry and delete the jobs of work queues."""
+"""The `queue` commands, which add, run, count, list, retry and delete the jobs of work queues."""
 
 from __future__ import annotations
 
+import importlib
 import os
+import sys
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import asdict
 from datetime import datetime
-from typing import TYPE_CHECKING, BinaryIO, TypeVar
+from functools import reduce
+from typing import TYPE_CHECKING, Any, BinaryIO, TypeVar
 
 import click
 
@@ -20,6 +23,7 @@ from ostraka.cli.output.progress import progress
 from ostraka.cli.parameters import (
     Fences,
     Seconds,
+    TimeToLive,
     as_usage_error,
     fence_option,
     name_argument,
@@ -27,7 +31,7 @@ from ostraka.cli.parameters import (
     read_value,
     value_parameters,
 )
-from ostraka.cli.session import Failure, Session, pass_session
+from ostraka.cli.session import Failure, Session, exit_code_of, pass_session
 
 if TYPE_CHECKING:
     from ostraka.aio import Client
@@ -38,17 +42,19 @@ T = TypeVar("T")
 JOB_ID = click.IntRange(1, 2**63 - 1)
 VALUE_BYTES_SHOWN = 60
 """The part of a job's value that a table shows."""
+LOG_FORMAT = "%(asctime)s %(levelname)s %(name)s: %(message)s"
 
 
 @click.group()
 def queue() -> None:
-    """Add, list, retry and delete the jobs of work queues.
+    """Add, run, list, retry and delete the jobs of work queues.
 
-    A job is ready, running, delayed or failed. Workers take the jobs with the Python SDK. See `ostraka docs queues`.
+    A job is ready, running, delayed or failed. See `ostraka docs queues`.
 
     \b
     Examples:
       ostraka queue put thumbnails photos/17.jpg
+      ostraka queue work thumbnails tasks:resize
       ostraka queue list
       ostraka queue jobs thumbnails --state failed
       ostraka queue retry thumbnails --all
@@ -80,6 +86,117 @@ def put(
     with as_usage_error():
         job = session.run(lambda client: client.queue(os.fsencode(name)).put(data, delay=delay, key=key, fence=fence))
     session.print({"job": job}, str(job))
+
+
+@queue.command()
+@click.argument("names", nargs=-1, required=True, metavar="NAME...")
+@click.argument("function", metavar="MODULE:FUNCTION")
+@click.option(
+    "--concurrency", type=click.IntRange(min=1), default=1, show_default=True, help="Run this many jobs at a time."
+)
+@click.option(
+    "--time-limit",
+    type=Seconds(min=0, min_open=True),
+    metavar="DURATION",
+    help="Release a job that runs for longer, as a failed attempt.",
+)
+@click.option(
+    "--shutdown-timeout",
+    type=Seconds(min=0),
+    default="25s",
+    show_default=True,
+    metavar="DURATION",
+    help="After SIGTERM, wait this long for the running jobs, and then release them.",
+)
+@click.option(
+    "--backoff",
+    type=Seconds(min=0),
+    nargs=2,
+    default=("1s", "5m"),
+    metavar="MIN MAX",
+    help="The shortest and the longest wait of a job after a failure; 0 0 retries immediately. [default: 1s 5m]",
+)
+@click.option(
+    "--max-deliveries",
+    type=click.IntRange(min=0),
+    default=10,
+    show_default=True,
+    help="Set a job aside as failed after this many attempts; 0 sets no limit.",
+)
+@click.option(
+    "--ttl",
+    type=TimeToLive(),
+    default="10s",
+    show_default=True,
+    metavar="DURATION",
+    help="If this worker dies, its jobs are delivered again after this time.",
+)
+@click.option("--burst", is_flag=True, help="Exit as soon as no job is ready.")
+@click.option("--rotate", is_flag=True, help="Serve the queues in turn, and not in order of priority.")
+@click.option("--type", "value_type", metavar="MODULE:CLASS", help="Decode each job as JSON of this type.")
+@click.option("--verbose", is_flag=True, help="Also log each job that succeeds.")
+@pass_session
+def work(
+    session: Session,
+    names: Sequence[str],
+    function: str,
+    backoff: tuple[float, float],
+    max_deliveries: int,
+    ttl: float,
+    value_type: str | None,
+    verbose: bool,
+    **options: Any,
+) -> None:
+    """Call a Python function for each job of the queues NAME.
+
+    The function takes the job, and may be a coroutine function. The job is acknowledged if the function returns, and
+    is retried if it raises an exception. MODULE is imported from the current directory or from the installed packages.
+    A queue is served only while those before it have no ready job.
+
+    The worker logs to standard error, and keeps running through outages. After SIGTERM, it finishes the running jobs
+    and exits with code 0. Ctrl-C releases them immediately.
+
+    \b
+    Examples:
+      ostraka queue work emails tasks:send_email --concurrency 8 --time-limit 1m
+      ostraka queue work urgent bulk tasks:send_email
+    """
+    import inspect
+    import logging
+
+    from ostraka import sync
+    from ostraka.errors import OstrakaError
+    from ostraka.recipes.worker import StuckHandlers
+
+    sys.path.insert(0, os.getcwd())
+    handler = _imported(function)
+    kind = None if value_type is None else _imported(value_type)
+
+    # This follows the imports, and has no effect if the application has configured its logging there.
+    logging.basicConfig(level=logging.INFO, format=LOG_FORMAT)
+    if verbose:
+        logging.getLogger("ostraka").setLevel(logging.DEBUG)
+
+    def run(client: Client | sync.Client) -> Any:
+        view: Any = client if kind is None else client.typed(kind)
+        policy = {"backoff": backoff if any(backoff) else None, "max_deliveries": max_deliveries or None}
+        first, *others = (view.queue(os.fsencode(name), ttl=ttl, **policy) for name in names)
+        return first.run(handler, lower_priority=others, **options)
+
+    try:
+        with as_usage_error():
+            if inspect.iscoroutinefunction(handler) or inspect.iscoroutinefunction(type(handler).__call__):
+                session.run(run, reports_outages=True)
+            else:
+                settings: dict[str, Any] = {"timeout": session.timeout, **session.tls, **session.credentials()}
+                with sync.Client(session.endpoints, **settings) as client:
+                    run(client)
+    except OstrakaError as error:
+        raise Failure(str(error), exit_code_of(error)) from error
+    except StuckHandlers as error:
+        raise Failure(str(error), Exit.FAULT) from error
+    except TypeError as error:
+        raise click.UsageError(str(error)) from error
 
 
 @queue.command()
@@ -206,6 +323,32 @@ def purge(session: Session, name: str, ids: Sequence[int], state: State | None) 
     if state:
         return _print_count(session, "deleted", _inspect(session, name, "Deleting", lambda queue: queue.purge(state)))
     return _change(session, name, ids, "deleted", "ready, delayed or failed", lambda queue, job: queue.delete(job))
+
+
+def _imported(path: str) -> Any:
+    """Return the object that `module:name` refers to. If the module's own code fails, print its traceback."""
+    import traceback
+
+    module_name, _, name = path.partition(":")
+    if not all(part.isidentifier() for part in (*module_name.split("."), *name.split("."))):
+        raise click.UsageError(f"{path!r} must name a module and an object in it, as in tasks:send_email")
+
+    try:
+        module = importlib.import_module(module_name)
+    except (Exception, SystemExit) as error:
+        if isinstance(error, ModuleNotFoundError) and f"{module_name}.".startswith(f"{error.name}."):
+            raise Failure(
+                f"there is no module {module_name}: run the command in the directory that contains it, or install it "
+                "in the same environment as ostraka",
+                Exit.USAGE,
+            ) from None
+        traceback.print_exc()
+        raise Failure(f"importing {module_name} raised the exception above", Exit.USAGE) from None
+
+    try:
+        return reduce(getattr, name.split("."), module)
+    except AttributeError:
+        raise Failure(f"module {module_name} does not define {name}", Exit.USAGE) from None
 
 
 def _inspect(session: Session, name: str, label: str, work: Callable[[Inspector], Awaitable[T]]) -> T:

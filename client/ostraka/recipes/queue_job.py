@@ -1,0 +1,155 @@
+"""One delivery of a job, as a program for asyncio sees it. `ostraka.recipes.queue` exports the class."""
+
+from __future__ import annotations
+
+import json
+from types import TracebackType
+from typing import Any, Self
+
+from ostraka._codec import Duration, delay_of
+from ostraka._leases.lease import logging_failure
+from ostraka._shared.background import shielded
+from ostraka.errors import JobLost
+from ostraka.recipes.queue_claims import Claim
+from ostraka.recipes.queue_moves import UNUSED, Ending
+from ostraka.transport import process
+from ostraka.txn import Operation
+from ostraka.values import TxnResult
+
+
+class Job:
+    """One delivery of a job. Get one from `Queue.take`.
+
+    Leaving the job's `with` block acknowledges it, and raises the exceptions of `ack`. The job is released instead if
+    the block raises an exception, or if a call of `ack` inside the block has failed. A job that the program no longer
+    references is delivered again after the queue's `ttl`.
+
+    Example:
+        async with queue.take() as job:
+            await job.ack(Put(f"results/{job.id}", "done"))
+    """
+
+    def __init__(self, claim: Claim) -> None:
+        """Wrap a claim. Applications use `Queue.take` instead."""
+        self._claim = claim
+        self._revocation = ""
+        """The reason why `Queue.run` has taken the job away from its handler, if it has."""
+
+    def __repr__(self) -> str:
+        return f"<ostraka {self._claim.name}, delivery {self.deliveries}>"
+
+    @property
+    def id(self) -> int:
+        """The number that `Queue.put` returned. It is the same in every delivery of the job."""
+        return self._claim.entry.id
+
+    @property
+    def queue(self) -> str:
+        """The name of the job's queue. Available since 0.5."""
+        return self._claim._mover.keys.name
+
+    @property
+    def value(self) -> bytes:
+        """The content of the job."""
+        return self._claim.job.value
+
+    @property
+    def text(self) -> str:
+        """The content of the job, decoded as UTF-8."""
+        return self.value.decode()
+
+    def json(self) -> Any:
+        """Return the content of the job, parsed as JSON. Raises ValueError if it is not valid JSON."""
+        return json.loads(self.value)
+
+    @property
+    def deliveries(self) -> int:
+        """The number of times that the job has been claimed, starting at 1. It is the job's fencing token."""
+        return self._claim.entry.deliveries
+
+    @property
+    def attempts(self) -> int:
+        """The number of deliveries that count toward `max_deliveries`, including this one. Available since 0.4.
+
+        It excludes those that a shutdown interrupted, and starts again after `Queue.retry`.
+        """
+        return self._claim.entry.attempts
+
+    @property
+    def lost(self) -> bool:
+        """Whether another worker may have the job, because its claim has expired or `Queue.run` has released it."""
+        process.check_fork()
+        return bool(self._revocation) or self._claim.is_lost
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        await self._leave(error)
+
+    async def ack(self, *operations: Operation[Any], timeout: Duration | None = None) -> TxnResult:
+        """Acknowledge the job, which removes it from the queue. At most one acknowledgement of a job succeeds.
+
+        After any error but `JobLost`, the claim is still renewed, and it is safe to call this method again.
+
+        Args:
+            operations: Operations from `ostraka.txn` that are executed atomically with the acknowledgement.
+                An `Enqueue` may reuse the deduplication key of this job.
+            timeout: The time limit in seconds. The default is the client's timeout.
+
+        Returns:
+            The results of `operations`.
+
+        Raises:
+            JobLost: The claim has expired. The job was not acknowledged, and the operations were not executed.
+            Retryable: The cluster was unavailable, and the job was not acknowledged.
+            OutcomeUnknown: No response arrived in time. The job may have been acknowledged, with the operations.
+            RuntimeError: This delivery was already acknowledged or released.
+        """
+        process.check_fork()
+        if self._revocation:
+            raise JobLost(f"{self._claim.name} can no longer be acknowledged, because {self._revocation}")
+        return await self._claim.ack(operations, timeout)
+
+    async def release(self, *, delay: Duration | None = None, error: BaseException | str | None = None) -> None:
+        """End this delivery as a failed attempt. The release continues if the call is cancelled.
+
+        The job waits for the queue's `backoff`, and then returns to its place. After `max_deliveries` attempts, it is
+        set aside as failed instead. This has no effect on a job that was acknowledged, released or delivered again.
+
+        Args:
+            delay: The seconds to wait instead of the backoff. Available since 0.4.
+            error: The reason, which is stored as the job's last error. Available since 0.4.
+
+        Raises:
+            Retryable, OutcomeUnknown: The cluster was unavailable. The claim is no longer renewed, and expires.
+            NotUpgraded: `delay` was passed, and a node runs a release before 0.4. The claim expires in this case too.
+        """
+        await self._end(Ending.of(error, None if delay is None else delay_of(delay)))
+
+    async def _end(self, ending: Ending) -> None:
+        """Release the job at the request of the program, unless the job was taken away from it."""
+        if not self._revocation:
+            await self._release(ending)
+
+    async def _release(self, ending: Ending = UNUSED) -> None:
+        process.check_fork()
+        if (releasing := self._claim.release(ending)) is not None:
+            await shielded(releasing)
+
+    async def _leave(self, error: BaseException | None) -> None:
+        process.check_fork()
+        claim = self._claim
+        if claim.is_finished or claim.is_inherited or self._revocation:
+            return
+        if error is not None or claim.ack_was_tried:
+            with logging_failure(unless=False, what=claim.name):
+                await self._release(Ending.of(claim.ack_error if error is None else error))
+            return
+        try:
+            await claim.ack((), None)
+        except BaseException as failure:
+            claim.release(Ending.of(failure))
+            raise

@@ -1,0 +1,378 @@
+"""The worker behind `Queue.run`, for threads and for asyncio. WORKER.md lists its invariants."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import logging
+import math
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext, suppress
+from dataclasses import dataclass
+from typing import Any, Final, TypeVar
+
+from ostraka._client.base import core_of
+from ostraka._codec import Duration, delay_of
+from ostraka._shared.background import ignore_outcome
+from ostraka._shared.phrases import counted
+from ostraka._shared.waiting import within
+from ostraka.errors import ClientClosed, OstrakaError, OutcomeUnknown, Retryable
+from ostraka.recipes.queue_job import Job
+from ostraka.recipes.queue_moves import UNUSED, Ending, describe
+from ostraka.recipes.worker_signals import on_sigterm
+from ostraka.recipes.worker_sources import Delivery, Picker, Queue, Source, Start
+from ostraka.transport import process
+
+SHUTDOWN_TIMEOUT_S: Final = 25.0
+"""The default wait for running jobs. Kubernetes kills a process 30 seconds after SIGTERM."""
+CLEANUP_S: Final = 1.0
+"""The time for which a cancelled handler can clean up before its job is released."""
+ACK_RETRIES_MAX: Final = 5
+"""The number of times that an acknowledgement is repeated, each time after the queue has become available."""
+FAILURE_PAUSE_S: Final = 1.0
+"""The pause of a slot after a job has failed again in a queue that would redeliver it immediately and forever."""
+STUCK_HANDLERS_MAX: Final = 100
+"""The number of handlers, in addition to `concurrency`, that may still run after their time limit."""
+INTERRUPTED: Final = Ending("interrupted", "the worker was stopped before the job had finished")
+
+AnyQueue = TypeVar("AnyQueue")
+Result = TypeVar("Result")
+Handler = Callable[[Any], object]
+
+_logger: Final = logging.getLogger("ostraka")
+
+
+class StuckHandlers(RuntimeError):
+    """Too many handlers still run after their time limit, so the process must be restarted."""
+
+
+@dataclass(frozen=True, slots=True)
+class Settings:
+    """The options of `Queue.run`."""
+
+    concurrency: int
+    time_limit_s: float
+    shutdown_timeout_s: float
+    burst: bool
+    rotate: bool
+    stop_on_sigterm: bool
+
+    @classmethod
+    def checked(
+        cls,
+        concurrency: int,
+        time_limit: Duration | None,
+        shutdown_timeout: Duration | None,
+        burst: bool,
+        rotate: bool,
+        stop_on_sigterm: bool,
+    ) -> Settings:
+        """Validate the options. Raises TypeError or ValueError."""
+        if type(concurrency) is not int:
+            raise TypeError(f"concurrency must be an int; got {concurrency!r:.100}")
+        if concurrency < 1:
+            raise ValueError(f"concurrency must be at least 1; got {concurrency}")
+
+        time_limit_s = math.inf if time_limit is None else delay_of(time_limit, "time_limit")
+        if not time_limit_s:
+            raise ValueError("time_limit must be more than 0 seconds, or None for no limit; got 0")
+        shutdown_s = math.inf if shutdown_timeout is None else delay_of(shutdown_timeout, "shutdown_timeout")
+        return cls(concurrency, time_limit_s, shutdown_s, burst, rotate, stop_on_sigterm)
+
+
+def routes_of(
+    first: AnyQueue, handler: Handler, others: Iterable[Any] | Mapping[Any, Handler], *, is_blocking: bool
+) -> list[tuple[AnyQueue, Handler]]:
+    """Return each queue of a call of `run` with its handler, in order of priority. Raises TypeError."""
+    if not isinstance(others, Iterable):
+        raise TypeError(f"lower_priority must be a list of queues, or a dict of their handlers; got {others!r:.100}")
+    pairs = others.items() if isinstance(others, Mapping) else ((queue, handler) for queue in others)
+    routes = [(first, handler), *pairs]
+
+    for queue, function in routes:
+        if not isinstance(queue, type(first)):
+            raise TypeError(f"lower_priority must contain queues of the same class as {first!r}; got {queue!r:.100}")
+        if not callable(function) or inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+            raise TypeError(f"handler must be a function that takes a job and does not yield; got {function!r:.100}")
+        if is_blocking and inspect.iscoroutinefunction(function):
+            raise TypeError(f"the handler {function!r} is a coroutine function: use a queue of ostraka.aio.Client")
+    return routes
+
+
+def check_has_run(result: object) -> None:
+    """Raise TypeError if a handler has returned its work instead of doing it. The job must not be acknowledged."""
+    if inspect.isawaitable(result) or inspect.isgenerator(result) or inspect.isasyncgen(result):
+        if inspect.iscoroutine(result):
+            result.close()
+        raise TypeError(f"the handler returned {result!r:.100}, which nothing runs: finish the work before returning")
+
+
+def start_task(handler: Handler, job: Job) -> asyncio.Task[BaseException | None]:
+    """Run a handler as a task, whose result is the handler's exception."""
+
+    async def handle() -> BaseException | None:
+        try:
+            result = handler(job)
+            while inspect.isawaitable(result):
+                result = await result
+            check_has_run(result)
+        except (KeyboardInterrupt, GeneratorExit):
+            raise
+        except BaseException as error:  # SystemExit would otherwise end the event loop.
+            if isinstance(error, asyncio.CancelledError) and task.cancelling():
+                raise
+            return error
+        return None
+
+    task = asyncio.create_task(handle(), name=f"ostraka-job-{job.id}")
+    return task
+
+
+class Worker:
+    """One call of `Queue.run`. Any thread can create and stop it, and `run` runs on the client's event loop."""
+
+    def __init__(self, routes: Sequence[tuple[Queue, Start]], settings: Settings) -> None:
+        """Raises ValueError if the queues belong to different clients."""
+        process.check_fork()
+        self._client = routes[0][0]._client
+        if any(queue._client is not self._client for queue, _ in routes):
+            raise ValueError("the queues of a worker must belong to one client: create them all with the same client")
+
+        self._sources = [Source(queue, start) for queue, start in routes]
+        self._settings = settings
+        self._picker = Picker(self._sources, settings.concurrency, burst=settings.burst, rotate=settings.rotate)
+        self._clock = core_of(self._client).clock
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._is_stopping = False
+        self._stopped = asyncio.Event()
+        self._error: Exception | None = None
+        """The error that ends the worker."""
+        self._slots: dict[asyncio.Task[None], bool] = {}
+        """The task of each slot, and whether it has a job."""
+        self._finishing: set[asyncio.Task[Any]] = set()
+        """The acknowledgements and releases that are in flight. They continue if their slot is cancelled."""
+        self._stuck: set[asyncio.Future[Any]] = set()
+        """The handlers that still run although their jobs were taken away."""
+
+    def stop(self) -> None:
+        """Begin a graceful shutdown. This is safe in any thread or signal handler."""
+        self._is_stopping = True
+        if self._loop is not None:
+            with suppress(RuntimeError):  # The loop has been closed.
+                self._loop.call_soon_threadsafe(self._stopped.set)
+
+    @contextmanager
+    def stoppable(self) -> Iterator[None]:
+        """Let `Queue.stop` and SIGTERM stop the worker during the `with` block, which runs on the caller's thread."""
+        try:
+            for source in self._sources:
+                source.queue._on_stop.add(self.stop)
+                if source.queue._is_stopped:
+                    self.stop()
+            with on_sigterm(self.stop) if self._settings.stop_on_sigterm else nullcontext():
+                yield
+        finally:
+            for source in self._sources:
+                source.queue._on_stop.discard(self.stop)
+
+    async def run(self) -> None:
+        """Process jobs until the worker is stopped. If this call is cancelled, the running jobs are released."""
+        self._loop = core_of(self._client).caller.check_loop()
+        if self._is_stopping:  # This follows the assignment above, so that a concurrent `stop` is never missed.
+            return
+
+        names = ", ".join(repr(source.queue.name) for source in self._sources)
+        _logger.info("the worker for %s has started, with concurrency %d", names, self._settings.concurrency)
+        helpers = [self._spawn(self._watch_client()), *(self._spawn(source.probe()) for source in self._sources)]
+        self._slots = {self._spawn(self._serve()): False for _ in range(self._settings.concurrency)}
+        try:
+            await self._stopped.wait()
+            await self._drain()
+        finally:
+            try:
+                await self._abort()
+            finally:
+                for task in (*helpers, *self._finishing):
+                    task.cancel()
+
+        _logger.info("the worker for %s has stopped", names)
+        if self._error is not None:
+            raise self._error
+
+    def _spawn(self, work: Coroutine[Any, Any, Result]) -> asyncio.Task[Result]:
+        """Start a task whose failure ends the worker."""
+        task = asyncio.create_task(work)
+        task.add_done_callback(self._check)
+        return task
+
+    def _check(self, task: asyncio.Task[Any]) -> None:
+        if not task.cancelled() and isinstance(error := task.exception(), Exception):
+            self._error = self._error or error
+            self.stop()
+            if isinstance(error, ClientClosed):  # Closing the client has released the jobs.
+                for slot in self._slots:
+                    slot.cancel()
+
+    async def _watch_client(self) -> None:
+        """Raise ClientClosed when the client is closed, which busy slots would not notice."""
+        while True:
+            core_of(self._client).leasing.check_open()
+            await core_of(self._client).caller.pause(self._clock.now() + 3600)
+
+    async def _drain(self) -> None:
+        """Stop taking jobs, and give the running ones time to finish."""
+        for slot, has_job in self._slots.items():
+            if not has_job:
+                slot.cancel()
+
+        if running := sum(self._slots.values()):
+            _logger.info("the worker is stopping, and waits for %s", counted(running, "running job"))
+        await within(self._clock, self._clock.now() + self._settings.shutdown_timeout_s, asyncio.wait(self._slots))
+
+    async def _abort(self) -> None:
+        """Release the jobs that are still running, and wait for the requests in flight."""
+        self._is_stopping = True
+        for slot in self._slots:
+            slot.cancel()
+
+        async def ended() -> None:
+            await asyncio.wait(self._slots)
+            while self._finishing:
+                await asyncio.wait(self._finishing)
+
+        await within(self._clock, self._clock.now() + CLEANUP_S + core_of(self._client).timeout, ended())
+
+    async def _serve(self) -> None:
+        """Run one slot."""
+        slot = asyncio.current_task()
+        assert slot is not None
+        delivery = None
+        while not self._is_stopping:
+            delivery = await self._picker.next(delivery)
+            if delivery is None:
+                self.stop()
+            elif not self._is_stopping:
+                self._slots[slot] = True
+                delivery = await self._process(*delivery)
+                self._slots[slot] = False
+
+        if delivery is not None:
+            self._finish(self._release(delivery.job, UNUSED))
+
+    async def _process(self, source: Source, job: Job) -> Delivery | None:
+        """Run the handler, and finish the job. Return the next job if the acknowledgement has brought one."""
+        began = self._clock.now()
+        handling = source.start(job)
+        try:
+            await within(self._clock, began + self._settings.time_limit_s, asyncio.wait((handling,)))
+        except asyncio.CancelledError:
+            if handling.done():
+                self._conclude(source, job, handling, began).add_done_callback(self._return_unused)
+            else:
+                _logger.warning("%s is released, because the worker was stopped before it finished", job._claim.name)
+                self._finish(self._take_away(job, handling, INTERRUPTED))
+            raise
+
+        if not handling.done():
+            await self._time_out(job, handling)
+            return None
+
+        finishing = self._conclude(source, job, handling, began)
+        try:
+            await asyncio.wait((finishing,))
+        except asyncio.CancelledError:
+            finishing.add_done_callback(self._return_unused)
+            raise
+
+        if (
+            job.attempts > 1
+            and not source.queue._mover.policy
+            and (handling.cancelled() or handling.result() is not None)
+        ):
+            await within(self._clock, self._clock.now() + FAILURE_PAUSE_S, self._stopped.wait())
+        return finishing.result()
+
+    async def _time_out(self, job: Job, handling: asyncio.Future[Any]) -> None:
+        """Release a job whose handler has exceeded the time limit."""
+        problem = f"the handler exceeded its time limit of {self._settings.time_limit_s:g} s"
+        _logger.error("%s has failed in attempt %d: %s", job._claim.name, job.attempts, problem)
+        await asyncio.wait((self._finish(self._take_away(job, handling, Ending("failed", problem))),))
+        if len(self._stuck) > self._settings.concurrency + STUCK_HANDLERS_MAX:
+            raise StuckHandlers(
+                f"{len(self._stuck)} handlers still run after their time limit, and cannot be stopped: restart the "
+                "process, and give the calls in the handler a timeout"
+            )
+
+    def _return_unused(self, finishing: asyncio.Task[Delivery | None]) -> None:
+        """Release the job that an acknowledgement has brought for a slot that was cancelled meanwhile."""
+        if not finishing.cancelled() and finishing.exception() is None and (delivery := finishing.result()):
+            self._finish(self._release(delivery.job, UNUSED))
+
+    def _conclude(
+        self, source: Source, job: Job, handling: asyncio.Future[BaseException | None], began: float
+    ) -> asyncio.Task[Delivery | None]:
+        """Log the outcome of a handler that has ended, and start to acknowledge or release its job."""
+        claim = job._claim
+        if handling.cancelled() or handling.exception():  # The event loop is shutting down.
+            return self._finish(self._release(job, INTERRUPTED))
+
+        error = handling.result()
+        if error is None and (claim.is_finished or not claim.ack_was_tried):
+            _logger.debug("the handler of %s has returned after %.3f s", claim.name, self._clock.now() - began)
+            return self._finish(self._acknowledge(source, job))
+
+        # Without an exception, the handler has caught an error of its own acknowledgement.
+        problem = claim.ack_error if error is None else describe(error)
+        _logger.error("%s has failed in attempt %d: %s", claim.name, job.attempts, problem, exc_info=error)
+        return self._finish(self._release(job, Ending("failed", problem)))
+
+    def _finish(self, work: Coroutine[Any, Any, Result]) -> asyncio.Task[Result]:
+        task = self._spawn(work)
+        self._finishing.add(task)
+        task.add_done_callback(self._finishing.discard)
+        return task
+
+    async def _acknowledge(self, source: Source, job: Job, retries: int = 0) -> Delivery | None:
+        """Acknowledge a job. After a temporary error, another task continues, so that the slot is free."""
+        claim = job._claim
+        try:
+            if retries:
+                await source.until_available()
+            if claim.is_finished:
+                return None
+            if retries or self._is_stopping or not self._picker.comes_first(source):
+                await claim.ack((), None)
+            elif following := await source.queue._ack_and_take(job):
+                return Delivery(source, following)
+        except asyncio.CancelledError:
+            _logger.warning("%s may run again, because the worker has stopped before acknowledging it", claim.name)
+            claim.release(INTERRUPTED)
+            raise
+        except OstrakaError as error:
+            # After an error that the cluster has confirmed, the claim is lost and a repetition would fail too.
+            is_temporary = isinstance(error, Retryable | OutcomeUnknown)
+            if is_temporary and retries < ACK_RETRIES_MAX and not (retries and claim.held.is_lost):
+                source.report(error)
+                self._finish(self._acknowledge(source, job, retries + 1))
+            else:
+                _logger.warning("%s may run again, because its acknowledgement has failed: %s", claim.name, error)
+                await self._release(job, Ending.of(error))
+        return None
+
+    async def _take_away(self, job: Job, handling: asyncio.Future[Any], ending: Ending) -> None:
+        """Release a job whose handler has not ended. A task is cancelled first, and a thread keeps running."""
+        job._revocation = ending.error  # This comes first, so that the handler's cleanup cannot finish the job.
+        self._stuck.add(handling)
+        handling.add_done_callback(self._stuck.discard)
+        ignore_outcome(handling)
+
+        if isinstance(handling, asyncio.Task):
+            handling.cancel()
+            await within(self._clock, self._clock.now() + CLEANUP_S, asyncio.wait((handling,)))
+        await self._release(job, ending)
+
+    async def _release(self, job: Job, ending: Ending) -> None:
+        try:
+            await job._release(ending)
+        except OstrakaError as error:
+            _logger.warning("%s could not be released, so its claim expires: %s", job._claim.name, error)

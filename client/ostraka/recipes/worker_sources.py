@@ -1,0 +1,212 @@
+"""Chooses a worker's next job among its queues, and tracks which of them are available. WORKER.md has the rules."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final, NamedTuple, Protocol
+
+from ostraka._client.base import core_of
+from ostraka._shared.waiting import within
+from ostraka.errors import OstrakaError, OutcomeUnknown, Permanent, QueueEmpty, Retryable, WaitCancelled
+from ostraka.recipes.queue_job import Job
+from ostraka.recipes.queue_moves import UNUSED, Mover
+from ostraka.recipes.store import Store
+
+PROBE_INTERVAL_S: Final = 10.0
+"""The time between two probes of a queue that is available."""
+RETRY_PAUSE_S: Final = 0.5
+"""The pause after a failed probe or `take`. The client has already retried the request until its timeout."""
+WOKEN_SLOTS: Final = 2
+"""The number of idle slots that look for a job after another slot has found one."""
+
+Start = Callable[[Job], asyncio.Future[BaseException | None]]
+"""Starts a handler, and returns a future for its exception. It is a task if the handler can be cancelled."""
+
+_logger: Final = logging.getLogger("ostraka")
+
+
+class Queue(Protocol):
+    """The members of `ostraka.aio.Queue` that a worker uses."""
+
+    _client: Store
+    _mover: Mover
+    _is_stopped: bool
+    _on_stop: set[Callable[[], object]]
+
+    @property
+    def name(self) -> str: ...
+
+    def take(self, timeout: float | None = None) -> Awaitable[Job]: ...
+
+    async def _ack_and_take(self, job: Job) -> Job | None: ...
+
+
+class Source:
+    """One queue of a worker, with its handler."""
+
+    def __init__(self, queue: Queue, start: Start) -> None:
+        self.queue = queue
+        self.start = start
+        self.is_available = True
+        self._clock = core_of(queue._client).clock
+        self._changed = asyncio.Event()
+        """It is set, and replaced, when `is_available` changes."""
+
+    async def take(self) -> Job:
+        """Wait for a job, also through outages."""
+        while True:
+            try:
+                return await self.queue.take()
+            except (Retryable, OutcomeUnknown) as error:
+                self.report(error)
+            except WaitCancelled:  # After `stop`, the worker cancels this call. `cancel` does not concern a worker.
+                pass
+            await self._clock.sleep(RETRY_PAUSE_S)
+
+    async def poll(self) -> Job | None:
+        """Take a job that is ready now. Return None if there is none, or if the queue is unavailable."""
+        while self.is_available:
+            try:
+                return await self.queue.take(0)
+            except QueueEmpty:
+                break
+            except (Retryable, OutcomeUnknown) as error:
+                self.report(error)
+            except WaitCancelled:
+                await self._clock.sleep(RETRY_PAUSE_S)
+        return None
+
+    def report(self, error: OstrakaError | None) -> None:
+        """Record that a request has failed with `error`, or has succeeded. An outage is logged once."""
+        if self.is_available == (error is None):
+            return
+
+        self.is_available = error is None
+        self._changed.set()
+        self._changed = asyncio.Event()
+        if error is None:
+            _logger.warning("queue %r is available again", self.queue.name)
+        else:
+            _logger.warning("queue %r is unavailable, and the worker keeps trying: %s", self.queue.name, error)
+
+    async def until_available(self) -> None:
+        """Wait until a probe has succeeded, if the queue is unavailable."""
+        while not self.is_available:
+            await self._changed.wait()
+
+    async def probe(self) -> None:
+        """Keep `is_available` up to date until this call is cancelled."""
+        while True:
+            try:
+                with suppress(Permanent):  # The cluster has responded. If the error matters, a `take` raises it too.
+                    await self.queue._client.get(self.queue._mover.keys.jobs)
+            except (Retryable, OutcomeUnknown) as error:
+                self.report(error)
+            else:
+                self.report(None)
+                await within(self._clock, self._clock.now() + PROBE_INTERVAL_S, self._changed.wait())
+            await self._clock.sleep(RETRY_PAUSE_S)
+
+
+class Delivery(NamedTuple):
+    """A job, and the queue from which it was taken."""
+
+    source: Source
+    job: Job
+
+
+class Picker:
+    """Finds a job for each free slot of a worker."""
+
+    def __init__(self, sources: Sequence[Source], slots: int, *, burst: bool, rotate: bool) -> None:
+        self._sources = deque(sources)
+        self._slots = slots
+        self._burst = burst
+        self._rotate = rotate
+        self._idle: deque[asyncio.Future[Delivery | BaseException | None]] = deque()
+        """The slots that have found every queue empty. Each waits for a job, an error, or None to look again."""
+        self._takes: dict[Source, asyncio.Task[Job]] = {}
+        """The calls that wait for a job on behalf of the idle slots."""
+
+    def comes_first(self, source: Source) -> bool:
+        """Return whether the next job is taken from this queue if it has one."""
+        return source is self._sources[0]
+
+    async def next(self, found: Delivery | None) -> Delivery | None:
+        """Return a job for the calling slot. In burst mode, return None if no slot has or can find one.
+
+        `found` is the job that the slot's acknowledgement has brought, if any.
+        """
+        if len(self._sources) == 1 and not self._burst:
+            return found or Delivery(self._sources[0], await self._sources[0].take())
+
+        while (found := found or await self._poll()) is None:
+            if self._burst and not all(source.is_available for source in self._sources):
+                await core_of(self._sources[0].queue._client).clock.sleep(RETRY_PAUSE_S)
+            elif self._burst and len(self._idle) == self._slots - 1:
+                return None
+            elif (found := await self._wait()) is not None:
+                break
+
+        if self._rotate:
+            self._sources.rotate(-1 - self._sources.index(found.source))
+        if len(self._takes) < len(self._sources):  # Otherwise the waiting calls notice any further job.
+            for _ in range(WOKEN_SLOTS):
+                self._wake(None)
+        return found
+
+    async def _poll(self) -> Delivery | None:
+        for source in self._sources.copy():
+            if (job := await source.poll()) is not None:
+                return Delivery(source, job)
+        return None
+
+    async def _wait(self) -> Delivery | None:
+        """Wait as an idle slot."""
+        woken: asyncio.Future[Delivery | BaseException | None] = asyncio.get_running_loop().create_future()
+        self._idle.append(woken)
+        for source in self._sources:
+            if source not in self._takes and not self._burst:
+                self._takes[source] = asyncio.create_task(source.take())
+                self._takes[source].add_done_callback(partial(self._hand_over, source))
+
+        try:
+            result = await woken
+        except asyncio.CancelledError:
+            if woken in self._idle:
+                self._idle.remove(woken)
+            elif not woken.cancelled() and isinstance(unused := woken.result(), Delivery):
+                unused.job._claim.release(UNUSED)
+            raise
+        finally:
+            while self._takes and not self._idle:
+                self._takes.popitem()[1].cancel()
+
+        if isinstance(result, BaseException):
+            raise result
+        return result
+
+    def _hand_over(self, source: Source, take: asyncio.Task[Any]) -> None:
+        """Pass the result of a waiting `take` to an idle slot, or return the job if there is none."""
+        if self._takes.get(source) is take:
+            del self._takes[source]
+
+        if take.cancelled():
+            return
+        if (error := take.exception()) is not None:
+            self._wake(error)
+        elif not self._wake(Delivery(source, take.result())):
+            take.result()._claim.release(UNUSED)
+
+    def _wake(self, result: Delivery | BaseException | None) -> bool:
+        """Resume the slot that has been idle for the longest time. Return False if there is none."""
+        while self._idle:
+            if not (woken := self._idle.popleft()).done():
+                woken.set_result(result)
+                return True
+        return False
