@@ -76,7 +76,6 @@ class Queue:
         self._keys = Keys(name)
         self._ttl = ttl_of(ttl)
         self._mover = Mover(client, self._keys, Policy.checked(backoff, max_deliveries))
-        self._dispatcher = Dispatcher(self._mover, self._ttl)
         self._inspector = Inspector(client, self._keys.raw_name)
         self._waits = Waits()
         self._is_stopped = False
@@ -283,11 +282,13 @@ class Queue:
         """Delete the jobs that are in this state when the call begins, and return their number. It is not atomic."""
         return await self._inspector.purge(state)
 
+    @property
+    def _dispatcher(self) -> Dispatcher:
+        """The dispatcher of the running event loop."""
+        return core_of(self._client).state_of(self, lambda: Dispatcher(self._mover, self._ttl))
+
     async def _take(self, seconds: float) -> Job:
         process.check_fork()
-        if self._dispatcher.is_inherited:
-            process.retain(self._dispatcher)
-            self._dispatcher = Dispatcher(self._mover, self._ttl)
         async with self._waits.cancellable("queue", self.name):
             if self._is_stopped:
                 raise WaitCancelled(f"stop() was called on {self._keys}", lock_name=self.name)
