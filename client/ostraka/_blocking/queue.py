@@ -7,6 +7,7 @@ interrupted call asks that thread to release the job.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
+from datetime import datetime
 from functools import partial
 from types import TracebackType
 from typing import Any, Self
@@ -14,9 +15,10 @@ from typing import Any, Self
 from ostraka._blocking.locks import _block_exit, _Resource, cancelling
 from ostraka._blocking.worker_threads import HandlerThreads
 from ostraka._blocking.wrapping import Wrapper, blocking_method, documented_like
-from ostraka._codec import Duration, delay_of
+from ostraka._codec import Bytes, Duration, Fence, delay_of
 from ostraka.errors import ClientClosed
 from ostraka.recipes import queue as aio
+from ostraka.recipes import queue_puts
 from ostraka.recipes.queue_moves import Ending
 from ostraka.recipes.worker import SHUTDOWN_TIMEOUT_S, Handler, Settings, Worker, routes_of
 
@@ -30,6 +32,14 @@ class Job(_Resource[aio.Job]):
     @documented_like(aio.Job.release)
     def release(self, *, delay: Duration | None = None, error: BaseException | str | None = None) -> None:
         self._end(Ending.of(error, None if delay is None else delay_of(delay)))
+
+    @documented_like(aio.Job.fail)
+    def fail(self, error: BaseException | str) -> None:
+        self._end(Ending.fatal(error))
+
+    @documented_like(aio.Job.postpone)
+    def postpone(self, delay: Duration) -> None:
+        self._end(Ending.postponed(delay))
 
     def _end(self, ending: Ending) -> None:
         try:
@@ -101,6 +111,7 @@ class Job(_Resource[aio.Job]):
 @documented_like(aio.Queue)
 class Queue(Wrapper[aio.Queue]):
     put = blocking_method(aio.Queue.put)
+    get_or_put = blocking_method(aio.Queue.get_or_put)
     size = blocking_method(aio.Queue.size)
     stats = blocking_method(aio.Queue.stats)
     jobs = blocking_method(aio.Queue.jobs)
@@ -121,6 +132,20 @@ class Queue(Wrapper[aio.Queue]):
     @documented_like(aio.Queue.name)
     def name(self) -> str:
         return self._inner.name
+
+    @documented_like(aio.Queue.put_many)
+    def put_many(
+        self,
+        values: Iterable[Bytes],
+        *,
+        delay: Duration | None = None,
+        at: datetime | None = None,
+        keys: Iterable[Bytes] | None = None,
+        fence: Fence | Iterable[Fence] | None = None,
+        timeout: Duration | None = None,
+    ) -> list[int]:
+        jobs = queue_puts.jobs_of(bytes(self), values, keys, delay, at)  # The iterables may block or call the client.
+        return self._portal.complete(queue_puts.put_many(self._inner._client, jobs, fence, timeout))
 
     @documented_like(aio.Queue.stop)
     def stop(self) -> None:

@@ -11,10 +11,10 @@ from ostraka._blocking.queue import Job, Queue
 from ostraka._blocking.transactions import Transaction
 from ostraka._blocking.wrapping import unwrapped
 from ostraka._client.base import core_of
-from ostraka._codec import Duration
+from ostraka._codec import Bytes, Duration
 from ostraka._typed.codec import Codec
 from ostraka._typed.jobs import INVALID_JOB_DELAY_S, BaseTypedJob, Take, skipping
-from ostraka._typed.options import EnqueueOptions, JobOptions, RunOptions
+from ostraka._typed.options import EnqueueOptions, GetOrPutOptions, JobOptions, ManyJobsOptions, RunOptions
 from ostraka.errors import InvalidValue
 from ostraka.recipes.worker import Handler, routes_of
 from ostraka.txn import Operation
@@ -66,6 +66,24 @@ class TypedQueue(Generic[Value]):
             emails.put(Email(to="ada@example.com"), delay=60)
         """
         return self.raw.put(self._codec.encode(value), **options)
+
+    def get_or_put(self, value: Value, *, key: Bytes, **options: Unpack[GetOrPutOptions]) -> tuple[int, bool]:
+        """Add a job unless an unfinished one has its key. Return its id and whether it is new, as `Queue.get_or_put`.
+
+        Example:
+            job_id, is_new = emails.get_or_put(Email(to="ada@example.com"), key="welcome/ada")
+        """
+        return self.raw.get_or_put(self._codec.encode(value), key=key, **options)
+
+    def put_many(self, values: Iterable[Value], **options: Unpack[ManyJobsOptions]) -> list[int]:
+        """Add any number of jobs, and return their ids, as `Queue.put_many` does. If a value is invalid, none is added.
+
+        Example:
+            emails.put_many(Email(to=address) for address in addresses)
+        """
+        if isinstance(values, Bytes):
+            raise TypeError("values must be a list or another iterable, not a single string: use put() for one job")
+        return self.raw.put_many(map(self._codec.encode, values), **options)
 
     def enqueue(self, tx: Transaction, value: Value, **options: Unpack[EnqueueOptions]) -> None:
         """Add a job if and when a transaction commits. The options are those of `Transaction.enqueue`.
@@ -173,3 +191,11 @@ class TypedJob(BaseTypedJob[Value, Job]):
     def release(self, *, delay: Duration | None = None, error: BaseException | str | None = None) -> None:
         """End this delivery as a failed attempt, as `Job.release` does."""
         self.raw.release(delay=delay, error=error)
+
+    def fail(self, error: BaseException | str) -> None:
+        """Set the job aside as failed now, without further attempts, as `Job.fail` does."""
+        self.raw.fail(error)
+
+    def postpone(self, delay: Duration) -> None:
+        """Return the job for a later delivery without using an attempt, as `Job.postpone` does."""
+        self.raw.postpone(delay)

@@ -119,11 +119,24 @@ class RunOptions(TypedDict, total=False):
     stop_on_sigterm: bool
 
 
-class EnqueueOptions(TypedDict, total=False):
-    """The options of `Transaction.enqueue`."""
-
+class _Due(TypedDict, total=False):
     delay: Duration | None
     at: datetime | None
+
+
+class GetOrPutOptions(_Due, WriteOptions, total=False):
+    """The options of `Queue.get_or_put`."""
+
+
+class ManyJobsOptions(_Due, WriteOptions, total=False):
+    """The options of `Queue.put_many`."""
+
+    keys: Iterable[bytes | str] | None
+
+
+class EnqueueOptions(_Due, total=False):
+    """The options of `Transaction.enqueue`."""
+
     key: bytes | str | None
 
 

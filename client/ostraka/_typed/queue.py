@@ -8,10 +8,10 @@ from types import TracebackType
 from typing import Any, Generic, Self, TypeVar, Unpack
 
 from ostraka._client.base import core_of
-from ostraka._codec import Duration
+from ostraka._codec import Bytes, Duration
 from ostraka._typed.codec import Codec
 from ostraka._typed.jobs import INVALID_JOB_DELAY_S, BaseTypedJob, Take, skipping
-from ostraka._typed.options import EnqueueOptions, JobOptions, RunOptions
+from ostraka._typed.options import EnqueueOptions, GetOrPutOptions, JobOptions, ManyJobsOptions, RunOptions
 from ostraka.errors import InvalidValue
 from ostraka.recipes.queue import Job, Queue
 from ostraka.recipes.worker import Handler, routes_of
@@ -65,6 +65,24 @@ class TypedQueue(Generic[Value]):
             await emails.put(Email(to="ada@example.com"), delay=60)
         """
         return await self.raw.put(self._codec.encode(value), **options)
+
+    async def get_or_put(self, value: Value, *, key: Bytes, **options: Unpack[GetOrPutOptions]) -> tuple[int, bool]:
+        """Add a job unless an unfinished one has its key. Return its id and whether it is new, as `Queue.get_or_put`.
+
+        Example:
+            job_id, is_new = await emails.get_or_put(Email(to="ada@example.com"), key="welcome/ada")
+        """
+        return await self.raw.get_or_put(self._codec.encode(value), key=key, **options)
+
+    async def put_many(self, values: Iterable[Value], **options: Unpack[ManyJobsOptions]) -> list[int]:
+        """Add any number of jobs, and return their ids, as `Queue.put_many` does. If a value is invalid, none is added.
+
+        Example:
+            await emails.put_many(Email(to=address) for address in addresses)
+        """
+        if isinstance(values, Bytes):
+            raise TypeError("values must be a list or another iterable, not a single string: use put() for one job")
+        return await self.raw.put_many(map(self._codec.encode, values), **options)
 
     def enqueue(self, tx: Transaction, value: Value, **options: Unpack[EnqueueOptions]) -> None:
         """Add a job if and when a transaction commits. The options are those of `Transaction.enqueue`.
@@ -175,6 +193,14 @@ class TypedJob(BaseTypedJob[Value, Job]):
     async def release(self, *, delay: Duration | None = None, error: BaseException | str | None = None) -> None:
         """End this delivery as a failed attempt, as `Job.release` does."""
         await self.raw.release(delay=delay, error=error)
+
+    async def fail(self, error: BaseException | str) -> None:
+        """Set the job aside as failed now, without further attempts, as `Job.fail` does."""
+        await self.raw.fail(error)
+
+    async def postpone(self, delay: Duration) -> None:
+        """Return the job for a later delivery without using an attempt, as `Job.postpone` does."""
+        await self.raw.postpone(delay)
 
 
 class PendingTypedJob(Coroutine[Any, Any, TypedJob[Value]]):

@@ -112,7 +112,7 @@ class Queue:
             at: Deliver the job only when the cluster's clock has reached this time, which must have a time zone.
                 Available since 0.4.
             key: If a ready, running or delayed job has this deduplication key, return its id and add nothing.
-                Available since 0.4.
+                `get_or_put` also tells whether that has happened. Available since 0.4.
             fence: Add the job only while this lock is held, as in `Client.put`.
             timeout: The time limit in seconds. The default is the client's timeout.
 
@@ -133,6 +133,63 @@ class Queue:
         place = await call.place(self._keys, job, job_id := await call.assign(self._keys, 1))
         await self._client.put(place, job.value, fence=fence, timeout=call.left())
         return job_id
+
+    async def get_or_put(
+        self,
+        value: Bytes,
+        *,
+        key: Bytes,
+        delay: Duration | None = None,
+        at: datetime | None = None,
+        fence: Fence | Iterable[Fence] | None = None,
+        timeout: Duration | None = None,
+    ) -> tuple[int, bool]:
+        """Call `put` with a deduplication key, and also tell whether the job is new. Available since 0.5.
+
+        The arguments and errors are those of `put`. If a call is repeated after `OutcomeUnknown`, it may find the job
+        that the first call has added.
+
+        Returns:
+            The job's id, and True if this call has added the job, or False if an unfinished job already had the key.
+
+        Example:
+            job_id, is_new = await queue.get_or_put("ada@example.com", key="welcome/ada")
+        """
+        job = Enqueue(self._keys.raw_name, value, delay=delay, at=at, key=key)
+        return await queue_puts.get_or_put(self._client, job, fence, timeout)
+
+    async def put_many(
+        self,
+        values: Iterable[Bytes],
+        *,
+        delay: Duration | None = None,
+        at: datetime | None = None,
+        keys: Iterable[Bytes] | None = None,
+        fence: Fence | Iterable[Fence] | None = None,
+        timeout: Duration | None = None,
+    ) -> list[int]:
+        """Add any number of jobs in their order, much faster than a loop over `put`. Available since 0.5.
+
+        The call is not atomic. If it fails, the jobs that it has added are the first ones.
+
+        Args:
+            values: The contents of the jobs. They are all read into memory before the first job is added.
+            keys: A deduplication key for each value, as in `put`. With keys, it is safe to repeat the call.
+            delay, at, fence: These apply to each job, as in `put`.
+            timeout: The time limit in seconds for each batch. The default is the client's timeout.
+
+        Returns:
+            The id of each job.
+
+        Raises:
+            OutcomeUnknown: Some jobs were or may have been added, and others may not.
+            Retryable, Permanent: The call failed as `put` does, and no job was added.
+
+        Example:
+            ids = await queue.put_many(["ada@example.com", "grace@example.com"])
+        """
+        jobs = queue_puts.jobs_of(self._keys.raw_name, values, keys, delay, at)
+        return await queue_puts.put_many(self._client, jobs, fence, timeout)
 
     def take(self, timeout: Duration | None = None) -> PendingJob:
         """Claim the oldest available job, and wait for one if there is none. The wait continues during an outage.

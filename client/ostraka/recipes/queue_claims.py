@@ -123,7 +123,7 @@ class Claim:
             return None
         self.is_finished = True
         self._keeper.drop(self.held)
-        if self._mover.policy or ending.delay:
+        if self._mover.policy or ending.needs_move:
             return self._leasing.begin(self._mover.put_back(self.job, ending))
         return self._leasing.begin(_execute(self._mover.client, _releasing(self.job.key, self._owner)))
 

@@ -6,9 +6,9 @@ import json
 from collections import Counter
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
 from datetime import datetime
-from typing import Any, Final, Literal, cast, get_args
+from typing import Any, Final, Literal, NamedTuple, cast, get_args
 from urllib.parse import unquote_to_bytes
 
 from ostraka._calls.scan import PAGE_KEYS
@@ -58,6 +58,8 @@ class JobInfo:
     """When the job became ready, is due or failed. It is None if a client or a cluster of 0.3 did not record it."""
     error: str | None
     """The last error of a delayed or failed job, as one printable line of at most 1,000 characters."""
+    worker: str | None = None
+    """The `host:pid` of the worker that holds a running job, unless its SDK is older. Available since 0.5."""
 
     @property
     def text(self) -> str:
@@ -67,6 +69,16 @@ class JobInfo:
     def json(self) -> Any:
         """Return the content of the job, parsed as JSON. Raises ValueError if it is not valid JSON."""
         return json.loads(self.value)
+
+
+def _unpickle(job: JobInfo, values: list[object]) -> None:
+    """Set the fields of an unpickled job. One that release 0.4 has pickled lacks the last field."""
+    for each, value in zip(fields(job), [*values, None], strict=False):
+        object.__setattr__(job, each.name, value)
+
+
+# Before Python 3.11.4, `dataclass` would replace a method of this name in the class body.
+JobInfo.__setstate__ = _unpickle  # type: ignore[attr-defined]
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,9 +92,18 @@ class QueueStats:
     delayed: int
     """The jobs that wait for a delay or a backoff."""
     failed: int
-    """The jobs that have reached `max_deliveries`."""
+    """The jobs that have reached `max_deliveries`, or for which `Job.fail` was called."""
     oldest_age: float | None
     """The seconds since the oldest unfinished job became due, or None if there is none or its age is unknown."""
+
+
+class _Found(NamedTuple):
+    """A job as it was read."""
+
+    state: State
+    row: KeyValue
+    claim: bytes = b""
+    """The value of a running job's claim, if values were read."""
 
 
 async def names(client: Store) -> list[bytes]:
@@ -109,7 +130,7 @@ class Inspector:
         """Count the jobs in each state."""
         core, counts, oldest = core_of(self._client), Counter[State](), dict[State, int]()
         async for page in self._pages(None, keys_only=True):
-            for state, row in page:
+            for state, row, _ in page:
                 counts[state] += 1
                 if state != "failed" and (time_ms := self._keys.entry(row.key).time_ms):
                     oldest[state] = min(time_ms, oldest.get(state, time_ms))
@@ -141,15 +162,15 @@ class Inspector:
 
     async def retry(self, job_id: int) -> bool:
         """Make a failed or delayed job ready, and return whether it was in one of these states."""
-        while (found := await self._find(job_id)) and found[0] in ("failed", "delayed"):
-            if await self._retry(*found):
+        while (found := await self._find(job_id)) and found.state in ("failed", "delayed"):
+            if await self._retry(found.state, found.row):
                 return True
         return False
 
     async def delete(self, job_id: int) -> bool:
         """Delete a job unless it is running, and return whether it was deleted."""
-        while (found := await self._find(job_id)) and found[0] != "running":
-            if await self._delete(Combiner(self._client), *found):
+        while (found := await self._find(job_id)) and found.state != "running":
+            if await self._delete(Combiner(self._client), found.state, found.row):
                 return True
         return False
 
@@ -157,7 +178,7 @@ class Inspector:
         """Make the jobs ready that are failed now, and return their number."""
         count = 0
         async for page in self._pages("failed", size=CHANGED_TOGETHER):
-            count += sum(await all_of(self._retry(*each) for each in page))
+            count += sum(await all_of(self._retry(each.state, each.row) for each in page))
         return count
 
     async def purge(self, state: State) -> int:
@@ -166,12 +187,12 @@ class Inspector:
             raise ValueError(f"state must be 'ready', 'delayed' or 'failed'; got {state!r:.100}")
         count, combiner = 0, Combiner(self._client)
         async for page in self._pages(state, keys_only=True, size=CHANGED_TOGETHER):
-            count += sum(await all_of(self._delete(combiner, *each) for each in page))
+            count += sum(await all_of(self._delete(combiner, each.state, each.row) for each in page))
         return count
 
     async def _pages(
         self, state: State | None, *, keys_only: bool = False, size: int = PAGE_KEYS
-    ) -> AsyncIterator[list[tuple[State, KeyValue]]]:
+    ) -> AsyncIterator[list[_Found]]:
         """Yield the jobs of one snapshot in key order: failed, then ready or running, then delayed."""
         if state not in (*STATES, None):
             raise ValueError(f"state must be 'ready', 'running', 'delayed', 'failed' or None; got {state!r:.100}")
@@ -184,19 +205,20 @@ class Inspector:
             # The last job of a page waits for the next page, which may begin with its claim.
             cut = len(rows) - (not scan.ended and not rows[-1].key.endswith(CLAIM))
             page, rows = self._with_states(rows[:cut]), rows[cut:]
-            yield (page := [each for each in page if state in (None, each[0])])
+            yield (page := [each for each in page if state in (None, each.state)])
             self._progress(len(page))
 
-    def _with_states(self, rows: list[KeyValue]) -> list[tuple[State, KeyValue]]:
-        keys, jobs = self._keys, list[tuple[State, KeyValue]]()
+    def _with_states(self, rows: list[KeyValue]) -> list[_Found]:
+        keys, jobs = self._keys, list[_Found]()
         for row in rows:
             if not row.key.endswith(CLAIM):
-                jobs.append(("failed" if row.key < keys.jobs else "ready" if row.key < keys.later else "delayed", row))
-            elif jobs and jobs[-1][1].key + CLAIM == row.key:
-                jobs[-1] = "running", jobs[-1][1]
+                state: State = "failed" if row.key < keys.jobs else "ready" if row.key < keys.later else "delayed"
+                jobs.append(_Found(state, row))
+            elif jobs and jobs[-1].row.key + CLAIM == row.key:
+                jobs[-1] = _Found("running", jobs[-1].row, row.value)
         return jobs
 
-    async def _find(self, job_id: int) -> tuple[State, KeyValue] | None:
+    async def _find(self, job_id: int) -> _Found | None:
         """Look a job up in one snapshot, so that it cannot move past the search."""
         client, keys, padded = self._client, self._keys, Entry(job_id).encode()
         if job_id < 1 or len(padded) > ID_DIGITS:
@@ -210,16 +232,16 @@ class Inspector:
         scan = client.range(keys.later, keys.end, revision=snapshot, keys_only=True)
         while rows := await scan.page():
             if key := next((row.key for row in rows if row.key.endswith(padded)), None):
-                return "delayed", cast("KeyValue", await client.get(key, revision=snapshot))
+                return _Found("delayed", cast("KeyValue", await client.get(key, revision=snapshot)))
             self._progress(len(rows))
         return None
 
-    async def _describe(self, jobs: list[tuple[State, KeyValue]]) -> list[JobInfo]:
+    async def _describe(self, jobs: list[_Found]) -> list[JobInfo]:
         keys = self._keys
-        entries = [keys.entry(row.key).delivered(row.version - 1) for _, row in jobs]
+        entries = [keys.entry(row.key).delivered(row.version - 1) for _, row, _ in jobs]
         wanted = [
             keys.error(entry.id)
-            for (state, _), entry in zip(jobs, entries, strict=True)
+            for (state, _, _), entry in zip(jobs, entries, strict=True)
             if entry.deliveries and state in ("delayed", "failed")
         ]
         errors = {row.key: row.text for row in await self._client.get_many(wanted) if row}
@@ -233,8 +255,9 @@ class Inspector:
                 entry.key or None,
                 datetime_of(entry.time_ms) if entry.time_ms else None,
                 errors.get(keys.error(entry.id)) or None,
+                claim.partition(b" ")[2].decode(errors="backslashreplace") or None,
             )
-            for (state, row), entry in zip(jobs, entries, strict=True)
+            for (state, row, claim), entry in zip(jobs, entries, strict=True)
         ]
 
     async def _retry(self, state: State, job: KeyValue) -> bool:

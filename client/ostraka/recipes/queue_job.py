@@ -71,7 +71,7 @@ class Job:
     def attempts(self) -> int:
         """The number of deliveries that count toward `max_deliveries`, including this one. Available since 0.4.
 
-        It excludes those that a shutdown interrupted, and starts again after `Queue.retry`.
+        It excludes those that were postponed or that a shutdown interrupted, and starts again after `Queue.retry`.
         """
         return self._claim.entry.attempts
 
@@ -128,6 +128,34 @@ class Job:
             NotUpgraded: `delay` was passed, and a node runs a release before 0.4. The claim expires in this case too.
         """
         await self._end(Ending.of(error, None if delay is None else delay_of(delay)))
+
+    async def fail(self, error: BaseException | str) -> None:
+        """Set the job aside as failed now, without further attempts. Available since 0.5.
+
+        Use this for an error that a retry cannot fix. `Queue.retry` makes the job ready again. The call has no effect
+        in the same cases as `release`, and raises the same errors.
+
+        Args:
+            error: The reason, which is stored as the job's last error.
+
+        Example:
+            await job.fail("the address does not exist")
+        """
+        await self._end(Ending.fatal(error))
+
+    async def postpone(self, delay: Duration) -> None:
+        """Return the job for a later delivery, without using an attempt. Available since 0.5.
+
+        Use this if nothing is wrong with the job, for example at a rate limit. The call has no effect in the same
+        cases as `release`, and raises the same errors.
+
+        Args:
+            delay: The seconds for which the job waits.
+
+        Example:
+            await job.postpone(60)
+        """
+        await self._end(Ending.postponed(delay))
 
     async def _end(self, ending: Ending) -> None:
         """Release the job at the request of the program, unless the job was taken away from it."""

@@ -89,6 +89,16 @@ class Ending(NamedTuple):
         is_shutdown = isinstance(error, BaseException) and not isinstance(error, Exception) and delay is None
         return cls("interrupted" if is_shutdown else "failed", describe(error), delay)
 
+    @classmethod
+    def fatal(cls, error: BaseException | str) -> Ending:
+        """Describe a call of `Job.fail`."""
+        return cls("fatal", describe(error))
+
+    @classmethod
+    def postponed(cls, delay: Duration) -> Ending:
+        """Describe a call of `Job.postpone`. Raises TypeError or ValueError."""
+        return cls("postponed", delay=delay_of(delay))
+
     @property
     def needs_move(self) -> bool:
         """Whether the job gets another key even in a queue without a policy, where a release only deletes the claim."""

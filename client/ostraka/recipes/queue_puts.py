@@ -9,17 +9,24 @@ from __future__ import annotations
 import itertools
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Any
+from datetime import datetime
+from typing import Any, Final, cast
 
 from ostraka._calls.reservations import CommitCompares
 from ostraka._client.base import core_of
-from ostraka._codec import Duration, Fence, at_ms_of, delay_of
-from ostraka.errors import AnswerLost, OutcomeUnknown, Retryable
+from ostraka._codec import Bytes, Duration, Fence, at_ms_of, delay_of
+from ostraka.errors import AnswerLost, OstrakaError, OutcomeUnknown, Retryable, TooLarge
 from ostraka.recipes.queue_keys import Entry, Keys
+from ostraka.recipes.queue_moves import all_of
 from ostraka.recipes.queue_time import after_ms, estimate_ms
 from ostraka.recipes.store import KeyStore
 from ostraka.txn import Compare, Enqueue, Operation, Put, Txn, absent, exists, value
 from ostraka.values import TxnResult
+
+BATCH_OPERATIONS: Final = 128
+"""The operations in one transaction of `put_many`. It is the number that a node allows by default."""
+BATCH_BYTES: Final = 512 << 10
+"""The size of the values in one transaction of `put_many`, unless it has only one job."""
 
 
 class Call:
@@ -88,7 +95,65 @@ async def execute(
 
     `freed` is the marker of a job that the same transaction acknowledges. `reservation` is that of a commit.
     """
-    call, jobs = Call(client, timeout), list(enqueued([txn]))
+    result, _ = await _execute(Call(client, timeout), txn, fence, freed, reservation)
+    return result
+
+
+async def get_or_put(
+    client: KeyStore, job: Enqueue, fence: Fence | Iterable[Fence] | None, timeout: Duration | None
+) -> tuple[int, bool]:
+    """Add a job unless its deduplication key is in use. Return the id, and whether the job is new."""
+    result, plan = await _execute(Call(client, timeout), Txn(then=[job]), fence)
+    return result[job], plan.has_new_jobs
+
+
+def jobs_of(
+    queue: bytes, values: Iterable[Bytes], keys: Iterable[Bytes] | None, delay: Duration | None, at: datetime | None
+) -> list[Enqueue]:
+    """Convert the arguments of `Queue.put_many`. Raises TypeError or ValueError."""
+    if isinstance(values, Bytes) or isinstance(keys, Bytes):
+        raise TypeError("values and keys must be lists or other iterables, not single strings: use put() for one job")
+    if keys is None:
+        return [Enqueue(queue, each, delay=delay, at=at) for each in values]
+
+    values = list(values)
+    keys = list(keys)
+    if len(keys) != len(values):
+        raise ValueError(f"keys must have one key for each of the {len(values)} values; got {len(keys)}")
+    return [Enqueue(queue, each, delay=delay, at=at, key=key) for each, key in zip(values, keys, strict=True)]
+
+
+async def put_many(
+    client: KeyStore, jobs: Sequence[Enqueue], fence: Fence | Iterable[Fence] | None, timeout: Duration | None
+) -> list[int]:
+    """Add jobs with one transaction after another, so that they keep their order. Return their ids."""
+    fence = list(fence) if isinstance(fence, Iterator) else fence
+    ids: list[int] = []
+    jobs_max = BATCH_OPERATIONS // 2 if any(job.key for job in jobs) else BATCH_OPERATIONS  # A marker is a second put.
+    while len(ids) < len(jobs):
+        batch = jobs[len(ids) : len(ids) + jobs_max]
+        sizes = itertools.accumulate(len(job.value) for job in batch)
+        batch = batch[: max(1, sum(size <= BATCH_BYTES for size in sizes))]
+
+        try:
+            done = await execute(client, Txn(then=batch), fence, timeout)
+            ids += cast("tuple[int, ...]", done.results)
+        except OstrakaError as error:
+            if isinstance(error, TooLarge) and len(batch) > 1:  # The nodes may have lower limits than the default.
+                jobs_max = len(batch) // 2
+            elif ids:  # The error itself would claim that nothing was added.
+                progress = f"put_many has added at least the first {len(ids):,} of its {len(jobs):,} jobs"
+                raise OutcomeUnknown(f"{progress}; then {error.what}: {error.why}") from error
+            else:
+                raise
+    return ids
+
+
+async def _execute(
+    call: Call, txn: Txn, fence: Fence | Iterable[Fence] | None, freed: bytes = b"", reservation: int | None = None
+) -> tuple[TxnResult, _Plan]:
+    """Execute a transaction that adds jobs, and return its result with the attempt that has succeeded."""
+    client, jobs = call.client, list(enqueued([txn]))
     fence = list(fence) if isinstance(fence, Iterator) else fence  # Every attempt iterates over it.
     while True:
         plan = _Plan(call, freed)
@@ -106,7 +171,7 @@ async def execute(
                 raise OutcomeUnknown(f"the response to the write that adds a job was lost: {lost.why}") from None
             raise
         if done or not guards:
-            return plan.result(txn, done[resolved] if is_nested else done, done.revision)
+            return plan.result(txn, done[resolved] if is_nested else done, done.revision), plan
 
 
 class _Plan:
@@ -115,6 +180,8 @@ class _Plan:
     def __init__(self, call: Call, freed: bytes) -> None:
         self.guards: list[Compare] = []
         self._call = call
+        self._keys: dict[bytes, Keys] = {}
+        """The keys of each queue, by its name."""
         self._holders: dict[bytes, int | None] = {freed: None}
         """The id of the unfinished job for each marker."""
         self._ids: dict[bytes, Iterator[int]] = {}
@@ -124,16 +191,24 @@ class _Plan:
 
     async def read(self, jobs: Sequence[Enqueue]) -> None:
         """Look up the deduplication keys, and reserve an id for each job that may be new."""
-        new = Counter[bytes]()
-        for job in jobs:
-            keys = Keys(job.queue)
-            if job.key is not None and (marker := keys.marker(job.key)) not in self._holders:
-                self._holders[marker], guards = await self._call.holder(keys, job.key)
-                self.guards += guards
-            if job.key is None or self._holders[keys.marker(job.key)] is None:
-                new[job.queue] += 1
+        self._keys = keys = {name: Keys(name) for name in dict.fromkeys(job.queue for job in jobs)}
+        marked = {keys[job.queue].marker(job.key): (keys[job.queue], job.key) for job in jobs if job.key}
+        unknown = [marker for marker in marked if marker not in self._holders]
+        found = await all_of(self._call.holder(*marked[marker]) for marker in unknown)
+        for marker, (holder, guards) in zip(unknown, found, strict=True):
+            self._holders[marker] = holder
+            self.guards += guards
+
+        new = Counter(
+            job.queue for job in jobs if not job.key or self._holders[keys[job.queue].marker(job.key)] is None
+        )
         for name, count in new.items():
-            self._ids[name] = itertools.count(await self._call.assign(Keys(name), count))
+            self._ids[name] = itertools.count(await self._call.assign(keys[name], count))
+
+    @property
+    def has_new_jobs(self) -> bool:
+        """Whether any job has no deduplication key, or one that is free."""
+        return bool(self._ids)
 
     async def resolve(self, txn: Txn) -> Txn:
         """Return the transaction with puts in place of each `Enqueue`."""
@@ -145,7 +220,7 @@ class _Plan:
             if not isinstance(each, Enqueue):
                 operations.append(await self.resolve(each) if isinstance(each, Txn) and each.enqueues else each)
                 continue
-            keys, puts = Keys(each.queue), []
+            keys, puts = self._keys[each.queue], []
             marker = keys.marker(each.key) if each.key else None
             if marker is None or (job_id := holders[marker]) is None:
                 place = await self._call.place(keys, each, job_id := next(self._ids[each.queue]))

@@ -2,6 +2,8 @@
 
 import json
 import logging
+import os
+import socket
 import sys
 
 import pytest
@@ -50,6 +52,25 @@ def test_jobs_are_listed_and_shown_safely(shell, mail):
     assert rb"value:      bad\x1b\xff" in shown and rb"error:      no\nroute" in shown
     assert json.loads(shell("queue show mail/out 4 --json").out)["key"] == "k"
     assert shell("queue show mail/out 5").code == 1
+
+
+def test_a_running_job_is_shown_with_its_worker(shell, mail):
+    worker = f"{socket.gethostname()}:{os.getpid()}"
+    heading, row = shell("queue jobs mail/out --state running").out.decode().splitlines()
+    assert (heading.split()[-1], row.split()[-1]) == ("WORKER", worker)
+    assert b"WORKER" not in shell("queue jobs mail/out --state ready").out
+    assert [job["worker"] for job in json.loads(shell("queue jobs mail/out --json").out)["jobs"]] == [
+        None,
+        worker,
+        None,
+        None,
+    ]
+    assert f"worker:     {worker}" in shell("queue show mail/out 2").out.decode()
+
+
+def test_put_tells_whether_a_job_with_a_key_is_new(shell):
+    printed = [json.loads(shell("queue put mail hello --dedup-key k --json").out) for _ in range(2)]
+    assert printed == [{"job": 1, "new": True}, {"job": 1, "new": False}]
 
 
 def test_retry_and_purge_change_only_the_chosen_jobs(shell, mail):

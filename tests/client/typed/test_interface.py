@@ -51,6 +51,8 @@ def test_both_clients_have_the_same_signatures_and_docstrings_in_their_source(bl
         (options.ExpiryOptions, aio.Transaction.put, set()),
         (options.EnqueueOptions, aio.Transaction.enqueue, set()),
         (options.JobOptions, aio.Queue.put, set()),
+        (options.GetOrPutOptions, aio.Queue.get_or_put, {"key"}),
+        (options.ManyJobsOptions, aio.Queue.put_many, set()),
         (options.RunOptions, aio.Queue.run, {"lower_priority"}),
     ],
 )

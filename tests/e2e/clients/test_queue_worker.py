@@ -146,6 +146,16 @@ def test_a_typed_worker_decodes_on_its_thread_and_skips_invalid_jobs(client, que
     assert (values, summary(queue)) == ([7], [("seven", "delayed", 1)])
 
 
+@pytest.mark.parametrize("is_typed", [False, True])
+def test_blocking_queues_add_many_jobs_and_fail_or_postpone_them(client, queue, is_typed):  # noqa: F811
+    chosen = client.typed(str).queue(queue.name) if is_typed else queue
+    values = (str(queue.size()) for _ in range(2))  # The generator calls the client.
+    assert chosen.put_many(values, keys=["a", "b"]) == [1, 2]
+    assert chosen.get_or_put("", key="b") == (2, False)
+    chosen.run(lambda job: job.fail("no") if job.id == 1 else job.postpone(3600), burst=True)
+    assert [(job.state, job.attempts, job.error) for job in queue.jobs()] == [("failed", 1, "no"), ("delayed", 0, None)]
+
+
 TASKS = """
 import asyncio, multiprocessing, signal, sys, threading
 

@@ -80,12 +80,20 @@ def put(
     """Add the job VALUE to the queue NAME.
 
     The command prints the ID of the job. If VALUE is -, the job is read from standard input, including any trailing
-    newline.
+    newline. With --dedup-key and --json, the field `new` tells whether the job was added.
     """
     data, key = read_value(value, file), optional_bytes(dedup_key)
+
+    async def add(client: Client) -> dict[str, int]:
+        target = client.queue(os.fsencode(name))
+        if key is None:
+            return {"job": await target.put(data, delay=delay, key=None, fence=fence)}
+        job, is_new = await target.get_or_put(data, key=key, delay=delay, fence=fence)
+        return {"job": job, "new": is_new}
+
     with as_usage_error():
-        job = session.run(lambda client: client.queue(os.fsencode(name)).put(data, delay=delay, key=key, fence=fence))
-    session.print({"job": job}, str(job))
+        result = session.run(add)
+    session.print(result, str(result["job"]))
 
 
 @queue.command()
@@ -253,17 +261,18 @@ def list_queues(session: Session, names: Sequence[str]) -> None:
 def jobs(session: Session, name: str, state: State | None, limit: int) -> None:
     """List the jobs of the queue NAME.
 
-    TIME is when a job became ready, is due or failed. The table shortens long values; --json prints them in full.
+    TIME is when a job became ready, is due or failed. WORKER is the host and process ID of the worker that holds a
+    running job. The table shortens long values; --json prints them in full.
     """
     found = _inspect(session, name, "Reading", lambda queue: queue.jobs(state, limit + 1 if limit else None))
     shown = found[: limit or None]
 
     def report() -> Report:
-        rows = (
-            (job.id, job.state, job.attempts, _time(job.time) or "-", _shortened(job.value), printable(job.error or ""))
-            for job in shown
-        )
-        columns = ("ID", "STATE", "ATTEMPTS", "TIME", "VALUE", "ERROR")
+        # The last column appears only if it has content, so that other tables stay as scripts know them.
+        columns: tuple[str, ...] = ("ID", "STATE", "ATTEMPTS", "TIME", "VALUE", "ERROR", "WORKER")
+        if not any(job.worker for job in shown):
+            columns = columns[:-1]
+        rows = (_row(job)[: len(columns)] for job in shown)
         yield Table(columns, rows, breakable=("VALUE", "ERROR")) if shown else Note("no jobs")
         if len(found) > len(shown):
             yield Note("more jobs follow: pass --limit 0 to list all")
@@ -383,6 +392,11 @@ def _print_count(session: Session, verb: str, count: int) -> None:
     session.print({verb: count}, f"{verb} {counted(count, 'job')}")
 
 
+def _row(job: JobInfo) -> tuple[int | str, ...]:
+    texts = _shortened(job.value), printable(job.error or ""), printable(job.worker or "")
+    return job.id, job.state, job.attempts, _time(job.time) or "-", *texts
+
+
 def _document(job: JobInfo) -> dict[str, object]:
     return {
         "id": job.id,
@@ -393,6 +407,7 @@ def _document(job: JobInfo) -> dict[str, object]:
         **({"key": None} if job.key is None else text_fields(key=job.key)),
         "time": _time(job.time),
         "error": job.error,
+        "worker": job.worker,
     }
 
 
