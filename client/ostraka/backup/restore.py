@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from ostraka._client.base import core_of
 from ostraka._client.check import hash_shards
+from ostraka._codec import prefix_end
 from ostraka._shared import etcd_prefix, row_hash
 from ostraka._shared.unix_time import timestamp
 from ostraka.backup.model import Cut
 from ostraka.backup.reader import BackupReader
+from ostraka.backup.restore_boundaries import SHARDS_MAX, even_boundaries
 from ostraka.backup.restore_import import import_cut
 from ostraka.backup.restore_start import TOKEN_EPOCH_MS, Start, start_after
 from ostraka.backup.restore_steps import Steps
@@ -66,6 +68,8 @@ async def restore(
     min_revision: int = 0,
     allow_stale: bool = False,
     split: bool = True,
+    split_at: Iterable[bytes] = (),
+    shards: int | None = None,
     progress: Progress = lambda *_: nullcontext(lambda _: None),
     wall: WallClock | None = None,
 ) -> Restored:
@@ -81,14 +85,19 @@ async def restore(
         min_revision: A lower bound on the first revision of the restored cluster.
         allow_stale: Accept a backup that was taken from one node and is not a consistent cut.
         split: Split the cluster at the shard boundaries of the source.
+        split_at: Split the cluster at these keys instead.
+        shards: Split the cluster into this many shards of similar size instead. There are fewer if the cut has too few
+            keys. The boundaries that the cluster already has, and the ends of etcd's prefix, are additional.
         progress: Reports the progress of the long steps.
         wall: This machine's clock. If the cluster's clock is later, that one is used.
 
     Raises:
+        ValueError: An argument is invalid, or more than one of `split=False`, `split_at` and `shards` is given.
         BackupDamaged: The file is damaged. Nothing was changed.
         RestoreRejected: The cluster is not empty, is being restored from another backup, or has lower limits than the
             backup needs; it has another prefix for etcd's API, or is split inside the backup's; the backup is stale;
-            the clocks are evidently wrong; or the backup's access policy would lock out the client.
+            the new boundaries are impossible; the clocks are evidently wrong; or the backup's access policy would
+            lock out the client.
         RestoreIncomplete: The restore was interrupted after it had begun.
         OstrakaError: The cluster could not be reached, or has not been upgraded to 0.3. Nothing was changed.
 
@@ -98,6 +107,7 @@ async def restore(
     """
     if not 0 <= min_revision < MIN_REVISION_LIMIT:
         raise ValueError(f"min_revision must be between 0 and 2**61 - 1; got {min_revision}")
+    layout = _Layout(split, _checked_keys(split_at), shards)
     cut, clock = cut or backup.latest, wall or SystemWallClock()
     if not (cut.consistent or allow_stale):
         raise RestoreRejected(
@@ -114,7 +124,29 @@ async def restore(
         return _checked_start(backup, clock.unix_ms() + behind_ms, min_revision)
 
     start()
-    return await _Restore(client, backup, cut, progress).run(start, split=split)
+    return await _Restore(client, backup, cut, progress).run(start, layout)
+
+
+@dataclass(frozen=True, slots=True)
+class _Layout:
+    """The caller's choice of boundaries, as `restore` describes it."""
+
+    split: bool
+    split_at: Sequence[bytes]
+    shards: int | None
+
+    def __post_init__(self) -> None:
+        if (not self.split) + bool(self.split_at) + (self.shards is not None) > 1:
+            raise ValueError("pass at most one of split=False, split_at and shards")
+        if self.shards is not None and not 1 <= self.shards <= SHARDS_MAX:
+            raise ValueError(f"shards must be between 1 and {SHARDS_MAX}; got {self.shards}")
+
+
+def _checked_keys(split_at: Iterable[bytes]) -> list[bytes]:
+    keys = list(split_at)
+    if not all(isinstance(key, bytes) and key for key in keys):
+        raise ValueError(f"split_at must contain only non-empty bytes; got {keys!r}")
+    return sorted(set(keys))
 
 
 class _Restore:
@@ -129,10 +161,11 @@ class _Restore:
         source = backup.meta.get("cluster_id", "unknown")[:32]
         self._name = f"cut {cut.number} ({timestamp(cut.time_ms)}, hash {cut.row_hash >> 96:08x}) of cluster {source}"
 
-    async def run(self, start: Callable[[], Start], *, split: bool) -> Restored:
+    async def run(self, start: Callable[[], Start], layout: _Layout) -> Restored:
         steps, wanted = self._steps, self._backup.settings(self._cut).get(etcd_prefix.PREFIX_KEY)
+        key_bytes, value_bytes = self._longest_key_and_value(wanted)
         with _as_rejection():
-            shards = await steps.survey(*self._longest_key_and_value(wanted))
+            shards = await steps.survey(max([key_bytes, *map(len, layout.split_at)]), value_bytes)
         prefix = await self._etcd_prefix(wanted, shards)
         closed = [shard for shard in shards if shard.closed]
         if not closed and not all(shard.empty for shard in shards):
@@ -147,12 +180,13 @@ class _Restore:
         run = closed[0].run if closed else core_of(self._client).ids.getrandbits(64) or 1
         # The first shard is opened only after the whole cluster has been verified.
         is_verified = any(shard.run == run and not shard.closed for shard in shards)
+        starts = [] if is_verified else self._boundaries(layout, prefix, shards)
         if not is_verified:
             await self._begin(run)
             await self._write_settings(run)
         with _as_incomplete(OstrakaError):
             if not is_verified:
-                await self._fill(run, prefix, split=split)
+                await self._fill(run, prefix, starts)
             shards = await steps.write_everywhere("restore_finish", run=run, **start()._asdict())
         return self._result(shards, resumed=bool(closed))
 
@@ -170,6 +204,32 @@ class _Restore:
                 f"cluster starts at {inside[0]!r}: restore into a new cluster that is not split there"
             )
         return status.prefix if status.enabled else wanted
+
+    def _boundaries(self, layout: _Layout, prefix: bytes | None, shards: Sequence[RestoreResponse]) -> list[bytes]:
+        """Return the keys at which to split a cluster that has these `shards`. Raises RestoreRejected."""
+        cut = self._cut
+        if layout.shards is not None:
+            starts = even_boundaries(self._backup.rows(cut), cut.size_bytes, layout.shards)
+        else:
+            starts = [*layout.split_at] or [shard.start for shard in cut.shards if shard.start and layout.split]
+
+        existing = {shard.start for shard in shards}
+        if prefix is not None:
+            if inside := [key for key in layout.split_at if etcd_prefix.is_inside(key, prefix)]:
+                raise RestoreRejected(
+                    f"the keys of etcd's API, which have the prefix {prefix!r}, must be in one shard: do not split at "
+                    f"{inside[0]!r}"
+                )
+            starts = [key for key in starts if not etcd_prefix.is_inside(key, prefix)]
+            existing |= {prefix, prefix_end(prefix)}
+
+        # The smallest valid key is a single zero byte, so the first shard starts there.
+        if (total := len({*existing, *starts} - {b"\0"})) > SHARDS_MAX:
+            raise RestoreRejected(
+                f"the restored cluster would have {total} shards, but the maximum is {SHARDS_MAX}: choose fewer with "
+                "--shards or --split-at (shards= or split_at=)"
+            )
+        return starts
 
     async def _begin(self, run: int) -> None:
         """Close every shard, or none. Concurrent restores meet in the first shard, which admits only one."""
@@ -190,12 +250,9 @@ class _Restore:
                 await self._steps.write_everywhere("restore_cancel", run=run)
                 raise RestoreRejected(error.why, detail=error.detail) from None
 
-    async def _fill(self, run: int, prefix: bytes | None, *, split: bool) -> None:
+    async def _fill(self, run: int, prefix: bytes | None, starts: Sequence[bytes]) -> None:
         cut = self._cut
-        starts = [shard.start for shard in cut.shards if shard.start]
-        if prefix is not None:
-            starts = [key for key in starts if not etcd_prefix.is_inside(key, prefix)]
-        if split and starts:
+        if starts:
             with self._progress("split", len(starts), "shards") as advance:
                 for key in starts:
                     await self._client.split(key, timeout=self._steps.timeout_s)

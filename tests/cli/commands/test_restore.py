@@ -60,6 +60,21 @@ def test_options_and_standard_input(
     assert restore.call_args.kwargs.items() >= {"min_revision": 77, "allow_stale": True, "split": False}.items()
 
 
+def test_new_boundaries(ostraka: Runner, restore: AsyncMock, file: str) -> None:
+    ostraka("restore", file, "--shards", "4")
+    assert restore.call_args.kwargs.items() >= {"split": True, "shards": 4, "split_at": []}.items()
+    ostraka("restore", file, "--split-at", "m", "--split-at", "a,b")
+    assert restore.call_args.kwargs.items() >= {"split": True, "shards": None, "split_at": [b"m", b"a,b"]}.items()
+
+
+@pytest.mark.parametrize(
+    "options", ["--shards=0", "--shards=129", "--split-at=", "--shards=2 --no-split", "--shards=2 --split-at=m"]
+)
+def test_invalid_boundaries_are_usage_errors(ostraka: Runner, restore: AsyncMock, file: str, options: str) -> None:
+    assert ostraka("restore", file, *options.split()).code == 2
+    restore.assert_not_called()
+
+
 @pytest.mark.parametrize(("error", "code"), [(RestoreRejected, 4), (RestoreIncomplete, 5)])
 def test_exit_codes(ostraka: Runner, restore: AsyncMock, file: str, error: type[Exception], code: int) -> None:
     restore.side_effect = error("the cause")

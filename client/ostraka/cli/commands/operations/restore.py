@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import os
 from datetime import datetime
 from functools import partial
 from pathlib import Path
 
 import click
 
+from ostraka.backup.restore_boundaries import SHARDS_MAX
 from ostraka.cli.backup_input import backup_argument, cut_options, opened_backup, selected_cut
 from ostraka.cli.output.phrases import counted
 from ostraka.cli.output.progress import progress
@@ -26,6 +28,18 @@ from ostraka.cli.session import Session, pass_session
 )
 @click.option("--allow-stale", is_flag=True, help="Restore a backup that was made with `backup create --stale`.")
 @click.option("--no-split", is_flag=True, help="Do not split the cluster at the shard boundaries of the source.")
+@click.option(
+    "--shards",
+    type=click.IntRange(1, SHARDS_MAX),
+    metavar="N",
+    help="Split the cluster into N shards of similar size, instead of at the boundaries of the source.",
+)
+@click.option(
+    "--split-at",
+    multiple=True,
+    metavar="KEY",
+    help="Start a shard at KEY, instead of at the boundaries of the source. Can be repeated.",
+)
 @pass_session
 def restore(
     session: Session,
@@ -35,6 +49,8 @@ def restore(
     min_revision: int,
     allow_stale: bool,
     no_split: bool,
+    shards: int | None,
+    split_at: tuple[str, ...],
 ) -> None:
     """Restore the backup FILE into an empty cluster.
 
@@ -49,9 +65,15 @@ def restore(
     Examples:
       ostraka restore shop.db
       ostraka restore shop.db --at "2026-12-24 18:00"
+      ostraka restore shop.db --shards 8
       rclone cat s3:bucket/shop.db | ostraka restore -
     """
     from ostraka.backup.restore import restore as restore_backup
+
+    if no_split + (shards is not None) + bool(split_at) > 1:
+        raise click.UsageError("specify at most one of --no-split, --shards and --split-at")
+    if not all(split_at):
+        raise click.UsageError("--split-at needs a key that is not empty")
 
     with opened_backup(file) as backup:
         selected = selected_cut(backup, at, cut)
@@ -63,6 +85,8 @@ def restore(
                 min_revision=min_revision,
                 allow_stale=allow_stale,
                 split=not no_split,
+                split_at=[os.fsencode(key) for key in split_at],
+                shards=shards,
                 progress=partial(progress, calls_per_update=1),
             )
         )

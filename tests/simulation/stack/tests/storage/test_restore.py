@@ -11,6 +11,7 @@ from unittest.mock import patch
 
 import pytest
 
+from ostraka._shared.etcd_prefix import PREFIX_KEY
 from ostraka._shared.row_hash import RowFields
 from ostraka.backup import source
 from ostraka.backup.create import create_backup
@@ -344,6 +345,47 @@ def test_an_unsuitable_backup_changes_nothing(file: Path, tmp_path: Path) -> Non
         restored = await restore_into(cluster, stale, allow_stale=True, split=False, min_revision=1 << 40)
         assert (restored.shards, restored.revision) == (1, 1 << 40)
         await check_restored(cluster)
+
+    run(scenario, size=1)
+
+
+@pytest.mark.parametrize(
+    ("options", "starts"),
+    [
+        ({"shards": 1}, [b""]),
+        ({"shards": 4}, [b"", b"a21", b"n00", b"n21"]),
+        ({"split_at": [b"o", b"b", b"o"]}, [b"", b"b", b"o"]),
+    ],
+)
+def test_a_restore_can_choose_new_boundaries(file: Path, options: dict[str, Any], starts: list[bytes]) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await restore_into(cluster, file, **options)
+        assert [shard.start for shard in (await cluster.client().shards()).shards] == starts
+        await check_restored(cluster)
+
+    run(scenario, size=1)
+
+
+def test_impossible_boundaries_change_nothing(tmp_path: Path) -> None:
+    path = write_backup(tmp_path / "backup.db", settings={PREFIX_KEY: b"a"})
+    cases: list[tuple[dict[str, Any], type[Exception], str]] = [
+        ({"split_at": [b"a1"]}, RestoreRejected, "must be in one shard"),
+        ({"split_at": [b"z" * 5000]}, RestoreRejected, "key_bytes_max"),
+        ({"split_at": [b"z%03d" % number for number in range(126)]}, RestoreRejected, "would have 129 shards"),
+        ({"split_at": [b""]}, ValueError, "non-empty bytes"),
+        ({"shards": 0}, ValueError, "between 1 and 128"),
+        ({"shards": 2, "split": False}, ValueError, "at most one of"),
+    ]
+
+    async def scenario(cluster: Cluster) -> None:
+        client = cluster.client()
+        for options, error, message in cases:
+            with pytest.raises(error, match=message):
+                await restore_into(cluster, path, **options)
+            assert (await client.delete("k")).revision == 1
+
+        await restore_into(cluster, path, shards=4)
+        assert [shard.start for shard in (await client.shards()).shards] == [b"", b"a", b"b", b"n00", b"n21"]
 
     run(scenario, size=1)
 
