@@ -359,6 +359,8 @@ tests:
       - {series: 'ostraka_problem{job="ostraka", instance="n1", kind="limit_reached"}', values: "0x9 1x70"}
       - {series: 'ostraka_problem{job="ostraka", instance="n1", kind="clock_offset"}', values: "0x9 1x70"}
       - {series: 'ostraka_problem{job="ostraka", instance="n1", kind="majority_in_one_zone"}', values: "0x9 1x70"}
+      - {series: 'ostraka_problem{job="ostraka", instance="n1", kind="shards_running_out"}', values: "0x9 1x70"}
+      - {series: 'ostraka_problem{job="ostraka", instance="n1", kind="split_threshold_low"}', values: "0x9 1x70"}
       - {series: 'ostraka_problem{job="ostraka", instance="n1", kind="certificate_expiring"}', values: "0x9 1x70"}
     promql_expr_test:
       - {eval_time: 9m, expr: 'count by (alertname) (ALERTS{alertstate="firing"})'}
@@ -370,6 +372,8 @@ tests:
           - {labels: '{alertname="OstrakaLimitReached"}', value: 1}
           - {labels: '{alertname="OstrakaClockOffset"}', value: 1}
           - {labels: '{alertname="OstrakaMajorityInOneZone"}', value: 1}
+          - {labels: '{alertname="OstrakaShardsRunningOut"}', value: 1}
+          - {labels: '{alertname="OstrakaSplitThresholdLow"}', value: 1}
           - {labels: '{alertname="OstrakaCertificateExpiring"}', value: 1}
 
   - name: quotas that are half used, nearly reached and reached

@@ -408,6 +408,26 @@ groups:
           description: "`ostraka health` names the zone and the shards. Run nodes in at least three zones."
           runbook: "docs/runbook.md#ostrakamajorityinonezone"
 
+      - alert: OstrakaShardsRunningOut
+        expr: max by (job) (ostraka_problem{kind="shards_running_out"}) == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.job }} has used at least 96 of its 128 shards"
+          description: "Automatic splits are slow, and stop at 112 shards. Raise the thresholds, or restore a backup with fewer shards."
+          runbook: "docs/runbook.md#ostrakashardsrunningout"
+
+      # There is no delay, because the splits that the setting causes cannot be undone.
+      - alert: OstrakaSplitThresholdLow
+        expr: ostraka_problem{kind="split_threshold_low"} == 1
+        labels:
+          severity: warning
+        annotations:
+          summary: "split.above_bytes is below 1 MiB on {{ $labels.instance }}"
+          description: "The unit is probably missing, so even tiny shards are split. Correct the setting and restart the node."
+          runbook: "docs/runbook.md#ostrakasplitthresholdlow"
+
       - alert: OstrakaCertificateExpiring
         expr: >-
           ostraka_certificate_expiry_timestamp_seconds - time()

@@ -56,6 +56,9 @@ class FakeSplitter:
             raise RequestFailed(self.result)
         return self.result
 
+    def waits_for(self, group: int) -> str:
+        return ""
+
 
 class ClusterNode:
     """The node `name` of `cluster`. Requests to other nodes are recorded in `wire`."""
@@ -131,6 +134,7 @@ class ClusterNode:
                 admin=admin,
                 forwarder=Forwarder(local, self.roster, self.wire, self.clock),
                 balancer=balancer,
+                splitter=self.splitter,
                 upgrade=self.upgrade,
             ),
         )

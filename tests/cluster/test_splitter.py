@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from types import SimpleNamespace
 from typing import Any, cast
@@ -13,13 +14,15 @@ import pytest
 from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka_server.calls.errors import as_reply
-from ostraka_server.cluster.splitter import CHECK_INTERVAL_S, Splitter
+from ostraka_server.cluster.middle_key import Search
+from ostraka_server.cluster.split_policy import AUTOMATIC_SHARDS_MAX, DIVIDED_S
+from ostraka_server.cluster.splitter import CHECK_INTERVAL_S, IN_PROGRESS, SEARCH_SLICE_STEPS, Splitter
 from ostraka_server.config import Split
 from ostraka_server.gateway.routing import SHARDS_MAX, Shard, ShardDescriptor
 from ostraka_server.hosting.hosted_group import HostedGroup
 from ostraka_server.levels import Level
 from ostraka_server.shard.group import Group
-from tests.machine.commands import delete, put
+from tests.machine.commands import delete, get, put
 from tests.rigs.clocks import VirtualClock, turns, virtual_time
 from tests.rigs.node.base import CONFIG
 from tests.rigs.node.stepped import SteppedNode
@@ -35,7 +38,10 @@ class Hosted:
     present_bytes: int = 0
     has_room: bool = True
     load: SimpleNamespace = field(default_factory=lambda: SimpleNamespace(writes_per_s=0, reads_per_s=0))
-    reclaimer: SimpleNamespace = field(default_factory=lambda: SimpleNamespace(is_done=True))
+    reclaimer: SimpleNamespace = field(default_factory=lambda: SimpleNamespace(is_done=True, has_foreign_keys=False))
+    store: SimpleNamespace = field(default_factory=lambda: SimpleNamespace(rows=0))
+    has_own_store: bool = True
+    flushes: bool = True
 
     async def has_room_to_split(self, at: bytes) -> bool:
         return self.has_room
@@ -45,7 +51,8 @@ class Hosted:
         return self
 
     def hurry(self) -> None:
-        self.node.flush(self.group.id)
+        if self.flushes:
+            self.node.flush(self.group.id)
 
     def measure(self) -> None: ...
 
@@ -82,6 +89,20 @@ class Splitting:
     def starts(self) -> list[bytes]:
         """The first key of each shard."""
         return [shard.start for shard in self.node.local.table.layout.shards]
+
+    def add_remote_shards(self, total: int) -> None:
+        """Add shards of other nodes after the key "z", so that the cluster has `total` shards."""
+        others = (Shard(200 + number, 200 + number, b"z%03d" % number, b"") for number in range(1, total))
+        self.node.local.table.update(*map(ShardDescriptor, others))
+
+    async def load(self, seconds: float, command: Callable[[int], Command]) -> None:
+        """Send 80 requests per second, and report that rate for the first shard."""
+        self.hosted[1].load.writes_per_s = 80
+        for number in range(int(80 * seconds)):
+            self.node.submit(command(number))
+            if number % 80 == 79:
+                self.node.flush(1)
+                await self.clock.sleep(1.0)
 
     async def split(self, group: int, at: bytes | None = None, within_s: float = 1.0) -> Reply | bytes:
         await turns()
@@ -138,7 +159,7 @@ async def test_key_that_has_moved_to_another_shard_is_rejected_as_wrong_shard(cl
 
 @pytest.mark.parametrize("count", [2, 3, 10, 11, 19, 20, 21, 30, 31, 99, 100])
 def test_split_without_a_key_chooses_one_near_the_middle(count: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("ostraka_server.cluster.splitter.STRIDE", 10)
+    monkeypatch.setattr("ostraka_server.cluster.middle_key.COUNT_STEP_ROWS", 10)
 
     @virtual_time
     async def check(clock: VirtualClock) -> None:
@@ -234,35 +255,127 @@ async def test_shards_are_split_at_the_configured_keys(clock: VirtualClock) -> N
     assert len(splitting.hosted) == 2 + len(wanted), "each shard was created once"
 
 
-@pytest.mark.parametrize("why", ["size", "writes", "reads"])
-def test_a_shard_that_has_grown_is_split_in_the_middle(why: str) -> None:
+@virtual_time
+async def test_a_shard_that_has_grown_is_split_in_the_middle(clock: VirtualClock) -> None:
+    splitting = Splitting(clock, *(b"%d" % number for number in range(8)), split=Split(above_bytes=1000))
+    first = splitting.hosted[1]
+    first.present_bytes = 1000
+    splitting.hosted[0].present_bytes = 5000
+    await clock.sleep(5 * CHECK_INTERVAL_S)
+    assert splitting.starts == [b""], "only the system group exceeds a limit, and it is not a shard"
+
+    splitting.node.on_split = lambda group: (splitting.host(group), splitting.host(first.group))
+    first.present_bytes = 1001
+    await clock.sleep(5 * CHECK_INTERVAL_S)
+    assert splitting.starts == [b"", b"4"]
+    assert splitting.splitter.waits_for(1) == ""
+
+
+@pytest.mark.parametrize("command", [put, get])
+def test_a_busy_shard_is_split_where_its_requests_divide(command: Callable[[bytes], Command]) -> None:
     @virtual_time
     async def check(clock: VirtualClock) -> None:
         keys = [b"%d" % number for number in range(8)]
-        splitting = Splitting(clock, *keys, split=Split(above_bytes=1000, above_operations=100))
-        first = splitting.hosted[1]
-        first.present_bytes, first.load.writes_per_s, first.load.reads_per_s = 1000, 50, 50
-        splitting.hosted[0].present_bytes = 5000
-        await clock.sleep(5 * CHECK_INTERVAL_S)
-        assert splitting.starts == [b""], "only the system group exceeds a limit, and it is not a shard"
-        splitting.node.on_split = lambda group: (splitting.host(group), splitting.host(first.group))
-        match why:
-            case "size":
-                first.present_bytes = 1001
-            case "writes":
-                first.load.writes_per_s = 51
-            case "reads":
-                first.load.reads_per_s = 51
-        await clock.sleep(5 * CHECK_INTERVAL_S)
-        assert splitting.starts == [b"", b"4"]
+        splitting = Splitting(clock, *keys, split=Split(above_operations=79))
+        await splitting.load(DIVIDED_S + 8, lambda number: command(keys[6 + number % 2]))
+        assert splitting.starts == [b"", b"7"]
 
     check()
 
 
 @virtual_time
-async def test_size_is_ignored_until_the_rows_of_the_last_split_are_reclaimed(clock: VirtualClock) -> None:
-    """Until then the store also holds the other shard's rows, so both shards would be split repeatedly."""
-    splitting = Splitting(clock, b"a", b"b", b"c", split=Split(above_bytes=1000))
-    splitting.hosted[1].present_bytes, splitting.hosted[1].reclaimer.is_done = 5000, False
-    await clock.sleep(5 * CHECK_INTERVAL_S)
+async def test_a_shard_with_appended_keys_is_not_split_and_says_why(clock: VirtualClock) -> None:
+    splitting = Splitting(clock, split=Split(above_operations=79))
+    await splitting.load(DIVIDED_S + 8, lambda number: put(b"%05d" % number))
     assert splitting.starts == [b""]
+    assert splitting.node.groups[1].machine.revision > 80 * DIVIDED_S
+    assert "keys are written in order" in splitting.splitter.waits_for(1)
+
+    splitting.hosted[1].load.writes_per_s = 79
+    await clock.sleep(2 * CHECK_INTERVAL_S)
+    assert splitting.splitter.waits_for(1) == ""
+    assert not splitting.node.groups[1].requests.interval, "only the requests of a busy shard are sampled"
+
+
+@virtual_time
+async def test_the_last_shards_are_left_for_the_operator(clock: VirtualClock) -> None:
+    splitting = Splitting(clock, b"a", b"b", b"c", split=Split(above_bytes=1000), split_at=(b"y",))
+    splitting.add_remote_shards(AUTOMATIC_SHARDS_MAX)
+    splitting.hosted[1].present_bytes = 5000
+    await clock.sleep(3 * CHECK_INTERVAL_S)
+    assert "automatic splits stop at 112" in splitting.splitter.waits_for(1)
+    assert await splitting.split(1, b"x") == b"x"
+    assert splitting.starts[:4] == [b"", b"x", b"y", b"z001"]
+
+
+@virtual_time
+async def test_two_large_shards_share_one_pace(clock: VirtualClock) -> None:
+    splitting = Splitting(clock, b"a", b"b", b"m", b"n", split=Split(above_bytes=1000))
+    await splitting.split(1, b"m")
+    splitting.add_remote_shards(63)
+    splitting.hosted[1].present_bytes = 2000
+    splitting.hosted[2].present_bytes = 3000
+    await clock.sleep(60)
+    assert len(splitting.starts) == 64
+    await clock.sleep(10)
+    assert splitting.starts[:4] == [b"", b"m", b"n", b"z001"], "the larger shard goes first"
+    assert "has 65 of at most 128 shards" in splitting.splitter.waits_for(1)
+
+
+@virtual_time
+async def test_a_slow_automatic_split_has_no_deadline_and_delays_no_other(clock: VirtualClock) -> None:
+    splitting = Splitting(clock, b"a", b"b", b"m", b"n", split=Split(above_bytes=1000))
+    await splitting.split(1, b"m")
+    slow, other = splitting.hosted[1], splitting.hosted[2]
+    splitting.node.submit(put(b"a"))
+    slow.flushes = False
+    slow.present_bytes = other.present_bytes = 2000
+    await clock.sleep(10 * CHECK_INTERVAL_S)
+    assert splitting.starts == [b"", b"m", b"n"]
+    assert splitting.splitter.waits_for(1) == IN_PROGRESS
+
+    slow.flushes = True
+    splitting.node.flush(1)
+    await clock.sleep(0.1)
+    assert splitting.starts == [b"", b"b", b"m", b"n"]
+
+
+@virtual_time
+async def test_the_error_of_an_automatic_split_is_its_reason_and_is_logged_once(clock: VirtualClock) -> None:
+    splitting = Splitting(clock, b"a", b"b", split=Split(above_bytes=1000))
+    splitting.hosted[1].present_bytes = 2000
+    splitting.hosted[1].has_room = False
+    with patch("ostraka_server.cluster.splitter.log") as log:
+        await clock.sleep(5 * CHECK_INTERVAL_S)
+    assert "the disk does not have enough space" in splitting.splitter.waits_for(1)
+    assert log.warning.call_count == 1
+
+
+@virtual_time
+async def test_a_request_continues_the_search_of_one_that_has_timed_out(clock: VirtualClock) -> None:
+    async def slow_iteration() -> None:
+        await clock.sleep(0.1)
+
+    def long_search(hosted: HostedGroup) -> Search:
+        yield from [None] * (25 * SEARCH_SLICE_STEPS)
+        return b"m"
+
+    splitting = Splitting(clock)
+    with patch.multiple("ostraka_server.cluster.splitter", find_middle=long_search, next_turn=slow_iteration):
+        assert (await splitting.rejected(1))[0] == Reason.DEADLINE
+        assert await splitting.split(1, within_s=2.0) == b"m"
+
+
+@pytest.mark.parametrize("state", [{"is_done": False}, {"has_foreign_keys": True}])
+def test_size_is_ignored_until_the_rows_of_the_last_split_are_reclaimed(state: dict[str, bool]) -> None:
+    """Until then the store also holds the other shard's rows, so both shards would be split repeatedly."""
+
+    @virtual_time
+    async def check(clock: VirtualClock) -> None:
+        splitting = Splitting(clock, b"a", b"b", b"c", split=Split(above_bytes=1000))
+        splitting.hosted[1].present_bytes = 5000
+        vars(splitting.hosted[1].reclaimer).update(state)
+        await clock.sleep(5 * CHECK_INTERVAL_S)
+        assert splitting.starts == [b""]
+
+    check()

@@ -9,8 +9,8 @@ import pytest
 
 from ostraka_server.api.grpc.grpcio_server import COUNT_INTERVAL_S, ConnectionLimit
 from ostraka_server.api.grpc.server import listen, new_server
-from ostraka_server.config import Address, Limits
-from ostraka_server.status.problems import of_certificate
+from ostraka_server.config import Address, Limits, Split
+from ostraka_server.status.problems import of_certificate, of_shards, of_split_settings
 
 DAY_S = 86_400
 
@@ -30,6 +30,24 @@ def test_a_certificate_is_reported_in_its_last_week_or_quarter(lifetime_days, le
     wall = SimpleNamespace(unix_ms=lambda: 1000 * DAY_S * (lifetime_days - left_days))
     problems = list(of_certificate("n1", certificates, wall))
     assert [each.message.split(".")[0].removeprefix("The certificate of n1 ") for each in problems] == expected
+    assert all(each.warning for each in problems)
+
+
+@pytest.mark.parametrize(
+    ("shards", "effects"), [(95, []), (96, ["are slow, and stop at 112"]), (112, ["have stopped"])]
+)
+def test_a_warning_says_that_shards_are_running_out(shards, effects):
+    problems = list(of_shards(SimpleNamespace(layout=SimpleNamespace(shards=range(shards)))))
+    assert [each.message.split(". ")[1].removeprefix("Automatic splits ") for each in problems] == effects
+    assert all(each.warning for each in problems)
+
+
+@pytest.mark.parametrize(
+    ("size", "meant"), [(0, []), (2, ["2GiB"]), (512, ["512MiB"]), (500_000, ["500000KiB"]), (1 << 20, [])]
+)
+def test_a_tiny_split_threshold_is_reported_with_its_likely_unit(size, meant):
+    problems = list(of_split_settings("n1", Split(above_bytes=size)))
+    assert [each.message.split('"')[1] for each in problems] == meant
     assert all(each.warning for each in problems)
 
 

@@ -212,8 +212,8 @@ class Problem(_message.Message):
     WARNING_FIELD_NUMBER: _builtins.int
     MESSAGE_FIELD_NUMBER: _builtins.int
     kind: _builtins.str
-    """"disk_full", "disk_hung", "clock_offset", "majority_in_one_zone", "certificate_expiring", "limit_reached" or
-    "quota_exceeded".
+    """"disk_full", "disk_hung", "clock_offset", "majority_in_one_zone", "certificate_expiring", "limit_reached",
+    "quota_exceeded", "shards_running_out" or "split_threshold_low".
     Later releases may add kinds.
     """
     warning: _builtins.bool
@@ -386,6 +386,7 @@ class ReplicaStatus(_message.Message):
     UNCONVERTED_KEYS_FIELD_NUMBER: _builtins.int
     CONVERSION_WAITS_FOR_FIELD_NUMBER: _builtins.int
     RECOUNTING_FIELD_NUMBER: _builtins.int
+    SPLIT_WAITS_FOR_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     """The Paxos group that the replica belongs to."""
     shard: _builtins.int
@@ -431,6 +432,10 @@ class ReplicaStatus(_message.Message):
     """The reason why that conversion makes no progress, or empty if it does. Since 0.4."""
     recounting: _builtins.bool
     """True while `keys` is wrong, because the store is being divided after a split. Since 0.4."""
+    split_waits_for: _builtins.str
+    """On the leader, the reason why the shard has not been split although it exceeds a threshold or contains a configured
+    boundary. It is empty otherwise. Since 0.5.
+    """
     @_builtins.property
     def upgrade_waits_for(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The reasons, as this node sees them, why the group is not yet at the highest feature level that any node supports."""
@@ -468,10 +473,11 @@ class ReplicaStatus(_message.Message):
         unconverted_keys: _builtins.int = ...,
         conversion_waits_for: _builtins.str = ...,
         recounting: _builtins.bool = ...,
+        split_waits_for: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_slot", b"applied_slot", "ballot_round", b"ballot_round", "bytes", b"bytes", "checkpoint_slot", b"checkpoint_slot", "conversion_waits_for", b"conversion_waits_for", "decided_through", b"decided_through", "epoch", b"epoch", "feature_level", b"feature_level", "group", b"group", "keys", b"keys", "leader_node", b"leader_node", "lock_waiters", b"lock_waiters", "locks_held", b"locks_held", "mismatches", b"mismatches", "reads_per_s", b"reads_per_s", "recounting", b"recounting", "replica", b"replica", "restoring", b"restoring", "revision", b"revision", "role", b"role", "shard", b"shard", "state_digest", b"state_digest", "unconverted_keys", b"unconverted_keys", "upgrade_waits_for", b"upgrade_waits_for", "verified_slot", b"verified_slot", "writes_per_s", b"writes_per_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_slot", b"applied_slot", "ballot_round", b"ballot_round", "bytes", b"bytes", "checkpoint_slot", b"checkpoint_slot", "conversion_waits_for", b"conversion_waits_for", "decided_through", b"decided_through", "epoch", b"epoch", "feature_level", b"feature_level", "group", b"group", "keys", b"keys", "leader_node", b"leader_node", "lock_waiters", b"lock_waiters", "locks_held", b"locks_held", "mismatches", b"mismatches", "reads_per_s", b"reads_per_s", "recounting", b"recounting", "replica", b"replica", "restoring", b"restoring", "revision", b"revision", "role", b"role", "shard", b"shard", "split_waits_for", b"split_waits_for", "state_digest", b"state_digest", "unconverted_keys", b"unconverted_keys", "upgrade_waits_for", b"upgrade_waits_for", "verified_slot", b"verified_slot", "writes_per_s", b"writes_per_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -61,7 +61,14 @@ class ControlPlane:
         replicas.driver.for_each_group(self.upgrade.follow)
         replicas.local.level_rejection = self.upgrade.command_rejection
         self.splitter = Splitter(
-            config, replicas.hosted, table, publisher.next_number, clock, etcd_prefix, self.upgrade.rejection
+            config,
+            replicas.hosted,
+            table,
+            publisher.next_number,
+            clock,
+            etcd_prefix,
+            self.upgrade.rejection,
+            lambda: {number: group.size_bytes for number, group in self.view().groups.items()},
         )
         own_nodes, election_timeout_s = OneCluster(clients, replicas.cluster), config.paxos.election_timeout_ms / 1000
         self.balancer = LeaderBalancer(replicas, own_nodes, roster, board, clock, election_timeout_s)

@@ -1,5 +1,6 @@
 """Splits the shards that this node leads: on request, at the configured keys, and when they are too large or too busy.
 
+`split_policy.py` decides about automatic splits, and `middle_key.py` finds the key that halves a shard.
 `hosting/child_shards.py` creates the new shard's replica on each node once the split is applied.
 """
 
@@ -7,17 +8,20 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from bisect import bisect_right
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Mapping
-from itertools import islice
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from math import inf
+from typing import NamedTuple
 
 from ostraka._shared.etcd_prefix import is_inside
-from ostraka._shared.waiting import until
+from ostraka._shared.waiting import until, within
 from ostraka.clock import Clock, interruptible, next_turn
-from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.calls import errors
-from ostraka_server.calls.errors import RequestFailed, as_reply
+from ostraka_server.calls.errors import RequestFailed
+from ostraka_server.cluster import split_policy
+from ostraka_server.cluster.middle_key import Search, find_middle
+from ostraka_server.cluster.split_policy import ClusterState, LoadDivider, Postponed, ShardState, SplitNow
 from ostraka_server.commands.bounds import after_prefix
 from ostraka_server.config import Config
 from ostraka_server.disk.store import DamagedStore
@@ -25,9 +29,7 @@ from ostraka_server.gateway.routing import SHARDS_MAX, SYSTEM_GROUP, RoutingTabl
 from ostraka_server.hosting.hosted_group import HostedGroup
 from ostraka_server.levels import Level
 from ostraka_server.logging_setup import fields
-from ostraka_server.machine import KeyRange, ScanBudget
-from ostraka_server.machine.mvcc.walk import Walk
-from ostraka_server.shard.group import Group
+from ostraka_server.machine import KeyRange
 
 CHECK_INTERVAL_S = 2.0
 """How often a leader checks whether one of its shards must be split."""
@@ -38,10 +40,39 @@ NUMBER_WAIT_S = 1.0
 POLL_S = 0.01
 """How often a split in progress checks whether its current step has finished."""
 
-STRIDE = 256
-"""The work that the search for the median key does in one event loop iteration, in rows of a `ScanBudget`."""
+SEARCH_SLICE_S = 0.005
+SEARCH_SLICE_STEPS = 32
+"""The time and the number of steps after which the search for the middle key yields to the event loop."""
+
+SEARCH_KEPT_S = 300.0
+"""How long the progress of a search is kept for the next request after its own request has timed out."""
+
+UNFLUSHED_SHARE = 0.125
+"""The search for the middle key begins with a flush if the unflushed changes exceed this share of the store's size."""
+
+IN_PROGRESS = "its split is in progress"
 
 log = logging.getLogger("ostraka.group")
+
+
+class _PausedSearch(NamedTuple):
+    steps: Search
+    hosted: HostedGroup
+    key_range: tuple[bytes, bytes]
+    paused_at: float
+
+
+@dataclass(slots=True)
+class _LedShard:
+    """The state of the automatic splits of one shard. It ends with the leadership or the key range."""
+
+    key_range: tuple[bytes, bytes]
+    divider: LoadDivider = field(default_factory=LoadDivider)
+    waits_for: str = ""
+    """The reason why the shard is not split although it should be, or empty."""
+    failure: str = ""
+    """The error of the last attempt. It remains the reason while the attempt is repeated."""
+    logged: str = ""
 
 
 class Splitter:
@@ -56,11 +87,13 @@ class Splitter:
         clock: Clock,
         etcd_prefix: Callable[[], bytes | None] = lambda: None,
         rejection: errors.LevelRejection = errors.needs_upgrade,
+        reported_sizes: Callable[[], Mapping[int, int]] = dict,
     ) -> None:
         """Create the component that decides when to split a shard.
 
         `next_number` returns the number that is reserved for a group's next child shard, or 0 if there is none.
         `etcd_prefix` returns the prefix of etcd's API, which no split may divide, or None.
+        `reported_sizes` returns the size of each group's store according to the notices of all nodes.
         """
         self._config = config
         self._hosted = hosted
@@ -69,85 +102,214 @@ class Splitter:
         self._clock = clock
         self._etcd_prefix = etcd_prefix
         self._rejection = rejection
+        self._reported_sizes = reported_sizes
         self.listeners: list[Callable[[int, int, str, float], object]] = []
         """Called after each automatic split with the parent shard, the new shard, the reason, and the duration."""
-        self._logged: dict[int, str] = {}
-        """The reason why each group's last automatic split failed, so that it is logged only once."""
         self._splitting: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._searches: dict[int, _PausedSearch] = {}
+        self._led: dict[int, _LedShard] = {}
+        self._automatic: set[int] = set()
+        """The groups whose automatic split is in progress."""
+        self._has_split = asyncio.Event()
+        self._shards = len(table.layout.shards)
+        self._changed_at = clock.now()
+        """The time at which this node last noticed or proposed a split."""
 
     async def split(self, group: int, at: bytes | None, deadline: float) -> bytes:
-        """Split a group that this node leads at the key `at`, or at its median key if `at` is None.
+        """Split a group that this node leads at the key `at`, or at its middle key if `at` is None.
 
         Return the first key of the new shard once that shard has a leader. Raises RequestFailed.
         """
-        hosted, was_proposed = self._hosted.get(group), False
+        hosted = self._hosted.get(group)
         if hosted is None:  # The shard has just moved to other nodes.
             raise RequestFailed(errors.no_leader(group))
         if at is not None and _begins_with(hosted.group.machine.key_range, at):
             return at
         if hosted.group.machine.key_range.is_pinned:
             raise RequestFailed(errors.pinned(group))
+
+        was_proposed = False
         async with interruptible(self._clock, deadline), self._splitting[group]:
-            key = await self._median(hosted) if at is None else at
-            has_room = key is None or await hosted.has_room_to_split(key)
-            self._check(hosted, key)
-            if key is None:
-                raise RequestFailed(errors.invalid(f"shard {group} has too few keys to be split in the middle"))
-            if not has_room:
-                raise RequestFailed(
-                    errors.too_large(
-                        f"a split copies a part of the store of shard {group} ({hosted.store_bytes} bytes), and the "
-                        "disk does not have enough space: free some space or enlarge the volume"
-                    )
-                )
-            number_deadline = self._clock.now() + NUMBER_WAIT_S
-            if not await until(self._clock, lambda: self._next_number(group) > 0, number_deadline, poll_s=POLL_S):
-                raise RequestFailed(errors.no_shard_number(group))
-            number = self._next_number(group)
-            await self._flush(hosted)  # Unflushed changes would delay the start of the new shard.
+            number, key = await self._prepare(hosted, at)
             was_proposed = True
-            return await self._propose(hosted, number, key)
+            await self._propose(hosted, number, key)
+            await self._await_leader(number)
+            return key
         raise RequestFailed(errors.deadline(surely_not_done=not was_proposed))
 
+    def waits_for(self, group: int) -> str:
+        """Return why a shard that this node leads is not split although the configuration calls for it, or ""."""
+        return "" if (led := self._led.get(group)) is None else led.waits_for
+
     async def run(self) -> None:
-        """Split shards automatically until cancelled. This also updates the request rate of every replica."""
-        while True:
-            has_split = False
-            for number, each in list(self._hosted.items()):
-                each.measure()
-                if number != SYSTEM_GROUP and each.group.replica.serving and not each.group.lost:
-                    has_split |= await self._split_if_needed(number, each)
-            if not has_split:
-                await self._clock.sleep(CHECK_INTERVAL_S)
+        """Split shards automatically until cancelled. This also updates the request rate of every replica.
 
-    async def _split_if_needed(self, number: int, hosted: HostedGroup) -> bool:
-        """Split the shard if the configuration calls for it, and return whether it was split."""
-        key_range, limits, load = hosted.group.machine.key_range, self._config.split, hosted.load
+        Each split is a task without a deadline, so a slow one delays neither the other shards nor the measurements.
+        """
+        async with asyncio.TaskGroup() as tasks:
+            while True:
+                self._has_split.clear()
+                for hosted, decision in self._due_splits():
+                    self._automatic.add(hosted.group.id)
+                    tasks.create_task(self._split_automatically(hosted, self._led[hosted.group.id], decision))
+                await within(self._clock, self._clock.now() + CHECK_INTERVAL_S, self._has_split.wait())
+
+    # Automatic splits
+
+    def _due_splits(self) -> list[tuple[HostedGroup, SplitNow]]:
+        """Measure every replica, and return the splits to start."""
+        self._notice_splits()
+        self._update_led_shards()
+        kept_since = self._clock.now() - SEARCH_KEPT_S
+        self._searches = {number: each for number, each in self._searches.items() if each.paused_at > kept_since}
+
+        due = []
+        for number, led in self._led.items():
+            if number in self._automatic:
+                continue
+            hosted = self._hosted[number]
+            match self._decide(hosted, led):
+                case SplitNow() as decision:
+                    led.waits_for = led.failure or IN_PROGRESS
+                    due.append((hosted, decision))
+                case Postponed() as postponed:
+                    self._postpone(number, led, postponed)
+                case None:
+                    led.waits_for = ""
+                    led.failure = ""
+
+        # If the pace allows only one split, the first to be proposed gets it.
+        return sorted(due, key=lambda each: each[0].present_bytes, reverse=True)
+
+    def _update_led_shards(self) -> None:
+        before = self._led
+        self._led = {}
+        for number, hosted in self._hosted.items():
+            group = hosted.group
+            hosted.measure()
+            if number == SYSTEM_GROUP or not group.replica.serving or group.lost:
+                group.requests.stop()
+                continue
+
+            key_range = group.machine.key_range.range
+            led = before.get(number)
+            if led is None or led.key_range != key_range:
+                led = _LedShard(key_range)
+                group.requests.stop()
+            self._led[number] = led
+            self._sample_requests(hosted, led)
+
+    def _sample_requests(self, hosted: HostedGroup, led: _LedShard) -> None:
+        """Sample the requests of a shard for as long as it is busy."""
+        group = hosted.group
+        shard = ShardState(operations_per_s=_operations_per_s(hosted))
+        if split_policy.is_busy(self._config.split, shard) and not group.machine.key_range.is_pinned:
+            led.divider.observe(list(filter(group.machine.key_range.has, group.requests.take())), self._clock.now())
+            group.requests.interval = max(1.0, shard.operations_per_s * CHECK_INTERVAL_S / split_policy.SAMPLE_KEYS)
+        elif group.requests.interval:
+            led.divider = LoadDivider()
+            group.requests.stop()
+
+    def _decide(self, hosted: HostedGroup, led: _LedShard) -> SplitNow | Postponed | None:
+        """Return None if the configuration does not call for a split of the shard."""
+        settings = self._config.split
+        key_range = hosted.group.machine.key_range
         wanted = [key for key in self._boundaries() if key_range.has(key) and not _begins_with(key_range, key)]
-        is_large = 0 < limits.above_bytes < hosted.present_bytes and hosted.reclaimer.is_done
-        is_busy = 0 < limits.above_operations < load.writes_per_s + load.reads_per_s
-        if (wanted or is_large or is_busy) and hosted.group.machine.level >= Level.SHARDS:
-            at = wanted[len(wanted) // 2] if wanted else None
-            began = self._clock.now()
-            result = await as_reply(self.split(number, at, began + CHECK_INTERVAL_S))
-            if not isinstance(result, Reply):
-                limit = f"it exceeds split.above_{'bytes' if is_large else 'operations'}"
-                reason = "it contains a configured boundary" if wanted else limit
-                for child in (each.group for each in hosted.group.machine.key_range.children if each.start == result):
-                    for listener in self.listeners:
-                        listener(number, child, reason, self._clock.now() - began)
-                return True
-            if self._logged.get(number) != (why := result.error.message):
-                self._logged[number] = why
-                log.warning("cannot split shard", extra=fields(group=number, why=why))
-        return False
+        size_bytes = (_own_bytes(hosted) or 0) if settings.above_bytes else 0
+        shard = ShardState(size_bytes, _operations_per_s(hosted), led.divider.key, key_range.is_pinned)
+        if not (wanted or split_policy.is_large(settings, shard) or split_policy.is_busy(settings, shard)):
+            return None
 
-    def _boundaries(self) -> Iterable[bytes]:
+        if hosted.group.machine.level < Level.SHARDS:
+            return Postponed(self._rejection("a split", Level.SHARDS).error.message)
+        if wanted:
+            return SplitNow(wanted[len(wanted) // 2], "it contains a configured boundary", is_paced=False)
+        return split_policy.decide(settings, shard, self._cluster_state())
+
+    def _cluster_state(self) -> ClusterState:
+        """Collect the sizes of all shards. Those that only other nodes store include their history."""
+        reported = self._reported_sizes()
+        prefix = self._etcd_prefix()
+        sizes: list[int | None] = []
+        for shard in self._table.layout.shards:
+            if shard.start == prefix:
+                sizes.append(None)
+            elif (hosted := self._hosted.get(shard.group)) is not None:
+                sizes.append(_own_bytes(hosted))
+            else:
+                sizes.append(reported.get(shard.group) or None)
+        return ClusterState(sizes, len(self._boundaries()), self._clock.now() - self._changed_at)
+
+    def _notice_splits(self) -> None:
+        if self._shards != (shards := len(self._table.layout.shards)):
+            self._shards = shards
+            self._changed_at = self._clock.now()
+
+    def _postpone(self, group: int, led: _LedShard, postponed: Postponed) -> None:
+        led.waits_for = postponed.why
+        if postponed.needs_operator and led.logged != postponed.why:
+            led.logged = postponed.why
+            log.warning("cannot split shard", extra=fields(group=group, why=postponed.why))
+
+    async def _split_automatically(self, hosted: HostedGroup, led: _LedShard, decision: SplitNow) -> None:
+        group = hosted.group
+        began = self._clock.now()
+        try:
+            async with self._splitting[group.id]:
+                if group.machine.key_range.range != led.key_range:  # An operator's split came first.
+                    return
+                number, key = await self._prepare(hosted, decision.at)
+
+                # Other shards may have been split meanwhile. Nothing awaits between this check and the proposal.
+                self._notice_splits()
+                postponed = split_policy.pace(self._shards, self._clock.now() - self._changed_at)
+                if decision.is_paced and postponed is not None:
+                    self._postpone(group.id, led, postponed)
+                    return
+                await self._propose(hosted, number, key)
+
+            led.waits_for = ""
+            for listener in self.listeners:
+                listener(group.id, number, decision.why, self._clock.now() - began)
+            await self._await_leader(number, self._clock.now() + CHECK_INTERVAL_S)
+            self._has_split.set()
+        except RequestFailed as failed:
+            led.failure = failed.reply.error.message
+            self._postpone(group.id, led, Postponed(led.failure, needs_operator=True))
+        finally:
+            self._automatic.discard(group.id)
+
+    def _boundaries(self) -> Sequence[bytes]:
         """Return the keys at which shards must start. A recovery may have lost a split at an end of etcd's prefix."""
         if (prefix := self._etcd_prefix()) is None:
             return self._config.split_at
         keys = {*self._config.split_at, prefix, after_prefix(prefix) or b""}
         return sorted(key for key in keys if key and not is_inside(key, prefix))
+
+    # The steps of a split
+
+    async def _prepare(self, hosted: HostedGroup, at: bytes | None) -> tuple[int, bytes]:
+        """Return the number and the first key of the new shard once the split can be proposed. Raises RequestFailed."""
+        group = hosted.group.id
+        key = await self._middle_key(hosted) if at is None else at
+        has_room = key is None or await hosted.has_room_to_split(key)
+        self._check(hosted, key)
+        if key is None:
+            raise RequestFailed(errors.invalid(f"shard {group} has too few keys to be split in the middle"))
+        if not has_room:
+            raise RequestFailed(
+                errors.too_large(
+                    f"a split copies a part of the store of shard {group} ({hosted.store_bytes} bytes), and the "
+                    "disk does not have enough space: free some space or enlarge the volume"
+                )
+            )
+
+        number_deadline = self._clock.now() + NUMBER_WAIT_S
+        if not await until(self._clock, lambda: self._next_number(group) > 0, number_deadline, poll_s=POLL_S):
+            raise RequestFailed(errors.no_shard_number(group))
+        number = self._next_number(group)
+        await self._flush(hosted)  # Unflushed changes would delay the start of the new shard.
+        return number, key
 
     def _check(self, hosted: HostedGroup, at: bytes | None) -> None:
         """Raise RequestFailed if something prevents the split."""
@@ -172,10 +334,11 @@ class Splitter:
                 )
             )
 
-    async def _propose(self, hosted: HostedGroup, number: int, at: bytes) -> bytes:
+    async def _propose(self, hosted: HostedGroup, number: int, at: bytes) -> None:
         group, key_range = hosted.group, hosted.group.machine.key_range
         if not group.proposer.split(number, at):
             raise RequestFailed(errors.no_leader(group.shard))
+        self._changed_at = self._clock.now()
         log.info("splitting shard", extra=fields(group=group.id, new=number))
 
         def is_settled() -> bool:
@@ -189,8 +352,9 @@ class Splitter:
             raise RequestFailed(
                 errors.wrong_shard(f"shard {group.shard} was split at another key in the meantime: try again")
             )
-        await until(self._clock, lambda: self._table.leader_of(number) is not None, poll_s=POLL_S)
-        return at
+
+    async def _await_leader(self, group: int, deadline: float = inf) -> None:
+        await until(self._clock, lambda: self._table.leader_of(group) is not None, deadline, poll_s=POLL_S)
 
     async def _flush(self, hosted: HostedGroup) -> None:
         """Wait until all entries that have been applied so far are flushed, or the store has become unusable."""
@@ -202,30 +366,50 @@ class Splitter:
         hosted.flusher.hurry()
         await until(self._clock, is_flushed, poll_s=POLL_S)
 
-    async def _median(self, hosted: HostedGroup) -> bytes | None:
-        """Return the approximate median key, or None if the shard has fewer than two keys or no usable store."""
-        await self._flush(hosted)
+    async def _middle_key(self, hosted: HostedGroup) -> bytes | None:
+        """Return the approximate median key, or None if the shard has fewer than two keys or no usable store.
+
+        A search that is cancelled continues with the next request, so no deadline limits the size of a shard.
+        """
+        group = hosted.group
+        if group.machine.unflushed_bytes >= UNFLUSHED_SHARE * hosted.store_bytes:
+            await self._flush(hosted)
+
+        key_range = group.machine.key_range.range
+        paused = self._searches.pop(group.id, None)
+        if paused is None or paused.hosted is not hosted or paused.key_range != key_range:
+            steps = find_middle(hosted)
+        else:
+            steps = paused.steps
+
         try:
-            return await _find_median(hosted.group)
+            while True:
+                await until(self._clock, lambda: not group.applier.is_within_entry, poll_s=POLL_S)
+                slice_end = self._clock.now() + SEARCH_SLICE_S
+                for _ in range(SEARCH_SLICE_STEPS):
+                    next(steps)
+                    if self._clock.now() >= slice_end:
+                        break
+                await next_turn()
+        except StopIteration as end:
+            key: bytes | None = end.value
+            return key
         except DamagedStore as damage:
-            hosted.group.applier.report_damage(damage)
+            group.applier.report_damage(damage)
             return None
+        except asyncio.CancelledError:
+            self._searches[group.id] = _PausedSearch(steps, hosted, key_range, self._clock.now())
+            raise
 
 
-async def _find_median(group: Group) -> bytes | None:
-    """Find the median key in steps, between which the group's state machine may be replaced. Raises DamagedStore."""
-    key_range = group.machine.key_range
-    walk, starts, counts = Walk((key_range.start, key_range.end or None)), [], [0]
-    while walk.rest is not None and not group.lost:
-        starts.append(walk.rest[0])
-        counts.append(counts[-1] + walk.count(group.machine.rows, ScanBudget(STRIDE)))
-        await next_turn()
-    if group.lost or counts[-1] < 2:
-        return None
-    middle = counts[-1] // 2
-    window = bisect_right(counts, middle) - 1
-    with group.machine.rows.scan(starts[window], key_range.end or None, values=False) as rows:
-        return next((row.key for row in islice(rows, middle - counts[window], None)), None)
+def _own_bytes(hosted: HostedGroup) -> int | None:
+    """Return the size of a shard's current data, or None while its store is missing or has another shard's rows."""
+    is_known = hosted.has_own_store and hosted.reclaimer.is_done and not hosted.reclaimer.has_foreign_keys
+    return hosted.present_bytes if is_known else None
+
+
+def _operations_per_s(hosted: HostedGroup) -> float:
+    return hosted.load.writes_per_s + hosted.load.reads_per_s
 
 
 def _begins_with(key_range: KeyRange, key: bytes) -> bool:

@@ -32,6 +32,7 @@ from ostraka_server.shard.checkpoint.holds import Holds
 from ostraka_server.shard.proposals import Proposer
 from ostraka_server.shard.reads.local_reads import LocalReads
 from ostraka_server.shard.reads.read_index import ReadIndex, ReadIndexMessage
+from ostraka_server.shard.request_sample import RequestSample
 from ostraka_server.shard.reservations.memory import ReservedMemory
 from ostraka_server.shard.reservations.reservations import Reservations
 from ostraka_server.shard.status import GroupStats
@@ -115,6 +116,8 @@ class Group:
         self.names = names
         """The node of every replica that can be reached, including this one. The mapping is live."""
         self.stats, self.holds, self.wall = GroupStats(), Holds(clock), wall
+        self.requests = RequestSample()
+        """The keys of some recent requests. The splitter collects them while the shard is busy."""
         self.listeners: list[Callable[[], None]] = []
         """Called when the known leader or the voters change, or this replica starts or stops serving as the leader."""
         self._host, self._replies, self._clock = host, replies, clock
@@ -138,7 +141,9 @@ class Group:
         reserved = reserved_memory or ReservedMemory()
         self._waits = Waits(replica, self.applier, self.proposer, reserved, replies, clock, host.reroute, host.wake)
         reads, buffers = self.read_index.pending, change_buffers or ChangeBuffers()
-        self._local = LocalReads(replies, reads, replica, clock, wall, step_rows, self._waits.take_read, self.stats)
+        self._local = LocalReads(
+            replies, reads, replica, clock, wall, step_rows, self._waits.take_read, self.stats, self.requests
+        )
         self.watches = Watches(replica, self.applier, reads, replies, buffers, clock, self._confirm)
         replica.may_lead = not self.lost
         replica.lag.applied_through = lambda: self.applier.machine.applied_slot
@@ -525,6 +530,8 @@ class Group:
         self.stats.proposal_failures += bool(lost)
         self._reroute(lost)
         if carried:
+            if self.requests.interval:
+                self.requests.add_writes(carried)
             self._reply_to_writes(carried, results)
         if self.replica.leads and self._followers_wait_for(entry, carried):
             self._announce_decided()

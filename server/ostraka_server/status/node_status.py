@@ -350,6 +350,7 @@ def _replica_status(serving: Serving, group: Group, votes: bool) -> pb.ReplicaSt
         verified_slot=check.verified_slot,
         unconverted_keys=hosted.unconverted_keys,
         conversion_waits_for=hosted.reclaimer.conversion_waits_for,
+        split_waits_for=serving.control.splitter.waits_for(group.id),
     )
     for node, mismatch in sorted(check.all_mismatches.items()):
         status.mismatches.add(node=node, slot=mismatch.slot, outvoted=mismatch.is_outvoted)

@@ -13,11 +13,13 @@ from math import inf
 from typing import NamedTuple
 
 from ostraka._health.reports import groups_named
-from ostraka._shared.phrases import duration
+from ostraka._shared.phrases import counted, duration
 from ostraka.clock import Clock, WallClock
 from ostraka_server.access.text import show
 from ostraka_server.calls.errors import FREE_SPACE
-from ostraka_server.gateway.routing import SYSTEM_GROUP, RoutingTable
+from ostraka_server.cluster.split_policy import AUTOMATIC_SHARDS_MAX, WARNING_SHARDS, likely_unit
+from ostraka_server.config import Split
+from ostraka_server.gateway.routing import SHARDS_MAX, SYSTEM_GROUP, RoutingTable
 from ostraka_server.hosting.replicas import Replicas
 from ostraka_server.logging_setup import fields
 from ostraka_server.membership.roster import Roster
@@ -68,13 +70,15 @@ class Kind(StrEnum):
     CERTIFICATE_EXPIRING = auto()
     LIMIT_REACHED = auto()
     QUOTA_EXCEEDED = auto()
+    SHARDS_RUNNING_OUT = auto()
+    SPLIT_THRESHOLD_LOW = auto()
 
     def problem(self, message: str, summary: str, instance: bytes | str = "") -> Finding:
         """Build a problem of this kind. Only those of the disk make the cluster degraded."""
         return Finding(self, message, summary, instance, warning=self not in (Kind.DISK_FULL, Kind.DISK_HUNG))
 
 
-OF_THE_CLUSTER = frozenset({Kind.MAJORITY_IN_ONE_ZONE, Kind.QUOTA_EXCEEDED})
+OF_THE_CLUSTER = frozenset({Kind.MAJORITY_IN_ONE_ZONE, Kind.QUOTA_EXCEEDED, Kind.SHARDS_RUNNING_OUT})
 """The kinds that every node reports alike. The event log records them once, not for each node."""
 
 
@@ -177,6 +181,28 @@ def of_zones(table: RoutingTable, roster: Roster) -> Iterator[Finding]:
             "three zones; `ostraka placement` then shows the moves that spread the replicas.",
             f"a majority of replicas depended on zone {zone}",
             instance=zone,
+        )
+
+
+def of_shards(table: RoutingTable) -> Iterator[Finding]:
+    """Yield a problem if few further shards can be created."""
+    if (shards := len(table.layout.shards)) >= WARNING_SHARDS:
+        effect = "have stopped" if shards >= AUTOMATIC_SHARDS_MAX else f"are slow, and stop at {AUTOMATIC_SHARDS_MAX}"
+        yield Kind.SHARDS_RUNNING_OUT.problem(
+            f"The cluster has {shards} of at most {SHARDS_MAX} shards. Automatic splits {effect}. Raise "
+            "split.above_bytes and split.above_operations if they are set. To return to fewer shards, restore a "
+            "backup into a new cluster with `ostraka restore --shards`.",
+            "the cluster was running out of shards",
+        )
+
+
+def of_split_settings(node: str, settings: Split) -> Iterator[Finding]:
+    """Yield a problem if `split.above_bytes` is so low that its unit has probably been omitted."""
+    if (unit := likely_unit(size := settings.above_bytes)) is not None:
+        yield Kind.SPLIT_THRESHOLD_LOW.problem(
+            f"split.above_bytes is only {counted(size, 'byte')} on {node}, so even tiny shards are split, and a split "
+            f'cannot be undone. If you meant {size:,} {unit}, set it to "{size}{unit}" and restart the node.',
+            f"split.above_bytes was implausibly low on {node}",
         )
 
 

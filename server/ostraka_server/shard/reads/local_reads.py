@@ -33,6 +33,7 @@ from ostraka_server.machine import Machine, RangeScan, Rows, ScanBudget, needs_s
 from ostraka_server.machine.mvcc.stepwise import Steps
 from ostraka_server.paxos import Replica
 from ostraka_server.shard.reads.read_index import PendingReads
+from ostraka_server.shard.request_sample import RequestSample
 from ostraka_server.shard.status import GroupStats
 
 PAGES_MAX = 4
@@ -157,6 +158,7 @@ class LocalReads:
         step_rows: int,
         take_blocked: Callable[[Call], bool],
         stats: GroupStats,
+        sample: RequestSample,
     ) -> None:
         """Create the reader.
 
@@ -173,6 +175,7 @@ class LocalReads:
         self._step_rows = step_rows
         self._take_blocked = take_blocked
         self._stats = stats
+        self._sample = sample
         self._new = DeadlineQueue[Scan](clock)
         self._running = DeadlineQueue[Scan](clock)
         self._waiting = DeadlineQueue[Scan](clock)
@@ -263,6 +266,8 @@ class LocalReads:
             response = reply.get if call.spec is GET else reply.range
             response.staleness_ms = ceil((self._clock.now() - as_of) * 1000)
         self._stats.keys_read += len(reply.range.kvs) if call.spec is RANGE else call.size
+        if self._sample.interval:
+            self._sample.add_read(call, reply)
         call.respond(reply)
 
 

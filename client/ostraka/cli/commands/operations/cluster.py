@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections import Counter
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -26,7 +26,7 @@ SHARD_COLUMNS = (
     *("SHARD", "FROM", "BEFORE", "LEADER", "ADDRESS"),
     *("KEYS", "SIZE", "WRITES/S", "READS/S", "REPLICAS", "MOVE"),
 )
-STATISTICS = ("keys", "bytes", "writes_per_s", "reads_per_s", "recounting")
+STATISTICS = ("keys", "bytes", "writes_per_s", "reads_per_s", "recounting", "split_waits_for")
 
 
 @click.command()
@@ -78,6 +78,8 @@ def shards(session: Session) -> None:
     Unless every node stores every shard, REPLICAS lists the nodes of each shard. While replicas are moving, MOVE shows
     each shard's next move. `ostraka placement` shows the same as a map.
 
+    If a shard exceeds a threshold for automatic splits but has not been split, a note below the table gives the reason.
+
     \b
     Examples:
       ostraka shards
@@ -91,10 +93,15 @@ def shards(session: Session) -> None:
     listed = [as_json(shard) | counts | {"move": move_json(move) if move else None} for shard, counts, move in found]
     hidden = ("REPLICAS", "MOVE") if has_only_voters(report) else () if moves else ("MOVE",)
     table = Table(SHARD_COLUMNS, (_shard_row(*each) for each in found), breakable=("FROM", "BEFORE"), hidden=hidden)
-    session.print(as_json(response) | {"shards": listed}, [table])
+    unsplit = (
+        Note(f"Shard {shard.shard} is not split yet: {why}.")
+        for shard, counts, _ in found
+        if (why := counts.get("split_waits_for"))
+    )
+    session.print(as_json(response) | {"shards": listed}, [table, *unsplit])
 
 
-def _statistics(statuses: Iterable[StatusResponse]) -> dict[int, dict[str, int]]:
+def _statistics(statuses: Iterable[StatusResponse]) -> dict[int, dict[str, Any]]:
     """Return each shard's statistics as reported by its leader, with the read rate summed over all replicas."""
     replicas = [replica for status in statuses for replica in status.replicas]
     reads = Counter[int]()
@@ -107,7 +114,7 @@ def _statistics(statuses: Iterable[StatusResponse]) -> dict[int, dict[str, int]]
     }
 
 
-def _shard_row(shard: Shard, statistics: dict[str, int], move: ShardMove | None) -> tuple[object, ...]:
+def _shard_row(shard: Shard, statistics: dict[str, Any], move: ShardMove | None) -> tuple[object, ...]:
     size = f"{statistics['bytes'] / 2**20:.1f} MiB" if statistics else ""
     return (
         shard.shard,

@@ -1,0 +1,75 @@
+"""Finds the key that halves a shard: from a sample of a large store, or else by counting the keys."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Generator
+from itertools import islice
+from statistics import median_high
+from typing import Final
+
+from ostraka_server.hosting.hosted_group import HostedGroup
+from ostraka_server.machine import ScanBudget
+from ostraka_server.machine.mvcc.walk import Walk
+
+SAMPLE_KEYS: Final = 256
+"""The expected size of a sample. The standard error of its median is 3 % of the shard's keys."""
+
+COUNTED_KEYS_MAX: Final = 16_384
+"""The number of keys up to which a shard is counted, because that is exact and about as fast as a sample."""
+
+COUNT_STEP_ROWS: Final = 256
+"""The work of one step of a count, in rows of a `ScanBudget`."""
+
+Search = Generator[None, None, bytes | None]
+"""Yields after each short step, and returns a key. The group's machine and store may be replaced between steps."""
+
+
+def find_middle(hosted: HostedGroup) -> Search:
+    """Return the approximate median key, or None if the shard has fewer than two keys or no usable store.
+
+    A sample does not see unflushed changes. Raises DamagedStore.
+    """
+    return (yield from _estimate(hosted)) or (yield from _count(hosted))
+
+
+def _estimate(hosted: HostedGroup) -> Search:
+    """Return the median of a sample, or None if the keys must be counted."""
+    store = hosted.store
+    stored_keys = store.rows
+    while stored_keys > COUNTED_KEYS_MAX:
+        sample: list[bytes] = []
+        cursor: int | None = 0
+        while cursor is not None:
+            if hosted.group.lost or hosted.store is not store:
+                return None
+            if (step := store.sample_keys(stored_keys // SAMPLE_KEYS, cursor)) is None:
+                return None
+            keys, cursor = step
+            sample += filter(hosted.group.machine.key_range.has, keys)
+            yield
+
+        if len(sample) >= SAMPLE_KEYS // 2:
+            return median_high(sample)
+        # After a split, most of the stored keys may belong to the other shard. A denser sample makes up for them.
+        stored_keys = stored_keys * (len(sample) + 1) // SAMPLE_KEYS
+    return None
+
+
+def _count(hosted: HostedGroup) -> Search:
+    group = hosted.group
+    start, end = group.machine.key_range.range
+    walk = Walk((start, end or None))
+    starts = []
+    counts = [0]
+    while walk.rest is not None and not group.lost:
+        starts.append(walk.rest[0])
+        counts.append(counts[-1] + walk.count(group.machine.rows, ScanBudget(COUNT_STEP_ROWS)))
+        yield
+    if group.lost or counts[-1] < 2:
+        return None
+
+    middle = counts[-1] // 2
+    window = bisect_right(counts, middle) - 1
+    with group.machine.rows.scan(starts[window], end or None, values=False) as rows:
+        return next((row.key for row in islice(rows, middle - counts[window], None)), None)
