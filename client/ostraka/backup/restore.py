@@ -144,7 +144,7 @@ class _Layout:
 
 def _checked_keys(split_at: Iterable[bytes]) -> list[bytes]:
     keys = list(split_at)
-    if not all(isinstance(key, bytes) and key for key in keys):
+    if not all(keys) or {type(key) for key in keys} - {bytes}:
         raise ValueError(f"split_at must contain only non-empty bytes; got {keys!r}")
     return sorted(set(keys))
 

@@ -353,7 +353,7 @@ def test_an_unsuitable_backup_changes_nothing(file: Path, tmp_path: Path) -> Non
     ("options", "starts"),
     [
         ({"shards": 1}, [b""]),
-        ({"shards": 4}, [b"", b"a21", b"n00", b"n21"]),
+        ({"shards": 4}, [b"", b"a21", b"n01", b"n21"]),
         ({"split_at": [b"o", b"b", b"o"]}, [b"", b"b", b"o"]),
     ],
 )
@@ -385,7 +385,7 @@ def test_impossible_boundaries_change_nothing(tmp_path: Path) -> None:
             assert (await client.delete("k")).revision == 1
 
         await restore_into(cluster, path, shards=4)
-        assert [shard.start for shard in (await client.shards()).shards] == [b"", b"a", b"b", b"n00", b"n21"]
+        assert [shard.start for shard in (await client.shards()).shards] == [b"", b"a", b"b", b"n01", b"n21"]
 
     run(scenario, size=1)
 
