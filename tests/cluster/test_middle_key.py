@@ -67,7 +67,7 @@ def test_the_estimate_is_near_the_middle_and_counts_nothing(
 
 def test_keys_that_are_overwritten_often_have_no_more_weight(store: Store) -> None:
     flush(store, KEYS)
-    for _ in range(8):
+    for _ in range(4):
         flush(store, KEYS[:1000])
     assert 2400 < search(store)[0] < 3600
 

@@ -40,7 +40,7 @@ SAMPLE_KEYS: Final = 128
 
 
 class ClusterState(NamedTuple):
-    """What a node knows about all shards."""
+    """The state of all shards, as one node sees it."""
 
     sizes: Sequence[int | None]
     """The size of each shard, or None if it is unknown or the shard cannot be split."""
@@ -51,7 +51,7 @@ class ClusterState(NamedTuple):
 
 
 class ShardState(NamedTuple):
-    """What a leader knows about its shard."""
+    """The size and the load of a shard, as its leader measures them."""
 
     size_bytes: int = 0
     """The size of the current data, or 0 while it includes the data of another shard."""
@@ -76,7 +76,7 @@ class Postponed(NamedTuple):
 
     why: str
     needs_operator: bool = False
-    """Whether the reason is logged as a warning, because the obstacle may not end by itself."""
+    """Whether the reason is logged as a warning, because the obstacle may be permanent."""
 
 
 def is_large(settings: Split, shard: ShardState) -> bool:

@@ -62,13 +62,16 @@ def test_the_first_shard_begins_with_the_smallest_key() -> None:
     run(scenario)
 
 
-@pytest.fixture
-def splits_when_busy(monkeypatch):
+def split_automatically(monkeypatch, split):
     configs = clusters.configs
-    split = Split(above_operations=100)
     monkeypatch.setattr(
         clusters, "configs", lambda *given, **named: [replace(each, split=split) for each in configs(*given, **named)]
     )
+
+
+@pytest.fixture
+def splits_when_busy(monkeypatch):
+    split_automatically(monkeypatch, Split(above_operations=100))
 
 
 async def load_32_keys(cluster, make_call, per_s):
@@ -78,7 +81,7 @@ async def load_32_keys(cluster, make_call, per_s):
         await client.put(f"{number:02}", "")
         await cluster.sleep(0.1)
     began = cluster.now
-    for number in range(25 * per_s):
+    for number in range(45 * per_s):
         await cluster.sleep(max(0.0, began + number / per_s - cluster.now))
         await make_call(client, number)
 
@@ -91,6 +94,13 @@ async def load_32_keys(cluster, make_call, per_s):
         pytest.param(lambda client, _: client.count(), 130, 1, id="counts read no key"),
         pytest.param(lambda client, _: keys_of(client.range()), 5, 2, id="scans read many"),
         pytest.param(lambda client, number: client.get(f"{number * 7 % 32:02}"), 160, 2, id="gets"),
+        pytest.param(lambda client, _: client.put_many({f"{key:02}": "" for key in range(32)}), 5, 2, id="puts"),
+        pytest.param(
+            lambda client, number: client.put_many({f"log/{number:04}/{key:02}": "" for key in range(32)}),
+            5,
+            1,
+            id="appends",
+        ),
     ],
 )
 def test_load_splits_a_shard_only_if_the_split_divides_the_load(make_call, per_s, expected) -> None:
