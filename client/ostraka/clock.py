@@ -17,8 +17,8 @@ import sys
 import threading
 import time
 import types
-from collections.abc import Callable, Generator
-from contextlib import AbstractAsyncContextManager, suppress
+from collections.abc import AsyncIterator, Callable, Generator
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from math import inf
 from typing import Any, Final, Protocol
@@ -139,24 +139,13 @@ def interruptible(clock: Clock | None = None, deadline: float = inf) -> Interrup
     return Interrupt(clock, deadline)
 
 
-class _TimeLimit:
-    """The block of `time_limit`. It is no generator, because a loop that is shutting down accepts no new ones."""
-
-    def __init__(self, clock: Clock, seconds: float) -> None:
-        self._clock = clock
-        self._seconds = seconds
-
-    async def __aenter__(self) -> None:
-        self._interrupt = await interruptible(self._clock, self._clock.now() + self._seconds).__aenter__()
-
-    async def __aexit__(self, kind: type[BaseException] | None, error: object, traceback: object) -> None:
-        if await self._interrupt.__aexit__(kind, error, traceback):
-            raise TimeoutError
-
-
-def time_limit(clock: Clock, seconds: float) -> AbstractAsyncContextManager[None, None]:
+@asynccontextmanager
+async def time_limit(clock: Clock, seconds: float) -> AsyncIterator[None]:
     """Cancel an `async with` block after `seconds` on `clock`, and raise TimeoutError, as `asyncio.timeout` does."""
-    return _TimeLimit(clock, seconds)
+    async with interruptible(clock, clock.now() + seconds):
+        yield
+        return
+    raise TimeoutError
 
 
 class BootClock:

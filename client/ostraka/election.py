@@ -8,7 +8,7 @@ from typing import Self, overload
 
 from ostraka._codec import Bytes, Duration, as_bytes
 from ostraka._leases.call_site import CallSite
-from ostraka._leases.lease import RETRY_PAUSE_S, Leasing, describe, logging_failure
+from ostraka._leases.lease import RETRY_PAUSE_S, Leasing, LeasingSource, describe, getter_of, logging_failure
 from ostraka._leases.waits import Waits, limit_of
 from ostraka.clock import interruptible
 from ostraka.errors import Retryable, WaitCancelled
@@ -32,8 +32,9 @@ class Election:
     If the block raises an exception, a failure to resign is logged instead of raised.
     """
 
-    def __init__(self, lock: Lock, value: Bytes) -> None:
+    def __init__(self, leasing: LeasingSource, lock: Lock, value: Bytes) -> None:
         """Create a participant in a leader election. Applications use `Client.election` instead."""
+        self._current_leasing = getter_of(leasing)
         self.lock = lock
         """The lock that the election's leader holds. Read its `token` to fence the writes to another system."""
         self.lock._value = as_bytes(value)
@@ -42,7 +43,7 @@ class Election:
 
     @property
     def _leasing(self) -> Leasing:
-        return self.lock._leasing
+        return self._current_leasing()
 
     def __repr__(self) -> str:
         state = ", leader" if self else ", campaigning" if self.lock._waits else ""

@@ -24,7 +24,16 @@ from typing import NamedTuple, Self
 from ostraka._codec import Bytes, Duration, as_bytes, ms_of, owner_name, seconds_of, ttl_of
 from ostraka._leases.acquisition import Acquisition, release
 from ostraka._leases.call_site import CallSite
-from ostraka._leases.lease import DEFAULT_TTL_S, Hold, Leasing, Lost, describe, logging_failure
+from ostraka._leases.lease import (
+    DEFAULT_TTL_S,
+    Hold,
+    Leasing,
+    LeasingSource,
+    Lost,
+    describe,
+    getter_of,
+    logging_failure,
+)
 from ostraka._leases.owners import current_actor, is_alive
 from ostraka._leases.validity import HeldLease
 from ostraka._leases.waits import Waits, limit_of
@@ -68,7 +77,7 @@ class BaseLock(ABC):
 
     def __init__(
         self,
-        leasing: Callable[[], Leasing],
+        leasing: LeasingSource,
         name: Bytes,
         timeout: Duration | None,
         *,
@@ -82,7 +91,7 @@ class BaseLock(ABC):
         sleep: float | None = None,
     ) -> None:
         """Create a handle for a named lock without acquiring it. Applications use `Client.lock` instead."""
-        self._current_leasing = leasing
+        self._current_leasing = getter_of(leasing)
         self._name = as_bytes(name)
         if not self._name:
             raise ValueError(f"the name of a {self._kind} must not be empty")

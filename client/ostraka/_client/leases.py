@@ -128,4 +128,4 @@ class LeaseMethods(BaseClient):
         lock = self.lock(
             name, timeout, blocking_timeout=blocking_timeout, thread_local=False, label=label, on_lost=on_lost
         )
-        return Election(lock, as_bytes(value))
+        return Election(self._current_leasing, lock, as_bytes(value))

@@ -15,7 +15,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from types import TracebackType
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, Self, TypeAlias, TypeVar
 
 from ostraka._calls.batcher import Batcher
 from ostraka._calls.caller import Caller
@@ -208,6 +208,15 @@ class Leasing(process.Local):
         return self.call(timeout).put(named, write) if named else write(timeout)
 
 
+LeasingSource: TypeAlias = Leasing | Callable[[], Leasing]
+"""A client's `Leasing`, or a function that returns the one of the running event loop."""
+
+
+def getter_of(source: LeasingSource) -> Callable[[], Leasing]:
+    """Return the function with which a lock or lease finds its `Leasing` for each call."""
+    return (lambda: source) if isinstance(source, Leasing) else source
+
+
 async def await_callback(result: Awaitable[object], name: str) -> None:
     """Await the result of an `async def` callback, and log its exception."""
     try:
@@ -248,15 +257,15 @@ class Lease:
     """
 
     def __init__(
-        self, leasing: Callable[[], Leasing], lease: int | None, ttl: Duration, on_lost: Lost | None, near: bytes
+        self, leasing: LeasingSource, lease: int | None, ttl: Duration, on_lost: Lost | None, near: bytes
     ) -> None:
         """Create a lease that is not yet granted. Applications use `Client.lease` instead."""
-        self._current_leasing = leasing
+        self._current_leasing = getter_of(leasing)
         self._is_foreign = lease is not None
         """Whether the lease was granted elsewhere, and this client has not yet found its shards."""
         self._ttl = ttl_of(ttl)
         self._on_lost = on_lost
-        self._held = HeldLease(lease or leasing().draw(), near, self._ttl)
+        self._held = HeldLease(lease or self._leasing.draw(), near, self._ttl)
         self._site: CallSite | None = None
         """The place in the program that granted the lease, or None once the lease is revoked."""
         self._given_id = lease

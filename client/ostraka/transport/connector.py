@@ -18,7 +18,7 @@ from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from ostraka._shared.waiting import within
-from ostraka.clock import Clock, time_limit
+from ostraka.clock import Clock, interruptible
 from ostraka.errors import Status, to_wire
 from ostraka.parsing.addresses import host_and_port
 from ostraka.tls import Tls, client_contexts, why_not_connected
@@ -146,7 +146,7 @@ class Connector:
     async def _attempt(self, address: str, target: _Target, context: ssl.SSLContext | None) -> Link | _Failure:
         loop, sock, link, was_accepted = asyncio.get_running_loop(), None, None, False
         try:
-            async with time_limit(self._clock, HANDSHAKE_TIMEOUT_S):
+            async with interruptible(self._clock, self._clock.now() + HANDSHAKE_TIMEOUT_S):
                 sock = process.original(socket, "socket")(target[0], socket.SOCK_STREAM)
                 process.keep_from_children(sock)
                 sock.setblocking(False)
@@ -158,6 +158,7 @@ class Connector:
                 _, link = await loop.create_connection(lambda: made, sock=sock)
                 cause = await link.handshake()
                 return link if cause is None else _Failure(cause, was_accepted, link.has_received)
+            raise TimeoutError
         except BaseException as error:
             if link is not None:
                 link.close(ConnectionError("the connection attempt was abandoned"))

@@ -2,6 +2,9 @@
 
 It is written in Python on top of the `h2` library, and does not use grpcio, whose threads do not survive a fork.
 Messages are passed as raw bytes, because `ostraka.transport.connection` serializes and parses the frames.
+
+The transport does not use `time_limit`, which is an asynchronous generator. It still works while its event loop shuts
+down, and such a loop accepts no new generators.
 """
 
 from __future__ import annotations
@@ -12,7 +15,8 @@ import ssl
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from ostraka.clock import BootClock, Clock, time_limit
+from ostraka._shared.waiting import within
+from ostraka.clock import BootClock, Clock, interruptible
 from ostraka.errors import Status, to_wire
 from ostraka.tls import Tls
 from ostraka.transport import EXCHANGE, TransportError, process, statuses
@@ -104,14 +108,13 @@ class GrpcTransport:
     ) -> bytes:
         began = self._clock.now()
         try:
-            async with time_limit(self._clock, timeout):
+            async with interruptible(self._clock, began + timeout):
                 return await self._unary(address, method, request, began + timeout, token)
         except TransportError as failed:
             if failed.error.code == Status.DEADLINE_EXCEEDED and self._clock.now() >= began + DEADLINE_SHARE * timeout:
                 raise
             raise statuses.of_unary(failed.error) from None
-        except TimeoutError:
-            raise TransportError(to_wire(Status.DEADLINE_EXCEEDED, "no response in time")) from None
+        raise TransportError(to_wire(Status.DEADLINE_EXCEEDED, "no response in time"))
 
     def reconnect(self, address: str) -> None:
         if (current := self._current.get(address)) is not None and (link := current.established) is not None:
@@ -131,12 +134,8 @@ class GrpcTransport:
         for link in links:
             link.close(ConnectionError(_CLOSED))
         pending: list[asyncio.Future[Any]] = [*attempts, *(link.closed for link in links)]
-        if pending:
-            try:
-                async with time_limit(self._clock, CLOSE_TIMEOUT_S):
-                    await asyncio.wait(pending)
-            except TimeoutError:  # A signal handler is closing the client, and has interrupted a call on its thread.
-                pass
+        if pending:  # The wait times out if a signal handler is closing the client, and has interrupted a direct call.
+            await within(self._clock, self._clock.now() + CLOSE_TIMEOUT_S, asyncio.wait(pending))
 
     def abandon(self) -> None:
         """Close the sockets after their event loop has been closed. Later calls get new connections."""
