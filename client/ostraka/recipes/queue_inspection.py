@@ -6,7 +6,7 @@ import json
 from collections import Counter
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any, Final, Literal, NamedTuple, cast, get_args
 from urllib.parse import unquote_to_bytes
@@ -25,7 +25,7 @@ from ostraka.recipes.queue_puts import Call
 from ostraka.recipes.queue_time import estimate_ms, read_ms
 from ostraka.recipes.store import Store
 from ostraka.txn import Delete, Txn, absent, version
-from ostraka.values import KeyValue
+from ostraka.values import KeyValue, _unpickled_with_defaults
 
 __all__ = ["JobInfo", "QueueStats"]
 
@@ -38,6 +38,7 @@ Progress = Callable[[int], None]
 """A function that receives the number of jobs in each page that has been processed."""
 
 
+@_unpickled_with_defaults
 @dataclass(frozen=True, slots=True)
 class JobInfo:
     """A description of a job, as `Queue.jobs` and `Queue.job` return it. Available since 0.4."""
@@ -69,16 +70,6 @@ class JobInfo:
     def json(self) -> Any:
         """Return the content of the job, parsed as JSON. Raises ValueError if it is not valid JSON."""
         return json.loads(self.value)
-
-
-def _unpickle(job: JobInfo, values: list[object]) -> None:
-    """Set the fields of an unpickled job. One that release 0.4 has pickled lacks the last field."""
-    for each, value in zip(fields(job), [*values, None], strict=False):
-        object.__setattr__(job, each.name, value)
-
-
-# Before Python 3.11.4, `dataclass` would replace a method of this name in the class body.
-JobInfo.__setstate__ = _unpickle  # type: ignore[attr-defined]
 
 
 @dataclass(frozen=True, slots=True)
