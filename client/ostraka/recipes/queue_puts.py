@@ -194,7 +194,11 @@ class _Plan:
         self._keys = keys = {name: Keys(name) for name in dict.fromkeys(job.queue for job in jobs)}
         marked = {keys[job.queue].marker(job.key): (keys[job.queue], job.key) for job in jobs if job.key}
         unknown = [marker for marker in marked if marker not in self._holders]
-        found = await all_of(self._call.holder(*marked[marker]) for marker in unknown)
+        lookups = (self._call.holder(*marked[marker]) for marker in unknown)
+        if len(unknown) > 1 and self._call.core.caller.direct.current() is None:
+            found = await all_of(lookups)
+        else:  # A blocking call may be running on its own thread, which cannot start tasks.
+            found = [await lookup for lookup in lookups]
         for marker, (holder, guards) in zip(unknown, found, strict=True):
             self._holders[marker] = holder
             self.guards += guards

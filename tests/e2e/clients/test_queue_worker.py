@@ -13,7 +13,7 @@ import pytest
 
 from ostraka import Client, JobLost
 from ostraka.errors import ClientClosed
-from ostraka.txn import Increment
+from ostraka.txn import Enqueue, Increment
 from tests.e2e.clients.test_queue import HANG_S, LONG_TTL_S, client, cluster  # noqa: F401
 from tests.e2e.member import KILL_WITH_PARENT, environment
 from tests.repo.sources import ROOT
@@ -154,6 +154,17 @@ def test_blocking_queues_add_many_jobs_and_fail_or_postpone_them(client, queue, 
     assert chosen.get_or_put("", key="b") == (2, False)
     chosen.run(lambda job: job.fail("no") if job.id == 1 else job.postpone(3600), burst=True)
     assert [(job.state, job.attempts, job.error) for job in queue.jobs()] == [("failed", 1, "no"), ("delayed", 0, None)]
+
+
+@pytest.mark.parametrize("keys", [[None], ["a"], ["a", "b"]])
+def test_a_transaction_that_begins_on_the_calling_thread_can_add_jobs(client, queue, keys):  # noqa: F811
+    def add():
+        while not client._inner._core.caller.direct.has_loans:
+            client.put("lends the connection", "")
+        return client.txn(then=[Enqueue(queue, "", key=key) for key in keys]).results
+
+    with ThreadPoolExecutor() as pool:  # Unlike the main thread, this one cannot create an event loop implicitly.
+        assert pool.submit(add).result() == (1, 2)[: len(keys)]
 
 
 TASKS = """
