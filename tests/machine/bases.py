@@ -147,6 +147,11 @@ class DictBase:
         self.past = {place: row for place, row in self.past.items() if row[END] > compact_revision}
         return False
 
+    is_measuring = False
+
+    def measure(self) -> bool:
+        return False
+
     @property
     def past_rows(self) -> int:
         return len(self.past)

@@ -74,8 +74,8 @@ FIXED_LIMITS = {
 }
 """The value of each fixed limit, by its documented name. The name stays the same when a constant moves."""
 
-TUNING_ONLY = {"limits.bite_rows"}
-"""Settings of the `limits` section that never cause a request to fail."""
+NOT_LIMITS = {"limits.bite_rows", "history.discard_if_disk_low"}
+"""Settings of the sections `limits` and `history` that no request can exceed."""
 
 
 def documented() -> dict[str, int]:
@@ -95,7 +95,7 @@ def test_configurable_limits_are_documented_with_their_defaults() -> None:
     defaults = {
         setting.key: setting.default
         for setting in Config.describe()
-        if setting.key.startswith(("limits.", "history.")) and setting.key not in TUNING_ONLY
+        if setting.key.startswith(("limits.", "history.")) and setting.key not in NOT_LIMITS
     }
     assert {name: value for name, value in documented().items() if "." in name} == defaults
 

@@ -99,7 +99,7 @@ class Store:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class History:
-    """Automatic compaction. A version stays readable while it is within both limits; the leader's settings apply."""
+    """Automatic compaction. A version stays readable while it is within all limits; the leader's settings apply."""
 
     age_ms: Annotated[
         int,
@@ -117,6 +117,21 @@ class History:
             low=0,
         ),
     ] = 1_000_000
+    retain_bytes: Annotated[
+        int,
+        About(
+            "Maximum disk space for the replaced and deleted versions that stay readable in each shard. 0 disables "
+            "compaction by size.",
+            low=0,
+        ),
+    ] = 0
+    discard_if_disk_low: Annotated[
+        bool,
+        About(
+            "Compact history that is within these limits if a disk is almost full, instead of rejecting writes. Use "
+            "the same value on all nodes."
+        ),
+    ] = True
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -163,21 +178,21 @@ class Upgrade:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Split:
-    """Thresholds above which a shard is automatically split in the middle."""
+    """Thresholds above which a shard is split automatically."""
 
     above_bytes: Annotated[
         int,
         About(
-            "Split a shard automatically when its current keys and values exceed this size. 0 disables splitting by "
-            "size.",
+            "Split a shard automatically when its current keys and values exceed this size, such as 512MiB. The "
+            "threshold rises while many shards are nearly empty. 0 disables splitting by size.",
             low=0,
         ),
     ] = 0
     above_operations: Annotated[
         int,
         About(
-            "Split a shard automatically when more than this number of keys per second are read or written in it. 0 "
-            "disables splitting by load.",
+            "Split a shard automatically when more than this number of keys per second are read or written in it, and "
+            "a key divides those requests. 0 disables splitting by load.",
             low=0,
         ),
     ] = 0

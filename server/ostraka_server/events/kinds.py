@@ -37,6 +37,7 @@ class Kind(StrEnum):
     SHARD_SPLIT = auto()
     REPLICA_MOVED = auto()
     REPLICA_REBUILT = auto()
+    HISTORY_DISCARDED = auto()
     PROBLEM_STARTED = auto()
     PROBLEM_ENDED = auto()
     CLUSTER_UPGRADED = auto()

@@ -28,6 +28,7 @@ from ostraka_server.events.problems import CLUSTER, Problems, tracked_quotas
 from ostraka_server.events.writer import Writer
 from ostraka_server.gateway.routing import SYSTEM_GROUP
 from ostraka_server.gateway.system_store import SystemStore
+from ostraka_server.hosting.space_recovery import Discarded
 from ostraka_server.levels import Level
 from ostraka_server.membership.directory import NodeId, NodeRecord
 from ostraka_server.membership.notices import NoticeBoard
@@ -114,6 +115,7 @@ class Recorder:
         peers.loss_listeners.append(lambda *_: self._news.set())
         serving.replicas.local.table.subscribe(lambda _: self._news.set())
         serving.control.splitter.listeners.append(self._record_split)
+        serving.replicas.space_recovery.listeners.append(self._record_discard)
         status.roster.listeners.append(self._news.set)
         board.listeners.append(self._note)
         with suppress(NoStore):
@@ -219,6 +221,16 @@ class Recorder:
     def _record_split(self, shard: int, child: int, why: str, age_s: float) -> None:
         message = f"Shard {shard} is split automatically to create shard {child}, because {why}."
         self.record(Kind.SPLIT_REQUESTED.event(message, shards=[shard, child]), age_s=age_s)
+
+    def _record_discard(self, done: Discarded) -> None:
+        message = (
+            f"The history of {groups_named([done.shard])} before revision {done.revision} was discarded early, because "
+            f"the disk of {done.node} is almost full. That frees about {done.size_bytes / 2**20:,.1f} MiB."
+        )
+        if done.was_held:
+            message += " A backup or a dump was holding that history, and must be started again."
+        severity = ERROR if done.was_held else WARNING
+        self.record(Kind.HISTORY_DISCARDED.event(message, severity, nodes=[done.node], shards=[done.shard]))
 
     def _receive(self, sender: NodeRecord, report: Report) -> None:
         self._writer.receive(sender.id, report.observations)

@@ -3,18 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from math import inf
 
 from ostraka.clock import Clock
 from ostraka_server.calls import errors
 from ostraka_server.commands.growth import Growth
 from ostraka_server.config import Config
 from ostraka_server.disk.directory.disk_reserve import DiskReserve
-from ostraka_server.disk.log.acceptor import RELOCATION_DIVISOR
 from ostraka_server.driver.driver import SLOW_DISK_S, Driver
 from ostraka_server.gateway.local import Shortage
 from ostraka_server.hosting.delete_space import delete_bytes
 from ostraka_server.hosting.hosted_group import HostedGroup
+from ostraka_server.hosting.space_recovery import SpaceRecovery
 from ostraka_server.membership.notices import NoticeBoard
 from ostraka_server.membership.roster import Roster
 from ostraka_server.runner import TimedRunner
@@ -24,9 +23,6 @@ CHECK_INTERVAL_S = 0.5
 
 HUNG_STORE_S = 15.0
 """How long a job of the stores' thread may make no progress before the disk counts as hung."""
-
-SHORTEN_LOG_AFTER_S = 15.0
-"""How long the disk must have been full before the log is shortened. Lagging replicas catch up in this time."""
 
 
 class DiskMonitor:
@@ -43,6 +39,7 @@ class DiskMonitor:
         *,
         roster: Roster,
         board: NoticeBoard,
+        recovery: SpaceRecovery,
     ) -> None:
         """Create the monitor. `hosted` is a live mapping of this node's replicas."""
         self._hosted = hosted
@@ -53,8 +50,7 @@ class DiskMonitor:
         self._roster = roster
         self._board = board
         self._log_limit_s = SLOW_DISK_S + config.paxos.election_timeout_ms / 1000
-        self._short_log_bytes = config.log.segment_bytes // RELOCATION_DIVISOR
-        self._full_since = inf
+        self._recovery = recovery
         self._full_nodes: set[str] = set()
         self._nodes_with_space: set[str] = set()
         self.log_hangs = self.store_hangs = False
@@ -74,7 +70,10 @@ class DiskMonitor:
         if self._full_nodes:
             voters = set(group.voters.values())
             if (full := voters & self._full_nodes) and 2 * len(voters & self._nodes_with_space) <= len(voters):
-                return Shortage(Growth.COORDINATION, errors.voters_full(group.shard, ", ".join(sorted(full))))
+                hosted = self._hosted.get(group.id)
+                history_bytes = 0 if hosted is None else hosted.history_bytes
+                rejection = errors.voters_full(group.shard, ", ".join(sorted(full)), history_bytes)
+                return Shortage(Growth.COORDINATION, rejection)
         return None
 
     async def run(self) -> None:
@@ -100,19 +99,20 @@ class DiskMonitor:
                 group.resume()
 
     def _check_space(self) -> None:
-        now, names = self._clock.now(), self._roster.names
+        names = self._roster.names
         others = {names[node]: notices.free_bytes for node, notices in self._board.current() if node in names}
         others.pop(self._roster.own.name, None)
         self._full_nodes = {name for name, free_bytes in others.items() if not free_bytes}
         self._nodes_with_space = {self._roster.own.name, *others} - self._full_nodes
         self._reserve.merge_bytes = max((each.store.merge_bytes for each in self._hosted.values()), default=0)
         self._reserve.delete_bytes = max((delete_bytes(each.store) for each in self._hosted.values()), default=0)
+        self._reserve.history_bytes = sum(each.history_bytes for each in self._hosted.values())
+
         is_full = self._reserve.refusal is not None
-        self._full_since = min(self._full_since, now) if is_full else inf
-        log_bytes = self._short_log_bytes if now >= self._full_since + SHORTEN_LOG_AFTER_S else inf
         for each in self._hosted.values():
             rejects_data = self.shortage(each.group) is not None
-            each.conserve_space(is_full=is_full, rejects_data=rejects_data, log_bytes_max=log_bytes / len(self._hosted))
+            each.conserve_space(is_low=self._reserve.is_low, is_full=is_full, rejects_data=rejects_data)
+        self._recovery.check()
 
 
 def _is_blocked(group: Group) -> bool:

@@ -37,7 +37,7 @@ from ostraka_server.membership.notices import FIRST_NOTICES_S
 from ostraka_server.paxos import Durable, PaxosConfig, Replica
 from ostraka_server.runner import Runner
 from ostraka_server.shard.budgets import MemoryBudget
-from ostraka_server.shard.checkpoint.compaction import Compactor
+from ostraka_server.shard.checkpoint.compaction import Compactor, discarded_through
 from ostraka_server.shard.checkpoint.flusher import Flusher, Retention
 from ostraka_server.shard.checkpoint.reclaimer import Reclaimer
 from ostraka_server.shard.divergence import DigestCheck
@@ -183,7 +183,7 @@ class HostedGroup:
             sources=partial(node.services.sources, descriptor.group),
         )
         self.reclaimer = Reclaimer(self.group.applier, self.flusher, node.store_runner, clock, node.upkeep_queue)
-        self._compactor = Compactor(self.group, config.history, clock, node.wall)
+        self.compactor = Compactor(self.group, config.history, clock, node.wall, lambda: self.store.history.parts)
         self.load, self._measured = RequestRate(clock.now()), self._measured_state
         driver.add(self)
 
@@ -203,7 +203,7 @@ class HostedGroup:
     async def run(self) -> None:
         """Run the background tasks until cancelled. Any exception is fatal for the node."""
         async with asyncio.TaskGroup() as tasks:
-            for each in (self._compactor, self.flusher, self.reclaimer, self.source, self.sink):
+            for each in (self.compactor, self.flusher, self.reclaimer, self.source, self.sink):
                 tasks.create_task(each.run())
 
     async def remove_files(self) -> None:
@@ -307,12 +307,16 @@ class HostedGroup:
                     self.group.applier.report_damage(damage)
         self._node.services.refresh()
 
-    def conserve_space(self, *, is_full: bool, rejects_data: bool, log_bytes_max: float) -> None:
-        """Adapt the background tasks to the free space of this node (`is_full`) and of the shard's voters."""
-        self._factory.is_short_of_space = is_full
-        self.reclaimer.conserve_space(is_full=is_full)
-        self._compactor.is_short_of_space = rejects_data
-        self.flusher.limit_log(log_bytes_max)
+    def conserve_space(self, *, is_low: bool, is_full: bool, rejects_data: bool) -> None:
+        """Adapt the background tasks to the free space of this node, and of the shard's voters (`rejects_data`)."""
+        self._factory.is_short_of_space = is_low
+        self.reclaimer.conserve_space(is_low=is_low, is_full=is_full)
+        self.compactor.is_short_of_space = rejects_data
+
+        # A compaction frees nothing until the store has recorded it.
+        machine = self.group.machine
+        if is_low and self.reclaimer.can_free_space and discarded_through(machine) > machine.reclaimable_revision:
+            self.flusher.hurry()
 
     def measure(self) -> None:
         """Update `load`. Call this periodically. The averages restart after a snapshot, a split or a recovery."""
@@ -329,6 +333,11 @@ class HostedGroup:
     def store_bytes(self) -> int:
         """The size of the store including history, or 0 while the group has no store of its own."""
         return self.store.used_bytes if self.has_own_store else 0
+
+    @property
+    def history_bytes(self) -> int:
+        """The estimated part of `store_bytes` that old versions take, including compacted ones that await removal."""
+        return self.store.history.total_bytes if self.has_own_store else 0
 
     @property
     def unconverted_keys(self) -> int:

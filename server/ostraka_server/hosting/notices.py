@@ -35,6 +35,7 @@ def notice_of(hosted: HostedGroup, split_revision: int, move_waits_for: str, lea
         repair=hosted.check.repair,
         evidence=Notice.UNCONFIRMED_COPY if hosted.is_unconfirmed else Notice.WITNESS,
         compared_keys=hosted.check.rows.compared_keys,
+        held_revision=hosted.compactor.held_revision(),
     )
     if not group.lost:
         notice.start, notice.end = machine.key_range.range

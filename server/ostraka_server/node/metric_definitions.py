@@ -409,6 +409,13 @@ OF_HOSTED_GROUP: tuple[Metric[HostedGroup], ...] = (
         lambda h: h.flusher.checkpoint_seconds,
     ),
     Metric(G, "ostraka_store_bytes", "Size of the store, including history.", lambda h: h.store_bytes),
+    Metric(G, "ostraka_store_history_bytes", "Estimated size of the history in the store.", lambda h: h.history_bytes),
+    Metric(
+        C,
+        "ostraka_history_discards_total",
+        "Compactions that this leader has carried out because a voter's disk was almost full.",
+        lambda h: h.compactor.early_compactions,
+    ),
     Metric(G, "ostraka_store_past_rows", "Old key versions in the store.", lambda h: h.flusher.store.past_rows),
     Metric(
         H,

@@ -210,6 +210,7 @@ class Notices(_message.Message):
     FREE_BYTES_FIELD_NUMBER: _builtins.int
     MOVES_FIELD_NUMBER: _builtins.int
     IS_SLOW_FIELD_NUMBER: _builtins.int
+    DISCARDS_FIELD_NUMBER: _builtins.int
     OBSERVATIONS_FIELD_NUMBER: _builtins.int
     directory_version: _builtins.int
     """The version of the node directory that the node uses."""
@@ -224,6 +225,10 @@ class Notices(_message.Message):
         """The moves that the leader of the system group currently requests. Other nodes send none."""
 
     @_builtins.property
+    def discards(self) -> _containers.RepeatedCompositeFieldContainer[Global___Discard]:
+        """The history that the node gives up because its disk is low. Nodes before 0.5 send none, and ignore it."""
+
+    @_builtins.property
     def observations(self) -> Global___Observations: ...
     def __init__(
         self,
@@ -233,15 +238,49 @@ class Notices(_message.Message):
         free_bytes: _builtins.int = ...,
         moves: _abc.Iterable[Global___Move] | None = ...,
         is_slow: _builtins.bool = ...,
+        discards: _abc.Iterable[Global___Discard] | None = ...,
         observations: Global___Observations | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["observations", b"observations"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["directory_version", b"directory_version", "free_bytes", b"free_bytes", "is_slow", b"is_slow", "moves", b"moves", "observations", b"observations", "replicas", b"replicas"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["directory_version", b"directory_version", "discards", b"discards", "free_bytes", b"free_bytes", "is_slow", b"is_slow", "moves", b"moves", "observations", b"observations", "replicas", b"replicas"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Notices: _TypeAlias = Notices  # noqa: Y015
+
+@_typing.final
+class Discard(_message.Message):
+    """A voter's request to the leader of a group to compact its history. Repeating it has no further effect."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    GROUP_FIELD_NUMBER: _builtins.int
+    THROUGH_FIELD_NUMBER: _builtins.int
+    SIZE_BYTES_FIELD_NUMBER: _builtins.int
+    OVERRIDES_HOLDS_FIELD_NUMBER: _builtins.int
+    group: _builtins.int
+    through: _builtins.int
+    """The versions that were replaced or deleted by this revision are discarded."""
+    size_bytes: _builtins.int
+    """The space that the voter expects to gain."""
+    overrides_holds: _builtins.bool
+    """True if the compaction may pass a compaction hold."""
+    def __init__(
+        self,
+        *,
+        group: _builtins.int = ...,
+        through: _builtins.int = ...,
+        size_bytes: _builtins.int = ...,
+        overrides_holds: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "overrides_holds", b"overrides_holds", "size_bytes", b"size_bytes", "through", b"through"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Discard: _TypeAlias = Discard  # noqa: Y015
 
 @_typing.final
 class Observations(_message.Message):
@@ -412,6 +451,7 @@ class Notice(_message.Message):
     REPAIR_FIELD_NUMBER: _builtins.int
     EVIDENCE_FIELD_NUMBER: _builtins.int
     COMPARED_KEYS_FIELD_NUMBER: _builtins.int
+    HELD_REVISION_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     start: _builtins.bytes
     """The group's key range, and the slot and revision of the split that created it. They are valid if `has_store` is set."""
@@ -443,6 +483,8 @@ class Notice(_message.Message):
     evidence: Global___Notice.Evidence.ValueType
     compared_keys: _builtins.int
     """The progress of a comparison that a move may be waiting for."""
+    held_revision: _builtins.int
+    """Set by a leader that serves `Discard` requests: the oldest revision that a compaction hold may need, or 0 if none."""
     @_builtins.property
     def voters(self) -> _containers.RepeatedCompositeFieldContainer[_entry_pb2.Voter]: ...
     @_builtins.property
@@ -482,12 +524,15 @@ class Notice(_message.Message):
         repair: _builtins.int = ...,
         evidence: Global___Notice.Evidence.ValueType = ...,
         compared_keys: _builtins.int = ...,
+        held_revision: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_held_revision", b"_held_revision", "held_revision", b"held_revision"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_slot", b"applied_slot", "children", b"children", "compared_keys", b"compared_keys", "decided_through", b"decided_through", "diverged", b"diverged", "end", b"end", "epoch", b"epoch", "epoch_began", b"epoch_began", "evidence", b"evidence", "feature_level", b"feature_level", "group", b"group", "has_store", b"has_store", "learners", b"learners", "move_waits_for", b"move_waits_for", "received_bytes", b"received_bytes", "repair", b"repair", "round", b"round", "serving", b"serving", "snapshot_bytes", b"snapshot_bytes", "split_revision", b"split_revision", "split_slot", b"split_slot", "start", b"start", "store_bytes", b"store_bytes", "voters", b"voters"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_held_revision", b"_held_revision", "applied_slot", b"applied_slot", "children", b"children", "compared_keys", b"compared_keys", "decided_through", b"decided_through", "diverged", b"diverged", "end", b"end", "epoch", b"epoch", "epoch_began", b"epoch_began", "evidence", b"evidence", "feature_level", b"feature_level", "group", b"group", "has_store", b"has_store", "held_revision", b"held_revision", "learners", b"learners", "move_waits_for", b"move_waits_for", "received_bytes", b"received_bytes", "repair", b"repair", "round", b"round", "serving", b"serving", "snapshot_bytes", b"snapshot_bytes", "split_revision", b"split_revision", "split_slot", b"split_slot", "start", b"start", "store_bytes", b"store_bytes", "voters", b"voters"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__held_revision: _TypeAlias = _typing.Literal["held_revision"]  # noqa: Y015
+    _WhichOneofArgType__held_revision: _TypeAlias = _typing.Literal["_held_revision", b"_held_revision"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__held_revision) -> _WhichOneofReturnType__held_revision | None: ...
 
 Global___Notice: _TypeAlias = Notice  # noqa: Y015
 

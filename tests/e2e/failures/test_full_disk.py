@@ -1,8 +1,10 @@
 """Real nodes on small file systems that become full."""
 
 import asyncio
+import shutil
 import subprocess
 from contextlib import ExitStack, suppress
+from functools import partial
 
 import pytest
 
@@ -74,6 +76,31 @@ def test_a_full_cluster_keeps_its_locks_and_recovers_by_deleting_and_compacting(
     with configured(tmp_path, settings=SETTINGS) as cluster:
         for member in cluster:
             shrink(member)
+        cluster.start()
+        asyncio.run(scenario(cluster))
+
+
+def test_an_overwritten_value_does_not_fill_the_disk_of_a_follower_that_has_less_space(tmp_path, shrink):
+    async def scenario(cluster):
+        async with cluster.client(timeout=30.0) as client:
+            await cluster.until_ready(client)
+            small, large, _ = cluster
+            await client.transfer_leader(SHARD, large.name)
+
+            # Only the small node's requests keep its disk from overflowing, because a follower accepts every entry.
+            for _ in range(2 * DISK // MiB):
+                await client.put("state", bytes(MiB))
+                await until(partial(has_space, small), "the small disk has space", 60)
+
+            events = [each for each in await client.events() if each.kind == "history_discarded"]
+            assert {node for each in events for node in each.nodes} == {small.name}
+            assert not small.has_exited
+
+    async def has_space(member):
+        return shutil.disk_usage(member.node.data).free > RESERVE + SEGMENT
+
+    with configured(tmp_path, settings=SETTINGS) as cluster:
+        shrink(next(iter(cluster)))
         cluster.start()
         asyncio.run(scenario(cluster))
 

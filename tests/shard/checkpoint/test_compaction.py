@@ -7,14 +7,16 @@ from dataclasses import dataclass
 
 import pytest
 
+from ostraka.v1.backup_pb2 import HoldRequest
 from ostraka.v1.exchange_pb2 import Command
+from ostraka_server.disk.store import HistoryPart
 from ostraka_server.machine import Machine
 from ostraka_server.shard.checkpoint.ages import RevisionAges
-from ostraka_server.shard.checkpoint.compaction import CHECK_INTERVAL_S, Compactor, due
+from ostraka_server.shard.checkpoint.compaction import CHECK_INTERVAL_S, Compactor, due, excess_through
 from ostraka_server.wire.entry_pb2 import Entry as EntryPayload
 from tests.machine.bases import apply, empty
 from tests.machine.commands import compact, entry, put
-from tests.rigs.clocks import StoppedWall, VirtualClock, turns, virtual_time
+from tests.rigs.clocks import ManualClock, StoppedWall, VirtualClock, turns, virtual_time
 from tests.shard.script import Script
 
 NOW = StoppedWall().unix_ms()
@@ -24,6 +26,8 @@ NOW = StoppedWall().unix_ms()
 class Retention:
     age_ms: int = 0
     revisions: int = 0
+    retain_bytes: int = 0
+    discard_if_disk_low: bool = True
 
 
 def grown(revisions: int, *, first_ms: int = 1000, step_ms: int = 1000, compacted: int = 0) -> Machine:
@@ -94,7 +98,7 @@ async def test_a_leader_proposes_a_compaction(clock: VirtualClock) -> None:
     script = filled()
     wakes: list[float] = []
     script.host.on_wake = lambda: wakes.append(clock.now())
-    compactor = Compactor(script.group, Retention(revisions=5), clock, StoppedWall())
+    compactor = Compactor(script.group, Retention(revisions=5), clock, StoppedWall(), tuple)
     running = asyncio.create_task(compactor.run())
     await clock.sleep(CHECK_INTERVAL_S + 1)
     assert not wakes, "another replica is the leader"
@@ -115,13 +119,55 @@ async def test_a_leader_proposes_a_compaction(clock: VirtualClock) -> None:
 async def test_undecided_compaction_times_out_before_the_next_is_proposed(clock: VirtualClock) -> None:
     script = filled()
     script.lead()
-    running = asyncio.create_task(Compactor(script.group, Retention(revisions=5), clock, StoppedWall()).run())
+    running = asyncio.create_task(Compactor(script.group, Retention(revisions=5), clock, StoppedWall(), tuple).run())
     for _ in range(4):
         await clock.sleep(CHECK_INTERVAL_S)
         script.expire(clock.now())
     assert script.group.queued_writes <= 1
     running.cancel()
     await turns()
+
+
+@pytest.mark.parametrize(
+    ("after", "bytes_max", "expected"), [(0, 1000, 0), (0, 999, 10), (0, 400, 20), (0, 1, 40), (10, 400, 0)]
+)
+def test_history_above_its_size_limit_is_cut_to_90_percent(after: int, bytes_max: int, expected: int) -> None:
+    parts = [HistoryPart(10, 600), HistoryPart(20, 100), HistoryPart(30, 200), HistoryPart(40, 100)]
+    assert excess_through(parts, after, bytes_max) == expected
+
+
+@pytest.mark.parametrize(
+    ("through", "overrides_holds", "revision", "was_held"),
+    [(3, False, 4, False), (8, False, 6, False), (8, True, 9, True), (99, True, 11, True)],
+)
+def test_a_request_of_a_low_disk_passes_a_hold_only_if_it_says_so(
+    through: int, overrides_holds: bool, revision: int, was_held: bool
+) -> None:
+    script = filled()
+    script.lead()
+    script.group.holds.update(HoldRequest(hold=1, revision=6), 11)
+    compactor = Compactor(script.group, Retention(), ManualClock(), StoppedWall(), tuple)
+    done: list[tuple[int, bool]] = []
+
+    for _ in range(2):
+        compactor.discard(through, lambda *result: done.append(result), overrides_holds=overrides_holds)
+    script.accept()
+
+    assert proposed(script) == [compact(revision)]
+    assert done == [(revision, was_held)]
+
+
+@pytest.mark.parametrize(("leads", "is_enabled"), [(False, True), (True, False)])
+def test_only_a_leader_whose_settings_allow_it_discards_history(leads: bool, is_enabled: bool) -> None:
+    script = filled()
+    if leads:
+        script.lead()
+    compactor = Compactor(script.group, Retention(discard_if_disk_low=is_enabled), ManualClock(), StoppedWall(), tuple)
+
+    compactor.discard(5, lambda *result: None, overrides_holds=True)
+
+    assert compactor.held_revision() is None
+    assert script.group.queued_writes == 0
 
 
 def test_history_from_before_a_restart_keeps_its_age_apart_from_a_margin() -> None:

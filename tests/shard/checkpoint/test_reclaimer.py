@@ -306,7 +306,7 @@ async def test_a_sweep_is_reconsidered_after_a_flush_and_when_the_disk_becomes_f
         await clock.sleep(1.0)
         assert rig.base.sweep_steps == 0
         rig.base.sweep_steps = 3
-        rig.reclaimer.conserve_space(is_full=True)
+        rig.reclaimer.conserve_space(is_low=True, is_full=True)
         await clock.sleep(1.0)
         assert rig.base.sweep_steps == 0
         await rig.stop()
@@ -336,11 +336,11 @@ async def test_the_replicas_of_a_node_are_converted_one_at_a_time(clock: Virtual
 async def test_a_full_disk_postpones_a_conversion_but_not_a_scrub(clock: VirtualClock) -> None:
     rig = ReclaimedGroup(clock)
     rig.base.conversion_steps = rig.base.scrub_steps = 3
-    rig.reclaimer.conserve_space(is_full=True)
+    rig.reclaimer.conserve_space(is_low=True, is_full=True)
     await clock.sleep(1.0)
     assert (rig.base.conversion_steps, rig.base.scrub_steps) == (3, 0)
     assert rig.reclaimer.conversion_waits_for == "free disk space"
-    rig.reclaimer.conserve_space(is_full=False)
+    rig.reclaimer.conserve_space(is_low=True, is_full=False)
     await clock.sleep(1.0)
     assert not rig.base.is_converting and not rig.reclaimer.is_postponed
     await rig.stop()
@@ -356,3 +356,20 @@ async def test_a_step_that_finds_no_space_is_retried_and_does_not_stop_the_node(
     await clock.sleep(RETRY_S)
     assert not rig.base.is_converting and not rig.reclaimer.is_postponed
     await rig.stop()
+
+
+@virtual_time
+async def test_a_low_disk_is_trimmed_before_a_long_sweep_has_ended(clock: VirtualClock) -> None:
+    with pytest.MonkeyPatch.context() as patched:
+        set_reclaimable(patched, 7)
+        rig = ReclaimedGroup(clock)
+        rig.base.sweep_steps = 1000
+        rig.base.slack_steps = 2
+        await clock.sleep(1.0)
+        assert rig.base.has_slack
+
+        rig.reclaimer.conserve_space(is_low=True, is_full=False)
+        await clock.sleep(1.0)
+        assert rig.base.sweep_steps > 0
+        assert not rig.base.has_slack
+        await rig.stop()

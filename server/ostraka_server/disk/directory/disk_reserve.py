@@ -58,6 +58,8 @@ class DiskReserve:
         """The space that one flush may need for the index of the largest store. It is kept free in addition."""
         self.delete_bytes = 0
         """The space that the flush of the largest possible delete may need. The floor grows if it has less."""
+        self.history_bytes = 0
+        """The space that the history of all stores takes, for the error message."""
         self._runner = runner
         self._clock = clock
         self._free = free
@@ -67,6 +69,16 @@ class DiskReserve:
         """The free space at the last check."""
         self._writing = self._written = 0
         """The bytes that are currently set aside, and the bytes whose writing has finished since the last check."""
+
+    @property
+    def low_bytes(self) -> int:
+        """The free space below which the node gives up history, so that it need not reject new data."""
+        return self.needed_bytes + self.needed_bytes // 2
+
+    @property
+    def is_low(self) -> bool:
+        """Whether the free space is below `low_bytes`. A full disk is low too."""
+        return self.free_bytes < self.low_bytes
 
     @property
     def needed_bytes(self) -> int:
@@ -129,4 +141,4 @@ class DiskReserve:
         self._written -= written
         self.refusal = None
         if self.free_bytes < self.needed_bytes:
-            self.refusal = errors.disk_low(str(self._directory), self.free_bytes, self.needed_bytes)
+            self.refusal = errors.disk_low(str(self._directory), self.free_bytes, self.needed_bytes, self.history_bytes)

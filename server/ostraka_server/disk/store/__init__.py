@@ -2,6 +2,7 @@
 
 from ostraka_server.disk.store.errors import DamagedStore, DiskFull, ForeignStore, StoreError, UnknownStore
 from ostraka_server.disk.store.factory import ConnectionFactory, Connections, FileFactory, MemoryFactory
+from ostraka_server.disk.store.history_sizes import HistoryPart
 from ostraka_server.disk.store.schema import Owner, check_sqlite
 from ostraka_server.disk.store.snapshot import (
     Image,
@@ -22,6 +23,7 @@ __all__ = [
     "DiskFull",
     "FileFactory",
     "ForeignStore",
+    "HistoryPart",
     "Image",
     "MemoryFactory",
     "Owner",

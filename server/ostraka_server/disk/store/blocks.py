@@ -50,7 +50,7 @@ _NUMBERS: Final = Struct(">qqII").pack
 _LEASE: Final = itemgetter(5)
 
 
-_ROW_BYTES: Final = 40
+ROW_BYTES: Final = 40
 """The bytes that an old row version takes in its packed block, in addition to its key and value."""
 
 _CELL_BYTES: Final = 40
@@ -66,7 +66,7 @@ def cut(rows: Sequence[PastFields], page_bytes: int) -> Iterator[Sequence[PastFi
         if min(map(_VERSION, block)) < 0:
             referenced = [REFERENCE.unpack(row[1])[1] if row[4] < 0 else 0 for row in block]
             block = block[: first_within(referenced, REFERENCED_BYTES_MAX)]
-        row_bytes = _ROW_BYTES + (_lease_column(1).size if any(map(_LEASE, block)) else 0)
+        row_bytes = ROW_BYTES + (_lease_column(1).size if any(map(_LEASE, block)) else 0)
         sizes = list(accumulate([row_bytes + len(row[0]) + len(row[1]) for row in block]))
         count = min(bisect_left(sizes, BLOCK_BYTES_MAX) + 1, len(block))
         overhead = _CELL_BYTES + len(block[count - 1][0])

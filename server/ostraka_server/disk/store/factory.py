@@ -49,7 +49,7 @@ class ConnectionFactory(Protocol):
     """
 
     is_short_of_space: bool
-    """Whether the disk is full. The store then truncates its WAL early, and looks harder for garbage."""
+    """Whether the disk is low or full. The store then truncates its WAL early, and looks harder for garbage."""
 
     thresholds: Thresholds
 

@@ -7,8 +7,8 @@ It is merged only with a run of at least half its size. A version is thus rewrit
 are small.
 Rule 3: A read at a revision searches every run that ends after that revision. The versions of a key never overlap, so
 at most one of them was current at the revision.
-Rule 4: A run is removed, block by block, once compaction has made all its versions garbage. On a full disk, single
-blocks of garbage are removed from the next run too.
+Rule 4: A run is removed, block by block, once compaction has made all its versions garbage. On a low disk, the
+next run is repacked without its garbage. Its other versions stay in that run and in their order.
 Rule 5: A version only ever moves to a later run, so a scan of the runs in ascending order may continue after a flush.
 """
 
@@ -20,13 +20,13 @@ from collections.abc import Iterator, Sequence
 from contextlib import closing
 from itertools import islice
 from operator import itemgetter
-from typing import Final
+from typing import Any, Final
 
 from ostraka_server.disk.store import blocks
 from ostraka_server.disk.store.blocks import COLUMNS, Block
 from ostraka_server.disk.store.checksums import Total
 from ostraka_server.disk.store.errors import DamagedStore
-from ostraka_server.disk.store.schema import remove
+from ostraka_server.disk.store.schema import read_state, remove, write_state
 from ostraka_server.disk.store.statements import insert, transaction
 from ostraka_server.runner import with_pauses
 from ostraka_server.values import END, Bounds, PastCursor, PastFields, PastPart, Row, row_of
@@ -47,6 +47,10 @@ WRITTEN_BLOCKS_MAX = 128
 CHANGED_BLOCKS_MAX = 8
 """The number of blocks that one search for changes reads if it finds few. A query costs more than a block."""
 
+REPACKED_BYTES_MAX = 1 << 20
+REPACKED_SHARE = 1 / 8
+"""The size of the blocks that one transaction repacks, and the share of it that must be garbage."""
+
 PAGES_MAX = 256
 """The maximum number of free SQLite pages that one transaction returns to the file system."""
 
@@ -65,14 +69,19 @@ def append(connection: sqlite3.Connection, rows: Sequence[PastFields], before: T
         return before
     earlier, gone = _take_runs_to_merge(connection, rows, name)
     total = before.less(gone)
-    (page_bytes,) = connection.execute("PRAGMA page_size").fetchone()
     for run in [[*earlier, *rows]] if earlier else _cut(rows):
-        last = run[-1][END]
         by_key = sorted(run, key=_KEY)  # The sort is stable, so the rows of one key stay in order.
-        sealed = (blocks.sealed(last, block) for block in with_pauses(blocks.cut(by_key, page_bytes)))
-        while cells := list(islice(sealed, WRITTEN_BLOCKS_MAX)):
-            insert(connection, f"INSERT INTO past ({COLUMNS})", cells)
-            total = total.plus(Total(sum(cell[3] for cell in cells), sum(crc for *_, crc in cells)))
+        total = _insert(connection, run[-1][END], by_key, total)
+    return total
+
+
+def _insert(connection: sqlite3.Connection, run: int, by_key: Sequence[PastFields], total: Total) -> Total:
+    """Pack sorted versions into blocks of a run, and return `total` with their row count and CRC sum added."""
+    (page_bytes,) = connection.execute("PRAGMA page_size").fetchone()
+    sealed = (blocks.sealed(run, block) for block in with_pauses(blocks.cut(by_key, page_bytes)))
+    while cells := list(islice(sealed, WRITTEN_BLOCKS_MAX)):
+        insert(connection, f"INSERT INTO past ({COLUMNS})", cells)
+        total = total.plus(Total(sum(cell[3] for cell in cells), sum(crc for *_, crc in cells)))
     return total
 
 
@@ -249,17 +258,47 @@ def reclaim(connection: sqlite3.Connection, compact_revision: int, blocks_max: i
     return next_one is not None
 
 
-def reclaim_blocks(connection: sqlite3.Connection, compact_revision: int, name: str) -> None:
-    """Delete the blocks that hold only garbage from the first run that ends after `compact_revision`.
+def repack(
+    connection: sqlite3.Connection, compact_revision: int, cursor: PastCursor | None, name: str
+) -> PastCursor | None:
+    """Remove the garbage from some blocks of the first run that ends after `compact_revision`, in one transaction.
 
-    This reads the whole run. Raises DamagedStore, sqlite3.Error.
+    Return the cursor for the next call, or None at the end of the run. The first call passes None. Raises
+    DamagedStore, sqlite3.Error.
     """
-    query = f"SELECT {COLUMNS} FROM past WHERE run = (SELECT min(run) FROM past WHERE run > ?)"
     with transaction(connection):
-        with closing(connection.execute(query, (compact_revision,))) as found:
-            garbage = [cells[:3] for cells in found if max(map(_END, Block(cells, name).rows())) <= compact_revision]
-        for place in garbage:
-            remove(connection, "past", "coalesce(sum(rows), 0)", "(run, key, end_revision) = (?, ?, ?)", place, name)
+        found = _next_blocks_of_run(connection, compact_revision, cursor)
+        if not found:
+            return None
+
+        rows = [row for cells in found for row in Block(cells, name).rows()]
+        kept = [row for row in rows if row[END] > compact_revision]
+        first, last = found[0][:3], found[-1][:3]
+        if _size_of(kept) <= _size_of(rows) * (1 - REPACKED_SHARE):
+            these = "(run, key, end_revision) BETWEEN (?, ?, ?) AND (?, ?, ?)"
+            remove(connection, "past", "coalesce(sum(rows), 0)", these, (*first, *last), name)
+            state, totals = read_state(connection, name)
+            assert state is not None, "`remove` has checked that the store has a state"
+            write_state(connection, state, totals._replace(past=_insert(connection, first[0], kept, totals.past)))
+    return last[0], last[1], last[2]
+
+
+def _next_blocks_of_run(connection: sqlite3.Connection, compact_revision: int, cursor: PastCursor | None) -> list[Any]:
+    query = f"""SELECT {COLUMNS} FROM past
+    WHERE run = (SELECT min(run) FROM past WHERE run > ?) AND (key, end_revision) > (?, ?) ORDER BY key, end_revision"""
+    found = []
+    size = 0
+    with closing(connection.execute(query, (compact_revision, *(cursor[1:] if cursor else (b"", 0))))) as blocks_after:
+        for cells in blocks_after:
+            found.append(cells)
+            size += len(cells[4]) if isinstance(cells[4], bytes) else 0  # The block has not been verified yet.
+            if size >= REPACKED_BYTES_MAX:
+                break
+    return found
+
+
+def _size_of(rows: Sequence[PastFields]) -> int:
+    return sum(blocks.ROW_BYTES + len(row[0]) + len(row[1]) for row in rows)
 
 
 def release_pages(connection: sqlite3.Connection, pages: int) -> None:

@@ -33,6 +33,7 @@ from ostraka_server.disk.store.checksums import (
 from ostraka_server.disk.store.errors import UNDERLYING, DamagedStore, ignoring_full_disk, named, translating_errors
 from ostraka_server.disk.store.factory import ConnectionFactory, Connections
 from ostraka_server.disk.store.flush import delete_outside, write_records, write_rows
+from ostraka_server.disk.store.history_sizes import HistorySizes, parts_of_blocks
 from ostraka_server.disk.store.layout import Ledger, read_ledger, write_ledger
 from ostraka_server.disk.store.schema import (
     STATE,
@@ -87,7 +88,7 @@ _IS_AMONG_KEYS = f"key IN ({', '.join(':' + name for name in _KEY_NAMES)})"
 class Store:
     """A shard's checkpoint in SQLite. It serves the state machine's reads and stores its changes.
 
-    `write`, `confirm`, `convert`, `scrub`, `reclaim`, `sweep`, `delete_outside`, `trim`, `checkpoint` and
+    `write`, `confirm`, `convert`, `scrub`, `measure`, `reclaim`, `sweep`, `delete_outside`, `trim`, `checkpoint` and
     `close_writer` may be called from any thread, one call at a time. All other methods belong to the thread that opened
     the store, and can run concurrently with those. Every method raises StoreError, or DamagedStore for wrong bytes.
     """
@@ -103,8 +104,10 @@ class Store:
         """The number of records, and an estimate of the total size of the current keys."""
         self.level = 0
         """The shard's feature level (format version) as of the last write to the store."""
-        self.has_slack = False
-        """Whether the files hold unused space that `trim` would return to the file system."""
+        self.slack_bytes = 0
+        """The unused space in the files that `trim` would return to the file system."""
+        self.history = HistorySizes(0, has_history=False, is_indexed=False)
+        """The space that old versions take. It is too low while `is_measuring`."""
         self.is_unconfirmed = False
         """Whether the store came from a snapshot, and its rows have not been compared with other replicas since."""
         self.unconverted_rows = 0
@@ -119,6 +122,8 @@ class Store:
         """Keeps the writer from adding tables between a read's choice of its query and the query's first step."""
         self._cache_kib = CACHE_KIB_MIN
         self._merge_from = b""
+        self._repacking: tuple[int, PastCursor] | None = None
+        """The compaction revision at which the repacking of a run began, and its progress."""
         self._scrub: Scrub | None = None
 
     @classmethod
@@ -140,12 +145,19 @@ class Store:
                 (store.page_bytes,) = connections.writer.execute("PRAGMA page_size").fetchone()
                 store.level = level_of(connections.writer)
                 store.is_unconfirmed = is_unconfirmed(connections.writer)
+                store._prepare_measuring()
             if not verified:
                 verify(connections.reader, factory.name, scrubs=not store._is_large)
         except BaseException:
             store.close()
             raise
         return store
+
+    def _prepare_measuring(self) -> None:
+        state, ledger = read_state(self._writer, self._name)[0], self._ledger
+        has_history = self.past_rows > 0 or (ledger is not None and ledger.versions > ledger.keys)
+        revision = 0 if state is None else state.revision
+        self.history = HistorySizes(revision, has_history=has_history, is_indexed=ledger is not None)
 
     def state(self) -> MachineState | None:
         """Return the shard's applied slot, revision, state hash and feature level, or None for an empty store."""
@@ -343,6 +355,9 @@ class Store:
         The write is not synced, because the log can replay it after a power loss.
         """
         after = delta.state
+        with translating_errors(self._name):
+            self.history.begin(self._writer)
+
         if after.level >= Level.INDEXED_STORE:
             self._add_indexed_layout()
         if self.is_converting:
@@ -354,7 +369,8 @@ class Store:
             if state is not None and state.applied_slot >= after.applied_slot:
                 return
             if ledger is None:
-                kv, ended = write_rows(connection, delta.changes, before.kv, self._name), delta.past
+                kv = write_rows(connection, delta.changes, before.kv, self._name)
+                ended = versions.Retired(delta.past)
             else:
                 if before.kv.rows:
                     conversion.move_keys(connection, ledger, sorted(delta.changes), self._name)
@@ -363,13 +379,14 @@ class Store:
                 ended = versions.write(connection, ledger, delta, self._factory.thresholds, self._name)
             totals = Totals(
                 kv,
-                past.append(connection, ended, before.past, self._name),
+                past.append(connection, ended.versions, before.past, self._name),
                 write_records(connection, delta.records, before.record, self._name),
             )
             write_state(connection, after, totals)
             if after.level != self.level:
                 raise_level(connection, after.level)
         self.level = after.level
+        self.history.add([*parts_of_blocks(ended.versions), *ended.parts])
         self._merge(2 * len(delta.changes))
 
     def _merge(self, rows_max: int) -> None:
@@ -442,6 +459,17 @@ class Store:
     def _is_large(self) -> bool:
         return self.used_bytes > self._factory.thresholds.verified_bytes
 
+    @property
+    def is_measuring(self) -> bool:
+        """Whether `measure` has more history to count."""
+        return not self.history.is_complete
+
+    def measure(self) -> bool:
+        """Count some of the history from before the store was opened, and return whether more remains."""
+        with translating_errors(self._name):
+            self.history.measure(self._writer)
+        return self.is_measuring
+
     def confirm(self) -> None:
         """Reset `is_unconfirmed`. The write is not synced, because the comparison can be repeated."""
         with translating_errors(self._name), transaction(self._writer) as connection:
@@ -454,26 +482,37 @@ class Store:
 
         Return whether more remain. The compaction that made them garbage must already have been written to the store.
         """
-        with translating_errors(self._name):
+        self.history.release(compact_revision)
+        with self._removing_garbage():
             more = past.reclaim(self._writer, compact_revision, blocks_max, self._name)
-            if not more and self._factory.is_short_of_space:
-                past.reclaim_blocks(self._writer, compact_revision, self._name)
         self._committed()
-        return more
+        return more or (self._factory.is_short_of_space and self._repack(compact_revision))
+
+    def _repack(self, compact_revision: int) -> bool:
+        """Take one step of removing the garbage from the run that is partly compacted. Return whether more remain."""
+        # A later compaction continues at the cursor, so that the end of the run is reached however often they happen.
+        began_at, cursor = self._repacking or (compact_revision, None)
+        with self._removing_garbage():
+            cursor = past.repack(self._writer, compact_revision, cursor, self._name)
+        self._repacking = None if cursor is None else (began_at, cursor)
+        self._committed()
+        return cursor is not None or began_at != compact_revision
 
     def sweep(self, compact_revision: int, start: bytes, end: bytes, rows_max: int) -> bool:
         """Visit up to `rows_max` values, and remove those that are compacted or whose keys are outside [start, end).
 
         Return whether to call this again. The compaction and the range must already have been written to the store.
         """
+        self.history.release(compact_revision)
         if self._ledger is None:
+            self.history.garbage_bytes = 0  # `reclaim` has removed all that can be removed.
             return False
         begins = not self._ledger.sweep_from and self._is_sweep_due(compact_revision)
         if self._ledger.sweep_from is None and not begins:
             return False
         scrub, ledger = copy(self._scrub), None
         try:
-            with self._changing() as ledger:
+            with self._removing_garbage(), self._changing() as ledger:
                 assert ledger is not None
                 if begins:
                     sweeping.begin(self._writer, ledger, compact_revision)
@@ -487,7 +526,16 @@ class Store:
     def _is_sweep_due(self, compact_revision: int) -> bool:
         share = 0.0 if self._factory.is_short_of_space else sweeping.GARBAGE_SHARE
         with translating_errors(self._name):
-            return sweeping.garbage_bytes(self._writer, compact_revision) > share * _used_bytes(self._writer)
+            self.history.garbage_bytes = int(sweeping.garbage_bytes(self._writer, compact_revision))
+            return self.history.garbage_bytes > share * _used_bytes(self._writer)
+
+    @contextmanager
+    def _removing_garbage(self) -> Iterator[None]:
+        """Deduct the space that the `with` block frees from the size of the history, and translate its errors."""
+        with translating_errors(self._name):
+            before = _used_bytes(self._writer)
+            yield
+            self.history.note_freed(before - _used_bytes(self._writer))
 
     def delete_outside(self, start: bytes, end: bytes, rows_max: int) -> bool:
         """Remove up to `rows_max` keys that are outside [start, end), and return whether more may remain.
@@ -511,6 +559,11 @@ class Store:
                     return True
         return False
 
+    @property
+    def has_slack(self) -> bool:
+        """Whether the files hold unused space that `trim` would return to the file system."""
+        return self.slack_bytes > 0
+
     def trim(self, pages_max: int) -> bool:
         """Take one step of returning unused space to the file system, moving at most `pages_max` pages.
 
@@ -518,7 +571,7 @@ class Store:
         `has_slack` stays set."""
         with translating_errors(self._name), ignoring_full_disk():
             trimming.trim(self._writer, self._factory, pages_max)
-            self.has_slack = trimming.has_slack(self._writer, self._factory)
+            self.slack_bytes = trimming.slack_bytes(self._writer, self._factory)
             return self.has_slack
         return False
 
@@ -559,7 +612,7 @@ class Store:
         self.rows = totals.kv.rows + (ledger.keys if ledger else 0)
         self.record_rows = totals.record.rows
         self.key_bytes = key_index.key_bytes(self._writer, ledger, totals.kv.rows)
-        self.has_slack = trimming.has_slack(self._writer, self._factory)
+        self.slack_bytes = trimming.slack_bytes(self._writer, self._factory)
         if ledger is not None and ledger.recent_rows:
             merge_bytes = key_index.merge_bytes(self._writer, ledger, self._factory.thresholds)
             self.merge_bytes = max(self.merge_bytes, merge_bytes)

@@ -14,13 +14,13 @@ import sqlite3
 from typing import Any, Final
 
 from ostraka_server.disk.store.checksums import check_all
+from ostraka_server.disk.store.history_sizes import BUCKET_BITS
 from ostraka_server.disk.store.layout import HELD_WEIGHT, VERSION_WEIGHT, Ledger, Thresholds
 from ostraka_server.disk.store.scrubbing import CHECKED_NUMBERS, Scrub
 from ostraka_server.disk.store.statements import first_within, select_columns, whole_number
-from ostraka_server.disk.store.versions import BUCKET_BITS
 
 GARBAGE_SHARE: Final = 1 / 8
-"""The share of a store that must be garbage before a sweep begins, unless the disk is full."""
+"""The share of a store that must be garbage before a sweep begins, unless the disk is low."""
 
 _PACKED_SHARE: Final = 1 / 16
 """The share of a step's rows that must be garbage before the others are packed."""

@@ -17,10 +17,11 @@ _INCREMENTAL = 2
 """The value of `PRAGMA auto_vacuum` with which free pages can be released."""
 
 
-def has_slack(writer: sqlite3.Connection, factory: ConnectionFactory) -> bool:
-    """Return whether the store's files hold enough unused space to be worth trimming. Raises sqlite3.Error, OSError."""
+def slack_bytes(writer: sqlite3.Connection, factory: ConnectionFactory) -> int:
+    """Return the unused space in the store's files, or 0 if it is not worth trimming. Raises sqlite3.Error, OSError."""
     needed_bytes = (_pragma(writer, "page_count") - _releasable_pages(writer)) * _pragma(writer, "page_size")
-    return max(factory.size - needed_bytes, factory.wal_size) > factory.slack_allowed
+    unused_bytes = max(factory.size - needed_bytes, factory.wal_size)
+    return unused_bytes if unused_bytes > factory.slack_allowed else 0
 
 
 def trim(writer: sqlite3.Connection, factory: ConnectionFactory, pages_max: int) -> None:

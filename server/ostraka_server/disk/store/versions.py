@@ -14,13 +14,14 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from contextlib import closing
 from operator import itemgetter
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from zlib import crc32
 
 from ostraka_server.disk.store import key_index
 from ostraka_server.disk.store.blocks import REFERENCE
 from ostraka_server.disk.store.checksums import checked, sealed
 from ostraka_server.disk.store.errors import DamagedStore
+from ostraka_server.disk.store.history_sizes import BUCKET_BITS, HistoryPart, parts_of_held, parts_of_stale
 from ostraka_server.disk.store.layout import (
     VALUE,
     VERSION_COLUMNS,
@@ -37,9 +38,6 @@ from ostraka_server.values import END, MOD, STORED, Delta, PastFields, Row, row_
 ROW_BYTES: Final = 32
 """The approximate size of a row of the table `version`, apart from its key and value."""
 
-BUCKET_BITS: Final = 10
-"""The table `stale` sums the sizes of the unreferenced rows of each 1,024 revisions. It only decides when to sweep."""
-
 SORTED_ROWS_MAX: Final = 32_768
 """The number of held rows that are sorted together. A sort holds the GIL."""
 
@@ -50,13 +48,17 @@ LOG_BYTES_MAX = 256 << 10
 _LEASE: Final = struct.Struct(">QI")
 
 
-def write(
-    connection: sqlite3.Connection, ledger: Ledger, delta: Delta, thresholds: Thresholds, name: str
-) -> Sequence[PastFields]:
-    """Write a delta's current rows, and return its old versions as the history must store them.
+class Retired(NamedTuple):
+    """The rows that a flush has replaced or deleted."""
 
-    Raises DamagedStore, sqlite3.Error.
-    """
+    versions: Sequence[PastFields]
+    """The old versions, as the history must store them."""
+    parts: Sequence[HistoryPart] = ()
+    """The space that they keep in the table `version`."""
+
+
+def write(connection: sqlite3.Connection, ledger: Ledger, delta: Delta, thresholds: Thresholds, name: str) -> Retired:
+    """Write a delta's current rows, and return those that it has ended. Raises DamagedStore, sqlite3.Error."""
     replaced = key_index.find(connection, ledger, sorted(delta.changes), name)
     with_tail = sizes_with_tail(connection)
     entries = []
@@ -82,22 +84,22 @@ def write(
         ledger.version_sum += version_weights(cells)
 
     key_index.write(connection, ledger, sorted(entries, key=itemgetter(0)), replaced, thresholds)
-    return _retire(connection, ledger, delta.past, replaced, thresholds, name)
+    return _retire(connection, ledger, delta, replaced, thresholds, name)
 
 
 def _retire(
     connection: sqlite3.Connection,
     ledger: Ledger,
-    past: Sequence[PastFields],
+    delta: Delta,
     replaced: dict[bytes, key_index.Entry],
     thresholds: Thresholds,
     name: str,
-) -> Sequence[PastFields]:
+) -> Retired:
     """Hold the `replaced` rows that the history will reference, and count the others as stale."""
-    stored = list(past)
+    stored = list(delta.past)
     held = []
     span = ledger.log_span
-    for place, row in enumerate(past):
+    for place, row in enumerate(delta.past):
         if (entry := replaced.get(row[0])) is None or entry[0] != row[MOD] or _has_other_value(entry, row):
             if row[1] is STORED:
                 raise DamagedStore(name, f"the row of the deleted key {row[0]!r:.80} is missing")
@@ -122,7 +124,7 @@ def _retire(
 
     ledger.held_sum += held_weights(held)
     ledger.log_span = span
-    return stored
+    return Retired(stored, [*parts_of_held(held), *parts_of_stale(stale.items(), delta.state.revision)])
 
 
 def _has_other_value(entry: key_index.Entry, row: PastFields) -> bool:

@@ -1,19 +1,23 @@
 """Automatic compaction: the leader of a group discards the history that exceeds the configured limits.
 
-A revision is kept if it is younger than `age_ms` and among the newest `revisions`. A compaction is an ordinary command
-in the log, so a new leader needs no state to continue. It never passes a compaction hold (`holds.py`). Ages do not
-depend on the node's wall clock (`ages.py`).
+A revision is kept if it is younger than `age_ms`, among the newest `revisions` and within the newest `retain_bytes`. A
+compaction is an ordinary command in the log, so a new leader needs no state to continue. It never passes a compaction
+hold (`holds.py`) because of these limits. Ages do not depend on the node's wall clock (`ages.py`).
+
+A voter that is low on disk space can request more (`hosting/space_recovery.py`).
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
 from math import inf
 from typing import Protocol
 
 from ostraka.clock import Clock, WallClock
-from ostraka.v1.exchange_pb2 import Command
+from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.kv_pb2 import CompactRequest
 from ostraka_server.calls.call import Call
+from ostraka_server.disk.store import HistoryPart
 from ostraka_server.levels import Level
 from ostraka_server.machine import Machine
 from ostraka_server.shard.checkpoint.ages import RevisionAges
@@ -27,6 +31,9 @@ CHECK_INTERVAL_S = 5.0
 MIN_SHARE_DIVISOR = 10
 """A compaction is proposed only if it discards at least 1/10 of the history."""
 
+RECENT_S = 10.0
+"""The age up to which history is recent. Running watches and reads depend on it, so a low disk discards it late."""
+
 MARK_TIME_AFTER_S = 60.0
 """How long reads at the current time may fail because of a wrong clock, before a leader records the time again.
 
@@ -35,12 +42,36 @@ The next write does that too. The delay keeps a leader whose own clock is briefl
 
 
 class HistoryLimits(Protocol):
-    """How much of a shard's history automatic compaction keeps, by age and by revisions. 0 disables a limit."""
+    """How much of a shard's history automatic compaction keeps. 0 disables a limit."""
 
     @property
     def age_ms(self) -> int: ...
     @property
     def revisions(self) -> int: ...
+    @property
+    def retain_bytes(self) -> int: ...
+    @property
+    def discard_if_disk_low(self) -> bool: ...
+
+
+def discarded_through(machine: Machine) -> int:
+    """Return the revision by which a version must have ended to be garbage."""
+    revision = machine.compact_revision
+    return revision - 1 if revision and machine.check_changes(revision - 1) is None else revision
+
+
+def excess_through(parts: Sequence[HistoryPart], after: int, bytes_max: int) -> int:
+    """Return the revision through which the history that ends `after` a revision must go to fit `bytes_max`, or 0."""
+    readable = [part for part in parts if part.revision > after]
+    size = sum(part.size for part in readable)
+    if size <= bytes_max:
+        return 0
+
+    for part in readable:
+        size -= part.size
+        if size <= bytes_max - bytes_max // MIN_SHARE_DIVISOR:
+            break
+    return part.revision
 
 
 def due(machine: Machine, by_age: int, limits: HistoryLimits, held: int | None = None) -> int | None:
@@ -58,18 +89,32 @@ def due(machine: Machine, by_age: int, limits: HistoryLimits, held: int | None =
 class Compactor:
     """Periodically compacts the revision history of one shard, while this replica is its leader."""
 
-    def __init__(self, group: Group, limits: HistoryLimits, clock: Clock, wall: WallClock) -> None:
+    def __init__(
+        self,
+        group: Group,
+        limits: HistoryLimits,
+        clock: Clock,
+        wall: WallClock,
+        sizes: Callable[[], Sequence[HistoryPart]],
+    ) -> None:
+        """Create the compactor. `sizes` returns the size of the history in the replica's store, oldest first."""
         self._group = group
         self._limits = limits
         self._clock = clock
         self._wall = wall
+        self._sizes = sizes
+        self.early_compactions = 0
+        """The number of compactions that this replica has carried out because a voter was low on disk space."""
+        self._discarding_until = -inf
+        """The deadline of such a compaction, while it is in flight."""
+        self._recent = RevisionAges(RECENT_S)
         self.is_short_of_space = False
         """Whether the shard rejects new data because a disk is full."""
         self._ages = RevisionAges(limits.age_ms / 1000)
         self._time_unknown_since = inf
         self._ballot: Ballot | None = None
         self._leads_since = inf
-        """The time of the first check at which this replica led under `_ballot`."""
+        """The time at which this replica was first seen to lead under `_ballot`."""
 
     async def run(self) -> None:
         """Check every `CHECK_INTERVAL_S` whether the shard's history needs a compaction, and propose it if so."""
@@ -79,6 +124,46 @@ class Compactor:
                 self._compact_if_due()
                 self._discard_changes_if_due()
                 self._mark_time_if_due()
+
+    def aged_revision(self) -> int:
+        """Return the newest revision that is not recent. Call this regularly, because it tracks the ages."""
+        return 1 if self._group.lost else self._recent.newest_aged(self._group.machine, self._clock.now())
+
+    def held_revision(self) -> int | None:
+        """Return the oldest revision that a hold may need, 0 if there is none, or None if `discard` has no effect."""
+        group = self._group
+        if not (self._limits.discard_if_disk_low and group.replica.serving) or group.lost:
+            return None
+        return None if group.machine.restore.is_closed else self._oldest_held() or 0
+
+    def discard(self, through: int, on_done: Callable[[int, bool], object], *, overrides_holds: bool) -> None:
+        """Discard the versions that ended by the revision `through`, whatever the limits, if this replica leads.
+
+        On success, `on_done` receives the oldest readable revision, and whether the compaction has passed a hold.
+        """
+        held = self.held_revision()
+        if held is None or self._clock.now() < self._discarding_until:
+            return
+        if held and not overrides_holds:
+            through = min(through, held - 1)
+
+        machine = self._group.machine
+        revision = min(through + 1, machine.revision)
+        oldest_hold = self._group.holds.oldest()
+        was_held = oldest_hold is not None and discarded_through(machine) <= oldest_hold < revision
+
+        def on_reply(reply: Reply) -> None:
+            self._discarding_until = -inf
+            if not reply.HasField("error"):
+                self.early_compactions += 1
+                on_done(revision, was_held)
+
+        if revision > max(1, machine.compact_revision):
+            self._discarding_until = self._clock.now() + CHECK_INTERVAL_S
+            self._propose(revision, on_reply)
+        elif through >= machine.compact_revision and self._can_discard_changes():
+            self._discarding_until = self._clock.now() + CHECK_INTERVAL_S
+            self._propose(0, on_reply)
 
     def _mark_time_if_due(self) -> None:
         """Record the current time in a shard whose last write has a time that is evidently wrong."""
@@ -91,6 +176,14 @@ class Compactor:
             group.proposer.propose_empty(marks_time=True)
         else:
             self._time_unknown_since = min(self._time_unknown_since, now)
+
+    def _oldest_held(self) -> int | None:
+        """Return the oldest revision that must stay readable, or None. The replica must be the leader."""
+        group = self._group
+        if self._ballot != group.replica.ballot:
+            self._ballot = group.replica.ballot
+            self._leads_since = self._clock.now()
+        return max(1, group.machine.compact_revision) if self._may_lack_holds() else group.holds.oldest()
 
     def _may_lack_holds(self) -> bool:
         """Return whether an earlier leader may have had holds that their clients have not renewed with this one yet."""
@@ -106,27 +199,35 @@ class Compactor:
         by_age = self._ages.newest_aged(group.machine, self._clock.now()) if self._limits.age_ms else 1
         if not group.replica.serving:
             return
-        if self._ballot != group.replica.ballot:
-            self._ballot, self._leads_since = group.replica.ballot, self._clock.now()
-        if self._may_lack_holds():
-            return
-        revision = due(group.machine, by_age, self._limits, group.holds.oldest())
-        if revision is not None:
+
+        held = self._oldest_held()
+        revision = max(due(group.machine, by_age, self._limits, held) or 0, self._due_by_size(held))
+        if revision > max(1, group.machine.compact_revision):
             self._propose(revision)
+
+    def _due_by_size(self, held: int | None) -> int:
+        """Return the revision to which `retain_bytes` requires a compaction, or 0."""
+        if not self._limits.retain_bytes:
+            return 0
+
+        machine = self._group.machine
+        through = excess_through(self._sizes(), discarded_through(machine), self._limits.retain_bytes)
+        return through and min(through + 1, held or machine.revision)
 
     def _discard_changes_if_due(self) -> None:
         """On a full disk, free the values that the compaction revision itself has replaced or deleted.
 
         They would normally go with the next compaction, but that needs a later revision, which may never come.
         """
-        machine = self._group.machine
-        if not (self.is_short_of_space and self._group.replica.serving and machine.level >= Level.DISCARDING_CHANGES):
-            return
-        if machine.compact_revision and machine.check_changes(machine.compact_revision - 1) is None:
+        if self.is_short_of_space and self._group.replica.serving and self._can_discard_changes():
             self._propose(0)
 
-    def _propose(self, revision: int) -> None:
+    def _can_discard_changes(self) -> bool:
+        machine = self._group.machine
+        return machine.level >= Level.DISCARDING_CHANGES and discarded_through(machine) < machine.compact_revision
+
+    def _propose(self, revision: int, on_reply: Callable[[Reply], None] = lambda reply: None) -> None:
         command = Command(compact=CompactRequest(revision=revision))
         deadline = self._clock.now() + CHECK_INTERVAL_S
         # The call is marked as forwarded so that it is not sent to a new leader, which runs its own check.
-        self._group.submit(Call(command.SerializeToString(), command, deadline, lambda reply: None, forwarded=True))
+        self._group.submit(Call(command.SerializeToString(), command, deadline, on_reply, forwarded=True))

@@ -61,6 +61,13 @@ class Checkpoint(Protocol):
     def scrub(self, rows_max: int) -> bool:
         """Verify up to `rows_max` rows that were not verified when the store was opened. Return whether more remain."""
 
+    def measure(self) -> bool:
+        """Count some of the history from before the store was opened. Return whether more remains."""
+
+    @property
+    def is_measuring(self) -> bool:
+        """Whether `measure` has work to do."""
+
     @property
     def is_converting(self) -> bool:
         """Whether `convert` has work to do."""
@@ -135,7 +142,7 @@ class Retention:
         self._needed_from = needed_from
         self._truncate = truncate
         self.bytes_allowed = inf
-        """A further limit on the size of the log, which applies while the disk is full."""
+        """A further limit on the size of the log, which applies while the disk is low or full."""
 
     @property
     def surplus(self) -> int:

@@ -48,6 +48,9 @@ TRIM_INTERVAL_S = 15.0
 A busy store reuses its free pages and its WAL file in between.
 """
 
+LOW_TRIM_INTERVAL_S = 0.5
+"""The minimum time between two trims while the disk is low."""
+
 RETRY_S = 5.0
 """How long the upkeep is postponed after a step has failed for lack of disk space."""
 
@@ -70,16 +73,18 @@ class Reclaimer:
         self._clock = clock
         self._queue = queue
         self._reclaimed: tuple[Checkpoint, int, tuple[bytes, bytes], bool] | None = None
-        """The store, compaction revision, key range and `_is_disk_full` for which `_reclaim` last found no work."""
+        """The store, compaction revision, key range and `_is_disk_low` for which `_reclaim` last found no work."""
         self._cleared: tuple[Checkpoint, tuple[bytes, bytes]] | None = None
         """The store and the key range for which `_reclaim` last found no keys of other shards."""
         self._is_swept = False
         """Whether `_sweep` has found no work since the last flush, each of which may leave garbage."""
         self._swept_range = b"", b""
-        self._is_disk_full = self._has_failed = False
+        self._is_disk_low = False
+        self._is_disk_full = False
+        self._has_failed = False
         self._blocks: dict[str, int] = {}
         """The size of the next step of each kind."""
-        self._next_trim_at = clock.now()
+        self._trimmed_at = clock.now() - TRIM_INTERVAL_S
         self.batch_seconds = seconds()
 
     async def run(self) -> None:
@@ -100,11 +105,22 @@ class Reclaimer:
         finally:
             self._leave_queue()
 
-    def conserve_space(self, *, is_full: bool) -> None:
-        """Record whether the disk is full. Any garbage is then worth removing, and a conversion is postponed."""
-        if is_full != self._is_disk_full:
+    def conserve_space(self, *, is_low: bool, is_full: bool) -> None:
+        """Record the state of the disk. On a low one, any garbage is worth removing. A full one stops a conversion."""
+        if (is_low, is_full) != (self._is_disk_low, self._is_disk_full):
+            self._is_disk_low = is_low
             self._is_disk_full = is_full
             self._flusher.flushed.set()
+
+    @property
+    def can_free_space(self) -> bool:
+        """Whether a compaction would free space in this replica's store now."""
+        return self._may_write and not self._applier.borrows_store
+
+    @property
+    def _next_trim_at(self) -> float:
+        interval_s = LOW_TRIM_INTERVAL_S if self._is_disk_low else TRIM_INTERVAL_S
+        return self._trimmed_at + interval_s
 
     @property
     def is_done(self) -> bool:
@@ -164,7 +180,13 @@ class Reclaimer:
             self._queue.append(self)
         if not self._may_write:
             return 0.0
-        if await self._reclaim(store) or await self._sweep(store):
+        if store.is_measuring:
+            await self._runner.run(store.measure)
+            return PAUSE_S
+        if await self._reclaim(store):
+            return PAUSE_S
+        # A low disk cannot wait for the end of a sweep, which takes minutes in a large store.
+        if (self._is_disk_low and await self._trim(store)) or await self._sweep(store):
             return PAUSE_S
         has_turn = self._queue[:1] == [self]
         if has_turn and may_convert:
@@ -198,7 +220,7 @@ class Reclaimer:
         """Delete some compacted row versions and keys left over from a split. Return False if none were left."""
         machine = self._applier.machine
         revision, (start, end) = machine.reclaimable_revision, machine.flushed_range
-        done = (store, revision, (start, end), self._is_disk_full)
+        done = (store, revision, (start, end), self._is_disk_low)
         if (revision == 0 and not (start or end)) or self._reclaimed == done:
             return False
 
@@ -232,11 +254,11 @@ class Reclaimer:
 
     async def _trim(self, store: Checkpoint) -> bool:
         """If it is due, return some unused space to the file system. Return whether another step should follow."""
-        if not store.has_slack or self._clock.now() < self._next_trim_at:
+        if not store.has_slack or self._next_trim_at > self._clock.now():
             return False
         more = await self._timed("trim", lambda blocks: store.trim(blocks * BLOCK_PAGES))
         if not more:
-            self._next_trim_at = self._clock.now() + TRIM_INTERVAL_S
+            self._trimmed_at = self._clock.now()
         return more
 
     async def _scrub(self, store: Checkpoint) -> None:

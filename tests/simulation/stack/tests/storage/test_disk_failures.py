@@ -9,7 +9,8 @@ from ostraka.cli.survey import survey
 from ostraka.errors import Overloaded
 from ostraka.txn import Delete, Put, exists
 from ostraka_server.config import KiB, Log, Store
-from ostraka_server.hosting.disk_monitor import HUNG_STORE_S, SHORTEN_LOG_AFTER_S
+from ostraka_server.hosting.disk_monitor import HUNG_STORE_S
+from ostraka_server.hosting.space_recovery import SHORTEN_LOG_AFTER_S
 from ostraka_server.shard.checkpoint import compaction
 from tests.simulation.stack.helpers.placement import move, outsiders, settled, sharded
 from tests.simulation.stack.scenarios.scale_out import THREE
@@ -190,12 +191,13 @@ def test_a_compaction_frees_the_values_of_the_last_delete_only_on_a_full_disk(la
 
 
 @pytest.mark.long
-def test_a_disk_that_stays_full_reclaims_space_from_the_log():
+def test_a_disk_that_stays_full_reclaims_the_log_that_a_stopped_replica_needs():
     async def scenario(cluster):
         client, log = cluster.client(), cluster.must_lead.up.replicas.log
+        cluster.followers[0].kill()
         for number in range(80):
             await client.put(f"key {number}", bytes(15 * KiB))
-        await fill(cluster)
+        await fill(cluster, *cluster.alive)
         assert log.segments > 2
         await cluster.until(lambda: log.segments == 1, SHORTEN_LOG_AFTER_S + NOTICED_S)
         assert await client.count() == 80

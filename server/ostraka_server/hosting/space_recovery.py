@@ -1,0 +1,179 @@
+"""Frees space on a disk that is low, before it is full: gives up old history and the log entries that nobody needs.
+
+A compaction is a command of the whole shard. A node therefore requests it in its notices, and the shard's leader
+proposes it. "Low disk space" in DESIGN.md has the rules.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from math import inf
+from typing import NamedTuple
+
+from ostraka.clock import Clock
+from ostraka_server.config import Config
+from ostraka_server.disk.directory.disk_reserve import DiskReserve
+from ostraka_server.disk.log import AcceptorLog
+from ostraka_server.disk.log.acceptor import RELOCATION_DIVISOR
+from ostraka_server.hosting.history_budget import ShardHistory, Space, choose_discards
+from ostraka_server.hosting.hosted_group import HostedGroup
+from ostraka_server.logging_setup import fields
+from ostraka_server.membership.directory import NodeId
+from ostraka_server.membership.notices import NoticeBoard
+from ostraka_server.membership.roster import Roster
+from ostraka_server.shard.checkpoint.compaction import discarded_through
+from ostraka_server.wire.membership_pb2 import Discard, Notice, Notices
+
+SHORTEN_LOG_AFTER_S = 15.0
+"""How long the disk must have been full before the log is shortened even for replicas that still need it."""
+
+CAUGHT_UP_SHARE = 0.75
+"""The share of a group's log that all its replicas must have, before the older half is truncated on a low disk."""
+
+REPORT_INTERVAL_S = 60.0
+"""The minimum time between two reports about one shard. A steady writer causes a compaction every few seconds."""
+
+PENDING_CHECKS = 3
+"""The number of checks for which space counts as pending. The free space is measured a little earlier than a check."""
+
+log = logging.getLogger("ostraka.disk")
+
+
+class Discarded(NamedTuple):
+    """A compaction that this node has carried out as the leader, because a voter was low on disk space."""
+
+    shard: int
+    node: str
+    """The voter that has requested it."""
+    revision: int
+    """The oldest revision that is still readable."""
+    size_bytes: int
+    was_held: bool
+    """Whether a backup or a dump was holding some of that history."""
+
+
+class SpaceRecovery:
+    """Chooses what this node gives up while its disk is low, and serves the requests of the shards that it leads."""
+
+    def __init__(
+        self,
+        config: Config,
+        hosted: Mapping[int, HostedGroup],
+        reserve: DiskReserve,
+        acceptor_log: AcceptorLog,
+        clock: Clock,
+        *,
+        roster: Roster,
+        board: NoticeBoard,
+    ) -> None:
+        """Create the recovery. `hosted` is a live mapping of this node's replicas."""
+        self._hosted = hosted
+        self._reserve = reserve
+        self._log = acceptor_log
+        self._clock = clock
+        self._roster = roster
+        self._board = board
+        self._may_discard = config.history.discard_if_disk_low
+        self._segment_bytes = config.log.segment_bytes
+        self._full_since = inf
+        self._pending: deque[int] = deque(maxlen=PENDING_CHECKS)
+        self._reported_at: dict[tuple[int, bool], float] = {}
+        self.discards: Sequence[Discard] = ()
+        """The compactions that this node requests with its notices."""
+        self.listeners: list[Callable[[Discarded], object]] = []
+        """Called after a compaction on request, at most once in `REPORT_INTERVAL_S` for each shard."""
+        board.listeners.append(self._serve)
+
+    def check(self) -> None:
+        """Update the requests, and the limits on the log. Call this periodically."""
+        self._limit_logs()
+
+        # Ages are tracked at all times, so that they are known when the disk becomes low.
+        aged = {number: each.compactor.aged_revision() for number, each in self._hosted.items()}
+        discards: Sequence[Discard] = ()
+        if self._reserve.is_low and self._may_discard:
+            discards = self._choose(aged)
+        else:
+            self._pending.clear()
+
+        if discards != self.discards:
+            self.discards = discards
+            self._board.on_news()
+
+    def _choose(self, aged: Mapping[int, int]) -> list[Discard]:
+        shards: dict[int, ShardHistory] = {}
+        pending_bytes = 0
+        for number, hosted in self._hosted.items():
+            if not hosted.reclaimer.can_free_space:
+                continue
+
+            store = hosted.store
+            through = discarded_through(hosted.group.machine)
+            readable = [part for part in store.history.parts if part.revision > through]
+            pending_bytes += store.slack_bytes + max(0, hosted.history_bytes - sum(part.size for part in readable))
+
+            leaders = (notice for _, notice in self._notices_of(number) if notice.serving)
+            leader = max(leaders, key=lambda notice: (notice.epoch, notice.round), default=None)
+            if leader is not None and leader.HasField("held_revision"):
+                shards[number] = ShardHistory(readable, aged[number], leader.held_revision)
+
+        self._pending.append(pending_bytes)
+        reserve = self._reserve
+        expected_bytes = reserve.free_bytes + max(self._pending)
+        space = Space(expected_bytes, reserve.low_bytes, reserve.needed_bytes, reserve.floor_bytes)
+        return choose_discards(shards, space)
+
+    def _notices_of(self, group: int) -> list[tuple[NodeId, Notice]]:
+        notices = ((node, self._board.of_replica(node, group)) for node in self._roster.names)
+        return [(node, notice) for node, notice in notices if notice is not None]
+
+    def _limit_logs(self) -> None:
+        now = self._clock.now()
+        self._full_since = inf if self._reserve.refusal is None else min(self._full_since, now)
+        stays_full = now >= self._full_since + SHORTEN_LOG_AFTER_S
+
+        # Logs of this size fit into the newest segment together, so all other segments can be deleted.
+        short_bytes = self._segment_bytes / RELOCATION_DIVISOR / max(1, len(self._hosted))
+        sizes = {number: self._log.held(number).bytes for number in self._hosted if self._reserve.is_low}
+        is_long = sum(sizes.values()) > self._segment_bytes
+
+        for number, hosted in self._hosted.items():
+            if stays_full:
+                hosted.flusher.limit_log(short_bytes)
+            elif is_long and self._are_replicas_caught_up(hosted):
+                hosted.flusher.limit_log(max(short_bytes, sizes[number] - 1))  # This truncates the older half.
+            else:
+                hosted.flusher.limit_log(inf)
+
+    def _are_replicas_caught_up(self, hosted: HostedGroup) -> bool:
+        """Return whether all voters are running, and no replica needs the older entries of the group's log."""
+        number = hosted.group.id
+        slot = self._log.base(number) + CAUGHT_UP_SHARE * self._log.held(number).entries
+        notices = self._notices_of(number)
+        running = {self._roster.names[node] for node, _ in notices}
+        is_complete = running.issuperset(hosted.group.voters.values())
+        return is_complete and all(notice.decided_through >= slot for _, notice in notices)
+
+    def _serve(self, sender: NodeId, notices: Notices) -> None:
+        for discard in notices.discards:
+            node = self._roster.names.get(sender)
+            hosted = self._hosted.get(discard.group)
+            if node is not None and hosted is not None and node in hosted.group.voters.values():
+                report = partial(self._report, hosted.group.shard, node, discard.size_bytes)
+                hosted.compactor.discard(discard.through, report, overrides_holds=discard.overrides_holds)
+
+    def _report(self, shard: int, node: str, size_bytes: int, revision: int, was_held: bool) -> None:
+        now = self._clock.now()
+        if now < self._reported_at.get((shard, was_held), -inf) + REPORT_INTERVAL_S:
+            return
+        self._reported_at[shard, was_held] = now
+
+        log.warning(
+            "history was discarded early, because a disk is almost full: enlarge the disk, or write less",
+            extra=fields(shard=shard, node=node, revision=revision, bytes=size_bytes, held=was_held),
+        )
+        for listener in self.listeners:
+            listener(Discarded(shard, node, revision, size_bytes, was_held))
