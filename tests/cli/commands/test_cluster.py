@@ -136,6 +136,7 @@ def test_shards(cluster: Runner, client: FakeClient) -> None:
         "writes_per_s": 50,
         "reads_per_s": 25,
         "recounting": False,
+        "split_waits_for": "",
         "move": None,
     }
 
