@@ -44,6 +44,8 @@ def blocking(client: ostraka.Client) -> None:
         assert_type([event.value for event in watch], list[User])
     with users.queue("welcome").take() as job:
         assert_type(job.value, User)
+    users.queue("welcome").run(lambda job: assert_type(job.value, User), concurrency=2)
+    assert_type(job.raw, ostraka.Job)
     users.on_change()(lambda event: assert_type(event.value, User))
 
     users.put("ada", Order(total=1))  # type: ignore[arg-type]

@@ -1,5 +1,6 @@
 """`Queue.run` with threads and signals, and `ostraka queue work`, against a real node."""
 
+import asyncio
 import contextvars
 import os
 import signal
@@ -10,9 +11,11 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
 import pytest
+import uvloop
 
 from ostraka import Client, JobLost
 from ostraka.errors import ClientClosed
+from ostraka.recipes.worker_signals import on_sigterm
 from ostraka.txn import Enqueue, Increment
 from tests.e2e.clients.test_queue import HANG_S, LONG_TTL_S, client, cluster  # noqa: F401
 from tests.e2e.member import KILL_WITH_PARENT, environment
@@ -137,6 +140,53 @@ def test_sigterm_stops_the_worker_and_reaches_the_earlier_handler(queue):
     finally:
         signal.signal(signal.SIGTERM, original)
     assert summary(queue) == [("b", "ready", 0)]
+
+
+def test_a_later_handler_that_calls_ours_causes_no_recursion():
+    calls = []
+
+    def chaining(number, frame):
+        calls.append("application")
+        saved(number, frame)
+
+    original = signal.getsignal(signal.SIGTERM)
+    try:
+        with on_sigterm(lambda: calls.append("first worker")):
+            saved = signal.signal(signal.SIGTERM, chaining)
+        with on_sigterm(lambda: calls.append("second worker")):
+            signal.raise_signal(signal.SIGTERM)
+        assert calls == ["second worker", "application"]
+        calls.clear()
+        signal.raise_signal(signal.SIGTERM)
+        assert calls == ["application"]
+    finally:
+        signal.signal(signal.SIGTERM, original)
+
+
+@pytest.mark.parametrize("loop_factory", [asyncio.new_event_loop, uvloop.new_event_loop])
+def test_sigterm_stops_all_workers_of_a_loop_and_reaches_the_handler_of_the_loop(cluster, queue, loop_factory):  # noqa: F811
+    async def run():
+        received = asyncio.Event()
+        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, received.set)
+        async with cluster.client(timeout=HANG_S) as other, asyncio.timeout(HANG_S):
+            await asyncio.gather(
+                other.queue("always empty").run(coroutine),
+                other.queue(queue.name).run(lambda job: signal.raise_signal(signal.SIGTERM)),
+                received.wait(),
+            )
+        asyncio.get_running_loop().remove_signal_handler(signal.SIGTERM)
+
+    queue.put_many(["a", "b"])
+    with asyncio.Runner(loop_factory=loop_factory) as runner:
+        runner.run(run())
+    assert summary(queue) == [("b", "ready", 0)]
+
+
+def test_a_worker_can_leave_sigterm_alone(queue):
+    handlers = []
+    queue.put("")
+    queue.run(lambda job: handlers.append(signal.getsignal(signal.SIGTERM)), burst=True, stop_on_sigterm=False)
+    assert handlers == [signal.getsignal(signal.SIGTERM)]
 
 
 def test_a_typed_worker_decodes_on_its_thread_and_skips_invalid_jobs(client, queue):  # noqa: F811

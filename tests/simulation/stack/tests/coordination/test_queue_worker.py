@@ -357,7 +357,8 @@ def test_a_typed_worker_skips_invalid_jobs_and_decodes_each_queue_with_its_type(
     run(scenario)
 
 
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(5))
 def test_workers_apply_each_effect_once_while_leaders_and_workers_are_stopped(seed):
     async def scenario(cluster):
         async def handler(job):
