@@ -5,7 +5,7 @@ from random import Random
 import hpack
 import pytest
 
-from ostraka_server.api.http2.fields import Decoder, size_of
+from ostraka_server.api.http2.fields import STRING_BYTES_MAX, Decoder, DividedBlock, size_of
 from ostraka_server.api.http2.frames import ErrorCode, Violation
 
 NAMES = b":path", b"authorization", b"grpc-timeout", b"te", b"x" * 200
@@ -30,6 +30,33 @@ def test_the_blocks_of_a_connection_are_decoded():
     decoder = Decoder()
     for headers, block in blocks(Random(1), 600):
         assert decoder.decode(block) == headers
+
+
+def divided(decoder, block, size, bytes_max):
+    whole = DividedBlock(decoder, bytes_max)
+    for start in range(0, len(block), size):
+        whole.add(block[start : start + size])
+    whole.check_complete()
+    return whole
+
+
+def test_a_block_may_be_divided_anywhere():
+    random, decoder = Random(3), Decoder()
+    for headers, block in blocks(random, 300):
+        whole = divided(decoder, block, random.choice((1, 2, 7, 100)), 1 << 20)
+        assert (whole.headers, whole.size) == (headers, size_of(headers))
+
+
+@pytest.mark.parametrize("kind", [hpack.HeaderTuple, hpack.NeverIndexedHeaderTuple])
+@pytest.mark.parametrize(
+    "huge", [(b"name", b"v" * (STRING_BYTES_MAX + 1)), (b"n" * 100_000, b"v" * 100_000)], ids=["value", "both"]
+)
+def test_a_skipped_string_leaves_the_table_as_the_client_has_it(kind, huge):
+    encoder, decoder = hpack.Encoder(), Decoder()
+    before, after = (b"before", b"1"), (b"after", b"2")
+    whole = divided(decoder, encoder.encode([before, kind(*huge), after], huffman=False), 16_384, 8000)
+    assert (whole.headers, whole.size) == ([before, after], size_of([before, huge, after]))
+    assert decoder.decode(encoder.encode([before, after, before])) == [before, after, before]
 
 
 def test_an_entry_beyond_the_first_126_is_found():

@@ -6,11 +6,13 @@ CPU time than the rest of a small RPC, and logs every header, including tokens, 
 
 from __future__ import annotations
 
+from contextlib import suppress
 from functools import lru_cache
 from itertools import chain
 from typing import Final
 
 from hpack import HPACKError
+from hpack.hpack import encode_integer
 from hpack.huffman_table import decode_huffman
 from hpack.table import HeaderTable
 
@@ -25,8 +27,19 @@ FIELD_OVERHEAD_BYTES: Final = 32
 _FIRST_DYNAMIC: Final = len(HeaderTable.STATIC_TABLE)
 _INTEGER_BYTES_MAX: Final = 5
 
+_MASKS: Final = 0x20 * b"\x0f" + 0x20 * b"\x1f" + 0x40 * b"\x3f" + 0x80 * b"\x7f"
+"""The bits of a field's first byte that start its integer, by the value of that byte. They also identify its kind."""
+
 _CACHED_BYTES_MAX: Final = 10
 """The decoding of a string up to this size is cached. That suffices for a timeout, and is too short for a token."""
+
+STRING_BYTES_MAX: Final = 24 << 10
+"""A longer encoded string is skipped. A Huffman code has at most 30 bits, so such a string cannot fit the table."""
+
+_SKIPPED: Final = bytes(encode_integer(TABLE_BYTES_MAX, 7)) + bytes(TABLE_BYTES_MAX)
+"""Takes the place of a skipped string. Like that string, it empties the table if it is added."""
+
+_FIELD_BYTES_MAX: Final = 2 * STRING_BYTES_MAX + 3 * (1 + _INTEGER_BYTES_MAX)
 
 _decode_short: Final = lru_cache(maxsize=1024)(decode_huffman)
 
@@ -34,6 +47,17 @@ _decode_short: Final = lru_cache(maxsize=1024)(decode_huffman)
 def size_of(headers: Headers) -> int:
     """Return the size that SETTINGS_MAX_HEADER_LIST_SIZE limits."""
     return sum(map(len, chain.from_iterable(headers))) + FIELD_OVERHEAD_BYTES * len(headers)
+
+
+def trimmed(headers: Headers, bytes_max: int) -> Headers:
+    """Return those headers of an oversized request that fit `bytes_max`. They show how to reject the request."""
+    kept: Headers = []
+    for name, value in headers[: bytes_max // FIELD_OVERHEAD_BYTES]:
+        size = len(name) + len(value) + FIELD_OVERHEAD_BYTES
+        if size <= bytes_max // 2:
+            kept.append((name, value))
+            bytes_max -= size
+    return kept
 
 
 class Decoder:
@@ -61,13 +85,13 @@ class Decoder:
                 else:
                     position = self._read_other(block, position, headers)
         except (IndexError, HPACKError):
-            raise Violation("a block of headers is invalid", ErrorCode.COMPRESSION_ERROR) from None
+            raise _invalid_block() from None
         return headers
 
     def _read_other(self, block: bytes, position: int, headers: Headers) -> int:
         """Read anything but a short index, and return the position after it."""
         first = block[position]
-        mask = 0x7F if first >= 0x80 else 0x3F if first >= 0x40 else 0x1F if first >= 0x20 else 0x0F
+        mask = _MASKS[first]
         number, position = _integer(block, position, mask)
         if mask == 0x7F:
             if not number:
@@ -94,7 +118,72 @@ class Decoder:
             self._used -= len(name) + len(value) + FIELD_OVERHEAD_BYTES
 
 
-def _integer(block: bytes, position: int, mask: int) -> tuple[int, int]:
+class DividedBlock:
+    """Decodes a block that arrives in several frames. Its memory and the work for each frame are bounded."""
+
+    def __init__(self, decoder: Decoder, bytes_max: int) -> None:
+        self.headers: Headers = []
+        """The headers so far. Some are omitted once `size` exceeds `bytes_max`."""
+        self.size = 0
+        self.frames = 0
+        self._decoder = decoder
+        self._bytes_max = bytes_max
+        self._undecoded = bytearray()
+        self._bytes_to_skip = 0
+
+    def add(self, fragment: bytes) -> int:
+        """Decode the fields that a fragment completes, and return their encoded size. Raises Violation."""
+        self.frames += 1
+        self._undecoded += fragment[self._bytes_to_skip :]
+        self._bytes_to_skip = max(0, self._bytes_to_skip - len(fragment))
+
+        end = 0
+        with suppress(IndexError):  # The next field is incomplete.
+            while True:
+                end = self._end_of_field(end)
+        headers = self._decoder.decode(bytes(self._undecoded[:end]))
+        del self._undecoded[:end]
+        if len(self._undecoded) > _FIELD_BYTES_MAX:
+            raise _invalid_block()
+
+        self.size += size_of(headers)
+        self.headers += headers
+        if self.size > self._bytes_max:
+            self.headers = trimmed(self.headers, self._bytes_max)
+        return end
+
+    def check_complete(self) -> None:
+        """Raise Violation if the block has ended in the middle of a field."""
+        if self._undecoded or self._bytes_to_skip:
+            raise _invalid_block()
+
+    def _end_of_field(self, position: int) -> int:
+        mask = _MASKS[self._undecoded[position]]
+        number, position = _integer(self._undecoded, position, mask)
+        if mask in (0x7F, 0x1F):
+            return position
+        if not number:
+            position = self._end_of_string(position)
+        return self._end_of_string(position)
+
+    def _end_of_string(self, position: int) -> int:
+        data = self._undecoded
+        size, start = _integer(data, position, 0x7F)
+        if size > STRING_BYTES_MAX:
+            self.size += size - TABLE_BYTES_MAX
+            self._bytes_to_skip = max(0, start + size - len(data))
+            data[position : start + size] = _SKIPPED
+            return position + len(_SKIPPED)
+        if start + size > len(data):
+            raise IndexError
+        return start + size
+
+
+def _invalid_block() -> Violation:
+    return Violation("a block of headers is invalid", ErrorCode.COMPRESSION_ERROR)
+
+
+def _integer(block: bytes | bytearray, position: int, mask: int) -> tuple[int, int]:
     """Return the integer that starts in the bits `mask` of a byte, and the position after it. Raises IndexError."""
     if (number := block[position] & mask) < mask:
         return number, position + 1
