@@ -20,11 +20,13 @@ from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Command, ExchangeRequest, ExchangeResponse, Reply
 from ostraka.v1.load_pb2 import LoadReportRequest
 from ostraka_server.api.grpc.interceptor import Malformed, lenient
+from ostraka_server.api.grpc.metered_stream import serve_metered
 from ostraka_server.api.grpc.orca import INTERVAL_MAX_S, LoadService
 from ostraka_server.api.grpc.reflection import parse_request
 from ostraka_server.api.http.page_server import PageServer
 from ostraka_server.api.http.server import Page
 from ostraka_server.api.v1.exchange_service import ExchangeService
+from ostraka_server.calls.unsent import UnsentResponses
 from ostraka_server.config import Limits
 from ostraka_server.gateway.gateway import PARKED_RETRY_S
 from tests.api.http.client import respond
@@ -157,6 +159,9 @@ class _Stream:
         self.aborted = False
         self.written = 0
 
+    def peer(self) -> str:
+        return "ipv4:127.0.0.1:1"
+
     async def read(self) -> Any:
         return self._frames.pop()
 
@@ -182,7 +187,8 @@ def _frame(data: bytes) -> None:
     async def exchange(clock: VirtualClock) -> None:
         rig, stream = _GatewayRig(clock), _Stream(frame)
         service = ExchangeService(rig.gateway, LIMITS, clock, Random(1), SteadyLoad())
-        serving = asyncio.create_task(service.exchange(None, cast(Any, stream)))
+        unsent = UnsentResponses(LIMITS.unsent_bytes_max, clock)
+        serving = asyncio.create_task(serve_metered(unsent, "Exchange", service.exchange, None, cast(Any, stream)))
         while not serving.done():
             rig.settle()
             await clock.sleep(PARKED_RETRY_S / 10)

@@ -368,7 +368,9 @@ class _Client(Http2Client):
             is_rpc = not response.blocks or response.blocks[0].get("content-type") == "application/grpc"
             if is_rpc and response.has_ended and response.reset in (None, h2.NO_ERROR):
                 assert response.status not in (None, StatusCode.UNKNOWN.value[0]), response.trailers
-                assert b"".join(map(message, response.messages)) == response.body, "a response is incomplete"
+                was_cut_off = response.status == StatusCode.UNAVAILABLE.value[0] and "did not read" in response.details
+                is_whole = b"".join(map(message, response.messages)) == response.body
+                assert is_whole or was_cut_off, "a response is incomplete"
 
     def _send_step(self, data: bytes) -> None:
         self._previous = data
@@ -402,7 +404,7 @@ def _message(flags: int, data: bytes) -> bytes:
 
 @contextmanager
 def _nothing_logged() -> Iterator[None]:
-    """Fail if anything is logged, which includes the exceptions of callbacks and tasks."""
+    """Fail if anything but a stalled client is logged, which includes the exceptions of callbacks and tasks."""
     handler, root = BufferingHandler(1 << 30), logging.getLogger()
     handler.setLevel(logging.WARNING)
     disabled = root.manager.disable
@@ -413,7 +415,8 @@ def _nothing_logged() -> Iterator[None]:
     finally:
         root.removeHandler(handler)
         logging.disable(disabled)
-        assert not handler.buffer, handler.format(handler.buffer[0])
+        unexpected = [each for each in handler.buffer if each.msg != "stalled client cut off"]
+        assert not unexpected, handler.format(unexpected[0])
 
 
 @contextmanager

@@ -22,8 +22,9 @@ from ostraka_server.api.capacity import LongRpcs
 from ostraka_server.api.grpc.builtin.connection import Connection
 from ostraka_server.api.grpc.builtin.guest import Guest
 from ostraka_server.api.grpc.builtin.server import BuiltinServer
-from ostraka_server.api.grpc.interceptor import Interceptor, RpcStats
+from ostraka_server.api.grpc.interceptor import NATIVE, Interceptor, RpcStats
 from ostraka_server.api.grpc.policy import native_policy
+from ostraka_server.calls.unsent import UnsentResponses
 from ostraka_server.config import Limits
 from tests.rigs.http2_client import Http2Client
 
@@ -42,7 +43,7 @@ class Service:
     """Has a method of each kind. A response repeats its request, unless the request starts with one of these letters.
 
     `s` sleeps for `SLEEP_S`. `a` aborts, with the request as the message and as a trailer.
-    `k` responds with as many KiB as the next byte states.
+    `k` responds with as many KiB as the next byte states, and counts as a read. `w` does the same as a write.
     """
 
     def __init__(self, clock: Clock) -> None:
@@ -74,7 +75,7 @@ class Service:
                 await context.abort(
                     grpc.StatusCode.ABORTED, request[1:5000].decode("latin-1"), [("x-bin", request[:20_000])]
                 )
-            case b"k":
+            case b"k" | b"w":
                 return bytes(int.from_bytes(request[1:2]) << 10)
         return request
 
@@ -189,7 +190,17 @@ class MemoryPort:
 
     def __init__(self, clock: Clock, limits: Limits | None = None, guest: Guest | None = None) -> None:
         limits, self.clock, self.service = limits or Limits(), clock, Service(clock)
-        self._interceptor = Interceptor(limits.requests_allowed, clock, RpcStats(), long_rpcs=LongRpcs(limits))
+        self.unsent = getattr(guest, "unsent", None) or UnsentResponses(limits.unsent_bytes_max, clock)
+        self.stats = RpcStats()
+        conventions = NATIVE._replace(is_read=lambda method, request: method == UNARY and request[:1] == b"k")
+        self._interceptor = Interceptor(
+            limits.requests_allowed,
+            clock,
+            self.stats,
+            conventions=conventions,
+            long_rpcs=LongRpcs(limits),
+            unsent=self.unsent,
+        )
         self._interceptor.register(self.service.add_to)
         # The event loop runs a timer up to a nanosecond early, which the production clock never does.
         punctual: Any = SimpleNamespace(now=clock.now, call_at=lambda when, call: clock.call_at(when + 2e-9, call))
@@ -199,7 +210,8 @@ class MemoryPort:
         self._totals_at_start = self.totals()
 
     def connect(self, tls: ssl.SSLContext | None = None) -> MemorySocket:
-        self.sockets.append(socket := MemorySocket(Connection(self.server, "ipv4:127.0.0.1:1", tls)))
+        peer = f"ipv4:127.0.0.1:{len(self.sockets) + 1}"
+        self.sockets.append(socket := MemorySocket(Connection(self.server, peer, tls)))
         return socket
 
     async def client(self, settings: Mapping[int, int] | None = None) -> Http2Client:
@@ -222,6 +234,8 @@ class MemoryPort:
     def totals(self) -> dict[str, int]:
         """Return every counter of the server and the size of each of its sets, so that new ones are checked too."""
         found = {"running": self._interceptor.running}
+        found["unsent bytes"] = self.unsent.size
+        found["backlogs"] = len(self.unsent._sending) + len(self.unsent._holding) + bool(self.unsent._waiting)
         for name, value in vars(self.server).items():
             if isinstance(value, int | set):
                 found[name] = value if isinstance(value, int) else len(value)

@@ -322,16 +322,16 @@ def disk_hangs(shard: int) -> Reply:
     return Condition.DISK_HUNG.reply(message, surely_not_done=False)
 
 
-def responses_unread(bytes_max: int) -> Reply:
-    """Build the error that ends a stream whose client does not read its replies.
+def responses_unread(why: str) -> Reply:
+    """Build the error that ends a stream whose client does not read its responses.
 
-    Calls in flight may still take effect.
+    Its requests may have taken effect, or may still do so.
     """
     message = (
-        f"the unread responses on this stream exceed unsent_bytes_per_stream_max ({bytes_max} bytes): read "
-        "responses sooner, or request less data at a time"
+        f"the node has discarded responses that the client did not read, because {why}; writes may have been applied: "
+        "read responses sooner, or request less data at a time"
     )
-    return Condition.RESPONSES_UNREAD.reply(message, surely_not_done=False)
+    return Condition.STREAM_STALLED.reply(message, surely_not_done=False)
 
 
 def stream_expired(grace_ms: int) -> Reply:

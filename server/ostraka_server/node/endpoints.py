@@ -17,6 +17,7 @@ from ostraka_server.api.grpc.services import FrontEnd, add_services, service_nam
 from ostraka_server.api.http.page_server import Handler, PageServer, Restricted
 from ostraka_server.api.http.pages import pages
 from ostraka_server.api.http.status_page import status_page
+from ostraka_server.calls.unsent import Ending, UnsentResponses
 from ostraka_server.config import Address, Config
 from ostraka_server.logging_setup import fields
 from ostraka_server.metrics.registry import Metrics
@@ -53,6 +54,7 @@ class MachinePorts:
         names = [name for front_end, _ in self._front_ends.values() for name in service_names(front_end)]
         self._health = Health(names, node.status.is_healthy)
         self._rpcs = RpcStats()
+        self._unsent = UnsentResponses(config.limits.unsent_bytes_max, clock)
         self._load = OrcaLoad(node.load, clock, self._rpcs.unary_rpcs)
         self._servers: dict[str, Server] = {}
         self._metrics = Metrics()
@@ -76,6 +78,12 @@ class MachinePorts:
             f"{config.node} rejected connections at its limit on open files",
             lambda: self._files.quota.rejected,
         )
+        monitor.watch_rejections(
+            f"{config.node} has run out of memory for unread responses within the last minute, and ends the streams of "
+            'clients that do not read. Its log names them in the event "stalled client cut off". Fix those clients.',
+            f"{config.node} ended the streams of clients that did not read",
+            lambda: self._unsent.ended[Ending.MEMORY] + self._unsent.ended[Ending.LARGE_RESPONSES],
+        )
         self._certificates = certificates
         if certificates is not None:
             node.status.certificate_expiry = certificates.expiry
@@ -94,7 +102,9 @@ class MachinePorts:
         if config.listen_etcd is not None or config.listen_etcd_http is not None:
             from ostraka_server.node import etcd_ports  # A node without these ports does not load etcd's API.
 
-            self._etcd = etcd_ports.EtcdPorts(node, self._health, self._rpcs, certificates, self._files.quota)
+            self._etcd = etcd_ports.EtcdPorts(
+                node, self._health, self._rpcs, certificates, self._files.quota, self._unsent
+            )
 
     def _times_full(self) -> int:
         etcd = None if self._etcd is None else self._etcd.grpc
@@ -125,6 +135,7 @@ class MachinePorts:
                 engine=config.effective_rpc_engine,
                 certificates=self._certificates,
                 files=self._files.quota,
+                unsent=self._unsent,
             )
             bound[name] = listen(self._servers[name], address, f"listen_{name}", self._certificates)
         if self._etcd is not None:  # The handshakes on the replica port advertise these addresses.

@@ -13,6 +13,7 @@ from ostraka_server.api.grpc.interceptor import RpcStats
 from ostraka_server.api.grpc.server import Server, listen
 from ostraka_server.api.http.server import HttpServer
 from ostraka_server.api.http.shared_port import SharedHttpServer
+from ostraka_server.calls.unsent import UnsentResponses
 from ostraka_server.config import Address, Config
 from ostraka_server.node.etcd_metrics import etcd_metrics
 from ostraka_server.node.node import Node
@@ -49,7 +50,13 @@ class EtcdPorts:
     """Opens and closes the ports `listen_etcd` and `listen_etcd_http`."""
 
     def __init__(
-        self, node: Node, health: Health, stats: RpcStats, certificates: Certificates | None, files: ConnectionQuota
+        self,
+        node: Node,
+        health: Health,
+        stats: RpcStats,
+        certificates: Certificates | None,
+        files: ConnectionQuota,
+        unsent: UnsentResponses,
     ) -> None:
         self.api = etcd_api(node)
         self._node = node
@@ -57,6 +64,8 @@ class EtcdPorts:
         self._stats = stats
         self._certificates = certificates
         self._files = files
+        self._unsent = unsent
+        unsent.pools += self.api.keyspace.memory.ordinary, self.api.keyspace.memory.huge
         self.grpc: Server | None = None
         self._metrics = etcd_metrics(self.api.keyspace, node.status, stats)
         self._http: list[HttpServer] = []
@@ -68,13 +77,22 @@ class EtcdPorts:
         if config.listen_etcd is not None:
             guest = self._new_guest() if _shares_port(config) else None
             self.grpc = etcd_server(
-                config, self.api, self._health, self._stats, self._node.guard, self._certificates, self._files, guest
+                config,
+                self.api,
+                self._health,
+                self._stats,
+                self._node.guard,
+                self._certificates,
+                self._files,
+                guest,
+                self._unsent,
             )
             bound["etcd"] = listen(self.grpc, config.listen_etcd, "listen_etcd", self._certificates)
             await self.grpc.start()
         if config.listen_etcd_http is not None:
             clock, certificates = self._node.surroundings.clock, self._certificates
-            self._http.append(http := HttpServer(self._gateway("listen_etcd_http"), config.limits, clock, self._files))
+            http = HttpServer(self._gateway("listen_etcd_http"), config.limits, clock, self._files, self._unsent)
+            self._http.append(http)
             monitor = self._node.status.monitor
             monitor.watch_limit("connections_max", "HTTP connections", lambda: http.quota.rejected)
             contexts = None if certificates is None else certificates.for_clients()
@@ -99,7 +117,7 @@ class EtcdPorts:
         node = self._node
         check = None if self._certificates is None else self._certificates.check_client
         gateway = self._gateway("listen_etcd")
-        guest = SharedHttpServer(gateway, node.config.limits, node.surroundings.clock, self._files, check)
+        guest = SharedHttpServer(gateway, node.config.limits, node.surroundings.clock, self._files, check, self._unsent)
         node.status.monitor.watch_limit("connections_max", "HTTP/2 requests", lambda: guest.streams.rejected)
         self._http.append(guest)
         return guest

@@ -21,8 +21,9 @@ from grpc import StatusCode
 from ostraka.clock import BootClock, next_turn
 from ostraka.transport.http2 import TlsSession
 from ostraka_server.api.grpc.builtin.connection import INPUT_BYTES_MAX
-from ostraka_server.api.grpc.policy import DEAD_AFTER_IDLE_MS, DEAD_UNANSWERED_MS, HANDSHAKE_TIMEOUT_MS
+from ostraka_server.api.grpc.policy import DEAD_UNANSWERED_MS, HANDSHAKE_TIMEOUT_MS
 from ostraka_server.api.http2.protocol import OUTPUT_BYTES_MAX
+from ostraka_server.calls.unsent import WRITE_TIMEOUT_MS
 from ostraka_server.config import Limits
 from tests.api.grpc.echo import on_new_loop
 from tests.api.grpc.test_tls import context_of
@@ -43,7 +44,6 @@ ZLIB_INPUT_BYTES_PER_CALL, ZLIB_OUTPUT_BYTES_PER_CALL = 4, 200
 ITERATIONS_MAX = 20
 """The number of iterations within which another client's RPC must complete."""
 
-RESOURCE_EXHAUSTED = StatusCode.RESOURCE_EXHAUSTED.value[0]
 DEFLATE = (("grpc-encoding", "deflate"),)
 EMPTY_RESPONSE, LARGE_RESPONSE, LARGE_BYTES = b"k\0", b"k\xff", 255 << 10
 """The requests for these responses, and the size of the large one."""
@@ -110,6 +110,10 @@ FLOODS: dict[str, Callable[[Http2Client], bytes]] = {
     "hundreds of indexed headers": lambda client: requests(
         client, 60, message(b""), [("a-bin", "")], NEWEST_HEADER * 400
     ),
+    "headers that expand 4000 times": lambda client: b"".join(
+        start + h2.reset(stream)
+        for stream, start in (opening(client, UNARY, [("a", "v" * 3800)], NEWEST_HEADER * 12_000) for _ in range(5))
+    ),
     "thousands of joined values": lambda client: requests(client, 500, message(b""), [("a-bin", "," * 3000)]),
     "small requests that inflate": small_compressed_messages,
     "requests that inflate beyond the limit": lambda client: requests(client, 8, deflated(bytes(5 << 20)), DEFLATE),
@@ -127,9 +131,6 @@ FATAL: dict[str, Callable[[Http2Client], bytes]] = {
     "PING": lambda _: frame(h2.PING, 0, 0, bytes(8)) * 12_000,
     "endless empty CONTINUATION": lambda client: endless_block(client, b""),
     "endless CONTINUATION": lambda client: endless_block(client, b"\0\x01a\x7e" + b"v" * 126 + b"\x82" * 100),
-    "headers that expand 4000 times": lambda client: opening(
-        client, UNARY, [("a", "v" * 3800)], NEWEST_HEADER * 12_000
-    )[1],
 }
 """Input for which the built-in engine closes the connection."""
 
@@ -303,7 +304,7 @@ async def test_requests_that_wait_to_be_inflated_hold_only_their_compressed_byte
 
 
 @virtual_time
-async def test_a_client_that_never_reads_is_no_longer_read_and_then_disconnected(clock: VirtualClock) -> None:
+async def test_a_client_that_never_reads_is_no_longer_served_and_then_disconnected(clock: VirtualClock) -> None:
     port = MemoryPort(clock)
     other, client, socket = await port.client(), await port.client(), port.sockets[-1]
     # Each of these requests is answered with 12 kB of trailers, to which flow control does not apply.
@@ -312,16 +313,16 @@ async def test_a_client_that_never_reads_is_no_longer_read_and_then_disconnected
     with memory_below(len(data) + 3 * OUTPUT_BYTES_MAX):
         await check_served(other)
         await port.settle()
-    assert socket.unread and socket.connection.http.input_bytes <= INPUT_BYTES_MAX + READ_BYTES
+    assert socket.connection.http.input_bytes <= INPUT_BYTES_MAX + READ_BYTES
     assert port.service.requests < 300
-    await clock.sleep((DEAD_AFTER_IDLE_MS + DEAD_UNANSWERED_MS) / 1000 + 0.1)
+    await clock.sleep(WRITE_TIMEOUT_MS / 1000 + 0.1)
     assert socket.is_closing()
     await port.close()
 
 
 @pytest.mark.parametrize("window", [0, h2.NUMBER_MAX])
 @virtual_time
-async def test_large_responses_that_are_never_read_are_bounded(clock: VirtualClock, window: int) -> None:
+async def test_large_responses_that_are_not_read_are_bounded_and_arrive_later(clock: VirtualClock, window: int) -> None:
     port = MemoryPort(clock, Limits(unsent_bytes_max=1 << 20))
     client, other = await port.client({h2.INITIAL_WINDOW_SIZE: window}), await port.client()
     client.grant(0, 1 << 30)
@@ -329,8 +330,11 @@ async def test_large_responses_that_are_never_read_are_bounded(clock: VirtualClo
         client.send(requests(client, 200, message(LARGE_RESPONSE)))
         await port.settle()
     assert (await other.call(UNARY, LARGE_RESPONSE)).messages == [bytes(LARGE_BYTES)]
-    await client.round_trip()
-    assert sum(each.status == RESOURCE_EXHAUSTED for each in client.responses.values()) > 190
+    await client.change_settings({h2.INITIAL_WINDOW_SIZE: 1 << 30})
+    for stream in range(1, 400, 2):
+        assert (await client.response(stream)).messages == [bytes(LARGE_BYTES)]
+        client.responses[stream].body.clear()
+        client.frames.clear()
     await port.close()
 
 

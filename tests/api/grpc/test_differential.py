@@ -212,11 +212,8 @@ DIFFERENCES = {
     "large metadata": Difference(
         "RESOURCE_EXHAUSTED", "RESOURCE_EXHAUSTED", OWN_WORDS, [("large", "x" * METADATA_BYTES_MAX)]
     ),
-    "twice as much metadata": Difference(
-        "closed",
-        "RESOURCE_EXHAUSTED",
-        "A block of headers must be decoded to continue the connection, and its cost needs a bound.",
-        [("large", "x" * 2 * METADATA_BYTES_MAX)],
+    "four times as much metadata": Difference(
+        "RESOURCE_EXHAUSTED", "RESOURCE_EXHAUSTED", OWN_WORDS, [("large", "x" * 4 * METADATA_BYTES_MAX)]
     ),
 }
 """The other files in this folder show those that concern a connection: padding, ALPN and RPCs during a stop."""

@@ -152,6 +152,7 @@ def test_stream_cancelled_during_a_read_is_counted_as_cancelled() -> None:
         await call.write(b"hello")
         assert await call.read() == b"hello"
         call.cancel()
+        await finish(begin(channel, "Unary", b"hello"))  # The server must see the cancellation before it stops.
 
     assert counted(test)["Reader"].handled == {CANCELLED: 1}
 
@@ -172,6 +173,7 @@ def test_rpc_in_flight_is_counted_as_started_but_not_handled() -> None:
         (rpcs,) = service.stats.values()
         assert (rpcs.started, rpcs.handled) == (1, {})
         call.cancel()
+        await service.ended.wait()
 
     assert counted(test)["Unary"].handled == {CANCELLED: 1}
 

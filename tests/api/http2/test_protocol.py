@@ -148,7 +148,11 @@ CONNECTION_ERRORS = {
     "6.10 CONTINUATION after a whole block": (frame(CONTINUATION, END_HEADERS, 3), PROTOCOL_ERROR),
     "6.10 CONTINUATION on another stream": (frame(HEADERS, 0, 5) + frame(CONTINUATION, 0, 3), PROTOCOL_ERROR),
     "8.4 PUSH_PROMISE": (frame(h2.PUSH_PROMISE, END_HEADERS, 3, bytes(4)), PROTOCOL_ERROR),
-    "10.5.1 too large a block": (frame(HEADERS, 0, 5) + frame(CONTINUATION, 0, 5, bytes(2001)), h2.ENHANCE_YOUR_CALM),
+    "10.5.1 too large a block": (frame(HEADERS, 0, 5) + 64 * frame(CONTINUATION, 0, 5, bytes(3)), h2.ENHANCE_YOUR_CALM),
+    "4.3 a divided block that ends within a field": (
+        frame(HEADERS, 0, 5) + frame(CONTINUATION, END_HEADERS, 5, b"\x01\x05a"),
+        h2.COMPRESSION_ERROR,
+    ),
 }
 
 

@@ -11,7 +11,9 @@ import grpc
 from ostraka.transport import frames_pb2 as frames
 from ostraka.v1.common_pb2 import ErrorDetail
 from ostraka.v1.exchange_pb2 import Command, ExchangeRequest, ExchangeResponse, Reply
+from ostraka_server.api.grpc.metered_stream import serve_metered
 from ostraka_server.api.v1.exchange_service import ExchangeService
+from ostraka_server.calls.unsent import UnsentResponses
 from ostraka_server.config import Limits
 from tests.api.loads import SteadyLoad
 from tests.rigs.clocks import VirtualClock, turns
@@ -29,7 +31,9 @@ class Aborted(Exception):
 class Stream:
     """Both the client's side of a stream and the service's context. It sends and receives the public messages."""
 
-    def __init__(self, rig: ScriptedNode, service: ExchangeService | None = None) -> None:
+    def __init__(
+        self, rig: ScriptedNode, service: ExchangeService | None = None, unsent: UnsentResponses | None = None
+    ) -> None:
         self.rig = rig
         self.frames: list[list[Reply]] = []
         self._inbox: asyncio.Queue[Any] = asyncio.Queue()
@@ -40,7 +44,11 @@ class Stream:
         self.status: tuple[grpc.StatusCode, str] | None = None
         self.detail = ErrorDetail()
         service = service or exchange_service(rig)
-        self.task = asyncio.create_task(service.exchange(None, cast(Any, self)))
+        self.unsent = unsent or UnsentResponses(Limits().unsent_bytes_max, rig.clock)
+        self.task = asyncio.create_task(serve_metered(self.unsent, "Exchange", service.exchange, None, cast(Any, self)))
+
+    def peer(self) -> str:
+        return "ipv4:127.0.0.1:1"
 
     async def read(self) -> Any:
         return await self._inbox.get()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from math import inf
 from typing import cast
 
 import grpc
@@ -13,7 +14,9 @@ from ostraka.clock import BootClock
 from ostraka.transport import frames_pb2 as frames
 from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Command, ExchangeRequest, ExchangeResponse, Reply
+from ostraka_server.api.grpc import metered_stream
 from ostraka_server.api.v1 import exchange_service as module
+from ostraka_server.calls.unsent import STALLED_S, WRITE_TIMEOUT_MS, Delay, Ending, UnsentResponses
 from ostraka_server.config import Limits
 from tests.api.serving import serving
 from tests.api.v1.exchange_streams import Stream, exchange_service, leading
@@ -217,76 +220,132 @@ async def test_streams_are_bounded(clock: VirtualClock) -> None:
     assert service.streams == 0
 
 
-SMALL_BUFFERS = Limits(unsent_bytes_per_stream_max=4000, unsent_bytes_max=2500)
-"""Limits that allow one reply of 1000 bytes per stream, and two across all streams."""
+SMALL_BUFFERS = Limits(unsent_bytes_per_stream_max=4000)
+"""Limits that allow one reply of 1000 bytes per stream."""
+
+RENEW = Command(renew={"key": b"k", "leases": [7]})
 
 
-async def with_a_large_value(rig: ScriptedNode) -> None:
+async def with_a_large_value(rig: ScriptedNode, size: int = 1000) -> None:
     stream = Stream(rig)
-    await stream.send(put(b"k", bytes(1000)))
+    await stream.send(put(b"k", bytes(size)))
     rig.data.turn()
     rig.data.accept()
     await stream.stop()
 
 
 @virtual_time
-async def test_reads_are_rejected_as_overloaded_while_replies_are_unread(clock: VirtualClock) -> None:
+async def test_reads_whose_replies_do_not_fit_are_repeated_instead_of_rejected(clock: VirtualClock) -> None:
     rig = leading(clock)
     await with_a_large_value(rig)
     service = exchange_service(rig, SMALL_BUFFERS)
     stream = Stream(rig, service)
     stream.reads.clear()
-    await stream.send(local_get(), local_get(), local_get())
-    assert service.unsent_bytes < SMALL_BUFFERS.unsent_bytes_per_stream_max
+    await stream.send(*[local_get()] * 10)
+    assert service.unsent_bytes < SMALL_BUFFERS.unsent_bytes_per_stream_max // 2
+
     stream.reads.set()
     await turns()
-    assert service.unsent_bytes == 0
-    assert stream.replies[1].HasField("get")
-    for rejected in (stream.replies[2], stream.replies[3]):
-        assert rejected.error.detail.reason == Reason.OVERLOADED
-        assert rejected.error.detail.surely_not_done
-        assert "unsent_bytes_per_stream_max (4000)" in rejected.error.message
-    assert service.replies_dropped == 2
-    await stream.send(local_get(), first_id=4)
-    assert stream.replies[4].HasField("get")
+    assert [len(stream.replies[each].get.kv.value) for each in range(1, 11)] == [1000] * 10
+    assert (service.unsent_bytes, stream.unsent.size, service.replies_dropped) == (0, 0, 9)
+    assert rig.gateway.tally.operations["get", 0] == 19
     await stream.stop()
 
 
 @virtual_time
-async def test_unsent_replies_are_bounded_across_all_streams(clock: VirtualClock) -> None:
+async def test_a_stream_that_is_not_read_delays_its_calls_except_renewals(clock: VirtualClock) -> None:
     rig = leading(clock)
-    await with_a_large_value(rig)
-    service = exchange_service(rig, SMALL_BUFFERS)
-    streams = [Stream(rig, service) for _ in range(3)]
-    for stream in streams:
-        stream.reads.clear()
-        await stream.send(local_get(b"absent"), local_get())
-    for stream in streams:
-        stream.reads.set()
+    await with_a_large_value(rig, 2500)
+    stream = Stream(rig, exchange_service(rig, SMALL_BUFFERS))
+    stream.reads.clear()
+    await stream.send(local_get())
+    await stream.send(put(b"waits"), put(b"cancelled"), first_id=2, timeout_ms=9000)
+    await stream.send(put(b"expires"), first_id=4, timeout_ms=500)
+    assert rig.gateway.in_flight == 0 and stream.unsent.delayed[Delay.STREAM] == 3
+    await stream.send(RENEW, first_id=5, timeout_ms=9000)
+    assert {operation for operation, _ in +rig.gateway.tally.operations} == {"get", "put", "renew"}
+
+    await stream.cancel(3)
+    await clock.sleep(1)
+    stream.reads.set()
     await turns()
-    assert [stream.replies[2].HasField("get") for stream in streams] == [True, True, False]
-    assert "unsent_bytes_max (2500)" in streams[2].replies[2].error.message
-    for stream in streams:
-        await stream.stop()
+    assert rig.gateway.in_flight == 1
+    rig.data.turn()
+    rig.data.accept()
+    await turns()
+    assert stream.replies[2].HasField("put")
+    assert stream.replies[3].error.code == grpc.StatusCode.CANCELLED.value[0]
+    assert stream.replies[4].error.detail.reason == Reason.DEADLINE and stream.replies[4].error.detail.surely_not_done
+    await stream.stop()
 
 
 @virtual_time
-async def test_stream_of_a_client_that_never_reads_is_terminated(clock: VirtualClock) -> None:
+async def test_a_stream_with_too_many_delayed_calls_is_no_longer_read(clock: VirtualClock) -> None:
     rig = leading(clock)
-    service = exchange_service(rig, SMALL_BUFFERS)
-    stream, other = Stream(rig, service), Stream(rig, service)
+    await with_a_large_value(rig, 2500)
+    stream = Stream(rig, exchange_service(rig, Limits(unsent_bytes_per_stream_max=4000, calls_per_stream_max=3)))
     stream.reads.clear()
-    await stream.send(put())
-    await stream.send(*[put(b"")] * 200, first_id=2)
-    assert stream.status is not None
-    assert stream.status[0] is grpc.StatusCode.RESOURCE_EXHAUSTED
-    assert "unsent_bytes_per_stream_max (4000 bytes)" in stream.status[1]
-    assert not stream.detail.surely_not_done, "the outcome of the put is unknown"
-    assert rig.gateway.in_flight == service.unsent_bytes == 0
-    await other.send(local_get())
-    assert other.replies[1].HasField("get")
-    await asyncio.gather(stream.task, return_exceptions=True)
-    await other.stop()
+    for call_id in range(1, 11):
+        await stream.send(local_get(), first_id=call_id)
+    assert stream.unsent.delayed[Delay.STREAM] == 4
+
+    stream.reads.set()
+    await turns(50)
+    assert [stream.replies[each].HasField("get") for each in range(1, 11)] == [True] * 10
+    await stream.stop()
+
+
+@virtual_time
+async def test_the_largest_stalled_stream_pays_for_exhausted_memory(
+    clock: VirtualClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(metered_stream, "READ_BYTES_PER_S_MIN", inf)  # Both streams then stall at the same time.
+    rig = leading(clock)
+    await with_a_large_value(rig, 20_000)
+    service, unsent = exchange_service(rig), UnsentResponses(70_000, clock)
+    small, large, healthy = (Stream(rig, service, unsent) for _ in range(3))
+    for stream, count in (small, 1), (large, 3):
+        stream.reads.clear()
+        await stream.send(*[local_get()] * count)
+    assert unsent.is_exhausted
+    await healthy.send(*[local_get()] * 5)
+    assert [each.HasField("get") for each in healthy.replies.values()] == [True] * 5
+
+    await clock.sleep(STALLED_S + 1)
+    assert large.status is not None and "unsent_bytes_max (70000 bytes)" in large.status[1]
+    assert small.status is None and +unsent.ended == {Ending.MEMORY: 1}
+    await clock.sleep(WRITE_TIMEOUT_MS / 1000)
+    assert small.status is not None and "WRITE_TIMEOUT_MS" in small.status[1]
+    assert healthy.status is None and service.streams_cut == 2
+    for stream in small, large, healthy:
+        await stream.stop()
+
+
+@pytest.mark.parametrize("reads", [True, False])
+@virtual_time
+async def test_replies_to_writes_above_the_limit_end_only_a_stalled_stream(clock: VirtualClock, reads: bool) -> None:
+    rig = leading(clock)
+    await with_a_large_value(rig)
+    service = exchange_service(rig, Limits(unsent_bytes_per_stream_max=1500))
+    stream = Stream(rig, service)
+    stream.reads.clear()
+    await stream.send(*[put(b"k", bytes(1000), prev_kv=True)] * 2)
+    rig.data.turn()
+    rig.data.accept()
+    await turns()
+    assert service.unsent_bytes > 1500
+
+    if reads:
+        stream.reads.set()
+    await clock.sleep(STALLED_S + 1)
+    if reads:
+        assert [each.HasField("put") for each in stream.replies.values()] == [True] * 2
+    else:
+        assert stream.status is not None and stream.status[0] is grpc.StatusCode.UNAVAILABLE
+        assert "unsent_bytes_per_stream_max (1500 bytes)" in stream.status[1]
+        assert not stream.detail.surely_not_done, "the puts were applied"
+    assert rig.gateway.in_flight == service.unsent_bytes == stream.unsent.size == 0
+    await stream.stop()
 
 
 async def read_to_the_end(stream: grpc.aio.StreamStreamCall[bytes, bytes]) -> None:

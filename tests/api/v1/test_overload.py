@@ -53,7 +53,7 @@ async def test_rejections_do_not_wait_for_the_intake(clock: VirtualClock) -> Non
     full, late = Stream(rig), Stream(rig, service)
     await full.send(*[put()] * FULL)
     with pytest.MonkeyPatch.context() as patched:
-        patched.setattr(service._intake, "enter", never)
+        patched.setattr(service.intake, "enter", never)
         await late.send(put())
     await turns()
     assert late.replies[1].HasField("error")

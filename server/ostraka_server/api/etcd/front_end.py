@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import Final
+from typing import Any, Final
 
 from ostraka.errors import Status
 from ostraka.v1.common_pb2 import Reason
@@ -78,6 +78,16 @@ class EtcdApi:
                 self.check_enabled(method)
             except EtcdError as error:
                 raise resend_elsewhere() if error.code == Status.UNAVAILABLE else error from None
+
+
+def is_read(path: str, request: Any) -> bool:
+    """Return whether a request only reads keys, so that its response can be produced again."""
+    if path != "/etcdserverpb.KV/Txn":
+        return path == "/etcdserverpb.KV/Range"
+    return all(
+        each.HasField("request_range") or (each.HasField("request_txn") and is_read(path, each.request_txn))
+        for each in (*request.success, *request.failure)
+    )
 
 
 def admission_error(rejection: Reply) -> EtcdError:

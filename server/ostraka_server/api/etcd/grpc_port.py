@@ -17,26 +17,28 @@ from ostraka_server.access.guard import Credentials, Guard
 from ostraka_server.api.capacity import ConnectionQuota
 from ostraka_server.api.etcd.auth import authorization_of
 from ostraka_server.api.etcd.errors import EtcdError, from_reply
-from ostraka_server.api.etcd.front_end import EtcdApi, admission_error
+from ostraka_server.api.etcd.front_end import EtcdApi, admission_error, is_read
 from ostraka_server.api.etcd.keyspace import Rpc
 from ostraka_server.api.etcd.large.parts import Parted, joined
 from ostraka_server.api.etcd.methods import Method
 from ostraka_server.api.grpc.builtin.guest import Guest
 from ostraka_server.api.grpc.builtin.rpc import Rpc as BuiltinContext
-from ostraka_server.api.grpc.context import Context, seconds_left, status_code
+from ostraka_server.api.grpc.context import Context, backlog_of, seconds_left, status_code
 from ostraka_server.api.grpc.credentials import credentials_with
 from ostraka_server.api.grpc.health import Health
 from ostraka_server.api.grpc.interceptor import Conventions, Handler, Malformed, RpcStats, lenient
 from ostraka_server.api.grpc.policy import native_policy
 from ostraka_server.api.grpc.server import Server, new_server
 from ostraka_server.calls.call import current_caller
+from ostraka_server.calls.unsent import UnsentResponses
 from ostraka_server.config import Config
 from ostraka_server.tls.certificates import Certificates
 
 OVERHEAD_BYTES: Final = 512 << 10
 """A request may exceed its limit by this much and still get etcd's error. gRPC itself rejects a larger one."""
 
-PING_AFTER_MS, PING_TIMEOUT_MS = 30_000, 20_000
+PING_AFTER_MS, PING_TIMEOUT_MS = 7_200_000, 20_000
+"""These are the defaults of etcd. A paused client keeps its connection, and with it its watches."""
 
 GRPCIO_COPIES: Final = 3
 """grpcio needs a response as one string, which it copies. The memory of the parts may not be reused for either."""
@@ -56,6 +58,7 @@ def etcd_server(
     certificates: Certificates | None = None,
     files: ConnectionQuota | None = None,
     guest: Guest | None = None,
+    unsent: UnsentResponses | None = None,
 ) -> Server:
     """Return a gRPC server, without ports, for etcd's methods and for health checks. `guest` shares its port."""
 
@@ -81,6 +84,7 @@ def etcd_server(
         certificates=certificates,
         files=files,
         guest=guest,
+        unsent=unsent,
     )
 
 
@@ -104,7 +108,13 @@ def _handler(api: EtcdApi, method: Method) -> Handler:
         left_s = seconds_left(context)
         deadline = inf if left_s is None else clock.now() + left_s
         copies = 1 if type(context) is BuiltinContext else GRPCIO_COPIES
-        return Rpc(deadline, _REQUIRES_LEADER in metadata, when_sent=partial(_when_done, context), copies=copies)
+        return Rpc(
+            deadline,
+            _REQUIRES_LEADER in metadata,
+            when_sent=partial(_when_done, context),
+            copies=copies,
+            backlog=partial(backlog_of, context),
+        )
 
     async def unary(request: Any, context: Context) -> Any:
         try:
@@ -164,4 +174,4 @@ def _credentials_of(context: Context) -> Credentials:
     return credentials_with(context, authorization_of(context.invocation_metadata() or ()))
 
 
-CONVENTIONS: Final = Conventions(_credentials_of, _reject)
+CONVENTIONS: Final = Conventions(_credentials_of, _reject, is_read)

@@ -28,6 +28,7 @@ from ostraka_server.api.etcd.large.parts import Parted
 from ostraka_server.api.etcd.large.sorter import PART_BYTES, Ranked, Sorter
 from ostraka_server.api.etcd.runs import in_parts
 from ostraka_server.calls.call import current_caller
+from ostraka_server.calls.unsent import Backlog
 from ostraka_server.commands.bounds import FROM_KEY_ON
 from ostraka_server.commands.table import CHANGES
 from ostraka_server.wire import etcd_pb2 as etcd
@@ -137,7 +138,8 @@ class _Watch:
 class _Outbox:
     """The unsent responses of a stream, in order, each with the watch to which it belongs."""
 
-    def __init__(self) -> None:
+    def __init__(self, backlog: Backlog | None) -> None:
+        self.backlog = backlog
         self._queue: deque[tuple[_Watch | None, _Response, int] | Reservation] = deque()
         self._is_discarded = False
         self._size_bytes = 0
@@ -146,12 +148,14 @@ class _Outbox:
 
     @property
     def is_full(self) -> bool:
-        return self._size_bytes >= QUEUED_BYTES_MAX
+        is_short_of_memory = self.backlog is not None and self.backlog.unsent.is_exhausted
+        return self._size_bytes >= (1 if is_short_of_memory else QUEUED_BYTES_MAX)
 
     def add(self, watch: _Watch | None, response: _Response) -> None:
         size = RESPONSE_OVERHEAD_BYTES + (response.size if isinstance(response, Parted) else response.ByteSize())
         self._queue.append((watch, response, size))
         self._size_bytes += size
+        self._count(response, size)
         self._filled.set()
 
     def release_when_sent(self, room: Reservation) -> None:
@@ -162,10 +166,12 @@ class _Outbox:
             self.discard()
 
     def discard(self) -> None:
-        self._is_discarded = True
         while self._queue:
             if isinstance(entry := self._queue.pop(), Reservation):
                 entry.release()
+            else:
+                self._count(entry[1], -entry[2])
+        self._is_discarded = True
 
     def fail(self, failure: BaseException) -> None:
         """Make `take` raise an exception once the queued responses have been taken."""
@@ -190,9 +196,15 @@ class _Outbox:
             entry.release()
         watch, response, size = entry
         self._size_bytes -= size
+        self._count(response, -size)
         if not self.is_full:
             self._drained.set()
         return watch, response
+
+    def _count(self, response: _Response, size: int) -> None:
+        """Update the backlog. A `Parted` response is counted by its reservation."""
+        if self.backlog is not None and not self._is_discarded and not isinstance(response, Parted):
+            self.backlog.add(size)
 
 
 class _Stream:
@@ -207,7 +219,7 @@ class _Stream:
         self._tasks: set[asyncio.Task[None]] = set()
         self._own_tasks: list[asyncio.Task[None]] = []
         """The tasks that belong to no watch."""
-        self._outbox = _Outbox()
+        self._outbox = _Outbox(rpc.backlog())
         self._requests: asyncio.Queue[etcd.WatchRequest] = asyncio.Queue(REQUESTS_AHEAD_MAX)
         self._watches: dict[int, _Watch] = {}
         self._next_id = 0
@@ -475,7 +487,8 @@ class _Stream:
         unused = [await self._read(watch, watch.through, until)]
         if not unused[0].next_key:
             return self._advance(watch, self._translate(watch, unused[0]), unused[0].through)
-        room = Reservation(self._keyspace.memory, self._copies, "watch a smaller range, or do not set prev_kv")
+        advice = "watch a smaller range, or do not set prev_kv"
+        room = Reservation(self._keyspace.memory, self._copies, advice, self._outbox.backlog)
 
         async def fill() -> tuple[list[_Response], int]:
             first = unused.pop() if unused else await self._read(watch, watch.through, until)

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NoReturn, Protocol
 
 import grpc
+from google.protobuf.message import Message
 
 from ostraka.transport import DETAIL_KEY
 from ostraka.v1.exchange_pb2 import Error
 from ostraka_server.calls.call import current_caller
+from ostraka_server.calls.unsent import Backlog
 
 Metadata = Iterable[tuple[str, str | bytes]]
 
@@ -29,6 +32,32 @@ class Context(Protocol):
     async def abort(self, code: grpc.StatusCode, details: str = "", trailing_metadata: Metadata = ()) -> NoReturn: ...
     async def read(self) -> Any: ...
     async def write(self, message: Any) -> None: ...
+
+
+class Metered(ABC):
+    """A context that knows how much of its output is unsent. Only the unary RPCs of grpcio do not have one."""
+
+    __slots__ = ()
+
+    @abstractmethod
+    def backlog(self) -> Backlog:
+        """Return the backlog of the RPC, which is created on the first call."""
+
+    @abstractmethod
+    def report_delivery(self, callback: Callable[[bool], None]) -> None:
+        """Call `callback` when it is known whether all responses were sent. Call this when the handler ends."""
+
+
+def backlog_of(context: Context) -> Backlog | None:
+    """Return the backlog of an RPC, unless its engine cannot measure it."""
+    return context.backlog() if isinstance(context, Metered) else None
+
+
+def size_of(response: object) -> int:
+    """Return how much a response adds to a backlog. One in parts adds nothing, because its memory is reserved."""
+    if isinstance(response, Message):
+        return response.ByteSize()
+    return len(response) if isinstance(response, bytes) else 0
 
 
 _CODES: dict[int, grpc.StatusCode] = {code.value[0]: code for code in grpc.StatusCode}
@@ -53,8 +82,12 @@ async def abort(context: Context, error: Error) -> NoReturn:
     The error is delayed briefly if the caller has exceeded one of its limits.
     """
     await current_caller().push_back()
-    detail = ((DETAIL_KEY, error.detail.SerializeToString()),)
-    await context.abort(status_code(error.code), error.message, detail)
+    await context.abort(status_code(error.code), error.message, trailers_of(error))
+
+
+def trailers_of(error: Error) -> Metadata:
+    """Return the trailing metadata that carries the `ErrorDetail` of an error."""
+    return ((DETAIL_KEY, error.detail.SerializeToString()),)
 
 
 def seconds_left(context: Context) -> float | None:

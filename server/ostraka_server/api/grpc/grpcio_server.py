@@ -13,6 +13,8 @@ from grpc_channelz.v1.channelz_pb2 import GetServerSocketsRequest, GetServersReq
 from ostraka.clock import Clock, SystemWallClock
 from ostraka.tls import GrpcCredentials, MadeOfFiles, Pem, Tls
 from ostraka_server.api.capacity import ConnectionQuota
+from ostraka_server.api.grpc.interceptor import Interceptor
+from ostraka_server.api.grpc.metered_stream import MeteredStreams
 from ostraka_server.api.grpc.policy import AHEAD_BYTES_MAX, METADATA_BYTES_MAX, PING_INTERVAL_MIN_MS, Policy
 from ostraka_server.config import Address, Limits
 from ostraka_server.tls.certificates import Certificates
@@ -32,7 +34,7 @@ class GrpcioServer:
 
     def __init__(
         self,
-        services: grpc.GenericRpcHandler,
+        services: Interceptor,
         limits: Limits,
         policy: Policy,
         clock: Clock,
@@ -41,7 +43,7 @@ class GrpcioServer:
         """Create the server. It cannot count its connections in `files`, so no other server may share that quota."""
         connections_max = min(limits.connections_allowed, _UNLIMITED if files is None else files.limit)
         options = _options(limits, policy, connections_max)
-        self._server = grpc.aio.server(handlers=(services,), options=list(options.items()))
+        self._server = grpc.aio.server(handlers=(MeteredStreams(services),), options=list(options.items()))
         self.times_full = ConnectionLimit(connections_max, clock).times_reached
 
     def bind(self, address: Address, certificates: Certificates | None) -> int:

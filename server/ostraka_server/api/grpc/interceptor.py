@@ -25,12 +25,14 @@ from ostraka.clock import Clock, next_turn
 from ostraka.v1.exchange_pb2 import Error
 from ostraka_server.access.guard import ClientCaller, Credentials, Guard
 from ostraka_server.api.capacity import LongRpcs, is_request
-from ostraka_server.api.grpc.context import Context, abort, seconds_left
+from ostraka_server.api.grpc.context import Context, Metered, abort, seconds_left, size_of
 from ostraka_server.api.grpc.credentials import chain_of, credentials_of
 from ostraka_server.api.grpc.orca import Load, Trailers
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import set_caller
 from ostraka_server.calls.conditions import Condition
+from ostraka_server.calls.unsent import Backlog, UnsentResponses
+from ostraka_server.commands.txn_validation import is_read_only
 from ostraka_server.config import Limits
 from ostraka_server.logging_setup import LogLimiter, fields
 from ostraka_server.metrics.histogram import seconds
@@ -60,9 +62,17 @@ class Conventions(NamedTuple):
 
     credentials_of: Callable[[Context], Credentials]
     abort: Callable[[Context, Error], Awaitable[NoReturn]]
+    is_read: Callable[[str, Any], bool]
+    """Returns whether a request to a method only reads keys, so that its response can be produced again."""
 
 
-NATIVE = Conventions(credentials_of, abort)
+def _is_read(method: str, request: Any) -> bool:
+    if method == "/ostraka.v1.KV/Txn":
+        return is_read_only(request)
+    return method in ("/ostraka.v1.KV/Get", "/ostraka.v1.KV/Range")
+
+
+NATIVE = Conventions(credentials_of, abort, _is_read)
 """The conventions of `ostraka.v1`."""
 
 
@@ -133,13 +143,14 @@ class Interceptor(grpc.GenericRpcHandler):
         conventions: Conventions = NATIVE,
         check_client: Check | None = None,
         long_rpcs: LongRpcs | None = None,
+        unsent: UnsentResponses | None = None,
     ) -> None:
         """Create the dispatcher that counts, limits and checks the RPCs of one gRPC server.
 
         `rpcs_max` limits the number of concurrent requests, and `long_rpcs` the other RPCs.
         Reports from `load` go into the trailers of unary RPCs.
         Without a `guard`, every RPC is allowed. `check_client` is applied to each RPC, because gRPC has no hook for
-        handshakes.
+        handshakes. `unsent` has the backlogs of the RPCs, and is shared by the ports of a node.
         """
         self.check_client = check_client
         self.log_limiter = LogLimiter(clock)
@@ -148,6 +159,7 @@ class Interceptor(grpc.GenericRpcHandler):
         self.rpcs_max = rpcs_max
         self.running = 0
         self.long_rpcs = long_rpcs or LongRpcs(Limits(rpcs_max=rpcs_max))
+        self.unsent = unsent or UnsentResponses(Limits().unsent_bytes_max, clock)
         self.clock = clock
         self.stats = stats
         self._trailers = None if load is None else Trailers(load)
@@ -173,6 +185,18 @@ class Interceptor(grpc.GenericRpcHandler):
             self._wrapped[method] = self._wrap(method, handler)
         return self._wrapped[method]
 
+    def count_unstarted(self, method: str, context: Context) -> None:
+        """Count an RPC that has ended while its engine was delaying it. `service` must have found its method."""
+        self.stats[method].started += 1
+        self.stats[method].handled[_interruption_of(context).value[0]] += 1
+
+    async def _wait_for_memory(self, backlog: Backlog, size: int) -> None:
+        self.running -= 1  # Otherwise a few clients that do not read could use up `rpcs_max`.
+        try:
+            await backlog.wait_for(size)
+        finally:
+            self.running += 1
+
     def _wrap(self, method: str, handler: Handler) -> Handler:
         kind, make_handler = _KINDS[handler.request_streaming, handler.response_streaming]
         stats = self.stats.setdefault(method, MethodStats(kind))
@@ -185,6 +209,16 @@ class Interceptor(grpc.GenericRpcHandler):
                 if (error := rpc.admit(method, request)) is not None:
                     await self.conventions.abort(context, error)
                 response = await inner(request, context)
+                if (
+                    self.unsent.is_exhausted
+                    and isinstance(context, Metered)
+                    and self.conventions.is_read(method, request)
+                ):
+                    size = size_of(response)
+                    if context.backlog().must_wait_for(size):
+                        del response
+                        await self._wait_for_memory(context.backlog(), size)
+                        response = await inner(request, context)
                 if handler.request_streaming:
                     await next_turn()  # A cancellation first looks like the end of the stream, and is raised here.
                 elif trailers is not None:
@@ -213,7 +247,10 @@ class _Rpc:
     It is a class because `contextmanager` is several times slower.
     """
 
-    __slots__ = ("_context", "_interceptor", "_is_admitted", "_started_at", "_stats", "caller")
+    __slots__ = ("_code", "_context", "_interceptor", "_is_admitted", "_started_at", "_stats", "caller")
+
+    _code: grpc.StatusCode
+    """The status with which the handler has ended."""
 
     def __init__(self, interceptor: Interceptor, stats: MethodStats, context: Context) -> None:
         self._interceptor, self._stats, self._context = interceptor, stats, context
@@ -257,15 +294,30 @@ class _Rpc:
         if self.caller is not None:
             self.caller.close()
         if error is None or isinstance(error, grpc.aio.AbortError):
-            code = self._context.code() or grpc.StatusCode.OK
+            self._code = self._context.code() or grpc.StatusCode.OK
         elif isinstance(error, asyncio.CancelledError | GeneratorExit):
-            left_s = seconds_left(self._context)
-            is_late = left_s is not None and left_s < _DEADLINE_SLACK_S
-            code = grpc.StatusCode.DEADLINE_EXCEEDED if is_late else grpc.StatusCode.CANCELLED
+            self._code = _interruption_of(self._context)
         else:
-            code = grpc.StatusCode.UNKNOWN  # This is how gRPC reports an exception.
-        self._stats.handled[code.value[0]] += 1
+            self._code = grpc.StatusCode.UNKNOWN  # This is how gRPC reports an exception.
         self._stats.seconds.observe(self._interceptor.clock.now() - self._started_at)
+
+        if isinstance(self._context, Metered):
+            self._context.report_delivery(self._count_status)
+        else:
+            self._count_status(True)
+
+    def _count_status(self, is_delivered: bool) -> None:
+        code = self._code if is_delivered else _interruption_of(self._context)
+        self._stats.handled[code.value[0]] += 1
+
+
+def _interruption_of(context: Context) -> grpc.StatusCode:
+    """Return the status that the client sees if an RPC is ended from outside its handler."""
+    if context.code() is grpc.StatusCode.UNAVAILABLE:
+        return grpc.StatusCode.UNAVAILABLE
+    left_s = seconds_left(context)
+    is_late = left_s is not None and left_s < _DEADLINE_SLACK_S
+    return grpc.StatusCode.DEADLINE_EXCEEDED if is_late else grpc.StatusCode.CANCELLED
 
 
 class _LongRpc(_Rpc):

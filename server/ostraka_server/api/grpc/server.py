@@ -19,6 +19,7 @@ from ostraka_server.api.grpc.grpcio_server import GrpcioServer
 from ostraka_server.api.grpc.interceptor import NATIVE, Conventions, Interceptor, RpcStats
 from ostraka_server.api.grpc.orca import Load
 from ostraka_server.api.grpc.policy import Policy, native_policy
+from ostraka_server.calls.unsent import UnsentResponses
 from ostraka_server.config import Address, Limits
 from ostraka_server.tls.certificates import Certificates
 
@@ -61,6 +62,7 @@ def new_server(
     certificates: Certificates | None = None,
     files: ConnectionQuota | None = None,
     guest: Guest | None = None,
+    unsent: UnsentResponses | None = None,
 ) -> Server:
     """Return a server, without ports, for the services that `add` registers.
 
@@ -69,11 +71,13 @@ def new_server(
     `certificates` must be those that are passed to `listen`. `files` is the quota of connections that the limit on
     open files leaves to the server, which other servers may share.
     `guest` serves the requests that are not gRPC, and needs the built-in engine.
+    `unsent` is the memory for unread responses, if the server shares it with others.
     """
     stats, clock = RpcStats() if stats is None else stats, BootClock()
     check_client = None if certificates is None else certificates.check_client
+    unsent = unsent or UnsentResponses(limits.unsent_bytes_max, clock)
     interceptor = Interceptor(
-        limits.requests_allowed, clock, stats, load, guard, conventions, check_client, LongRpcs(limits)
+        limits.requests_allowed, clock, stats, load, guard, conventions, check_client, LongRpcs(limits), unsent
     )
     interceptor.register(add)
     engine, policy = engine or DEFAULT_ENGINE, policy or native_policy(limits)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import socket
 import ssl
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -28,8 +27,10 @@ from ostraka.tls import MadeOfFiles
 from ostraka_server.access.guard import Credentials
 from ostraka_server.api import PortTaken
 from ostraka_server.api.capacity import ConnectionQuota
+from ostraka_server.api.http2.sockets import configure
 from ostraka_server.calls.call import Caller, acting_as
 from ostraka_server.calls.intake import Intake
+from ostraka_server.calls.unsent import Backlog, UnsentResponses
 from ostraka_server.config import Address, Limits
 from ostraka_server.config.parsers import is_loopback
 from ostraka_server.logging_setup import fields
@@ -42,9 +43,6 @@ HEADER_BYTES_MAX: Final = 16 << 10
 
 HEADER_TIMEOUT_MS: Final = 10_000
 """The time for the request line and the headers, from their first byte. A new connection may be silent as long."""
-
-WRITE_TIMEOUT_MS: Final = 30_000
-"""The time within which a client must read each `PIECE_BYTES` of a response."""
 
 PIECE_BYTES: Final = 64 << 10
 """The amount of data that a connection reads or writes in one iteration of the event loop."""
@@ -60,7 +58,7 @@ ITERATION_STEPS_MAX: Final = 64
 
 _PARAMETERS_MAX: Final = 32
 
-_KEEPALIVE: Final = {"TCP_KEEPIDLE": 10, "TCP_KEEPINTVL": 1, "TCP_KEEPCNT": 5}
+_KEEPALIVE_IDLE_S, _KEEPALIVE_INTERVAL_S = 10, 1
 """These options detect within 15 s that the host of an idle watch has disappeared."""
 
 Headers = Sequence[tuple[str, str]]
@@ -129,9 +127,15 @@ class HttpServer:
     """Accepts a limited number of connections, and passes their requests to an application."""
 
     def __init__(
-        self, application: Application, limits: Limits, clock: Clock, files: ConnectionQuota | None = None
+        self,
+        application: Application,
+        limits: Limits,
+        clock: Clock,
+        files: ConnectionQuota | None = None,
+        unsent: UnsentResponses | None = None,
     ) -> None:
-        """Create the server. `files` is the quota of connections that it shares with other ports for clients."""
+        """Create the server. It shares `files`, a quota of connections, and `unsent` with other ports for clients."""
+        self.unsent = unsent or UnsentResponses(limits.unsent_bytes_max, clock)
         self.application, self.limits, self.clock = application, limits, clock
         self.connections: set[Connection] = set()
         self.quota = ConnectionQuota(limits.http_connections_allowed, files)
@@ -195,6 +199,7 @@ class Connection(asyncio.Protocol):
     """
 
     _transport: asyncio.Transport
+    backlog: Backlog
 
     def __init__(self, server: HttpServer) -> None:
         self.http = h11.Connection(h11.SERVER, max_incomplete_event_size=HEADER_BYTES_MAX)
@@ -216,12 +221,16 @@ class Connection(asyncio.Protocol):
             self._is_discarding = True
             return self._transport.abort()
         self._server.connections.add(self)
-        _enable_keepalive(transport)
-        self._task = asyncio.create_task(self._run(self._server.peer_of(transport.get_extra_info)))
+        if (connected := transport.get_extra_info("socket")) is not None:
+            configure(connected, _KEEPALIVE_IDLE_S, _KEEPALIVE_INTERVAL_S)
+        peer = self._server.peer_of(transport.get_extra_info)
+        self.backlog = Backlog(self._server.unsent, peer.address, "", end=lambda _: self.abort())
+        self._task = asyncio.create_task(self._run(peer))
         self._task.add_done_callback(forget_cancellation)
 
     def connection_lost(self, error: Exception | None) -> None:
         if self._task is not None:
+            self.backlog.close()
             self._server.connections.discard(self)
             self._server.quota.release()
             self._server.intake.run(self._task.cancel)
@@ -313,14 +322,15 @@ class Connection(asyncio.Protocol):
                 if index:
                     await next_turn()
                 if not self._writable.is_set():
-                    async with time_limit(self._clock, WRITE_TIMEOUT_MS / 1000):
-                        await self._writable.wait()
+                    self.backlog.begin(len(piece))
+                    await self._writable.wait()
+                    self.backlog.finish()
                 if self._transport.is_closing():
                     raise asyncio.CancelledError  # The task is about to be cancelled by `connection_lost`.
                 self._transport.write(piece)
-        except (TimeoutError, asyncio.CancelledError):
+        except asyncio.CancelledError:
             self.abort()  # Nothing can follow a part that was written incompletely.
-            raise asyncio.CancelledError from None
+            raise
 
     async def _run(self, peer: Peer) -> None:
         try:
@@ -406,14 +416,19 @@ class Connection(asyncio.Protocol):
                     self._transport.write_eof()
             await self._clock.sleep(LINGER_S)
         self._transport.close()
-        await self._clock.sleep(WRITE_TIMEOUT_MS / 1000)
+        self.backlog.begin(0)
+        await asyncio.Event().wait()
 
 
 class Exchange(ABC):
     """One request and its response. The body may be read by another task while the response is being written."""
 
-    def __init__(self, peer: Peer, method: bytes, target: bytes, headers: Iterable[tuple[bytes, bytes]]) -> None:
+    def __init__(
+        self, peer: Peer, backlog: Backlog, method: bytes, target: bytes, headers: Iterable[tuple[bytes, bytes]]
+    ) -> None:
         self.peer = peer
+        self.backlog = backlog
+        """The unsent data. It may outlive the request, so the application must remove whatever it adds."""
         self.method = method.decode("latin-1")
         self.path, _, self._query = target.decode("latin-1").partition("?")
         self.headers: dict[str, list[str]] = {}
@@ -467,7 +482,7 @@ class _Http1Exchange(Exchange):
     """A request on a `Connection`, which is closed after the response if the body has not been read."""
 
     def __init__(self, connection: Connection, request: h11.Request, peer: Peer) -> None:
-        super().__init__(peer, request.method, request.target, request.headers)
+        super().__init__(peer, connection.backlog, request.method, request.target, request.headers)
         self._connection = connection
         self._request = request
         self._has_read = False
@@ -533,14 +548,3 @@ def headers_too_large() -> HttpError:
     """Return the error for a request whose head exceeds `HEADER_BYTES_MAX`."""
     problem = f"the headers are larger than HEADER_BYTES_MAX ({HEADER_BYTES_MAX} bytes)"
     return HttpError(HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE, problem)
-
-
-def _enable_keepalive(transport: asyncio.BaseTransport) -> None:
-    if (connected := transport.get_extra_info("socket")) is None:
-        return
-    with suppress(OSError):  # The client may have closed the connection already.
-        connected.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        for name, value in _KEEPALIVE.items():
-            if hasattr(socket, name):
-                connected.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)

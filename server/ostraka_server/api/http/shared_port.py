@@ -8,17 +8,17 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Iterable, Mapping
+from functools import partial
 from http import HTTPStatus
 from typing import Any, Final, Protocol
 
 from ostraka._shared.background import forget_cancellation
-from ostraka.clock import Clock, interruptible, next_turn, time_limit
+from ostraka.clock import Clock, interruptible, next_turn
 from ostraka_server.api.capacity import ConnectionQuota
 from ostraka_server.api.http.server import (
     HEADER_BYTES_MAX,
     JSON,
     LINGER_S,
-    WRITE_TIMEOUT_MS,
     Application,
     Exchange,
     Headers,
@@ -30,6 +30,7 @@ from ostraka_server.api.http.server import (
 )
 from ostraka_server.api.http2 import frames
 from ostraka_server.api.http2.protocol import Http2, Stream
+from ostraka_server.calls.unsent import Backlog, UnsentResponses, is_renewal
 from ostraka_server.config import Limits
 from ostraka_server.logging_setup import fields
 from ostraka_server.tls.node_names import Check
@@ -48,6 +49,13 @@ class Host(Protocol):
     def extra_info(self) -> Mapping[str, Any]:
         """The client's address and its TLS session, under the names that asyncio's transports use."""
 
+    @property
+    def is_unread(self) -> bool:
+        """Whether the client does not read the connection."""
+
+    async def wait_until_read(self, method: str) -> None:
+        """Delay a request until the client reads the connection again."""
+
     def flush_soon(self) -> None:
         """Write the output of `http`."""
 
@@ -65,9 +73,10 @@ class SharedHttpServer(HttpServer):
         clock: Clock,
         files: ConnectionQuota | None = None,
         check_client: Check | None = None,
+        unsent: UnsentResponses | None = None,
     ) -> None:
         """Create the server. `check_client` is the check of certificates that the engine's handshake omits."""
-        super().__init__(application, limits, clock)
+        super().__init__(application, limits, clock, unsent=unsent)
         self.check_client = check_client
         self.quota = ConnectionQuota(limits.connections_allowed, files)
         self.streams = ConnectionQuota(limits.http_connections_allowed)
@@ -102,7 +111,9 @@ class _Http2Exchange(Exchange):
     def __init__(self, server: SharedHttpServer, host: Host, stream: Stream, headers: frames.Headers) -> None:
         named = dict(headers)
         peer = server.peer_of(host.extra_info.get)
-        super().__init__(peer, named.get(b":method", b""), named.get(b":path", b""), headers)
+        progressed_at = partial(host.http.progress_of, stream)
+        backlog = Backlog(server.unsent, peer.address, "", end=lambda _: self._reset(), progressed_at=progressed_at)
+        super().__init__(peer, backlog, named.get(b":method", b""), named.get(b":path", b""), headers)
         self._server, self._host, self._stream = server, host, stream
         self._window_bytes = stream.window
         self._unread = bytearray()
@@ -127,6 +138,7 @@ class _Http2Exchange(Exchange):
     def on_closed(self) -> None:
         task, self.task, self._is_closed = self.task, None, True
         self._readable.set()
+        self.backlog.close()
         self._host.on_stream_closed()
         if task is not None and self._has_started:
             self._server.intake.run(task.cancel)
@@ -186,9 +198,9 @@ class _Http2Exchange(Exchange):
                 if index:
                     await next_turn()
                 await self._send_piece(piece)
-        except (TimeoutError, asyncio.CancelledError):
+        except asyncio.CancelledError:
             self._reset()  # Nothing can follow a chunk that was sent incompletely.
-            raise asyncio.CancelledError from None
+            raise
 
     async def end_chunks(self) -> None:
         await self.send_chunk(b"")
@@ -201,6 +213,8 @@ class _Http2Exchange(Exchange):
     async def _run(self) -> None:
         server = self._server
         try:
+            if self._host.is_unread and not is_renewal(self.path):
+                await self._host.wait_until_read("")
             await server.intake.enter()
             self._has_started = True
             try:
@@ -244,8 +258,9 @@ class _Http2Exchange(Exchange):
         self._host.flush_soon()
         if self._stream.unsent:
             self._writable.clear()
-            async with time_limit(self._server.clock, WRITE_TIMEOUT_MS / 1000):
-                await self._writable.wait()
+            self.backlog.begin(len(data))
+            await self._writable.wait()
+            self.backlog.finish()
 
     def _reset(self) -> None:
         if not self._is_closed:

@@ -15,7 +15,7 @@ from math import inf
 from typing import Final, NamedTuple, Protocol
 
 from ostraka_server.api.http2 import frames
-from ostraka_server.api.http2.fields import Decoder, size_of
+from ostraka_server.api.http2.fields import Decoder, DividedBlock, size_of, trimmed
 from ostraka_server.api.http2.frames import (
     ACK,
     DATA,
@@ -35,6 +35,9 @@ OUTPUT_BYTES: Final = 256 << 10
 OUTPUT_BYTES_MAX: Final = 1 << 20
 
 CONNECTION_WINDOW_BYTES: Final = 16 << 20
+
+PROGRESS_BYTES: Final = 16 << 10
+"""The amount of unsent data that has to move to count as progress."""
 
 BLOCK_FRAMES_MAX: Final = 64
 """The maximum number of frames into which one block of headers may be divided."""
@@ -61,7 +64,7 @@ class Settings(NamedTuple):
     window_bytes: int
     """The initial window of a stream."""
     header_bytes_max: int
-    """The announced size of a request's headers. The application rejects larger ones. Twice as much is a violation."""
+    """The announced size of a request's headers. The application gets a part of larger ones, and rejects them."""
     ping_interval_min_s: float
     ping_strikes_max: int
     """The number of early pings that are tolerated while the server sends nothing, or 0 for any number."""
@@ -83,7 +86,18 @@ class Receiver(Protocol):
 class Stream:
     """One request and its response."""
 
-    __slots__ = ("credit", "has_request_ended", "header_bytes", "id", "receiver", "trailers", "unsent", "window")
+    __slots__ = (
+        "credit",
+        "has_lost_data",
+        "has_request_ended",
+        "header_bytes",
+        "id",
+        "progressed_at",
+        "receiver",
+        "trailers",
+        "unsent",
+        "window",
+    )
 
     receiver: Receiver
 
@@ -99,6 +113,9 @@ class Stream:
         self.trailers: bytes | None = None
         """The block that ends the stream after `unsent`."""
         self.has_request_ended = False
+        self.has_lost_data = False
+        """Whether unsent data was discarded."""
+        self.progressed_at = -inf
 
 
 class Http2:
@@ -114,6 +131,9 @@ class Http2:
         """The size of the output, and of the data that still waits in the streams."""
         self.streams_max = settings.streams_max
         """The limit on concurrent streams that was announced last."""
+        self.progressed_at = -inf
+        """When the unsent data of the streams last made progress."""
+        self._moved_bytes = 0
         self._settings = settings
         self._accept: Callable[[Stream, Headers], Receiver | None] | None = accept
         self._input, self._position = b"", 0
@@ -122,7 +142,7 @@ class Http2:
         self._sending: dict[Stream, None] = {}
         """The streams that have unsent data and may have a window for it, in the order of their turns."""
         self._decoder = Decoder()
-        self._block: list[bytes] = []
+        self._block: DividedBlock | None = None
         self._block_stream = self._block_flags = 0
         """The stream and the flags of a HEADERS frame whose block is incomplete."""
         self._block_prefix = _NO_DYNAMIC_TABLE
@@ -157,6 +177,16 @@ class Http2:
         """Whether `take_output` has work to do."""
         return bool(self._output or (self._sending and self._window > 0))
 
+    @property
+    def is_window_closed(self) -> bool:
+        """Whether data waits for the window of the connection, so that no stream can send any."""
+        return self._window <= 0 < self.unsent_bytes
+
+    def progress_of(self, stream: Stream) -> float:
+        """Return when a stream last made progress. One that waits only for its turn shares that of the connection."""
+        has_window = self._initial_window + stream.credit > 0
+        return max(stream.progressed_at, self.progressed_at) if has_window else stream.progressed_at
+
     def feed(self, data: bytes) -> None:
         """Add bytes from the client. `process` handles them."""
         if not self.is_closed:
@@ -174,10 +204,10 @@ class Http2:
             self._input, self._position = b"", 0
         return self._cost
 
-    def take_output(self) -> bytes:
-        """Return the next bytes for the client."""
+    def take_output(self, now: float = 0.0) -> bytes:
+        """Return the next bytes for the client. `now` is recorded as the time of any progress."""
         if self._sending:
-            self._move_unsent()
+            self._move_unsent(now)
         data, self._output, self.output_bytes = b"".join(self._output), [], 0
         return data
 
@@ -249,6 +279,14 @@ class Http2:
         self._emit_number(frames.RST_STREAM, stream.id, code)
         self._remove(stream)
 
+    def discard_unsent(self, stream: Stream) -> None:
+        """Drop the data of a stream that has to wait. Only `end` or `reset` may follow."""
+        if stream.unsent:
+            self.unsent_bytes -= sum(map(len, stream.unsent))
+            self._sending.pop(stream, None)
+            stream.unsent.clear()
+            stream.has_lost_data = True
+
     def grant(self, stream: Stream, size: int) -> None:
         """Let the client send `size` more bytes on an open stream."""
         stream.window += size
@@ -309,7 +347,7 @@ class Http2:
     def _go_away(self, last_id: int, code: ErrorCode, why: str = "") -> None:
         self._emit(frame(frames.GOAWAY, 0, 0, last_id.to_bytes(4) + code.to_bytes(4) + why.encode()))
 
-    def _move_unsent(self) -> None:
+    def _move_unsent(self, now: float) -> None:
         sending = self._sending
         while sending and self._window > 0 and self.output_bytes < OUTPUT_BYTES:
             del sending[stream := next(iter(sending))]
@@ -318,6 +356,7 @@ class Http2:
                 continue
             self._emit_data(stream, first[:size])
             self.unsent_bytes -= size
+            self._record_progress(stream, size, len(first) - size, now)
             stream.unsent[:1] = [first[size:]] if size < len(first) else []
             if stream.unsent:
                 sending[stream] = None
@@ -326,13 +365,20 @@ class Http2:
             else:
                 stream.receiver.on_sent()
 
+    def _record_progress(self, stream: Stream, size: int, left: int, now: float) -> None:
+        """Record that `size` bytes of a part have moved to the output, and that `left` bytes of it remain."""
+        if not left or (left + size) // PROGRESS_BYTES > left // PROGRESS_BYTES:
+            stream.progressed_at = now
+        self._moved_bytes += size
+        if self._moved_bytes >= PROGRESS_BYTES:
+            self._moved_bytes = 0
+            self.progressed_at = now
+
     def _remove(self, stream: Stream) -> None:
         if self.streams.pop(stream.id, None) is None:
             return
         if stream.unsent:
-            self.unsent_bytes -= sum(map(len, stream.unsent))
-            self._sending.pop(stream, None)
-            stream.unsent.clear()
+            self.discard_unsent(stream)
         if not self.streams and self._accepted_id_max < NUMBER_MAX:
             self.is_closed = True
         receiver = stream.receiver
@@ -398,25 +444,31 @@ class Http2:
             _check_size("the priority", payload[:5], 5)
             payload = payload[5:]
         if flags & END_HEADERS:
-            self._on_block(flags, number, payload)
+            headers = self._decoder.decode(payload)
+            self._cost += len(payload) // _BLOCK_BYTES_PER_COST
+            self._on_block(flags, number, headers, size_of(headers))
         else:
-            self._block, self._block_stream, self._block_flags = [payload], number, flags
+            self._block = DividedBlock(self._decoder, self._settings.header_bytes_max)
+            self._block_stream, self._block_flags = number, flags
+            self._on_continuation(0, number, payload)
 
     def _on_continuation(self, flags: int, number: int, payload: bytes) -> None:
-        if not number or number != self._block_stream:
+        block = self._block
+        if block is None or number != self._block_stream:
             raise Violation("CONTINUATION does not follow the headers of its stream")
-        self._block.append(payload)
-        if len(self._block) > BLOCK_FRAMES_MAX or sum(map(len, self._block)) > 2 * self._settings.header_bytes_max:
+        if block.frames >= BLOCK_FRAMES_MAX:
             raise Violation("the headers are larger than SETTINGS_MAX_HEADER_LIST_SIZE", ErrorCode.ENHANCE_YOUR_CALM)
-        if flags & END_HEADERS:
-            block, self._block, self._block_stream = b"".join(self._block), [], 0
-            self._on_block(self._block_flags, number, block)
 
-    def _on_block(self, flags: int, number: int, block: bytes) -> None:
-        self._cost += STREAM_COST + len(block) // _BLOCK_BYTES_PER_COST
-        if (size := size_of(headers := self._decoder.decode(block))) > 2 * self._settings.header_bytes_max:
-            raise Violation("the headers are larger than SETTINGS_MAX_HEADER_LIST_SIZE", ErrorCode.COMPRESSION_ERROR)
-        self._cost += len(headers) // _HEADERS_PER_COST
+        self._cost += block.add(payload) // _BLOCK_BYTES_PER_COST + len(block.headers) // _HEADERS_PER_COST
+        if flags & END_HEADERS:
+            block.check_complete()
+            self._block, self._block_stream = None, 0
+            self._on_block(self._block_flags, number, block.headers, block.size)
+
+    def _on_block(self, flags: int, number: int, headers: Headers, size: int) -> None:
+        self._cost += STREAM_COST + len(headers) // _HEADERS_PER_COST
+        if size > self._settings.header_bytes_max:
+            headers = trimmed(headers, self._settings.header_bytes_max)
         if number > self._last_id:
             self._last_id = number
             stream = self._open(number, headers, size) if number <= self._accepted_id_max else None

@@ -3,9 +3,9 @@
 Frames are parsed as `frames.ExchangeRequest`, which equals the public message on the wire but leaves the commands as
 bytes. Replies that become ready in the same event loop iteration share a frame.
 
-The replies that wait for a slow client are bounded by `Limits.unsent_bytes_*`. Replies to reads may fill half of a
-stream's limit, and are then replaced by an overload error. The other half is for errors and for replies to writes,
-which have been applied already. A client that fills the whole limit has stopped reading, so its stream is terminated.
+A stream whose unsent replies fill half of `Limits.unsent_bytes_per_stream_max` delays its next calls, except renewals.
+The reply to a write is always queued. A read whose reply does not fit joins the delayed calls, and is executed again.
+The stream's `Backlog` ends it if it stalls.
 
 A stream that reaches `Limits.connection_age_ms` is asked to retire, and is terminated after a grace period.
 `api/DESIGN.md` explains why.
@@ -14,24 +14,27 @@ A stream that reaches `Limits.connection_age_ms` is asked to retire, and is term
 from __future__ import annotations
 
 import asyncio
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Iterable
 from functools import partial
+from math import ceil
 from random import Random
-from typing import Any
+from typing import Any, NamedTuple
 
 import grpc
+from google.protobuf.message import DecodeError
 
 from ostraka.clock import Clock
 from ostraka.transport import frames_pb2 as frames
-from ostraka.v1.exchange_pb2 import Reply
-from ostraka_server.api.grpc.context import Context, abort
+from ostraka.v1.exchange_pb2 import Command, Reply
+from ostraka_server.api.grpc.context import Context, abort, backlog_of
 from ostraka_server.api.grpc.interceptor import Malformed, lenient
 from ostraka_server.api.grpc.orca import Load
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call, current_caller
 from ostraka_server.calls.conditions import carries_rows, is_overloaded
 from ostraka_server.calls.intake import Intake
+from ostraka_server.calls.unsent import SMALL_READ_BYTES, Backlog, Delay
 from ostraka_server.commands.table import CHANGES
 from ostraka_server.config import Limits
 from ostraka_server.gateway.gateway import Gateway
@@ -47,6 +50,9 @@ Processing a larger one would delay the node's heartbeats.
 
 ITERATION_CALLS_MAX = 1024
 """The number of calls that all streams together may submit in one event loop iteration. See `Intake`."""
+
+RESUMED_CALLS_MAX = 64
+"""The number of a stream's delayed calls that are submitted in one step."""
 
 OVERLOAD_PAUSE_S = 0.002
 """How long the node stops reading a client's stream after it has rejected a batch of its calls because of overload.
@@ -82,7 +88,7 @@ class ExchangeService:
         self._limits = limits
         self._clock = clock
         self._random = random
-        self._intake = Intake(ITERATION_CALLS_MAX)
+        self.intake = Intake(ITERATION_CALLS_MAX)
         self.output = Intake()
         """Limits the number of streams that write in one event loop iteration."""
         self._open: dict[_Stream, None] = {}
@@ -93,7 +99,7 @@ class ExchangeService:
         self.streams_cut = 0
         """The number of streams that were terminated because their client did not read them or replace them in time."""
         self.replies_dropped = 0
-        """The number of replies to reads that were replaced by an overload error."""
+        """The number of replies to reads that were discarded for lack of memory. Those reads were executed again."""
         self.unsent_bytes = 0
         """The size of the replies that wait for their clients, on all streams."""
 
@@ -115,7 +121,10 @@ class ExchangeService:
                 context,
                 errors.overloaded(f"this node's quota of open streams, streams_max ({limit}),").error,
             )
-        stream = _Stream(self, self._gateway, limits)
+        backlog = backlog_of(context)
+        assert backlog is not None, "both engines measure their streams"
+        backlog.bytes_max = limits.unsent_bytes_per_stream_max
+        stream = _Stream(self, self._gateway, limits, clock, backlog)
         writer = asyncio.create_task(stream.write(context, self._load))
         retire_at = clock.now() + self._random.uniform(*RETIRE_AGE_FACTORS) * limits.connection_age_ms / 1000
         retirement = clock.call_at(retire_at, stream.retire)
@@ -135,6 +144,7 @@ class ExchangeService:
                 await abort(context, failure.error)
         finally:
             self.streams -= 1
+            self.streams_cut += backlog.was_ended or stream.termination is not None
             del self._open[stream]
 
     def retire_streams(self) -> None:
@@ -154,10 +164,13 @@ class ExchangeService:
                 if max(len(frame.calls), len(frame.cancel)) > FRAME_CALLS_MAX:
                     why = f"an ExchangeRequest has more than {FRAME_CALLS_MAX} calls or cancellations"
                     return errors.too_large(f"{why}: divide them among several messages")
-                if stream.reject_if_overloaded(frame):
+                if stream.must_delay:
+                    await self.intake.enter(len(frame.calls))
+                    await stream.delay(frame)
+                elif stream.reject_if_overloaded(frame):
                     await self._clock.sleep(OVERLOAD_PAUSE_S)
                 else:
-                    await self._intake.enter(len(frame.calls))
+                    await self.intake.enter(len(frame.calls))
                     if rejected := stream.submit(frame):
                         await self._clock.sleep(DENIAL_PAUSE_S + rejected * DENIAL_PAUSE_PER_CALL_S)
             await stream.drain()
@@ -168,17 +181,37 @@ class ExchangeService:
         return None
 
 
+class _Delayed(NamedTuple):
+    """A call that waits until its client has read earlier replies."""
+
+    call: frames.Call
+    deadline: float
+    reply_bytes: int
+    """The size of the reply that was discarded, or 0 if the call has not been executed."""
+
+
 class _Stream:
     """The calls in flight and the unsent replies of one stream. The task that creates it reads the stream."""
 
-    def __init__(self, service: ExchangeService, gateway: Gateway, limits: Limits) -> None:
+    def __init__(
+        self, service: ExchangeService, gateway: Gateway, limits: Limits, clock: Clock, backlog: Backlog
+    ) -> None:
         self._service = service
+        self._clock = clock
+        self._backlog = backlog
         self._gateway = gateway
         self._limits = limits
         self._caller = current_caller()
         self._calls: dict[int, Call] = {}
         self._watches = 0
         """The number of `_calls` that belong to watches, which have their own limit."""
+        self._delayed: OrderedDict[int, _Delayed] = OrderedDict()
+        self._delayed_bytes = 0
+        self._repeated: dict[int, int] = {}
+        """The expected size of the reply to each read that is being executed again. Those replies are never dropped."""
+        self._repeated_bytes = 0
+        self._small_bytes = min(SMALL_READ_BYTES, limits.unsent_bytes_per_stream_max // 16)
+        """The size up to which the reply to a read is always queued."""
         self._replies: list[bytes] = []
         self._replies_taken = 0
         self._unsent_polls: deque[tuple[int, int, Call]] = deque()
@@ -191,6 +224,26 @@ class _Stream:
         self._reader = asyncio.current_task()
         self._has_output = asyncio.Event()
         self._has_written = asyncio.Event()
+
+    @property
+    def must_delay(self) -> bool:
+        """Whether new calls have to wait. They do not overtake those that wait already."""
+        return bool(self._delayed) or not self._has_space_for(0)
+
+    async def delay(self, frame: frames.ExchangeRequest) -> None:
+        """Submit the renewals of a frame, and queue its other calls. Return when the next frame may be read."""
+        for call in frame.calls:
+            if self._is_in_use(call.id) or _renews(call.command):
+                self._submit(call)
+            else:
+                self._backlog.unsent.report_delay(Delay.STREAM, self._backlog.peer, self._backlog.method)
+                self._add_delayed(call, self._deadline_of(call.timeout_ms), 0)
+        self._cancel(frame.cancel)
+
+        limits = self._limits
+        while len(self._delayed) > limits.calls_per_stream_max or self._delayed_bytes > limits.request_bytes_max:
+            self._has_written.clear()
+            await self._has_written.wait()
 
     def submit(self, frame: frames.ExchangeRequest) -> int:
         """Submit the calls in one message (frame) of a client's stream, and cancel the calls that it lists.
@@ -243,19 +296,26 @@ class _Stream:
             await self._has_output.wait()
             await self._service.output.enter()  # One change can wake the watches on thousands of streams.
             self._has_output.clear()
-            while self._replies or self._must_ask_to_retire:
+            if self._replies or self._must_ask_to_retire:
                 replies, size = self._take_frame()
                 response = frames.ExchangeResponse(replies=replies, retire=self._must_ask_to_retire)
                 self._must_ask_to_retire, report = False, load.report()
                 if load.number != last_report:
                     last_report, response.load = load.number, report
+                del replies
+                self._backlog.add(-size)  # The transport counts the frame from now on.
                 await context.write(response)
+                del response
                 self._add_unsent(-size)
+            if self._delayed:
+                await self._resume_delayed()
+            if self._replies:
+                self._has_output.set()
             self._has_written.set()
 
     async def drain(self) -> None:
         """Wait until the reply to every submitted call has been sent."""
-        while self._calls or self.unsent_bytes:
+        while self._calls or self._delayed or self.unsent_bytes:
             self._has_written.clear()
             await self._has_written.wait()
 
@@ -266,20 +326,72 @@ class _Stream:
 
     def expire(self) -> None:
         """Terminate the stream because its client has not moved to a new one in time."""
-        self._terminate(errors.stream_expired(self._limits.connection_age_grace_ms))
+        if not self._is_over and self._reader is not None:
+            self._is_over = True
+            self.termination = errors.stream_expired(self._limits.connection_age_grace_ms)
+            self._reader.cancel()
 
     def close(self) -> None:
         """Discard the unsent replies and cancel the calls in flight."""
         self._is_over = True
         self._replies.clear()
         self._unsent_polls.clear()
+        self._delayed.clear()
+        self._backlog.add(-self._backlog.queued_bytes)
         self._add_unsent(-self.unsent_bytes)
         self._cancel(tuple(self._calls))
+
+    def _has_space_for(self, size: int) -> bool:
+        """Return whether a call with a reply of `size` bytes may proceed. A stream may always have one reply."""
+        used = self.unsent_bytes + self._repeated_bytes
+        if not used:
+            return True
+        if used + size > self._limits.unsent_bytes_per_stream_max // 2:
+            return False
+        return size <= SMALL_READ_BYTES or not self._backlog.unsent.is_exhausted
+
+    def _is_in_use(self, call_id: int) -> bool:
+        return call_id in self._calls or call_id in self._delayed
+
+    def _deadline_of(self, timeout_ms: int) -> float:
+        gateway = self._gateway
+        return self._clock.now() + min(timeout_ms or gateway.default_timeout_ms, gateway.timeout_ms_max) / 1000
+
+    def _add_delayed(self, call: frames.Call, deadline: float, reply_bytes: int) -> None:
+        copy = frames.Call()  # The original would keep its whole frame in memory.
+        copy.CopyFrom(call)
+        self._delayed[call.id] = _Delayed(copy, deadline, reply_bytes)
+        self._delayed_bytes += len(call.command)
+        self._has_output.set()
+
+    def _take_delayed(self, call_id: int) -> _Delayed:
+        delayed = self._delayed.pop(call_id)
+        self._delayed_bytes -= len(delayed.call.command)
+        return delayed
+
+    async def _resume_delayed(self) -> None:
+        """Submit the oldest of the delayed calls, as far as there is space for their replies."""
+        await self._service.intake.enter(min(len(self._delayed), RESUMED_CALLS_MAX))
+        for _ in range(RESUMED_CALLS_MAX):
+            oldest = next(iter(self._delayed.values()), None)
+            if oldest is None or not self._has_space_for(oldest.reply_bytes):
+                return
+            call, deadline, reply_bytes = self._take_delayed(oldest.call.id)
+            if (left_s := deadline - self._clock.now()) <= 0:
+                self._reject(call.id, errors.deadline(surely_not_done=not reply_bytes))
+                continue
+
+            call.timeout_ms = ceil(left_s * 1000)
+            if reply_bytes:
+                self._repeated[call.id] = reply_bytes
+                self._repeated_bytes += reply_bytes
+            self._submit(call)
+        self._has_output.set()
 
     def _submit(self, call: frames.Call) -> bool:
         """Submit a call, and return whether the gateway has admitted it."""
         call_id = call.id
-        if call_id in self._calls:
+        if self._is_in_use(call_id):
             why = f"call id {call_id} is in use on this stream: give each call in flight a unique id"
             self._reject(call_id, errors.invalid(why))
             return False
@@ -288,13 +400,13 @@ class _Stream:
                 call_id, errors.overloaded(f"this stream's quota of concurrent calls, calls_per_stream_max ({limit}),")
             )
             return False
-        on_reply = partial(self._on_reply, call_id)
+        command, timeout_ms, forwarded, elsewhere = call.command, call.timeout_ms, call.forwarded, call.elsewhere
         submitted = self._gateway.submit(
-            call.command,
-            call.timeout_ms,
-            on_reply,
-            forwarded=call.forwarded,
-            prefers_other_node=call.elsewhere,
+            command,
+            timeout_ms,
+            partial(self._on_reply, call_id, command, timeout_ms, forwarded, elsewhere),
+            forwarded=forwarded,
+            prefers_other_node=elsewhere,
             caller=self._caller,
         )
         if submitted is None:
@@ -310,20 +422,34 @@ class _Stream:
         for call_id in call_ids:
             if (call := self._calls.get(call_id)) is not None:
                 self._gateway.cancel(call)
+            elif call_id in self._delayed:
+                self._take_delayed(call_id)
+                self._reject(call_id, errors.cancelled())
 
     def _reject(self, call_id: int, rejection: Reply) -> None:
         self._gateway.tally.count("unread", rejection)
-        self._send(call_id, rejection)
+        self._enqueue(self._encode(call_id, rejection))
 
-    def _on_reply(self, call_id: int, reply: Reply) -> None:
+    def _on_reply(
+        self, call_id: int, command: bytes, timeout_ms: int, forwarded: bool, elsewhere: bool, reply: Reply
+    ) -> None:
         call = self._calls.pop(call_id, None)
-        self._send(call_id, reply)
+        is_repeated = call_id in self._repeated
+        data = self._encode(call_id, reply)
+        if len(data) <= self._small_bytes or is_repeated or self._has_space_for(len(data)) or not carries_rows(reply):
+            self._enqueue(data)
+        elif not self._is_over:
+            self._service.replies_dropped += 1
+            self._backlog.unsent.report_delay(Delay.STREAM, self._backlog.peer, self._backlog.method)
+            again = frames.Call(id=call_id, command=command, forwarded=forwarded, elsewhere=elsewhere)
+            self._add_delayed(again, self._deadline_of(timeout_ms) if call is None else call.deadline, len(data))
+
         if call is not None and call.is_long_poll:
             self._watches -= call.spec is CHANGES
             self._note_unsent_poll(call_id, call)
 
     def _note_unsent_poll(self, call_id: int, call: Call) -> None:
-        if not self._is_over:
+        if not self._is_over and call_id not in self._delayed:
             self._unsent_polls.append((self._replies_taken + len(self._replies), call_id, call))
 
     def _withhold_denied_polls(self, replies: list[bytes]) -> None:
@@ -338,35 +464,19 @@ class _Stream:
             if reply.id in denials and not reply.HasField("error"):
                 replies[index] = Reply(id=reply.id, error=denials[reply.id].error).SerializeToString()
 
-    def _send(self, call_id: int, reply: Reply) -> None:
-        if self._is_over:
-            return
+    def _encode(self, call_id: int, reply: Reply) -> bytes:
+        """Return the encoded reply to a call, and free the space that was kept for it."""
+        if self._repeated:
+            self._repeated_bytes -= self._repeated.pop(call_id, 0)
         reply.id = call_id
-        data = reply.SerializeToString()
-        limit = self._exceeded_limit(len(data)) if self.unsent_bytes else None
-        if limit is not None and carries_rows(reply):
-            self._service.replies_dropped += 1
-            return self._send(call_id, errors.overloaded(limit))
-        self._enqueue(data)
-
-    def _exceeded_limit(self, size: int) -> str | None:
-        """Describe the limit on unsent bytes that queuing a read reply of `size` bytes would exceed, or None."""
-        limits = self._limits
-        if self.unsent_bytes + size > limits.unsent_bytes_per_stream_max // 2:
-            return (
-                "this stream's buffer for unread responses, "
-                f"half of unsent_bytes_per_stream_max ({limits.unsent_bytes_per_stream_max}),"
-            )
-        if self._service.unsent_bytes + size > limits.unsent_bytes_max:
-            return f"this node's buffer for unread responses, unsent_bytes_max ({limits.unsent_bytes_max}),"
-        return None
+        return reply.SerializeToString()
 
     def _enqueue(self, data: bytes) -> None:
-        self._replies.append(data)
-        self._add_unsent(len(data))
-        self._has_output.set()
-        if self.unsent_bytes > self._limits.unsent_bytes_per_stream_max:
-            self._terminate(errors.responses_unread(self._limits.unsent_bytes_per_stream_max))
+        if not self._is_over:
+            self._replies.append(data)
+            self._add_unsent(len(data))
+            self._backlog.add(len(data))
+            self._has_output.set()
 
     def _take_frame(self) -> tuple[list[bytes], int]:
         """Dequeue as many unsent replies as fit in one stream message, and return them with their total size."""
@@ -384,8 +494,13 @@ class _Stream:
         self.unsent_bytes += size
         self._service.unsent_bytes += size
 
-    def _terminate(self, error: Reply) -> None:
-        if not self._is_over and self._reader is not None:
-            self._is_over, self.termination = True, error
-            self._service.streams_cut += 1
-            self._reader.cancel()
+
+def _renews(command: bytes) -> bool:
+    """Return whether a serialized command renews a lease or a reservation, or is a batch with such a command."""
+    try:
+        parsed = Command.FromString(command)
+    except DecodeError:
+        return False
+    return any(
+        each.WhichOneof("request") in ("renew", "renew_reservation") for each in (parsed, *parsed.batch.commands)
+    )

@@ -17,10 +17,11 @@ from ostraka.errors import OstrakaError, from_wire
 from ostraka.v1.exchange_pb2 import Command, Error, Reply
 from ostraka.v1.watch_pb2 import ChangesRequest, WatchRequest, WatchResponse
 from ostraka.v1.watch_pb2_grpc import WatchServicer
-from ostraka_server.api.grpc.context import Context, abort
+from ostraka_server.api.grpc.context import Context, abort, backlog_of
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import current_caller
 from ostraka_server.calls.conditions import is_temporary, is_transient
+from ostraka_server.calls.unsent import Backlog
 from ostraka_server.commands.table import CHANGES
 from ostraka_server.config import Limits
 from ostraka_server.gateway.gateway import Gateway
@@ -45,7 +46,7 @@ class WatchService(WatchServicer):
         if max(len(request.after.parts), len(request.until.parts)) > SHARDS_MAX:  # Each part costs a task.
             why = f"the position has more parts than a cluster can have shards ({SHARDS_MAX})"
             await abort(context, errors.invalid(f"{why}: use one that a watch or a read has returned").error)
-        source = _GatewaySource(self._gateway, self._limits, self._clock)
+        source = _GatewaySource(self._gateway, self._limits, self._clock, backlog_of(context))
         try:
             feed = Feed(request, source, Background(), self._clock)
         except ValueError as problem:
@@ -66,12 +67,14 @@ class WatchService(WatchServicer):
                 yield WatchResponse(position=cursor.wire())
             while not feed.has_ended:
                 await feed.wait()
+                taken_bytes = source.queued_bytes
                 for batch in feed.take():
                     if isinstance(batch, Batch):
                         cursor = cursor.advanced(batch.start, batch.end, batch.through)
                     async for response in _responses(batch, cursor, self._limits.range_response_bytes_max):
                         await check()
                         yield response
+                source.count_queued(-taken_bytes)
         except OstrakaError as failure:  # The feed's own errors concern positions.
             await abort(context, source.errors.get(failure) or errors.other_cluster(failure.why).error)
         finally:
@@ -87,7 +90,10 @@ class _GatewaySource:
     toward that time, because a long poll that fails says nothing about when the failure began.
     """
 
-    def __init__(self, gateway: Gateway, limits: Limits, clock: Clock) -> None:
+    def __init__(self, gateway: Gateway, limits: Limits, clock: Clock, backlog: Backlog | None = None) -> None:
+        self.queued_bytes = 0
+        """The size of the replies whose events have not been sent yet."""
+        self._backlog = backlog
         self.errors: dict[OstrakaError, Error] = {}
         """The error reply behind each exception that was raised."""
         self._send = partial(execute_for_stream, gateway, caller=current_caller())
@@ -99,6 +105,17 @@ class _GatewaySource:
         return await self._retry(command, is_transient)
 
     async def follow(self, command: Command) -> Reply:
+        reply = await self._follow(command)
+        if reply.changes.events or reply.range.kvs:
+            self.count_queued(reply.ByteSize())
+        return reply
+
+    def count_queued(self, size: int) -> None:
+        self.queued_bytes += size
+        if self._backlog is not None:
+            self._backlog.add(size)
+
+    async def _follow(self, command: Command) -> Reply:
         if not command.HasField("changes"):
             return await self._retry(command, is_temporary)
         while (reply := await self._send(command, self._limits.timeout_ms_max)).HasField("error"):

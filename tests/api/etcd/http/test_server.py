@@ -7,7 +7,8 @@ import asyncio
 import pytest
 
 from ostraka_server.api.etcd.http.requests import BODY_TIMEOUT_MS
-from ostraka_server.api.http.server import HEADER_BYTES_MAX, HEADER_TIMEOUT_MS, PIECE_BYTES, WRITE_TIMEOUT_MS
+from ostraka_server.api.http.server import HEADER_BYTES_MAX, HEADER_TIMEOUT_MS, PIECE_BYTES
+from ostraka_server.calls.unsent import WRITE_TIMEOUT_MS
 from ostraka_server.config import Limits
 from tests.api.etcd.http.client import Client, b64, chunk, request
 from tests.api.etcd.http.json_node import JsonNode

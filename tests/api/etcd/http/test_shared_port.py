@@ -13,7 +13,8 @@ from ostraka.errors import Status
 from ostraka.v1.access_pb2 import ACCESS_ON
 from ostraka_server.api.etcd.http.requests import BODY_TIMEOUT_MS
 from ostraka_server.api.grpc.policy import AHEAD_BYTES_MAX, HANDSHAKE_TIMEOUT_MS
-from ostraka_server.api.http.server import HEADER_TIMEOUT_MS, LINGER_S, PIECE_BYTES, WRITE_TIMEOUT_MS
+from ostraka_server.api.http.server import HEADER_TIMEOUT_MS, LINGER_S, PIECE_BYTES
+from ostraka_server.calls.unsent import WRITE_TIMEOUT_MS
 from ostraka_server.config import Address, Limits
 from ostraka_server.node import etcd_ports
 from tests.access.guarded_node import token_of
@@ -226,7 +227,8 @@ async def test_a_response_that_is_not_read_holds_one_piece_and_is_reset(clock: V
     client = await port.client({h2.INITIAL_WINDOW_SIZE: 0})
     await client.send_body(stream := begin(client, "/v3/kv/range"), json.dumps(KEY).encode())
     await port.settle()
-    assert 0 < port.server.unsent_bytes <= PIECE_BYTES
+    assert 0 < port.sockets[-1].connection.http.unsent_bytes <= PIECE_BYTES
+    assert 500_000 < port.unsent.size < 501_000 + PIECE_BYTES
     assert (await client.response(stream)).reset == h2.CANCEL
     assert clock.now() == pytest.approx(WRITE_TIMEOUT_MS / 1000)
     await port.close()

@@ -171,7 +171,7 @@ async def run_together(port: MemoryPort, client: Http2Client, cases: list[Case],
     ]
     await exchange(port, client, streams)
     seen["waits for a reservation"] += bool(port.sockets[0].connection._reserving)
-    seen["has an unsent response"] += bool(port.server.unsent_bytes)
+    seen["has an unsent response"] += bool(port.unsent.size)
 
     for stream, (*_, ending) in zip(streams, cases, strict=True):
         ending(stream)

@@ -1,6 +1,6 @@
 """Tests the invariants of the built-in engine that cannot be observed from outside.
 
-`../test_abuse.py` covers E1, E2, E4 and E5.
+`../test_abuse.py` covers E1 and E2, and `test_unread.py` covers E4, E5 and E9.
 """
 
 from __future__ import annotations

@@ -14,6 +14,8 @@ from typing import Any, cast
 
 from ostraka_server.api.etcd.grpc_port import CONVENTIONS, services_of
 from ostraka_server.api.grpc.interceptor import Interceptor, RpcStats
+from ostraka_server.api.grpc.metered_stream import serve_metered
+from ostraka_server.calls.unsent import UnsentResponses
 from ostraka_server.config import Config
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.gateway.routing import FIRST_GROUP, SYSTEM_GROUP
@@ -285,7 +287,9 @@ class Host:
                     self.up.gateway.serve(request, lambda reply: None)
 
     def start_exchange(self, context: ExchangeContext) -> asyncio.Task[None]:
-        return asyncio.create_task(self.up.handler("/ostraka.v1.Exchange/Exchange").stream_stream(None, context))
+        method = "/ostraka.v1.Exchange/Exchange"
+        handler = self.up.handler(method).stream_stream
+        return asyncio.create_task(serve_metered(self.up.unsent, method, handler, None, cast(Any, context)))
 
     def start_unary(self, method: str, request: bytes, context: UnaryContext) -> asyncio.Task[None]:
         return asyncio.create_task(self.up.unary(method, request, context))
@@ -307,7 +311,8 @@ class Life:
         self.node = process.call(Node, host.config, surroundings)
         self.node.access.exposure = lambda: ""  # The simulated network has no TLS, and nobody can overhear it.
         rpcs_max = host.config.limits.requests_allowed
-        self._interceptor = Interceptor(rpcs_max, process.clock, RpcStats(), guard=self.node.guard)
+        self.unsent = UnsentResponses(host.config.limits.unsent_bytes_max, process.clock)
+        self._interceptor = Interceptor(rpcs_max, process.clock, RpcStats(), guard=self.node.guard, unsent=self.unsent)
         self.node.services.add_to(cast(Any, self._interceptor))
         self._etcd_interceptor = Interceptor(
             rpcs_max, process.clock, RpcStats(), guard=self.node.guard, conventions=CONVENTIONS

@@ -5,7 +5,14 @@ from __future__ import annotations
 import logging
 import re
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
-from contextlib import AbstractAsyncContextManager, ExitStack, aclosing, asynccontextmanager, nullcontext
+from contextlib import (
+    AbstractAsyncContextManager,
+    ExitStack,
+    aclosing,
+    asynccontextmanager,
+    contextmanager,
+    nullcontext,
+)
 from http import HTTPStatus
 from itertools import chain
 from math import inf
@@ -19,16 +26,18 @@ from ostraka_server.access.guard import ClientCaller, Guard, client_caller
 from ostraka_server.api.capacity import LongRpcs, is_request, only_waits
 from ostraka_server.api.etcd.auth import authorization_of
 from ostraka_server.api.etcd.errors import EtcdError, Known, deadline_exceeded
-from ostraka_server.api.etcd.front_end import EtcdApi, admission_error
+from ostraka_server.api.etcd.front_end import EtcdApi, admission_error, is_read
 from ostraka_server.api.etcd.http.encoding import encode
 from ostraka_server.api.etcd.http.probes import Handler, Probes, Query, json_page
 from ostraka_server.api.etcd.http.requests import Requests
 from ostraka_server.api.etcd.keyspace import Rpc
 from ostraka_server.api.etcd.large.parts import Parted
 from ostraka_server.api.etcd.methods import Method
+from ostraka_server.api.grpc.context import size_of
 from ostraka_server.api.grpc.interceptor import MethodStats, RpcStats
 from ostraka_server.api.http.pages import PROMETHEUS_TEXT
 from ostraka_server.api.http.server import JSON, Exchange, Headers, HttpError, InvalidHttp, Page
+from ostraka_server.calls.unsent import Backlog
 from ostraka_server.config import Limits
 
 PREFIXES: Final = ("/v3/", "/v3beta/", "/v3alpha/")
@@ -115,7 +124,9 @@ class JsonGateway:
         return Page(HTTPStatus.OK, PROMETHEUS_TEXT, self._metrics())
 
     async def _call(self, method: Method, exchange: Exchange) -> None:
-        """Run one call and send its outcome. A call whose connection closes is counted as cancelled."""
+        """Run one call and send its outcome. A call whose client goes away is counted as cancelled."""
+        exchange.backlog.method = method.path
+        exchange.backlog.is_unary = not method.streams_responses
         if (stats := self._stats.get(method.path)) is None:
             stats = self._stats[method.path] = MethodStats(_KINDS[method.streams_requests, method.streams_responses])
         stats.started += 1
@@ -134,7 +145,7 @@ class JsonGateway:
             await _send_error(exchange, error, failure.status if isinstance(failure, HttpError) else None)
             del error  # Its traceback refers to this frame.
         finally:
-            stats.handled[code] += 1
+            stats.handled[Status.UNAVAILABLE if exchange.backlog.was_ended else code] += 1
             stats.seconds.observe(self._clock.now() - started_at)
 
     def _admit(self, method: Method, exchange: Exchange, caller: ClientCaller, cleanup: ExitStack) -> None:
@@ -181,19 +192,34 @@ class JsonGateway:
             requires_leader=("hasleader", "true") in _metadata(exchange),
             is_json=True,
             when_sent=when_sent,
+            backlog=lambda: exchange.backlog,
         )
         requests = Requests(exchange, method.request_type, self._limits.request_bytes_max, self._clock)
         run: Callable[[Any, Rpc], Any] = method.run
         if not method.streams_responses:
             async with self._until(rpc.deadline):
-                response = await run(await requests.only(), rpc)
-            return await _send_response(exchange, response)
+                request = await requests.only()
+                response = await run(request, rpc)
+                if exchange.backlog.must_wait_for(size := size_of(response)) and is_read(method.path, request):
+                    del response
+                    await self._wait_for_memory(exchange.backlog, size)
+                    response = await run(request, rpc)
+            with _queued(exchange.backlog, response):
+                return await _send_response(exchange, response)
         async with self._until(rpc.deadline):
-            request = requests if method.streams_requests else await requests.only()
-            async with aclosing(run(request, rpc)) as results:
+            argument = requests if method.streams_requests else await requests.only()
+            async with aclosing(run(argument, rpc)) as results:
                 async for result in results:
-                    await _send_result(exchange, result)
+                    with _queued(exchange.backlog, result):
+                        await _send_result(exchange, result)
         await exchange.end_chunks()
+
+    async def _wait_for_memory(self, backlog: Backlog, size: int) -> None:
+        self._running -= 1  # Otherwise a few clients that do not read could use up `rpcs_max`.
+        try:
+            await backlog.wait_for(size)
+        finally:
+            self._running += 1
 
     def _until(self, deadline: float) -> AbstractAsyncContextManager[None]:
         return nullcontext() if deadline == inf else _deadline(self._clock, deadline)
@@ -222,6 +248,18 @@ def _timeout_s(exchange: Exchange) -> float:
     if (found := _TIMEOUT.fullmatch(values[0])) is None:
         raise EtcdError(Status.INVALID_ARGUMENT, "invalid Grpc-Timeout: send a number and a unit, such as 5S or 500m")
     return int(found[1]) * _UNITS_S[found[2]] or inf
+
+
+@contextmanager
+def _queued(backlog: Backlog, response: Message | Parted[Any]) -> Iterator[None]:
+    """Count a response while it is being encoded and sent."""
+    size = size_of(response)
+    backlog.add(size)
+    backlog.finish()  # This returns the memory for which a read has waited.
+    try:
+        yield
+    finally:
+        backlog.add(-size)
 
 
 async def _send_response(exchange: Exchange, response: Message | Parted[Any]) -> None:

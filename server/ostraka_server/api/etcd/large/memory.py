@@ -8,13 +8,13 @@
    iteration of the event loop. A finished one keeps only what it uses.
 4. The parts of a response are freed in steps, and from the highest address down. The allocator would otherwise return
    them to the system together, which takes 0.2 s for 1 GiB.
+5. Connections take turns at a pool. While a response waits for one, the stalled holders of that pool are ended.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import nullcontext, suppress
 from math import inf
 from typing import Final, TypeVar
@@ -22,6 +22,8 @@ from typing import Final, TypeVar
 from ostraka.clock import Clock, time_limit
 from ostraka.errors import Status
 from ostraka_server.api.etcd.errors import EtcdError, Known
+from ostraka_server.calls.fair_queue import FairQueue
+from ostraka_server.calls.unsent import Backlog, Delay
 
 ORDINARY_BYTES: Final = 64 << 20
 BUILDERS_MAX: Final = 4
@@ -35,28 +37,42 @@ _T = TypeVar("_T")
 
 
 class _Pool:
-    """An amount of memory, which is granted in the order of the requests."""
+    """An amount of memory, which is granted to the connections in turn. It implements `unsent.Pool`."""
 
     def __init__(self, capacity: int) -> None:
         self.capacity = self.free = capacity
         self.share = capacity // BUILDERS_MAX
-        self.waiting: deque[tuple[int, asyncio.Future[None]]] = deque()
+        self.waiting = FairQueue[tuple[int, asyncio.Future[None]]]()
+        self.finished: dict[Reservation, tuple[int, Backlog]] = {}
+        """The responses that have been built, with their memory and their streams."""
 
-    async def take(self, size: int) -> None:
-        self.waiting.append(waiter := (size, granted := asyncio.get_running_loop().create_future()))
+    @property
+    def shortage(self) -> int:
+        return self.waiting.first[0] - self.free if self.waiting else 0
+
+    def holders(self) -> Iterator[tuple[int, Backlog]]:
+        return iter(self.finished.values())
+
+    async def take(self, size: int, backlog: Backlog | None) -> None:
+        granted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        peer = "" if backlog is None else backlog.peer
+        self.waiting.add(peer, (size, granted))
         self.give(0)
+        if backlog is not None and not granted.done():
+            backlog.unsent.report_delay(Delay.LARGE_RESPONSES, peer, backlog.method)
+            backlog.unsent.check_soon()
+
         try:
             await asyncio.shield(granted)
         except BaseException:
-            if not granted.done():
-                self.waiting.remove(waiter)
+            self.waiting.discard(peer, (size, granted))
             self.give(size if granted.done() else 0)
             raise
 
     def give(self, size: int) -> None:
         self.free += size
-        while self.waiting and self.waiting[0][0] <= self.free:
-            wanted, granted = self.waiting.popleft()
+        while self.waiting and self.waiting.first[0] <= self.free:
+            wanted, granted = self.waiting.pop()
             self.free -= wanted
             granted.set_result(None)
 
@@ -83,13 +99,19 @@ class ResponseMemory:
 class Reservation:
     """The memory of one response. Its owner must call `release` when the response has been sent or abandoned."""
 
-    def __init__(self, memory: ResponseMemory, copies: int, advice: str) -> None:
-        """Reserve nothing yet. Sending needs `copies` times a response's size, and `advice` ends the error messages."""
+    def __init__(self, memory: ResponseMemory, copies: int, advice: str, backlog: Backlog | None = None) -> None:
+        """Reserve nothing yet. Sending needs `copies` times a response's size, and `advice` ends the error messages.
+
+        `backlog` is that of the response's stream, which is ended if it stalls while others need the memory.
+        """
         self.size = 0
         """The size of the rows that have been added to the response."""
         self._memory = memory
         self._copies = copies
         self._advice = advice
+        self._backlog = backlog
+        self._backlog_bytes = 0
+        """The size of a response that is in neither of the shared pools, and counts toward the backlog instead."""
         self._pool: _Pool | None = None
         self._reserved = self._needed = 0
         self._parts: list[bytes] = []
@@ -98,7 +120,7 @@ class Reservation:
         """Wait for memory, and call `fill` until it has had enough. Raises EtcdError if the deadline passes first.
 
         A stream holds one large response at a time, and for as long as its client likes. It therefore takes nothing
-        from the ordinary pool.
+        from the ordinary pool, and an ordinary response counts toward its backlog.
         """
         ordinary, huge = self._memory.ordinary, self._memory.huge
         try:
@@ -107,6 +129,7 @@ class Reservation:
                 with suppress(_Outgrown):
                     result = await fill()
                     self._shrink_to(self.size * self._copies)
+                    self._register()
                     return result
                 self.release()
                 await self._take(huge, min(max(2 * self._needed, huge.share), huge.capacity), deadline)
@@ -146,7 +169,22 @@ class Reservation:
         """Return the memory. This may be called more than once."""
         parts, self._parts, self.size = sorted(self._parts, key=id), [], 0
         _free_in_steps(parts)
+        if self._pool is not None:
+            self._pool.finished.pop(self, None)
+        if self._backlog is not None:
+            self._backlog.add(-self._backlog_bytes)
+            self._backlog_bytes = 0
         self._shrink_to(0)
+
+    def _register(self) -> None:
+        """Record which stream holds the finished response."""
+        if self._backlog is None:
+            return
+        if self._pool is self._memory.ordinary or self._pool is self._memory.huge:
+            self._pool.finished[self] = self._reserved, self._backlog
+        else:
+            self._backlog_bytes = self._reserved
+            self._backlog.add(self._reserved)
 
     def _shrink_to(self, size: int) -> None:
         if self._pool is not None:
@@ -157,7 +195,7 @@ class Reservation:
         clock = self._memory.clock
         try:
             async with nullcontext() if deadline == inf else time_limit(clock, deadline - clock.now()):
-                await pool.take(size)
+                await pool.take(size, self._backlog)
                 self._pool, self._reserved = pool, size
         except TimeoutError:
             raise Known.TOO_MANY_REQUESTS.error() from None

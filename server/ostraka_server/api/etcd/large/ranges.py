@@ -55,7 +55,9 @@ class LargeResponse:
     def __init__(self, keyspace: Keyspace, rpc: Rpc) -> None:
         self._keyspace = keyspace
         self._rpc = rpc
-        self._room = Reservation(keyspace.memory, rpc.copies, "read the range in pages by setting a limit")
+        self._room = Reservation(
+            keyspace.memory, rpc.copies, "read the range in pages by setting a limit", rpc.backlog()
+        )
 
     async def build(self, fill: Callable[[], Awaitable[_T]]) -> _T:
         """Call `fill`, which calls `read`, when there is memory. It is called again if it has had to wait for more."""

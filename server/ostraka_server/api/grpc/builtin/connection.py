@@ -17,9 +17,10 @@ from ostraka.clock import Timer
 from ostraka.transport.http2 import TlsSession
 from ostraka_server.api.grpc.builtin.guest import Guest, TlsTransport
 from ostraka_server.api.grpc.builtin.rpc import Rpc
-from ostraka_server.api.grpc.builtin.wire import CONTENT_TYPE, RpcFailure
+from ostraka_server.api.grpc.builtin.wire import CONTENT_TYPE
 from ostraka_server.api.http2.frames import PREFACE, Headers
 from ostraka_server.api.http2.protocol import STREAM_COST, Http2, Receiver, Stream
+from ostraka_server.calls.unsent import WRITE_TIMEOUT_MS, Backlog, Delay, Ending, is_renewal
 from ostraka_server.logging_setup import fields
 from ostraka_server.tls.certificates import names_in
 from ostraka_server.tls.listening import reason
@@ -38,7 +39,7 @@ INCOMPLETE_REQUESTS_MAX: Final = 4096
 """The number of RPCs that may wait for their request. `rpcs_max` counts an RPC only when that has arrived."""
 
 ASSURED_STREAMS: Final = 8
-"""The number of streams that a connection may open even if other connections have too many incomplete requests."""
+"""The number of incomplete requests that a connection may have even if other connections have too many."""
 
 LONG_RPCS_STEP: Final = 128
 """The change in the number of a connection's long RPCs after which it announces another limit on its streams."""
@@ -46,6 +47,9 @@ LONG_RPCS_STEP: Final = 128
 INFLATING_MAX: Final = 4
 
 AGE_JITTER: Final = 0.1
+
+READ_BYTES_PER_S_MIN: Final = 16 << 10
+"""The rate at which a client is assumed to read the output that precedes a ping."""
 
 log = logging.getLogger("ostraka.tls")
 
@@ -68,13 +72,20 @@ class Connection(asyncio.Protocol):
         """The RPCs whose deadline has passed. They end in this connection's turns."""
         self._reserving: dict[Rpc, None] = {}
         """The RPCs that wait until they may receive a large request."""
-        self._reserved_bytes = self._unsent_bytes = 0
+        self._reserved_bytes = self.incomplete_requests = 0
         """This connection's parts of the server's totals."""
+        self._backlog: Backlog | None = None
+        """The output that waits for the socket, while there is any."""
+        self._is_read: asyncio.Event | None = None
+        """Set when the client reads again. It exists only while requests are delayed."""
+        self._written_bytes = self._last_write_bytes = 0
+        """The size of the output since the client was last heard, and of the last write."""
         self._long_rpcs = 0
+        self._bytes_before_ping = 0
         self._is_flush_due = self._is_reading_paused = self._is_closing = self._is_made = False
         self._is_writing_paused = True
         self._opened_at = self._heard_at = self._flushed_at = server.clock.now()
-        self._pinged_at = -inf
+        self._pinged_at = self._resumed_at = -inf
         self._idle_since = self._drain_at = self._refuse_at = self._close_at = self._timer_at = inf
         self._timer: Timer | None = None
 
@@ -105,6 +116,11 @@ class Connection(asyncio.Protocol):
         """Whether the connection has its socket, and has not been aborted."""
         return self._is_made and not self._transport.is_closing()
 
+    @property
+    def is_unread(self) -> bool:
+        """Whether no stream can send, because the client does not read the connection."""
+        return (self._is_writing_paused or self.http.is_window_closed) and not self._is_closing
+
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)  # uvloop's transports do not inherit from it.
         self._is_writing_paused, self._is_made = False, True
@@ -115,13 +131,14 @@ class Connection(asyncio.Protocol):
         self._set_timer(inf)
         self._expired.clear()
         self.http.close()
-        self._count_unsent()
+        self._close_backlog()
         self.server.on_connection_lost(self)
 
     def data_received(self, data: bytes) -> None:
         if self._is_closing:
             return
         self._heard_at = self.server.clock.now()
+        self._written_bytes = 0
         if self._tls is None:
             self.http.feed(data)
         else:
@@ -133,9 +150,15 @@ class Connection(asyncio.Protocol):
 
     def pause_writing(self) -> None:
         self._is_writing_paused = True
+        if self._backlog is None and not self._is_closing:
+            self._backlog = Backlog(self.server.unsent, self.peer, "", end=lambda _: self.abort())
+            self._backlog.begin(self._last_write_bytes)
 
     def resume_writing(self) -> None:
         self._is_writing_paused = False
+        self._resumed_at = self.http.progressed_at = self.server.clock.now()
+        self._close_backlog()
+        self._start_delayed()
         self.flush_soon()
 
     def take_turn(self, budget: int) -> int:
@@ -151,6 +174,8 @@ class Connection(asyncio.Protocol):
         cost += self.http.process(budget - cost, self._heard_at)
         if not was_ready and self.http.is_ready:
             self._start_aging()
+        if self._is_read is not None:
+            self._start_delayed()
         if self.http.has_output or self.http.is_closed:
             self.flush_soon()
         if self._is_reading_paused and self._input_bytes <= INPUT_BYTES_MAX:
@@ -197,14 +222,21 @@ class Connection(asyncio.Protocol):
         self._reserving.pop(rpc, None)
         self._wake_next_to_reserve()
 
-    def check_capacity_for_response(self) -> None:
-        """Raise RpcFailure if neither this client nor others read their large responses fast enough."""
-        self._count_unsent()
-        if self._unsent_bytes and self.server.unsent_bytes > (limit := self.server.limits.unsent_bytes_max):
-            why = f"this node's buffer for unread responses, unsent_bytes_max ({limit}), is full, so the response was "
-            raise RpcFailure(
-                StatusCode.RESOURCE_EXHAUSTED, why + "discarded: read responses faster, or send fewer RPCs"
-            )
+    def count_incomplete(self, change: int) -> None:
+        """Count an RPC that begins (1) or ceases (-1) to hold a request which its handler does not have yet."""
+        self.incomplete_requests += change
+        self.server.incomplete_requests += change
+
+    async def wait_until_read(self, method: str) -> None:
+        """Delay a request until the client reads the connection again. Call this only if `is_unread`."""
+        self.server.unsent.report_delay(Delay.CONNECTION, self.peer, method)
+        self._is_read = self._is_read or asyncio.Event()
+        self.count_incomplete(1)
+        try:
+            await self._is_read.wait()
+            await self.server.turns.share(STREAM_COST)
+        finally:
+            self.count_incomplete(-1)
 
     def exempt(self, task: asyncio.Task[Any]) -> None:
         """Keep the stream of a long RPC from counting toward the connection's default limit while its task runs."""
@@ -282,7 +314,11 @@ class Connection(asyncio.Protocol):
         named, guest = dict(headers), self.server.guest
         if guest is not None and not named.get(b"content-type", b"").startswith(CONTENT_TYPE):
             return guest.accept_stream(self, stream, headers)
-        if self.server.incomplete_requests >= INCOMPLETE_REQUESTS_MAX and len(self._rpcs) >= ASSURED_STREAMS:
+        if (
+            self.server.incomplete_requests >= INCOMPLETE_REQUESTS_MAX
+            and self.incomplete_requests >= ASSURED_STREAMS
+            and not (self.is_unread and is_renewal(named.get(b":path", b"").decode("latin-1")))
+        ):
             return None
         self._rpcs[rpc := Rpc(self, stream, headers, named, self._heard_at)] = None
         if rpc.deadline < self._timer_at:
@@ -318,15 +354,21 @@ class Connection(asyncio.Protocol):
                 self._close()
         return cost + (len(data) >> 14)
 
-    def _count_unsent(self) -> None:
-        self.server.unsent_bytes += self.http.unsent_bytes - self._unsent_bytes
-        self._unsent_bytes = self.http.unsent_bytes
+    def _start_delayed(self) -> None:
+        if self._is_read is not None and not self.is_unread:
+            self._is_read.set()
+            self._is_read = None
+
+    def _close_backlog(self) -> None:
+        if self._backlog is not None:
+            self._backlog.close()
+            self._backlog = None
 
     def _flush(self) -> None:
         http, tls, self._is_flush_due, self._flushed_at = self.http, self._tls, False, self._heard_at
         is_early = self._offered_to is not None or (tls is not None and not tls.is_established)
         if not (self._is_writing_paused or self._is_closing or is_early):
-            data = http.take_output()
+            data = http.take_output(self.server.clock.now())
             try:
                 self._write(data if tls is None else tls.encrypt(data))
             except ssl.SSLError:
@@ -337,11 +379,15 @@ class Connection(asyncio.Protocol):
                 self._close()
             if http.input_bytes:  # It may have been waiting for the output to shrink.
                 self.server.turns.request(self)
-        if http.unsent_bytes != self._unsent_bytes:
-            self._count_unsent()
+        if self._backlog is not None:
+            self._backlog.add(http.output_bytes - self._backlog.queued_bytes)
+        if self._is_read is not None:
+            self._start_delayed()
 
     def _write(self, data: bytes) -> None:
         if data and not self._transport.is_closing():
+            self._last_write_bytes = len(data)
+            self._written_bytes += len(data)
             self._transport.write(data)
 
     def _close(self) -> None:
@@ -376,12 +422,16 @@ class Connection(asyncio.Protocol):
         policy, now = self.server.policy, self.server.clock.now()
         handshake_by = inf if self.http.is_ready else self._opened_at + policy.handshake_timeout_ms / 1000
         has_pinged = self._pinged_at > self._heard_at
-        if self._is_closing or now >= handshake_by or (has_pinged and now >= self._dead_at):
+        if self._is_closing or now >= handshake_by:
+            return self.abort()
+        if has_pinged and now >= self._dead_at:
+            self.server.unsent.report_ending(Ending.PING, self.peer, "", 0)
             return self.abort()
         if now >= self._close_at:
             return self.terminate("the connection has reached its maximum age")
         if not has_pinged and now >= self._heard_at + policy.ping_after_ms / 1000:
             self._pinged_at, has_pinged = now, True
+            self._bytes_before_ping = self._written_bytes
             self.http.ping()
         idle_by = (now if self.http.streams else self._idle_since) + self.server.limits.connection_idle_ms / 1000
         if now >= self._drain_at:
@@ -402,4 +452,8 @@ class Connection(asyncio.Protocol):
 
     @property
     def _dead_at(self) -> float:
-        return self._pinged_at + self.server.policy.ping_timeout_ms / 1000
+        """When the last ping counts as unanswered. The client first has to read the output that precedes it."""
+        reading_s = WRITE_TIMEOUT_MS / 1000
+        if not self._is_writing_paused:
+            reading_s = min(reading_s, self._bytes_before_ping // READ_BYTES_PER_S_MIN)
+        return max(self._pinged_at, self._resumed_at) + reading_s + self.server.policy.ping_timeout_ms / 1000

@@ -16,22 +16,24 @@ import grpc
 from grpc import StatusCode
 
 from ostraka.clock import next_turn
+from ostraka.v1.exchange_pb2 import Error
 from ostraka_server.api.capacity import WAITING_METHODS
 from ostraka_server.api.grpc.builtin import wire
 from ostraka_server.api.grpc.builtin.inflater import Inflater
 from ostraka_server.api.grpc.builtin.wire import PREFIX, RpcFailure
-from ostraka_server.api.grpc.context import Metadata, abort
+from ostraka_server.api.grpc.context import Metadata, Metered, abort, status_code, trailers_of
 from ostraka_server.api.grpc.policy import AHEAD_BYTES_MAX, METADATA_BYTES_MAX
 from ostraka_server.api.http2.frames import ErrorCode, Headers
 from ostraka_server.api.http2.protocol import Stream
 from ostraka_server.calls.conditions import Condition
+from ostraka_server.calls.unsent import Backlog, is_renewal
 from ostraka_server.logging_setup import fields
 
 if TYPE_CHECKING:
     from ostraka_server.api.grpc.builtin.connection import Connection
 
 SMALL_BYTES: Final = 4096
-"""The size up to which a response is sent even if too many others are unread, and is copied into one frame."""
+"""The size up to which a response is copied into one frame."""
 
 INFLATED_BYTES: Final = 64 << 10
 """The size beyond which only one compressed request of a port is inflated at a time."""
@@ -49,10 +51,11 @@ _TOO_MANY_CONNECTIONS: Final = Condition.TOO_MANY_CONNECTIONS.reply(
 log = logging.getLogger("ostraka.node")
 
 
-class Rpc:
+class Rpc(Metered):
     """Implements `Context` for the handler, and `Receiver` for the stream."""
 
     __slots__ = (
+        "_backlog",
         "_buffer",
         "_callbacks",
         "_code",
@@ -65,7 +68,9 @@ class Rpc:
         "_http",
         "_is_over",
         "_metadata",
+        "_on_delivery",
         "_parts",
+        "_path",
         "_readable",
         "_stream",
         "_task",
@@ -92,6 +97,9 @@ class Rpc:
         self._writable: asyncio.Future[None] | None = None
         self._parts: deque[bytes] | None = None
         """The rest of a response that was given in parts."""
+        self._backlog: Backlog | None = None
+        self._on_delivery: Callable[[bool], None] | None = None
+        self._path = named.get(b":path", b"")
         self._wants_data = True
         self._has_responded = self._is_over = False
         self._code: StatusCode | None = None
@@ -138,6 +146,26 @@ class Rpc:
         else:
             asyncio.get_running_loop().call_soon(callback, self)
 
+    def backlog(self) -> Backlog:
+        if self._backlog is None:
+            self._backlog = Backlog(
+                self._connection.server.unsent,
+                self._connection.peer,
+                self._path.decode(),
+                end=self._end_unread,
+                progressed_at=partial(self._http.progress_of, self._stream),
+            )
+            self._backlog.is_unary = not self._handler.response_streaming
+            if self._stream.id not in self._http.streams:
+                self._backlog.close()
+        return self._backlog
+
+    def report_delivery(self, callback: Callable[[bool], None]) -> None:
+        if self._stream.id in self._http.streams:
+            self._on_delivery = callback
+        else:
+            callback(not self._stream.has_lost_data)
+
     async def abort(self, code: StatusCode, details: str = "", trailing_metadata: Metadata = ()) -> NoReturn:
         self._code, self._details, self._trailing = code, details or self._details, trailing_metadata or self._trailing
         self._end()
@@ -182,6 +210,7 @@ class Rpc:
         if self._parts:
             self._send_parts(self._parts)
         if not self._stream.unsent:
+            self.backlog().finish()
             _wake(self._writable)
 
     def on_closed(self) -> None:
@@ -189,6 +218,11 @@ class Rpc:
             self._is_over = True
             self._cancel()
         self._buffer, self._wants_data, self._task, self._parts = b"", False, None, None
+        if self._backlog is not None:
+            self._backlog.close()
+        if self._on_delivery is not None:
+            self._on_delivery(not self._stream.has_lost_data)
+            self._on_delivery = None
         self._connection.on_rpc_closed(self)
         for callback in self._callbacks:
             self._connection.server.cancellations.run(partial(asyncio.get_running_loop().call_soon, callback, self))
@@ -208,6 +242,19 @@ class Rpc:
             self._code, self._details, self._trailing = code, details, ()
             self._end()
 
+    def _end_unread(self, error: Error) -> None:
+        """Replace the unsent data with a status, which needs no flow-control window."""
+        if self._stream.id not in self._http.streams:
+            return
+        if not self._is_over:
+            self._cancel()
+
+        self._http.discard_unsent(self._stream)
+        self._code, self._details, self._trailing = status_code(error.code), error.message, trailers_of(error)
+        self._is_over = True
+        self._http.end(self._stream, self._trailers())
+        self._connection.flush_soon()
+
     def _cancel(self) -> None:
         waiting = self._task, self._readable, self._writable  # Other tasks of the handler may be waiting too.
         self._connection.server.cancellations.run(partial(_cancel_all, waiting))
@@ -218,6 +265,8 @@ class Rpc:
             handler = self._handler = self._check(named)
             if self._connection in self._connection.server.spare:
                 await self._check_spare(named[b":path"].decode())
+            if self._connection.is_unread and not is_renewal(self._path.decode()):
+                await self._wait_until_read()
             if (handler.response_streaming or named[b":path"] in _WAITING_PATHS) and self._task is not None:
                 self._connection.exempt(self._task)
             if handler.request_streaming:
@@ -241,7 +290,8 @@ class Rpc:
         except RpcFailure as failure:
             self._code, self._details, http_status = failure.code, failure.details, failure.http_status
         except asyncio.CancelledError:
-            self._code = StatusCode.CANCELLED
+            if not self._is_over:
+                self._code = StatusCode.CANCELLED
         except Exception as error:
             log.exception("an RPC failed unexpectedly", extra=fields(method=named[b":path"].decode()))
             self._code, self._details = self._code or StatusCode.UNKNOWN, f"Unexpected {type(error)}: {error}"
@@ -265,6 +315,16 @@ class Rpc:
         if not self._connection.server.admits_on_spare(self._connection, method):
             self._connection.drain()
             await abort(self, _TOO_MANY_CONNECTIONS.error)
+
+    async def _wait_until_read(self) -> None:
+        method = self._path.decode()
+        try:
+            await self._connection.wait_until_read(method)
+            if self._is_over:  # The cancellation of the task may be waiting for its turn.
+                raise asyncio.CancelledError
+        except asyncio.CancelledError:
+            self._connection.server.count_unstarted(method, self)
+            raise
 
     async def _requests(self) -> AsyncIterator[Any]:
         while (request := await self.read()) is not grpc.aio.EOF:
@@ -302,8 +362,7 @@ class Rpc:
 
     async def _receive_message(self, *, is_only: bool) -> bool:
         """Wait until the buffer starts with a whole message. Return False if the client has sent its last one."""
-        server = self._connection.server
-        server.incomplete_requests += is_only
+        self._connection.count_incomplete(is_only)
         try:
             while not self._is_over:
                 end = PREFIX.size
@@ -323,7 +382,7 @@ class Rpc:
                 await self._readable
         finally:
             self._readable = None
-            server.incomplete_requests -= is_only
+            self._connection.count_incomplete(-is_only)
         raise asyncio.CancelledError
 
     def _open_window(self, buffer_bytes: int) -> None:
@@ -345,7 +404,7 @@ class Rpc:
             code = StatusCode.INTERNAL if self._encoding in (None, b"identity") else StatusCode.UNIMPLEMENTED
             raise RpcFailure(code, "the request is compressed, so grpc-encoding must be gzip or deflate")
         server, inflater = self._connection.server, Inflater(data, window_bits)
-        server.incomplete_requests += 1
+        self._connection.count_incomplete(1)
         try:
             async with self._connection.inflating:
                 await self._inflate_up_to(inflater, INFLATED_BYTES)
@@ -353,7 +412,7 @@ class Rpc:
                     async with server.inflating:
                         await self._inflate_up_to(inflater, inf)
         finally:
-            server.incomplete_requests -= 1
+            self._connection.count_incomplete(-1)
         return bytes(inflater.output)
 
     async def _inflate_up_to(self, inflater: Inflater, size: float) -> None:
@@ -368,11 +427,12 @@ class Rpc:
             return
         serialize = self._handler.response_serializer
         if (size := len(data := message if serialize is None else serialize(message))) > SMALL_BYTES:
-            self._connection.check_capacity_for_response()
             self._send(data)
         else:
             trailers, self._is_over, self._wants_data = self._trailers(), True, False
             self._http.respond(self._stream, wire.RESPONSE_HEADERS, PREFIX.pack(0, size) + data, trailers)
+            if self._stream.unsent:
+                self.backlog().begin(size)
             self._connection.flush_response(self)
 
     def _send_headers(self) -> None:
@@ -385,9 +445,11 @@ class Rpc:
         parts.appendleft(PREFIX.pack(0, sum(map(len, parts))))
         self._parts = parts
         self._send_parts(parts)
+        if self._stream.unsent:
+            self.backlog().begin(0)  # The handler has reserved the memory of the parts.
 
     def _send_parts(self, parts: deque[bytes]) -> None:
-        """Pass on parts until one must wait. The others are not `unsent`, because their sender limits their memory."""
+        """Pass on parts until one must wait."""
         while parts and not self._stream.unsent:
             if part := parts.popleft():
                 self._http.send_data(self._stream, part)
@@ -400,6 +462,8 @@ class Rpc:
         else:
             http.send_data(stream, PREFIX.pack(0, len(data)) + data[:SMALL_BYTES])
             http.send_data(stream, memoryview(data)[SMALL_BYTES:])
+        if stream.unsent:
+            self.backlog().begin(len(data))
 
     def _end(self, http_status: int = 200) -> None:
         """Send the status, unless the RPC has ended already."""

@@ -7,7 +7,6 @@ import logging
 import socket
 import ssl
 from collections.abc import Coroutine
-from contextlib import suppress
 from random import Random
 from typing import Any, Final, NamedTuple
 from urllib.parse import quote
@@ -22,8 +21,10 @@ from ostraka_server.api.grpc.builtin.connection import Connection
 from ostraka_server.api.grpc.builtin.guest import Guest
 from ostraka_server.api.grpc.builtin.turns import Turns
 from ostraka_server.api.grpc.builtin.wire import RpcFailure
+from ostraka_server.api.grpc.interceptor import Interceptor
 from ostraka_server.api.grpc.policy import AHEAD_BYTES_MAX, METADATA_BYTES_MAX, PING_INTERVAL_MIN_MS, Policy
 from ostraka_server.api.http2.protocol import Settings
+from ostraka_server.api.http2.sockets import configure
 from ostraka_server.calls.intake import Intake
 from ostraka_server.config import Address, Limits
 from ostraka_server.logging_setup import LogLimiter, fields
@@ -38,6 +39,9 @@ While as many wait for a turn, it accepts only one. The others stay in the kerne
 
 REQUESTS_PER_CONNECTION: Final = 1024
 """The number of streams that a connection may have besides its long RPCs, unless its limit is configured."""
+
+KEEPALIVE_IDLE_S, KEEPALIVE_INTERVAL_S = 30, 4
+"""TCP detects within 50 s that the host of an idle connection has disappeared. A paused process does not affect it."""
 
 CLEANUP_S: Final = 1.0
 """How long a server that stops waits for the handlers that it has cancelled."""
@@ -57,7 +61,7 @@ class BuiltinServer:
 
     def __init__(
         self,
-        services: grpc.GenericRpcHandler,
+        services: Interceptor,
         limits: Limits,
         policy: Policy,
         clock: Clock,
@@ -76,8 +80,9 @@ class BuiltinServer:
         self.turns, self.random, self.log_limiter = Turns(), Random(), LogLimiter(clock)
         self.inflating = asyncio.Lock()
         """Held while a large compressed request is inflated."""
-        self.reserved_bytes = self.unsent_bytes = 0
-        """The size of the large requests that are being received, and of the responses that wait for their clients."""
+        self.reserved_bytes = 0
+        """The size of the large requests that are being received."""
+        self.unsent, self.count_unstarted = services.unsent, services.count_unstarted
         self.incomplete_requests = 0
         """The number of RPCs that wait for their only request."""
         self.cancellations = Intake()
@@ -196,8 +201,7 @@ class BuiltinServer:
         return oldest is not None
 
     async def _open(self, connection: Connection, accepted: socket.socket) -> None:
-        with suppress(OSError):  # The client may have closed the connection already.
-            accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        configure(accepted, KEEPALIVE_IDLE_S, KEEPALIVE_INTERVAL_S)
         try:
             await self.loop.connect_accepted_socket(lambda: connection, accepted)
         except OSError:

@@ -1,0 +1,333 @@
+"""The one rule for clients that do not read their responses. `api/DESIGN.md` has its invariants, U1 to U7.
+
+Each stream has a `Backlog`, in which its transport and its service count their unsent data. `UnsentResponses` watches
+all backlogs of a node with one timer, which runs only while data waits for a client.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import Counter
+from collections.abc import Callable, Iterable
+from enum import StrEnum
+from functools import partial
+from math import inf
+from operator import itemgetter
+from typing import Final, Protocol
+
+from ostraka.clock import Clock, Timer
+from ostraka.v1.exchange_pb2 import Error
+from ostraka_server.calls import errors
+from ostraka_server.calls.fair_queue import FairQueue
+from ostraka_server.calls.intake import Intake
+from ostraka_server.logging_setup import LogLimiter, fields
+
+WRITE_TIMEOUT_MS: Final = 300_000
+"""The time without progress after which unsent data ends its stream, even if there is enough memory."""
+
+STALLED_S: Final = 2.0
+"""The time without progress after which unsent data ends its stream if its pool is exhausted."""
+
+CHECK_INTERVAL_S: Final = 0.1
+"""The shortest time between two checks. A check takes time in proportion to the streams that have unsent data."""
+
+SMALL_READ_BYTES: Final = 16 << 10
+"""The size up to which the result of a read never waits for memory. A waiting request takes about as much."""
+
+log = logging.getLogger("ostraka.node")
+
+
+class Delay(StrEnum):
+    """Why a request is delayed. The values are labels of a metric."""
+
+    CONNECTION = "connection"
+    STREAM = "stream"
+    MEMORY = "memory"
+    LARGE_RESPONSES = "large_responses"
+
+
+class Ending(StrEnum):
+    """Why a stream or a connection is ended. The values are labels of a metric."""
+
+    TIMEOUT = "timeout"
+    STREAM = "stream"
+    MEMORY = "memory"
+    LARGE_RESPONSES = "large_responses"
+    PING = "ping"
+
+
+class Pool(Protocol):
+    """Memory for responses that is not part of `limits.unsent_bytes_max`."""
+
+    @property
+    def shortage(self) -> int:
+        """The number of bytes that must be freed before the next response can be built."""
+
+    def holders(self) -> Iterable[tuple[int, Backlog]]:
+        """Return the size of each finished response in the pool, and the backlog of its stream."""
+
+
+def is_renewal(path: str) -> bool:
+    """Return whether a gRPC method or a JSON path keeps something alive, so that its requests are never delayed."""
+    return path.endswith(("/Renew", "KeepAlive", "/keepalive"))
+
+
+class Backlog:
+    """The unsent responses of one stream. Its transport must call `close`, after which other calls have no effect."""
+
+    __slots__ = (
+        "_began_at",
+        "_end",
+        "_is_holding",
+        "_progressed_at",
+        "_sending_bytes",
+        "bytes_max",
+        "is_unary",
+        "method",
+        "peer",
+        "queued_bytes",
+        "unsent",
+        "was_ended",
+    )
+
+    def __init__(
+        self,
+        unsent: UnsentResponses,
+        peer: str,
+        method: str,
+        *,
+        end: Callable[[Error], None],
+        progressed_at: Callable[[], float] | None = None,
+    ) -> None:
+        """Create an empty backlog. `peer` is the client's address, which identifies the connection.
+
+        `end` ends the stream with an error, and may be called just after the stream has closed. Without
+        `progressed_at`, only the start of a response counts as progress.
+        """
+        self.unsent = unsent
+        self.peer = peer
+        self.method = method
+        self.is_unary = False
+        self.bytes_max = inf
+        """The size above which this backlog is treated like the holder of an exhausted pool."""
+        self.queued_bytes = 0
+        self.was_ended = False
+        """Whether the stream was ended because it had stalled."""
+        self._end: Callable[[Error], None] | None = end
+        self._progressed_at = progressed_at
+        self._sending_bytes = 0
+        self._began_at = inf
+        self._is_holding = False
+
+    @property
+    def size(self) -> int:
+        """The bytes that count toward `limits.unsent_bytes_max`."""
+        return self.queued_bytes + self._sending_bytes
+
+    @property
+    def stalled_since(self) -> float:
+        """When the response that is being sent last made progress, or infinity if there is none."""
+        return self._began_at if self._progressed_at is None else max(self._began_at, self._progressed_at())
+
+    def add(self, size: int) -> None:
+        """Count data that the service has queued. A negative size removes it again."""
+        if self._end is not None:
+            self.queued_bytes += size
+            self._on_resized(size)
+
+    def begin(self, size: int, *, allowance_s: float = 0.0) -> None:
+        """Record that a response of `size` bytes waits for the client. It cannot stall within `allowance_s`."""
+        if self._end is not None:
+            self._began_at = self.unsent.clock.now() + allowance_s
+            self.unsent._watch(self)
+            self._set_sending(size)
+
+    def finish(self) -> None:
+        """Record that the response has been sent."""
+        self._began_at = inf
+        self.unsent._sending.pop(self, None)
+        self._set_sending(0)
+
+    def close(self) -> None:
+        """Return all memory, because the stream has ended. This may be called more than once."""
+        self.add(-self.queued_bytes)
+        self._end = self._progressed_at = None  # This breaks the reference cycles with the transport.
+        self.finish()
+
+    def must_wait_for(self, size: int) -> bool:
+        """Return whether the result of a unary read has to be discarded, and read again after `wait_for`."""
+        return size > SMALL_READ_BYTES and self.unsent.is_exhausted and self.peer in self.unsent._holding
+
+    async def wait_for(self, size: int) -> None:
+        """Wait for memory, and reserve it until the next `begin`, `finish` or `close`."""
+        unsent = self.unsent
+        granted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        waiter = self, size, granted
+        unsent.report_delay(Delay.MEMORY, self.peer, self.method)
+        unsent._waiting.add(self.peer, waiter)
+        try:
+            await granted
+        finally:
+            unsent._waiting.discard(self.peer, waiter)
+
+    def _set_sending(self, size: int) -> None:
+        change = size - self._sending_bytes
+        self._sending_bytes = size
+        if change:
+            self._on_resized(change)
+
+    def _on_resized(self, change: int) -> None:
+        unsent = self.unsent
+        unsent.size += change
+        is_holding = self.is_unary and self.size > 0
+        if is_holding != self._is_holding:
+            self._is_holding = is_holding
+            unsent._count_holder(self.peer, 1 if is_holding else -1)
+
+        if change < 0:
+            unsent._grant(self.peer)
+        elif unsent.is_exhausted or self.size > self.bytes_max:
+            unsent.check_soon()
+
+
+class UnsentResponses:
+    """The backlogs of one node. It ends the streams that stall, and counts and logs every delay and every ending."""
+
+    def __init__(self, bytes_max: int, clock: Clock) -> None:
+        self.bytes_max = bytes_max
+        self.clock = clock
+        self.size = 0
+        """The total size of the backlogs."""
+        self.pools: list[Pool] = []
+        self.delayed = Counter(dict.fromkeys(Delay, 0))
+        self.ended = Counter(dict.fromkeys(Ending, 0))
+        self._sending: dict[Backlog, None] = {}
+        """The backlogs with a response that waits for the client."""
+        self._holding = Counter[str]()
+        """The number of unary responses in the backlogs of each connection."""
+        self._waiting = FairQueue[tuple[Backlog, int, asyncio.Future[None]]]()
+        self._endings = Intake()
+        self._log_limiter = LogLimiter(clock)
+        self._timer: Timer | None = None
+        self._check_at = inf
+        self._checked_at = self._resumed_at = -inf
+
+    @property
+    def is_exhausted(self) -> bool:
+        """Whether the backlogs have reached their limit."""
+        return self.size >= self.bytes_max
+
+    def check_soon(self) -> None:
+        """Look for stalled streams, because a pool has become exhausted."""
+        if self._sending:
+            self._schedule(max(self.clock.now(), self._checked_at + CHECK_INTERVAL_S))
+
+    def report_delay(self, cause: Delay, peer: str, method: str) -> None:
+        """Count a request that has to wait for unread responses. Each host and cause is logged once a minute."""
+        self.delayed[cause] += 1
+        if self._log_limiter.is_due("delay", cause, _host_of(peer)):
+            details = fields(peer=peer, method=method, cause=cause.value, total=self.delayed[cause])
+            log.info("request delayed by unread responses", extra=details)
+
+    def report_ending(self, cause: Ending, peer: str, method: str, size: int) -> None:
+        """Count a stream that was ended, or a connection if `method` is empty. It is logged like a delay."""
+        self.ended[cause] += 1
+        if self._log_limiter.is_due("ending", cause, _host_of(peer)):
+            details = fields(peer=peer, method=method, cause=cause.value, unsent_bytes=size, total=self.ended[cause])
+            level = logging.INFO if cause is Ending.PING else logging.WARNING  # The client has usually gone away.
+            log.log(level, "stalled client cut off", extra=details)
+
+    # Reads that wait for memory
+
+    def _count_holder(self, peer: str, change: int) -> None:
+        self._holding[peer] += change
+        if not self._holding[peer]:
+            del self._holding[peer]
+
+    def _grant(self, peer: str) -> None:
+        """Wake the reads for which there is memory now that a backlog of `peer` has shrunk."""
+        waiting = self._waiting
+        while waiting:
+            if peer in waiting and peer not in self._holding:
+                backlog, size, granted = waiting.pop(peer)
+            elif not self.is_exhausted:
+                backlog, size, granted = waiting.pop()
+            else:
+                return
+
+            if not granted.done() and backlog._end is not None:  # Otherwise its task is being cancelled.
+                backlog._set_sending(size)
+                granted.set_result(None)
+
+    # Stalled streams
+
+    def _watch(self, backlog: Backlog) -> None:
+        self._sending[backlog] = None
+        self._schedule(self.clock.now() + STALLED_S)
+
+    def _schedule(self, when: float) -> None:
+        if when < self._check_at:
+            if self._timer is not None:
+                self._timer.cancel()
+            self._check_at = when
+            self._timer = self.clock.call_at(when, self._check)
+
+    def _check(self) -> None:
+        now = self.clock.now()
+        if now > self._check_at + STALLED_S / 2:  # The node itself has paused, so no client could make progress.
+            self._resumed_at = now
+        self._timer = None
+        self._check_at = inf
+        self._checked_at = now
+
+        since = {each: each.stalled_since for each in self._sending}
+        stalled = dict.fromkeys(each for each, at in since.items() if now >= max(at, self._resumed_at) + STALLED_S)
+        for backlog in stalled:
+            if now >= since[backlog] + WRITE_TIMEOUT_MS / 1000:
+                self._end(backlog, backlog.size, Ending.TIMEOUT)
+            elif backlog.size > backlog.bytes_max:
+                self._end(backlog, backlog.size, Ending.STREAM)
+
+        for pool in self.pools:
+            if (shortage := pool.shortage) > 0:
+                holders = [(size, each) for size, each in pool.holders() if each in stalled or each.was_ended]
+                self._relieve(shortage, holders, Ending.LARGE_RESPONSES)
+        if self.is_exhausted:
+            self._relieve(self.size - self.bytes_max + 1, [(each.size, each) for each in stalled], Ending.MEMORY)
+
+        if self._sending:
+            self._schedule(max(self._next_check(since), now + CHECK_INTERVAL_S))
+
+    def _next_check(self, since: dict[Backlog, float]) -> float:
+        is_short = self.is_exhausted or any(pool.shortage > 0 for pool in self.pools)
+        if is_short or any(each.size > each.bytes_max for each in self._sending):
+            return -inf
+        return min(since.values(), default=-inf) + WRITE_TIMEOUT_MS / 1000
+
+    def _relieve(self, shortage: int, holders: list[tuple[int, Backlog]], cause: Ending) -> None:
+        """End the largest of the stalled holders of a pool, until they have freed `shortage` bytes."""
+        shortage -= sum(size for size, each in holders if each.was_ended)  # Their memory is about to be returned.
+        for size, backlog in sorted(holders, key=itemgetter(0), reverse=True):
+            if shortage > 0 and size and not backlog.was_ended:
+                shortage -= size
+                self._end(backlog, size, cause)
+
+    def _end(self, backlog: Backlog, size: int, cause: Ending) -> None:
+        if (end := backlog._end) is None:
+            return
+        backlog.was_ended = True
+        backlog.close()
+        self.report_ending(cause, backlog.peer, backlog.method, size)
+
+        why = {
+            Ending.TIMEOUT: f"they made no progress for WRITE_TIMEOUT_MS ({WRITE_TIMEOUT_MS})",
+            Ending.STREAM: f"they exceeded unsent_bytes_per_stream_max ({backlog.bytes_max} bytes)",
+            Ending.MEMORY: f"its memory for them, unsent_bytes_max ({self.bytes_max} bytes), was full",
+            Ending.LARGE_RESPONSES: "its memory for large responses was full",
+        }[cause]
+        self._endings.run(partial(end, errors.responses_unread(why).error))
+
+
+def _host_of(peer: str) -> str:
+    return peer.rpartition(":")[0]

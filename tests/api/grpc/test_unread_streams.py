@@ -1,0 +1,55 @@
+"""With either engine, a real client sees UNAVAILABLE when it returns to a stream that the node has ended."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from math import inf
+
+import grpc
+import pytest
+
+from ostraka.errors import Status
+from ostraka.transport import DETAIL_KEY
+from ostraka.v1.common_pb2 import ErrorDetail
+from ostraka_server.api.grpc import metered_stream
+from ostraka_server.api.grpc.interceptor import RpcStats
+from ostraka_server.calls import unsent
+from tests.api.grpc.echo import on_new_loop
+from tests.api.serving import serving
+from tests.rigs.engines import both_engines
+
+ENDLESS = "/t.T/Endless"
+
+
+@both_engines
+@on_new_loop
+async def test_a_stalled_stream_ends_with_unavailable(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(unsent, "STALLED_S", 0.1)
+    monkeypatch.setattr(unsent, "WRITE_TIMEOUT_MS", 100)
+    monkeypatch.setattr(metered_stream, "READ_BYTES_PER_S_MIN", inf)
+    stats, has_ended = RpcStats(), asyncio.Event()
+
+    async def endless(request: bytes, context: object) -> AsyncIterator[bytes]:
+        try:
+            while True:
+                yield bytes(100_000)
+        finally:
+            has_ended.set()
+
+    def add(server: grpc.aio.Server) -> None:
+        methods = {"Endless": grpc.unary_stream_rpc_method_handler(endless)}
+        server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler("t.T", methods)])
+
+    async with (
+        serving(add, stats) as address,
+        grpc.aio.insecure_channel(address, [("grpc.http2.bdp_probe", 0)]) as channel,
+    ):
+        call = channel.unary_stream(ENDLESS)(b"")
+        await has_ended.wait()
+        with pytest.raises(grpc.aio.AioRpcError, match="WRITE_TIMEOUT_MS") as caught:
+            assert {len(each) async for each in call} <= {100_000}
+
+    assert caught.value.code() is grpc.StatusCode.UNAVAILABLE
+    assert not ErrorDetail.FromString(caught.value.trailing_metadata()[DETAIL_KEY]).surely_not_done
+    assert stats[ENDLESS].handled == {Status.UNAVAILABLE: 1}
