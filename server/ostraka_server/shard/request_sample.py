@@ -22,7 +22,7 @@ class RequestSample:
         """The average number of operations for each sampled key. While it is 0, callers must add nothing."""
         self._keys: list[bytes] = []
         self._skipped = 0.0
-        """The number of operations that precede the next sampled one."""
+        """The distance to the next sampled operation. It is counted in intervals, because their length changes."""
         self._random = Random(0)
 
     def take(self) -> list[bytes]:
@@ -53,9 +53,9 @@ class RequestSample:
     def _count(self, operations: int) -> int:
         """Return how many of the next operations are sampled. The gaps are random, because a workload may cycle."""
         count = 0
-        self._skipped -= operations
+        self._skipped -= operations / self.interval
         while self._skipped < 0:
-            self._skipped += self._random.expovariate(1 / self.interval)
+            self._skipped += self._random.expovariate(1.0)
             count += 1
         return min(count, KEYS_MAX - len(self._keys))
 
