@@ -102,7 +102,7 @@ def test_splits_slow_down_and_leave_shards_for_the_operator() -> None:
     ("shard", "cluster", "reason"),
     [
         (ShardState(2 * GIB, is_pinned=True), ClusterState([None]), "pinned for etcd's API"),
-        (ShardState(0, 2000), ClusterState([0]), "no key has divided its requests for 30 s"),
+        (ShardState(0, 2000), ClusterState([0]), "no key has yet divided the requests for 30 s"),
         (ShardState(2 * GIB), ClusterState([0, 0, 0, 2 * GIB]), "has risen from 1 GiB to 8,192.0 MiB"),
         (ShardState(2 * GIB), ClusterState([GIB] * 64, 0, 63), "automatic splits are 64 s apart"),
         (ShardState(0, 2000, b"m"), ClusterState([GIB] * 64, 0, 63), "automatic splits are 64 s apart"),

@@ -108,8 +108,8 @@ def _by_thresholds(settings: Split, shard: ShardState, cluster: ClusterState) ->
         if shard.dividing_key is not None:
             return SplitNow(shard.dividing_key, "it exceeds split.above_operations")
         reasons.append(
-            f"no key has divided its requests for {DIVIDED_S:.0f} s, and a split does not help if one key is hot or "
-            "keys are written in order"
+            f"no key has yet divided the requests for {DIVIDED_S:.0f} s, and a split does not help if one key is hot "
+            "or keys are written in order"
         )
 
     if is_large(settings, shard):
@@ -154,7 +154,7 @@ def pace(shards: int, unchanged_s: float) -> Postponed | None:
 def _no_shards_left(shards: int) -> Postponed:
     return Postponed(
         f"the cluster has {shards} of at most {SHARDS_MAX} shards, and automatic splits stop at "
-        f"{AUTOMATIC_SHARDS_MAX}: use `ostraka split` if this shard needs one of the rest",
+        f"{AUTOMATIC_SHARDS_MAX}: use `ostraka split` for the shards that need it most",
         needs_operator=True,
     )
 

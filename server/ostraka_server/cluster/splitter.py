@@ -50,7 +50,7 @@ SEARCH_KEPT_S = 300.0
 UNFLUSHED_SHARE = 0.125
 """The search for the middle key begins with a flush if the unflushed changes exceed this share of the store's size."""
 
-IN_PROGRESS = "its split is in progress"
+IN_PROGRESS = "the split is in progress"
 
 log = logging.getLogger("ostraka.group")
 

@@ -55,14 +55,16 @@ def test_each_shard_has_a_line_with_the_statistics_from_its_leader(ostraka: Runn
     ]
 
 
-def test_the_leaders_reason_for_not_splitting_a_shard_is_shown(ostraka: Runner, client: FakeClient) -> None:
-    serve(client, b"", b"m")
-    client.statuses["h:7402"].replicas[1].split_waits_for = "its split is in progress"
-    outcome = ostraka("shards")
-    assert (outcome.out + outcome.err).count(b"not split") == 1
-    assert b"Shard 2 is not split yet: its split is in progress." in outcome.out + outcome.err
+def test_the_leaders_reasons_for_not_splitting_shards_are_shown_once(ostraka: Runner, client: FakeClient) -> None:
+    serve(client, b"", b"m", b"n", b"o")
+    for leader, shard, why in ("h:7401", 1, "one reason"), ("h:7402", 2, "another"), ("h:7401", 3, "one reason"):
+        client.statuses[leader].replicas[shard - 1].split_waits_for = why
+    assert ostraka("shards").err.decode().splitlines() == [
+        "Shards 1,3 are not split yet: one reason.",
+        "Shard 2 is not split yet: another.",
+    ]
     listed = json.loads(ostraka("shards", "--json").out)["shards"]
-    assert [each["split_waits_for"] for each in listed] == ["", "its split is in progress"]
+    assert [each["split_waits_for"] for each in listed] == ["one reason", "another", "one reason", ""]
 
 
 def test_binary_and_long_keys_are_escaped_and_not_truncated(ostraka: Runner, client: FakeClient) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -93,12 +93,19 @@ def shards(session: Session) -> None:
     listed = [as_json(shard) | counts | {"move": move_json(move) if move else None} for shard, counts, move in found]
     hidden = ("REPLICAS", "MOVE") if has_only_voters(report) else () if moves else ("MOVE",)
     table = Table(SHARD_COLUMNS, (_shard_row(*each) for each in found), breakable=("FROM", "BEFORE"), hidden=hidden)
-    unsplit = (
-        Note(f"Shard {shard.shard} is not split yet: {why}.")
-        for shard, counts, _ in found
-        if (why := counts.get("split_waits_for"))
-    )
-    session.print(as_json(response) | {"shards": listed}, [table, *unsplit])
+    session.print(as_json(response) | {"shards": listed}, [table, *_postponed_splits(statistics)])
+
+
+def _postponed_splits(statistics: dict[int, dict[str, Any]]) -> Iterator[Note]:
+    """Yield one note for each reason why shards have not been split."""
+    by_reason: dict[str, list[int]] = {}
+    for shard, each in sorted(statistics.items()):
+        if why := each["split_waits_for"]:
+            by_reason.setdefault(why, []).append(shard)
+
+    for why, waiting in by_reason.items():
+        subject = f"Shard {waiting[0]} is" if len(waiting) == 1 else f"Shards {numbers(waiting)} are"
+        yield Note(f"{subject} not split yet: {why}.")
 
 
 def _statistics(statuses: Iterable[StatusResponse]) -> dict[int, dict[str, Any]]:
