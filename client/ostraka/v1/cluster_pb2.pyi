@@ -387,6 +387,7 @@ class ReplicaStatus(_message.Message):
     CONVERSION_WAITS_FOR_FIELD_NUMBER: _builtins.int
     RECOUNTING_FIELD_NUMBER: _builtins.int
     SPLIT_WAITS_FOR_FIELD_NUMBER: _builtins.int
+    HISTORY_BYTES_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     """The Paxos group that the replica belongs to."""
     shard: _builtins.int
@@ -436,6 +437,8 @@ class ReplicaStatus(_message.Message):
     """On the leader, the reason why the shard has not been split although it exceeds a threshold or contains a configured
     boundary. It is empty otherwise. Since 0.5.
     """
+    history_bytes: _builtins.int
+    """An estimate of the part of `bytes` that replaced and deleted versions take. Since 0.5."""
     @_builtins.property
     def upgrade_waits_for(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The reasons, as this node sees them, why the group is not yet at the highest feature level that any node supports."""
@@ -474,12 +477,15 @@ class ReplicaStatus(_message.Message):
         conversion_waits_for: _builtins.str = ...,
         recounting: _builtins.bool = ...,
         split_waits_for: _builtins.str = ...,
+        history_bytes: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_history_bytes", b"_history_bytes", "history_bytes", b"history_bytes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_slot", b"applied_slot", "ballot_round", b"ballot_round", "bytes", b"bytes", "checkpoint_slot", b"checkpoint_slot", "conversion_waits_for", b"conversion_waits_for", "decided_through", b"decided_through", "epoch", b"epoch", "feature_level", b"feature_level", "group", b"group", "keys", b"keys", "leader_node", b"leader_node", "lock_waiters", b"lock_waiters", "locks_held", b"locks_held", "mismatches", b"mismatches", "reads_per_s", b"reads_per_s", "recounting", b"recounting", "replica", b"replica", "restoring", b"restoring", "revision", b"revision", "role", b"role", "shard", b"shard", "split_waits_for", b"split_waits_for", "state_digest", b"state_digest", "unconverted_keys", b"unconverted_keys", "upgrade_waits_for", b"upgrade_waits_for", "verified_slot", b"verified_slot", "writes_per_s", b"writes_per_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_history_bytes", b"_history_bytes", "applied_slot", b"applied_slot", "ballot_round", b"ballot_round", "bytes", b"bytes", "checkpoint_slot", b"checkpoint_slot", "conversion_waits_for", b"conversion_waits_for", "decided_through", b"decided_through", "epoch", b"epoch", "feature_level", b"feature_level", "group", b"group", "history_bytes", b"history_bytes", "keys", b"keys", "leader_node", b"leader_node", "lock_waiters", b"lock_waiters", "locks_held", b"locks_held", "mismatches", b"mismatches", "reads_per_s", b"reads_per_s", "recounting", b"recounting", "replica", b"replica", "restoring", b"restoring", "revision", b"revision", "role", b"role", "shard", b"shard", "split_waits_for", b"split_waits_for", "state_digest", b"state_digest", "unconverted_keys", b"unconverted_keys", "upgrade_waits_for", b"upgrade_waits_for", "verified_slot", b"verified_slot", "writes_per_s", b"writes_per_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__history_bytes: _TypeAlias = _typing.Literal["history_bytes"]  # noqa: Y015
+    _WhichOneofArgType__history_bytes: _TypeAlias = _typing.Literal["_history_bytes", b"_history_bytes"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__history_bytes) -> _WhichOneofReturnType__history_bytes | None: ...
 
 Global___ReplicaStatus: _TypeAlias = ReplicaStatus  # noqa: Y015
 

@@ -342,6 +342,7 @@ def _replica_status(serving: Serving, group: Group, votes: bool) -> pb.ReplicaSt
         keys=hosted.flusher.store.rows,
         recounting=not group.lost and (group.applier.borrows_store or hosted.reclaimer.has_foreign_keys),
         bytes=hosted.store_bytes,
+        history_bytes=hosted.history_bytes,
         writes_per_s=round(hosted.load.writes_per_s),
         reads_per_s=round(hosted.load.reads_per_s),
         locks_held=machine.lessor.locks.held,

@@ -142,7 +142,8 @@ def of_disk(node: str, replicas: Replicas) -> Iterator[Finding]:
     if reserve.refusal is not None:
         yield Kind.DISK_FULL.problem(
             f"The disk of {node} is full: {reserve.free_bytes >> 20:,} MiB are free, and storing new data needs "
-            f"{reserve.needed_bytes >> 20:,} MiB. To create free space, {FREE_SPACE}.",
+            f"{reserve.needed_bytes >> 20:,} MiB. History takes {reserve.history_bytes >> 20:,} MiB of that disk. To "
+            f"create free space, {FREE_SPACE}.",
             f"the disk of {node} was full",
         )
     if disk.log_hangs or disk.store_hangs:

@@ -117,9 +117,10 @@ def test_members_lists_the_groups_that_share_a_replica_id_together(cluster: Runn
 def test_shards(cluster: Runner, client: FakeClient) -> None:
     leader, follower = (client.statuses[f"h:740{i}"].replicas[0] for i in (1, 2))
     leader.keys, leader.bytes, leader.writes_per_s, leader.reads_per_s = 7, 3 << 20, 50, 20
+    leader.history_bytes = 2 << 20
     follower.reads_per_s = 5
     lines = cluster("shards").out.decode().splitlines()
-    assert lines[1].split() == ["1", "first", "key", "no", "end", "n1", "h:7401", "7", "3.0", "MiB", "50", "25"]
+    assert " ".join(lines[1].split()) == "1 first key no end n1 h:7401 7 3.0 MiB 2.0 MiB 50 25"
     document = json.loads(cluster("shards", "--json").out)
     assert document["layout"] == 1
     assert document["shards"][0] == {
@@ -133,6 +134,7 @@ def test_shards(cluster: Runner, client: FakeClient) -> None:
         "feature_level": 0,
         "keys": 7,
         "bytes": 3 << 20,
+        "history_bytes": 2 << 20,
         "writes_per_s": 50,
         "reads_per_s": 25,
         "recounting": False,

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 MEMBER_COLUMNS = ("NODE", "CLIENTS", "REPLICAS", "HTTP", "STATE", "GROUP:REPLICA")
 SHARD_COLUMNS = (
     *("SHARD", "FROM", "BEFORE", "LEADER", "ADDRESS"),
-    *("KEYS", "SIZE", "WRITES/S", "READS/S", "REPLICAS", "MOVE"),
+    *("KEYS", "SIZE", "HISTORY", "WRITES/S", "READS/S", "REPLICAS", "MOVE"),
 )
 STATISTICS = ("keys", "bytes", "writes_per_s", "reads_per_s", "recounting", "split_waits_for")
 
@@ -72,8 +72,9 @@ def shards(session: Session) -> None:
     """List the shards with their ranges, leaders and load.
 
     Key counts and sizes come from the last checkpoint of the leader's store, which by default is up to 10 seconds old.
-    Sizes include history. After a split, KEYS shows "counting" until the keys are divided between the stores. Rates
-    are averaged over a few seconds. With access control, these columns need the permission monitor.
+    HISTORY estimates the part of SIZE that replaced and deleted versions take. After a split, KEYS shows "counting"
+    until the keys are divided between the stores. Rates are averaged over a few seconds. With access control, these
+    columns need the permission monitor.
 
     Unless every node stores every shard, REPLICAS lists the nodes of each shard. While replicas are moving, MOVE shows
     each shard's next move. `ostraka placement` shows the same as a map.
@@ -115,14 +116,19 @@ def _statistics(statuses: Iterable[StatusResponse]) -> dict[int, dict[str, Any]]
     for replica in replicas:
         reads[replica.shard] += replica.reads_per_s
     return {
-        replica.shard: {name: getattr(replica, name) for name in STATISTICS} | {"reads_per_s": reads[replica.shard]}
+        replica.shard: {name: getattr(replica, name) for name in STATISTICS}
+        | {"reads_per_s": reads[replica.shard]}
+        | {"history_bytes": replica.history_bytes if replica.HasField("history_bytes") else None}
         for replica in replicas
         if replica.role == "leader"
     }
 
 
+def _mebibytes(size: int | None) -> str:
+    return "" if size is None else f"{size / 2**20:.1f} MiB"
+
+
 def _shard_row(shard: Shard, statistics: dict[str, Any], move: ShardMove | None) -> tuple[object, ...]:
-    size = f"{statistics['bytes'] / 2**20:.1f} MiB" if statistics else ""
     return (
         shard.shard,
         printable(shard.start) or "first key",
@@ -130,7 +136,8 @@ def _shard_row(shard: Shard, statistics: dict[str, Any], move: ShardMove | None)
         shard.leader_node or "none",
         shard.leader_address,
         "counting" if statistics.get("recounting") else statistics.get("keys", ""),
-        size,
+        _mebibytes(statistics.get("bytes")),
+        _mebibytes(statistics.get("history_bytes")),
         statistics.get("writes_per_s", ""),
         statistics.get("reads_per_s", ""),
         ",".join(sorted(shard.replica_nodes)),
