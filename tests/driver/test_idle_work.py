@@ -122,7 +122,7 @@ async def test_a_leader_proposes_the_meters_that_waited_for_its_backlog(clock):
 @virtual_time
 async def test_the_lease_clock_resumes_as_soon_as_a_large_delete_ends(clock):
     idle, group = await behind_a_split(clock)
-    group._waits.pause(clock.now())
+    group._waits._lease_clock.pause(clock.now())
     paused_at_ms = group._waits.stamp(clock.now())
 
     group.applier.is_paused_at_split = False

@@ -10,6 +10,7 @@ from typing import Any, cast
 from ostraka_server.driver import codec
 from ostraka_server.driver.driver import Driver
 from ostraka_server.paxos import messages as m
+from ostraka_server.shard.checkpoint.catching_up import CatchingUp
 from ostraka_server.shard.checkpoint.flusher import Flusher
 from ostraka_server.shard.group import Group
 from ostraka_server.shard.snapshots.messages import SnapshotMessage
@@ -61,6 +62,7 @@ class RecordingHostedGroup:
 
     def __init__(self, group: Group, flusher: Flusher, done: list[str]) -> None:
         self.group = group
+        self.catching_up = CatchingUp(group._clock, lambda: True)
         self._flusher = flusher
         self._done = done
 

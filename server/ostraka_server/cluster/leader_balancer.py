@@ -221,9 +221,17 @@ class LeaderBalancer:
         own = sorted(self._led_since, key=self._led_since.__getitem__)
         for group in [*own, system] if must_leave else own:
             lead = group.replica.leadership
-            is_cooling_down = now < self._transferred_at.get(group.id, -inf) + COOLDOWN_S
-            if lead is None or not lead.serving or ((is_cooling_down or group.id in moving) and not must_leave):
+            if lead is None or not lead.serving:
                 continue
+
+            # Only this node keeps the log for a replica that is catching up.
+            is_copied = group.id in moving or any(
+                lead.is_behind(other) and lead.reaches(other, now) for other in group.replica.others
+            )
+            is_cooling_down = now < self._transferred_at.get(group.id, -inf) + COOLDOWN_S
+            if (is_copied or is_cooling_down) and not must_leave:
+                continue
+
             sound = (node for node in active if not self._has_diverged(node.id, group.id))
             eligible = {node.replica_in(group.id) for node in sound if node.name not in declined}
             willing = [other for other in group.replica.others if other in eligible]

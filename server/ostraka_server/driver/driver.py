@@ -24,6 +24,7 @@ from ostraka_server.paxos import Ready, ServeDecided
 from ostraka_server.paxos.messages import Accepted, Decided, Heartbeat, HeartbeatAck, Send
 from ostraka_server.runner import Runner
 from ostraka_server.shard.budgets import ApplyBudget
+from ostraka_server.shard.checkpoint.catching_up import CatchingUp
 from ostraka_server.shard.group import Group
 from ostraka_server.shard.reads.read_index import ReadIndexMessage, ReadIndexRequest
 from ostraka_server.shard.snapshots.messages import SnapshotMessage
@@ -67,6 +68,9 @@ class Hosted(Protocol):
 
     def receive_snapshot_message(self, sender: ReplicaId, message: SnapshotMessage) -> None:
         """Handle another replica's request for a snapshot, or a part of a snapshot that it sent."""
+
+    @property
+    def catching_up(self) -> CatchingUp: ...
 
     def offer_snapshot(self, to: ReplicaId, ballot: Ballot) -> None:
         """Offer a snapshot to a replica that has requested truncated entries."""
@@ -410,4 +414,6 @@ class Driver:
                 self._hosted[group.id].offer_snapshot(fetch.to, fetch.ballot)
             else:
                 entries = tuple(self._log.read(group.id, fetch.first, fetch.through, DECIDED_BYTES_MAX))
+                is_complete = fetch.first + len(entries) > fetch.through
+                self._hosted[group.id].catching_up.on_fetch(fetch.to, fetch.first, is_complete=is_complete)
                 self._post_to(group, fetch.to, Decided(fetch.ballot, fetch.first, entries, fetch.through))

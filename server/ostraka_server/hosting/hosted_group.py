@@ -37,6 +37,7 @@ from ostraka_server.membership.notices import FIRST_NOTICES_S
 from ostraka_server.paxos import Durable, PaxosConfig, Replica
 from ostraka_server.runner import Runner
 from ostraka_server.shard.budgets import MemoryBudget
+from ostraka_server.shard.checkpoint.catching_up import CatchingUp
 from ostraka_server.shard.checkpoint.compaction import Compactor, discarded_through
 from ostraka_server.shard.checkpoint.flusher import Flusher, Retention
 from ostraka_server.shard.checkpoint.reclaimer import Reclaimer
@@ -147,6 +148,8 @@ class HostedGroup:
         self._is_parent_unconfirmed, self._opened_at = False, clock.now()
         self.group = self._open_group(self._machine_over(self.store))
         self.check = DigestCheck(self.group, self._is_copy)
+        # The margin keeps the log of a slow replica from filling the disk, which would stop all writes.
+        self.catching_up = CatchingUp(clock, lambda: node.space.has_room(config.log.retain_bytes))
         self.flusher = self._create_flusher()
         self.source = SnapshotSource(
             self.group.applier,
@@ -488,13 +491,17 @@ class HostedGroup:
             node.log,
             entries_max=config.log.retain_entries,
             bytes_max=config.log.retain_bytes,
-            needed_from=lambda: self.source.needed_from,
+            needed_from=self._log_needed_from,
             truncate=node.driver.truncate,
         )
         interval_s, urgent_entries = config.store.flush_interval_ms / 1000, config.store.unflushed_entries_max // 2
         return Flusher(
             self.group.applier, self.store, node.store_runner, node.clock, interval_s, urgent_entries, retention
         )
+
+    def _log_needed_from(self) -> int | None:
+        slots = (self.source.needed_from, self.catching_up.needed_from)
+        return min((slot for slot in slots if slot is not None), default=None)
 
     def _open_store(self) -> Store:
         """Open the store, which has already been verified at the start or when it was copied."""

@@ -24,6 +24,12 @@ BACKLOG_BYTES_MAX = 16 << 20
 UNFLUSHED_DELETES_MAX = 10_000
 """A delete of more keys is flushed immediately, and a node has only one such delete in memory at a time."""
 
+LARGE_FLUSH_RECORDS = 50_000
+"""A flush of more records, such as the leases that a split has moved, takes seconds."""
+
+DATA_ENTRIES_SHARE = 7 / 8
+"""The share of the unflushed entries that writes of data may use. The rest is for leases and locks."""
+
 log = logging.getLogger("ostraka.group")
 
 
@@ -116,6 +122,7 @@ class Applier:
         self.sampled_digests: dict[int, bytes | None] = {}
         """The state digests that `divergence.py` has requested, by slot. None until the slot has been applied."""
         self._unflushed_max = unflushed_max
+        self._is_flush_large = False
         self._budget = budget
         self._on_applied = on_applied
         self._on_progress = on_progress
@@ -147,6 +154,18 @@ class Applier:
     def lags(self) -> bool:
         """Whether decided entries are waiting to be applied. A leader then proposes nothing."""
         return bool(self._backlog) or self.unread is not None
+
+    @property
+    def is_near_limit(self) -> bool:
+        """Whether further writes of data would soon keep the replica from applying entries until a flush has ended."""
+        if self.machine.unflushed_entries >= DATA_ENTRIES_SHARE * self._unflushed_max and self._limits_entries:
+            return True
+        return self.memory.is_nearly_full(self.budgeted_bytes)
+
+    @property
+    def _limits_entries(self) -> bool:
+        """Whether `unflushed_max` applies. It does not while the next flush waits for work that grows with the data."""
+        return not (self.is_store_frozen or self.borrows_store or self._is_flush_large or self._flushing_delete_bytes)
 
     @property
     def is_within_entry(self) -> bool:
@@ -191,14 +210,16 @@ class Applier:
         if self.unread is not None:  # Only an iteration reads the log, and an idle group would not get one.
             self._wake()
 
-    def on_flush_begun(self) -> None:
-        """Let the entries after a large delete continue while it is being written."""
-        if self._flushing_delete_bytes:
+    def on_flush_begun(self, records: int) -> None:
+        """Let the entries after a large delete, or after the end of many leases, continue while that is being written."""
+        self._is_flush_large = records > LARGE_FLUSH_RECORDS
+        if self._flushing_delete_bytes or self._is_flush_large:
             self._wake()
 
     def on_flushed(self) -> None:
         """Release the memory of a completed flush, and resume applying."""
         self.machine.end_flush()
+        self._is_flush_large = False
         self._resume_and_wake()
 
     def resume_after_split(self) -> None:
@@ -230,7 +251,7 @@ class Applier:
         """Continue with a machine that was created from a snapshot."""
         self.machine = machine
         self.memory.end_large_delete(self._wake)
-        self.lost = self.is_paused_at_split = self.borrows_store = False
+        self.lost = self.is_paused_at_split = self.borrows_store = self._is_flush_large = False
         self.decided_through = max(machine.applied_slot, self.decided_through)
         self._backlog = Backlog(machine.applied_slot)
         self._wake()  # The next iteration reads the entries after the snapshot from the log.
@@ -263,7 +284,7 @@ class Applier:
             if machine.lessor.deleter.found_rows <= UNFLUSHED_DELETES_MAX:
                 return True
             return not delete_bytes and self.memory.admits_large_delete(self._wake)
-        if machine.unflushed_entries >= self._unflushed_max and not (self.is_store_frozen or delete_bytes):
+        if machine.unflushed_entries >= self._unflushed_max and self._limits_entries:
             return False
         return not self.memory.is_full(machine.unflushed_bytes - delete_bytes)
 

@@ -19,8 +19,12 @@ An entry, or a step of a large delete, that has started is always finished.
 """
 
 UNFLUSHED_BYTES_MAX = 64 << 20
-"""When the unflushed changes of all groups reach this size, the groups that exceed their equal share of it stop
-applying until they have been flushed. The total therefore stays below twice this size."""
+"""When the unflushed changes of all groups reach this size, the groups that exceed their equal share of it get no more
+writes of data until they have been flushed."""
+
+HEADROOM = 1.25
+"""A group stops applying when the size is exceeded by this factor. The difference is for the entries in flight, and for
+those of leases and locks. The total stays below twice the larger size."""
 
 
 class ApplyBudget:
@@ -103,6 +107,10 @@ class MemoryBudget:
 
     def is_full(self, own: int) -> bool:
         """Return whether a group with `own` unflushed bytes must stop applying."""
+        return self._exceeds(own, int(HEADROOM * UNFLUSHED_BYTES_MAX))
+
+    def is_nearly_full(self, own: int) -> bool:
+        """Return whether a group with `own` unflushed bytes must stop proposing writes of data."""
         return self._exceeds(own, UNFLUSHED_BYTES_MAX)
 
     def is_urgent(self, own: int) -> bool:

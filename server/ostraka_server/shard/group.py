@@ -351,7 +351,8 @@ class Group:
 
     def idle_heartbeats(self, now: float, next_at: float) -> Sequence[Send]:
         """Return the heartbeats that an idle leader has due, or nothing if the group needs a step."""
-        if self.lost or self.applier.lags or min(self.read_index.deadline, self._waits.deadline) <= now:
+        has_backlog = self.applier.lags or self.proposer.is_holding_back
+        if self.lost or has_backlog or min(self.read_index.deadline, self._waits.deadline) <= now:
             return ()
         return self.replica.idle_heartbeats(now, next_at)
 
@@ -369,8 +370,8 @@ class Group:
             self._resume_unblocked()
             self._waits.lead(now)
             self.proposer.propose_writes(now, self._waits.stamp)
-        elif self.applier.is_deleting:
-            self._waits.pause(now)
+        else:
+            self._waits.lead_with_backlog(now)
         self._reroute(self.read_index.step(now, lost=self.applier.lost))
         if self._local and not self.applier.is_within_entry:
             self._host.wake()  # The driver advances the scans only of groups that are awake.

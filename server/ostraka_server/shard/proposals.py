@@ -6,6 +6,8 @@ a sequence number. The write is applied if the slot is decided with the same byt
 slot is decided with other bytes, and is unknown until then.
 Rule 3. One replica may propose twice for the same slot. If it is elected again by a quorum that never saw its earlier
 proposal, it reuses the slot. A third leader may still find either entry and get it decided.
+Rule 4. Back-pressure comes before the log. While the replica is near its limit of unflushed changes, writes of data
+stay queued, and only those of leases and locks are proposed. Renewals and reads therefore never wait for a flush.
 """
 
 from __future__ import annotations
@@ -20,6 +22,7 @@ from ostraka.v1.exchange_pb2 import Command
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
 from ostraka_server.calls.deadlines import DeadlineQueue
+from ostraka_server.commands.table import ACQUIRE, CLOSE, CREATE_LEASE, GRANT, PROCLAIM, REGISTER, RELEASE, RENEW
 from ostraka_server.disk.store import DamagedStore
 from ostraka_server.epochs import Voters, encode_seal
 from ostraka_server.levels import Level
@@ -45,6 +48,11 @@ rejected, and the SDK then sends its writes separately."""
 LAZY_S = 0.01
 """How long a write for which no client waits may be delayed to share the entry of the next write."""
 
+HELD_BACK_INTERVAL_S = 0.05
+"""The time between two entries while writes of data are held back. It makes the remaining entries last."""
+
+_COORDINATION = frozenset({RENEW, GRANT, CREATE_LEASE, ACQUIRE, RELEASE, PROCLAIM, REGISTER, CLOSE})
+
 _COMMAND_FRAME_BYTES = 6
 """The maximum overhead of one command in an entry."""
 
@@ -68,6 +76,7 @@ class PendingWrites:
         self._entry_bytes_max = entry_bytes_max
         self._queued = DeadlineQueue[None](clock)
         self._deferred = DeadlineQueue[None](clock)
+        self._must_wait: Callable[[Call], bool] | None = None
         self._due = inf
         self._in_flight = DeadlineQueue[None](clock, lambda call: call.respond(errors.deadline(surely_not_done=False)))
         self._proposed: defaultdict[int, list[_Proposed]] = defaultdict(list)
@@ -91,23 +100,35 @@ class PendingWrites:
         """Make all queued writes due now."""
         self._due = -inf
 
-    def defer_range_deletes(self, is_deferring: bool) -> None:
-        """Set the queued range deletes aside, so that other writes overtake them, or else queue them again."""
-        if is_deferring:
-            for call in [each for each in self._queued if each.spec.deletes_ranges(each.request)]:
-                self._deferred.add(call, None)
-        elif self._deferred:
+    def defer(self, must_wait: Callable[[Call], bool] | None) -> None:
+        """Set the queued writes aside for which `must_wait` is true, so that the others overtake them.
+
+        Those that another function has selected are queued again.
+        """
+        if must_wait is not self._must_wait:
+            self._must_wait = must_wait
             for call in self._deferred.take():
                 self.add(call)
+        if must_wait is not None:
+            for call in [each for each in self._queued if must_wait(each)]:
+                self._deferred.add(call, None)
 
-    def next_batch(self) -> list[Call]:
-        """Remove and return the writes for one entry. The result is empty if no write is queued.
+    def waiting(self) -> Iterable[Call]:
+        """Return the writes that are queued, and not set aside."""
+        return self._queued
+
+    def unapplied(self) -> Iterator[Call]:
+        """Yield the writes that were proposed and are not applied yet, including those that have timed out."""
+        return (call for proposed in self._proposed.values() for each in proposed for call in each.calls)
+
+    def next_batch(self, among: Iterable[Call] | None = None) -> list[Call]:
+        """Remove and return the writes for one entry, from all that are queued or from `among`. There may be none.
 
         A range delete gets an entry of its own, so that the machine can wait for a flush before and after it.
         """
         calls: list[Call] = []
         size = replaced = 0
-        for call in list(self._queued):
+        for call in list(self._queued if among is None else among):
             if call not in self._queued:  # Rejecting an earlier write may have cancelled this one.
                 continue
             size += len(call.command) + _COMMAND_FRAME_BYTES
@@ -184,6 +205,11 @@ class Proposer:
         self.writes = PendingWrites(
             clock, lambda call: replaced_sizes(call, applier.machine), min(ENTRY_BYTES_MAX, replica.config.window_bytes)
         )
+        self.is_holding_back = False
+        """Whether writes of data were held back in the last call of `propose_writes` (rule 4)."""
+        self.own_change_slot = 0
+        """The slot through which entries that no client has requested may end or move leases, other than by expiry."""
+        self._not_before = -inf
         self._replica = replica
         self._applier = applier
         self._clock = clock
@@ -197,7 +223,7 @@ class Proposer:
     def deadline(self) -> float:
         """The time at which `propose_writes` can propose the queued writes."""
         due = self.writes.due
-        return due if due < inf and self._replica.has_room and not self._applier.lags else inf
+        return max(due, self._not_before) if due < inf and self._replica.has_room and not self._applier.lags else inf
 
     def add(self, call: Call, *, lazily: bool = False) -> None:
         """Queue a write. With `lazily`, it waits up to `LAZY_S` for another write to share its entry."""
@@ -218,12 +244,26 @@ class Proposer:
         if self._metering is not None and self._replica.has_room:
             self._propose(now, metering=self._metering)
             self._metering = None
-        # A second large delete would wait for the flush of the first, and with it all later entries.
-        self.writes.defer_range_deletes(self._applier.must_flush_delete)
+
+        self.is_holding_back = self._applier.is_near_limit
+        if self.is_holding_back:
+            self.writes.defer(_is_data)
+        else:  # A second large delete would wait for the flush of the first, and with it all later entries.
+            self.writes.defer(_deletes_ranges if self._applier.must_flush_delete else None)
+            self._not_before = -inf
+        if now < self._not_before:
+            return
+
         while now >= self.writes.due and self._replica.has_room and (calls := self.writes.next_batch()):
-            self._propose(now, self._commands_of(calls), stamp(now), calls=calls)
-            self._applier.stats.proposals += 1
-            self._applier.stats.entry_commands.observe(len(calls))
+            self.propose_calls(now, calls, stamp(now))
+            if self.is_holding_back:
+                self._not_before = now + HELD_BACK_INTERVAL_S
+
+    def propose_calls(self, now: float, calls: Sequence[Call], group_ms: int) -> int:
+        """Propose the writes from `next_batch`, and return their slot. The proposal window must have room."""
+        self._applier.stats.proposals += 1
+        self._applier.stats.entry_commands.observe(len(calls))
+        return self._propose(now, self._commands_of(calls), group_ms, calls=calls)
 
     def _commands_of(self, calls: Sequence[Call]) -> list[bytes]:
         if self._applier.machine.level >= Level.EXEMPT_SINGLE_DELETES:
@@ -235,14 +275,17 @@ class Proposer:
 
     def propose_own(self, now: float, group_ms: int, commands: Sequence[Command]) -> int:
         """Propose commands for which no client waits, and return their slot. The proposal window must have room."""
-        return self._propose(now, [command.SerializeToString() for command in commands], group_ms)
+        slot = self._propose(now, [command.SerializeToString() for command in commands], group_ms)
+        if commands:
+            self.own_change_slot = max(self.own_change_slot, slot)
+        return slot
 
     def raise_level(self, level: int) -> bool:
         """Propose a higher feature level, at most once per ballot. Return whether it was proposed."""
         if not self._replica.has_room or self._raised == (self._replica.ballot, level):
             return False
         self._raised = self._replica.ballot, level
-        self._propose(self._clock.now(), level=level)
+        self.own_change_slot = max(self.own_change_slot, self._propose(self._clock.now(), level=level))
         self._wake()
         return True
 
@@ -254,7 +297,8 @@ class Proposer:
         """Propose that the keys from `at` on move to a new shard, number `group`. Return whether it was proposed."""
         if not self._replica.has_room or self._applier.machine.level < Level.SHARDS:
             return False
-        self._propose(self._clock.now(), split=Split(group=group, at=at))
+        slot = self._propose(self._clock.now(), split=Split(group=group, at=at))
+        self.own_change_slot = slot + 1  # The entry after a split drops the other shard's leases.
         self.propose_empty()
         return True
 
@@ -324,6 +368,14 @@ class Proposer:
         assert slot is not None, "the caller must check that the proposal window has room"
         self.writes.proposed(slot, payload, calls)
         return slot
+
+
+def _deletes_ranges(call: Call) -> bool:
+    return call.spec.deletes_ranges(call.request)
+
+
+def _is_data(call: Call) -> bool:
+    return any(spec not in _COORDINATION for spec, _ in call.requests)
 
 
 def replaced_sizes(call: Call, machine: Machine) -> Iterator[int]:

@@ -6,7 +6,7 @@ lock is released under a single revision.
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from functools import partial
 from hashlib import blake2b
 from itertools import filterfalse
@@ -338,7 +338,7 @@ class Lessor:
         """
         leases, actor, user = self.leases, self.actor, self._user
         is_allowed = may_manage if request.add and not (request.ttl_ms or request.shards) else may_use
-        left, elsewhere, group = list[int](), set[int](), self._key_range.group
+        left, elsewhere = list[int](), set[int]()
         for each in request.leases:
             lease = leases.get(each)
             if lease is None or not is_allowed(actor, lease.owner):
@@ -348,12 +348,41 @@ class Lessor:
             leases.adopt(lease, user)
             if request.shards and not self._key_range.has_all_keys:
                 leases.add_shards(lease, request.shards, confirm=request.confirm and self.confirms_copies)
-            elsewhere.update(lease.also)
-            if lease.also and self.confirms_copies:
-                confirmed = (*lease.confirmed, group) if group in lease.also else lease.confirmed
-                elsewhere.update(len(left) * CONFIRMED_COPY + shard for shard in confirmed)
+            if lease.also:
+                elsewhere.update(self._copies_of(lease, len(left)))
             digest.lease(lease.id, lease.deadline_ms, lease.owner)
         return NumbersResult(revision, (*left, *sorted(elsewhere))), revision
+
+    def _copies_of(self, lease: Lease, position: int) -> Iterable[int]:
+        """Return the numbers that name the other copies of the lease at this position of a renewal, starting at 1."""
+        if not self.confirms_copies:
+            return lease.also
+        group = self._key_range.group
+        confirmed = (*lease.confirmed, group) if group in lease.also else lease.confirmed
+        return (*lease.also, *(position * CONFIRMED_COPY + shard for shard in confirmed))
+
+    def predict_renewal(
+        self, ids: Iterable[int], actor: Actor | None, time_ms: int, deadlines_ms: Mapping[int, int]
+    ) -> tuple[int, ...] | None:
+        """Return the numbers that a renewal without options will return at a later group time. This changes nothing.
+
+        `deadlines_ms` has the deadlines that other renewals will have set by then. Return None if the result also
+        depends on other commands than those that name the leases or their locks, or if a lease will have expired.
+        """
+        left, elsewhere = list[int](), set[int]()
+        for each in ids:
+            lease = self.leases.get(each)
+            if lease is None or lease.of_key:  # A lease that a put has created ends with its key.
+                return None
+            if actor is not None and actor.enforced and actor.user != lease.owner:  # Another user could adopt it.
+                return None
+            if (left_ms := max(lease.deadline_ms, deadlines_ms.get(each, 0)) - time_ms) <= 0:
+                return None
+
+            left.append(max(left_ms, lease.ttl_ms))
+            if lease.also:
+                elsewhere.update(self._copies_of(lease, len(left)))
+        return (*left, *sorted(elsewhere))
 
     def revoke(self, request: RevokeRequest, revision: int, digest: StateDigest) -> Steps[Applied]:
         lease = self.leases.get(request.lease)

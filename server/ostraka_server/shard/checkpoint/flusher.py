@@ -317,7 +317,7 @@ class Flusher:
         await self._write(pace)
         if not self._applier.lost:  # A lost machine may have applied a part of an entry.
             self._delta = self._applier.machine.begin_flush()
-            self._applier.on_flush_begun()
+            self._applier.on_flush_begun(0 if self._delta is None else len(self._delta.records))
             on_captured()
             await self._write(pace)
 

@@ -10,7 +10,7 @@ proposed.
 Rule 2. While leases exist, the leader proposes an entry as soon as one of them has expired, and at least every
 `tick_s`, so that the next leader does not start far behind.
 
-Rule 3. The clock stands still while a large delete keeps the leader from proposing renewals.
+Rule 3. The clock stands still during a large delete, which delays the renewals that `early_renewals.py` cannot propose.
 """
 
 from __future__ import annotations

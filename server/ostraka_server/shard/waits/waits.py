@@ -23,8 +23,12 @@ from ostraka_server.shard.proposals import Proposer
 from ostraka_server.shard.reservations.memory import ReservedMemory
 from ostraka_server.shard.reservations.reservations import Reservations
 from ostraka_server.shard.waits.claim_waits import ClaimWaits
+from ostraka_server.shard.waits.early_renewals import EarlyRenewals
 from ostraka_server.shard.waits.lease_clock import LeaseClock
 from ostraka_server.shard.waits.lock_waits import LockWaits
+
+HELD_BACK_EXPIRY_S = 0.25
+"""The time between two entries that only expire leases, while writes of data are held back."""
 
 log = logging.getLogger("ostraka.locks")
 
@@ -57,6 +61,8 @@ class Waits:
         self.reservations = Reservations(replica, applier, proposer, replies, reserved_memory, clock, wake)
         self._locks = LockWaits(clock, self._lease_reply)
         self._lease_clock = LeaseClock(replica.config.election_timeout_s)
+        self._early_renewals = EarlyRenewals(replica, applier, proposer, replies, self._lease_clock)
+        self._own_at = -inf
         self.stamp = self._lease_clock.stamp
         """Returns the group time (the clock for leases) for an entry that is proposed now."""
         self._own_slot = 0
@@ -139,7 +145,8 @@ class Waits:
         due = min(self._lease_clock.due_at(machine.lessor.leases.next_deadline_ms), self._locks.next_eviction_at)
         if due == inf or not self._replica.has_room or self._own_slot > machine.applied_slot or self._applier.lags:
             return inf
-        return due
+        # Expired keys use up the room for unflushed changes, like writes of data.
+        return max(due, self._own_at + HELD_BACK_EXPIRY_S) if self._proposer.is_holding_back else due
 
     @property
     def _may_start_clock(self) -> bool:
@@ -159,6 +166,8 @@ class Waits:
         """
         replica, machine = self._replica, self._applier.machine
         self._lease_clock.resume(now)
+        if self._early_renewals.next_at < inf:
+            self._early_renewals.reset()
         if machine.restore.is_closed:  # Restored leases count their time from the end of the restore.
             return self.follow()
 
@@ -173,15 +182,19 @@ class Waits:
         if now >= self.deadline:
             releases = [Command(release=release) for release in self._locks.take_absent(now)]
             self._own_slot = self._proposer.propose_own(now, self.stamp(now), releases)
+            self._own_at = now
 
-    def pause(self, now: float) -> None:
-        """Keep leases from running out until the next call of `lead`, because they cannot be renewed meanwhile."""
-        self._lease_clock.pause(now)
+    def lead_with_backlog(self, now: float) -> None:
+        """Keep leases alive. A leader calls this instead of `lead` while it has decided entries left to apply."""
+        if self._applier.is_deleting:  # Not every renewal can be proposed early.
+            self._lease_clock.pause(now)
+        self._early_renewals.step(now)
 
     def follow(self) -> None:
         """Reroute the calls that need the leader. A replica that does not lead calls this in each `Group.step`."""
         if self._lease_clock.is_running:
             self._lease_clock.stop()
+            self._early_renewals.reset()
             self._reroute_all(self._locks.take_all())
         if self._claims:
             self._reroute_all(self._claims.take_all(only_for_leader=True))

@@ -39,6 +39,8 @@ class Disk:
         self.known_peers = self.checks = self.access = self.events = ""
         self.free_bytes = PLENTY
         self.slowness: dict[str, float] = {}
+        self.seconds_per_byte = 0.0
+        """The time for copying or verifying one byte of a store. It lets a small shard stand for a large one."""
         self.hung_until: dict[str, float] = {}
         """The time before which a runner, given by its name, starts no work."""
         self.transfer_s: Callable[[], float] = lambda: 0.0

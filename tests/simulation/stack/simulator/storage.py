@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sqlite3
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
@@ -11,7 +12,8 @@ from typing import Any, Protocol, TypeVar
 from zlib import crc32
 
 from ostraka_server.disk.directory.data_directory import REPLICA_ID_BITS
-from ostraka_server.disk.store import DiskFull, MemoryFactory
+from ostraka_server.disk.store import DiskFull, Image, MemoryFactory
+from ostraka_server.disk.store.snapshot import MemoryImage
 from ostraka_server.paxos.formation import Announcement, Identity, Stage
 from tests.disk.log.memory import MemoryDirectory
 from tests.simulation.stack.simulator.disk import Disk
@@ -54,6 +56,24 @@ class Crashable(Protocol):
         """The process has durably removed a store."""
 
 
+class ChargedFactory(MemoryFactory):
+    """A store whose copies take time in proportion to its size."""
+
+    charge: Callable[[int], None]
+
+    def copy(self) -> MemoryImage:
+        self.charge(2 * self.size)  # The copy is also verified.
+        return super().copy()
+
+    def attach(self, target: sqlite3.Connection, schema: str) -> None:
+        self.charge(self.size)
+        super().attach(target, schema)
+
+    def replace(self, image: Image) -> None:
+        self.charge(image.size)
+        super().replace(image)
+
+
 class ProcessStorage:
     """A simulated `Storage`. Once the process is dead, nothing more reaches the disk."""
 
@@ -78,6 +98,8 @@ class ProcessStorage:
         self.timeline = timeline
         self.trace = trace
         self.random = random
+        self.charged_s = 0.0
+        """The time that the work in progress takes because of the size of its data."""
         self._stores: dict[int, MemoryFactory] = {}
 
     def record(self, cluster: str, node: str, groups: Sequence[int], random: Random) -> ProcessRecord:
@@ -92,9 +114,13 @@ class ProcessStorage:
 
     def store(self, group: int) -> MemoryFactory:
         image, name = self.disk.images.get(group), f"{self.path}, group {group}"
-        factory = MemoryFactory(image, name=name, saved=partial(self._saved, group))
+        factory = ChargedFactory(image, name=name, saved=partial(self._saved, group))
+        factory.charge = self._charge
         self._stores[group] = factory
         return factory
+
+    def _charge(self, size: int) -> None:
+        self.charged_s += size * self.disk.seconds_per_byte
 
     def _saved(self, group: int, image: bytes) -> None:
         is_removal = not image and bool(self.disk.images.get(group))
@@ -203,6 +229,7 @@ class ProcessRunner:
         if not storage.process.alive or storage.host.boundary(f"before {_name(work)}"):
             return
         storage.doing = _name(work)
+        storage.charged_s = 0.0
         notify: Callable[[], Any]
         try:
             if storage.disk.free_bytes <= 0 and self._name == "store":
@@ -219,7 +246,8 @@ class ProcessRunner:
             return
         if self._name == "log":
             end += storage.disk.transfer_s()
-            self._busy_until = max(self._busy_until, end)
+        end += storage.charged_s
+        self._busy_until = max(self._busy_until, end)
         storage.timeline.at(end, partial(storage.process.happen, self._name, notify))
 
 

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import contextmanager
 
 import pytest
 
 from ostraka.txn import Put, exists
+from ostraka.v1.exchange_pb2 import Command
 from ostraka_server import config
 from ostraka_server.disk.store import Store
 from ostraka_server.hosting import delete_space, hosted_group
@@ -86,6 +88,64 @@ def test_a_long_delete_costs_no_election_no_lease_and_no_other_shard(monkeypatch
     monkeypatch.setattr(
         applier.Applier, "_may_apply", lambda self: may_apply(self) and not (is_held and self.machine.is_applying)
     )
+    run(scenario)
+
+
+@contextmanager
+def slow_delete(cluster: Cluster, monkeypatch):
+    """Keep every entry that has several steps from ending."""
+    may_apply = applier.Applier._may_apply
+    with monkeypatch.context() as patched:
+        patched.setattr(applier.Applier, "_may_apply", lambda self: may_apply(self) and not self.machine.is_applying)
+        yield
+    for node in cluster.nodes:
+        for hosted in node.up.replicas.hosted.values():
+            hosted.group.applier.resume()
+            hosted.wake()
+
+
+def test_a_lock_is_renewed_during_a_delete_that_outlasts_its_timeout(monkeypatch) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        client, lost = cluster.client(timeout=20), []
+        await client.txn(then=[Put(key, key) for key in KEYS])
+        async with client.lock("lock", timeout=2, on_lost=lambda *_: lost.append(cluster.now)):
+            with slow_delete(cluster, monkeypatch):
+                deletion = asyncio.ensure_future(client.delete(prefix="k"))
+                await cluster.sleep(6)
+                assert not deletion.done()
+            assert (await deletion).deleted == 60
+            await cluster.sleep(3)
+            assert not lost
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("ending", ["revoke", "release"])
+def test_a_renewal_does_not_overtake_the_end_of_its_lease_behind_a_delete(monkeypatch, ending) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        leader, client = cluster.must_lead, cluster.client(timeout=20)
+        await client.txn(then=[Put(key, key) for key in KEYS])
+        group = leader.up.group
+
+        def submit(**request):
+            command = Command(**request)
+            return asyncio.ensure_future(leader.up.gateway.client.request(command, cluster.now + 20))
+
+        await submit(acquire={"name": b"lock", "owner": 7, "ttl_ms": 10_000})
+        await submit(grant={"key": b"a", "lease": 8, "ttl_ms": 10_000})
+        with slow_delete(cluster, monkeypatch):
+            end = {"revoke": {"key": b"a", "lease": 7}, "release": {"name": b"lock", "owner": 7}}[ending]
+            writes = [submit(delete={"key": b"k", "range_end": b"l"}), submit(**{ending: end})]
+            await cluster.sleep(0.5)
+            assert group.replica.decided_through == group.machine.applied_slot + 2
+
+            ended, other = (submit(renew={"key": b"a", "leases": [lease]}) for lease in (7, 8))
+            await cluster.sleep(1)
+            assert other.result().renew.remaining_ms == [10_000]
+            assert not ended.done()
+        await asyncio.gather(*writes)
+        assert (await ended).renew.remaining_ms == [0]
+
     run(scenario)
 
 

@@ -1,0 +1,153 @@
+"""Renews leases while the leader cannot apply entries, for example during a large delete.
+
+A client gives up its lock if a renewal gets no response in time, even if the shard has not expired the lease. The leader
+therefore proposes renewals behind the entries that it has not applied, and responds as soon as they are decided.
+
+Rule 1. A renewal is proposed early only if its result is certain. It then needs no session and has no options, and each
+of its leases outlives the entry's group time (`Lessor.predict_renewal`).
+Rule 2. No earlier entry that is not applied may end, shorten or move one of those leases. The leader has proposed all
+such entries itself, because its lease clock runs. A command that this module does not know counts as dangerous.
+Rule 3. The response follows the decision under the leader's own ballot. The renewal is then durable, and commutes with
+the entries before it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from math import inf
+from typing import Final, NamedTuple
+
+from ostraka.v1.lease_pb2 import RenewRequest
+from ostraka_server.calls.call import Call
+from ostraka_server.calls.responses import ReplyBuilder
+from ostraka_server.commands import table
+from ostraka_server.commands.results import NumbersResult
+from ostraka_server.paxos import Replica
+from ostraka_server.shard.applier import Applier
+from ostraka_server.shard.proposals import Proposer
+from ostraka_server.shard.waits.lease_clock import LeaseClock
+
+INTERVAL_S: Final = 0.1
+"""The time for which renewals wait for the backlog before they are proposed early, and between two such entries."""
+
+_HARMLESS: Final = frozenset(
+    {
+        *(table.PUT, table.PUTS, table.LEASED_PUT, table.UPDATE, table.DELETE, table.FENCED, table.TXN, table.TXNS),
+        *(table.STAGE, table.COMMIT, table.RESOLVE, table.OUTCOME, table.FORGET),
+        *(table.REGISTER, table.CLOSE, table.COMPACT, table.ACQUIRE, table.PROCLAIM, table.CREATE_LEASE),
+    }
+)
+"""The commands that cannot end or change a lease, unless a put has created that lease."""
+
+
+class _Renewal(NamedTuple):
+    slot: int
+    call: Call
+    result: NumbersResult
+
+
+class _Endangered(NamedTuple):
+    """The leases and the locks that entries which are not applied yet may end or change."""
+
+    leases: set[int]
+    locks: set[bytes]
+
+
+class EarlyRenewals:
+    """Proposes and responds to the renewals of one shard while its leader has a backlog of decided entries."""
+
+    def __init__(
+        self, replica: Replica, applier: Applier, proposer: Proposer, replies: ReplyBuilder, lease_clock: LeaseClock
+    ) -> None:
+        self._replica = replica
+        self._applier = applier
+        self._proposer = proposer
+        self._replies = replies
+        self._lease_clock = lease_clock
+        self.next_at = inf
+        """The earliest time of the next entry. It is infinite while there is no backlog."""
+        self._undecided: list[_Renewal] = []
+        self._deadlines_ms: dict[int, int] = {}
+        """The deadlines that the renewals in the backlog give to their leases."""
+
+    def reset(self) -> None:
+        """Leave all renewals to the state machine, because the backlog or the leadership has ended."""
+        self.next_at = inf
+        self._undecided.clear()
+        self._deadlines_ms.clear()
+
+    def step(self, now: float) -> None:
+        """Respond to the decided renewals, and propose the queued ones. A leader with a backlog calls this."""
+        if self._lease_clock.ballot != self._replica.ballot or self._applier.lost:
+            return self.reset()
+
+        self._respond()
+        if self.next_at == inf:
+            self.next_at = now + INTERVAL_S
+        elif now >= self.next_at and self._replica.has_room and self._propose(now):
+            self.next_at = now + INTERVAL_S
+
+    def _respond(self) -> None:
+        decided = [each for each in self._undecided if each.slot <= self._replica.decided_through]
+        del self._undecided[: len(decided)]
+        for _, call, result in decided:
+            if not call.is_done:
+                call.respond(self._replies.to_write(call, result, self._applier.machine, self._replica.ballot.round))
+
+    def _propose(self, now: float) -> bool:
+        """Propose the queued renewals whose results are certain, and return whether there were any."""
+        proposer, machine = self._proposer, self._applier.machine
+        queued = [call for call in proposer.writes.waiting() if _is_plain_renewal(call)]
+        if not queued or proposer.own_change_slot > machine.applied_slot:
+            return False
+        if (endangered := _endangered_by(proposer.writes.unapplied())) is None:
+            return False
+
+        time_ms = self._lease_clock.ms(now)
+        results = {call: result for call in queued if (result := self._predict(call, time_ms, endangered))}
+        if not (calls := proposer.writes.next_batch(among=results)):
+            return False
+
+        slot = proposer.propose_calls(now, calls, self._lease_clock.stamp(now))
+        for call in calls:
+            self._undecided.append(_Renewal(slot, call, results[call]))
+            for lease, left_ms in zip(call.request.leases, results[call].numbers, strict=False):
+                self._deadlines_ms[lease] = time_ms + left_ms
+        return True
+
+    def _predict(self, call: Call, time_ms: int, endangered: _Endangered) -> NumbersResult | None:
+        machine = self._applier.machine
+        if machine.key_range.check(call.spec, call.request) is not None:
+            return None
+        for each in call.request.leases:
+            lease = machine.lessor.leases.get(each)
+            if lease is None or each in endangered.leases or lease.lock in endangered.locks:
+                return None
+
+        actor = call.parsed.actor if call.parsed.HasField("actor") else None
+        numbers = machine.lessor.predict_renewal(call.request.leases, actor, time_ms, self._deadlines_ms)
+        return None if numbers is None else NumbersResult(machine.revision, numbers)
+
+
+def _is_plain_renewal(call: Call) -> bool:
+    return call.spec is table.RENEW and not call.parsed.client and not _has_options(call.request)
+
+
+def _has_options(request: RenewRequest) -> bool:
+    return bool(request.ttl_ms or request.add or request.shards)
+
+
+def _endangered_by(calls: Iterable[Call]) -> _Endangered | None:
+    """Return the leases and locks that these writes may end or change, or None if that could be any."""
+    endangered = _Endangered(set(), set())
+    for call in calls:
+        for spec, request in call.requests:
+            if spec is table.RELEASE:
+                endangered.locks.add(request.name)
+            elif spec is table.REVOKE or spec is table.GRANT:
+                endangered.leases.add(request.lease)
+            elif spec is table.RENEW:
+                endangered.leases.update(request.leases if _has_options(request) else ())
+            elif spec not in _HARMLESS:
+                return None
+    return endangered
