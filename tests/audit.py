@@ -28,7 +28,7 @@ TRANSIENT: Mapping[str, Set[str]] = {
     "RevisionTimes": {"_dirty"},
     "Sessions": {"evicted", "repeats", "_gone", "_recorded", "_uses"},
     "Staging": {"_changed", "ended_reads"},
-    "Leases": {"_touched", "_touched_keys", "_ticked", "_order", "_is_claimed"},
+    "Leases": {"_touched", "_touched_keys", "_ticked", "_order", "_is_claimed", "_changes"},
     "Lease": {"due_ms"},
     "Locks": {"_touched", "changes"},
     "Restore": {"_is_changed", "_layers", "_key_range", "_lessor", "_staging", "_compact"},

@@ -359,6 +359,7 @@ tests:
       - {series: 'ostraka_problem{job="ostraka", instance="n1", kind="limit_reached"}', values: "0x9 1x70"}
       - {series: 'ostraka_problem{job="ostraka", instance="n1", kind="clock_offset"}', values: "0x9 1x70"}
       - {series: 'ostraka_problem{job="ostraka", instance="n1", kind="majority_in_one_zone"}', values: "0x9 1x70"}
+      - {series: 'ostraka_problem{job="ostraka", instance="n1", kind="not_catching_up"}', values: "0x9 1x70"}
       - {series: 'ostraka_problem{job="ostraka", instance="n1", kind="shards_running_out"}', values: "0x9 1x70"}
       - {series: 'ostraka_problem{job="ostraka", instance="n1", kind="split_threshold_low"}', values: "0x9 1x70"}
       - {series: 'ostraka_problem{job="ostraka", instance="n1", kind="certificate_expiring"}', values: "0x9 1x70"}
@@ -372,6 +373,7 @@ tests:
           - {labels: '{alertname="OstrakaLimitReached"}', value: 1}
           - {labels: '{alertname="OstrakaClockOffset"}', value: 1}
           - {labels: '{alertname="OstrakaMajorityInOneZone"}', value: 1}
+          - {labels: '{alertname="OstrakaNotCatchingUp"}', value: 1}
           - {labels: '{alertname="OstrakaShardsRunningOut"}', value: 1}
           - {labels: '{alertname="OstrakaSplitThresholdLow"}', value: 1}
           - {labels: '{alertname="OstrakaCertificateExpiring"}', value: 1}

@@ -408,6 +408,16 @@ groups:
           description: "`ostraka health` names the zone and the shards. Run nodes in at least three zones."
           runbook: "docs/runbook.md#ostrakamajorityinonezone"
 
+      - alert: OstrakaNotCatchingUp
+        expr: ostraka_problem{kind="not_catching_up"} == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A replica on {{ $labels.instance }} cannot catch up"
+          description: "`ostraka health` names the shard and the reason: disk space, or more writes than the node can apply."
+          runbook: "docs/runbook.md#ostrakanotcatchingup"
+
       - alert: OstrakaShardsRunningOut
         expr: max by (job) (ostraka_problem{kind="shards_running_out"}) == 1
         for: 5m

@@ -43,9 +43,6 @@ class Hosted:
     has_own_store: bool = True
     flushes: bool = True
 
-    async def has_room_to_split(self, at: bytes) -> bool:
-        return self.has_room
-
     @property
     def flusher(self) -> Hosted:
         return self
@@ -55,6 +52,15 @@ class Hosted:
             self.node.flush(self.group.id)
 
     def measure(self) -> None: ...
+
+
+class Preparation:
+    """A `SplitPreparation` for a single node with few leases."""
+
+    async def voters_without_room(self, hosted: Hosted, key: bytes) -> list[str]:
+        return [] if hosted.has_room else ["n1"]
+
+    async def prepare(self, hosted: Hosted, key: bytes) -> None: ...
 
 
 class Splitting:
@@ -74,7 +80,12 @@ class Splitting:
         """Whether a number is allotted for the next shard."""
         hosted = cast("dict[int, HostedGroup]", self.hosted)
         self.splitter = Splitter(
-            replace(CONFIG, **config), hosted, self.node.local.table, lambda group: self._next_number, clock
+            replace(CONFIG, **config),
+            hosted,
+            self.node.local.table,
+            Preparation(),
+            lambda group: self._next_number,
+            clock,
         )
         self._run = asyncio.create_task(self.splitter.run())
 
@@ -241,7 +252,7 @@ async def test_shard_is_not_split_without_disk_space_for_the_copy(clock: Virtual
     splitting.hosted[1].store_bytes, splitting.hosted[1].has_room = 5000, False
     reason, message = await splitting.rejected(1, b"m")
     assert reason == Reason.TOO_LARGE
-    assert "the store of shard 1 (5000 bytes), and the disk does not have enough space" in message
+    assert "the store of shard 1 (5000 bytes), and the disk of n1 does not have enough space" in message
     assert splitting.starts == [b""]
 
 
@@ -347,7 +358,7 @@ async def test_the_error_of_an_automatic_split_is_its_reason_and_is_logged_once(
     splitting.hosted[1].has_room = False
     with patch("ostraka_server.cluster.splitter.log") as log:
         await clock.sleep(5 * CHECK_INTERVAL_S)
-    assert "the disk does not have enough space" in splitting.splitter.waits_for(1)
+    assert "the disk of n1 does not have enough space" in splitting.splitter.waits_for(1)
     assert log.warning.call_count == 1
 
 

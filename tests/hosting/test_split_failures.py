@@ -120,7 +120,9 @@ def test_split_without_disk_space_for_the_copy_is_rejected_and_writes_continue(m
     @virtual_time
     async def check(clock):
         node = await HostedNode.started(clock)
-        splitter = Splitter(CONFIG, node.replicas.hosted, node.replicas.local.table, lambda group: NEW, clock)
+        splitter = Splitter(
+            CONFIG, node.replicas.hosted, node.replicas.local.table, node.replicas.splits, lambda group: NEW, clock
+        )
         rejection = await as_reply(splitter.split(FIRST_GROUP, b"m", clock.now() + 5))
         assert "free some space" in rejection.error.message
         assert not (await node.call(put(b"z", b""))).HasField("error")
@@ -174,7 +176,9 @@ def test_damage_found_while_searching_for_the_middle_loses_only_the_store(tmp_pa
             file.seek(file.read().find(b"z100") // PAGE_BYTES * PAGE_BYTES)
             file.write(b"\xee" * PAGE_BYTES)
         node.parent.store._reader.execute("PRAGMA shrink_memory")
-        splitter = Splitter(CONFIG, node.replicas.hosted, node.replicas.local.table, lambda group: NEW, clock)
+        splitter = Splitter(
+            CONFIG, node.replicas.hosted, node.replicas.local.table, node.replicas.splits, lambda group: NEW, clock
+        )
         rejection = await as_reply(splitter.split(FIRST_GROUP, None, clock.now() + 5))
         assert rejection.error.detail.surely_not_done
         assert node.parent.group.lost

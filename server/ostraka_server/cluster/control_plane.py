@@ -64,6 +64,7 @@ class ControlPlane:
             config,
             replicas.hosted,
             table,
+            replicas.splits,
             publisher.next_number,
             clock,
             etcd_prefix,

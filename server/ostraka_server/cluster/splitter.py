@@ -27,6 +27,7 @@ from ostraka_server.config import Config
 from ostraka_server.disk.store import DamagedStore
 from ostraka_server.gateway.routing import SHARDS_MAX, SYSTEM_GROUP, RoutingTable
 from ostraka_server.hosting.hosted_group import HostedGroup
+from ostraka_server.hosting.split_preparation import SplitPreparation
 from ostraka_server.levels import Level
 from ostraka_server.logging_setup import fields
 from ostraka_server.machine import KeyRange
@@ -83,6 +84,7 @@ class Splitter:
         config: Config,
         hosted: Mapping[int, HostedGroup],
         table: RoutingTable,
+        preparation: SplitPreparation,
         next_number: Callable[[int], int],
         clock: Clock,
         etcd_prefix: Callable[[], bytes | None] = lambda: None,
@@ -98,6 +100,7 @@ class Splitter:
         self._config = config
         self._hosted = hosted
         self._table = table
+        self._preparation = preparation
         self._next_number = next_number
         self._clock = clock
         self._etcd_prefix = etcd_prefix
@@ -292,17 +295,19 @@ class Splitter:
         """Return the number and the first key of the new shard once the split can be proposed. Raises RequestFailed."""
         group = hosted.group.id
         key = await self._middle_key(hosted) if at is None else at
-        has_room = key is None or await hosted.has_room_to_split(key)
+        full = [] if key is None else await self._preparation.voters_without_room(hosted, key)
         self._check(hosted, key)
         if key is None:
             raise RequestFailed(errors.invalid(f"shard {group} has too few keys to be split in the middle"))
-        if not has_room:
+        if full:
             raise RequestFailed(
                 errors.too_large(
                     f"a split copies a part of the store of shard {group} ({hosted.store_bytes} bytes), and the "
-                    "disk does not have enough space: free some space or enlarge the volume"
+                    f"disk of {' and '.join(full)} does not have enough space: free some space or enlarge the volume"
                 )
             )
+        await self._preparation.prepare(hosted, key)
+        self._check(hosted, key)  # The preparation may have taken seconds.
 
         number_deadline = self._clock.now() + NUMBER_WAIT_S
         if not await until(self._clock, lambda: self._next_number(group) > 0, number_deadline, poll_s=POLL_S):

@@ -15,9 +15,13 @@ from ostraka_server.disk.store import DamagedStore, StoreError
 from ostraka_server.hosting.hosted_group import HostedGroup
 from ostraka_server.logging_setup import fields
 from ostraka_server.machine import ChildShard
+from ostraka_server.machine.lease.leases import Leases
 
 COPY_RETRY_S = 1.0
 """The pause between two attempts to copy a store."""
+
+COPY_ATTEMPTS = 3
+"""After this many failures, a child shard waits for a snapshot instead, if a quorum of other voters has its store."""
 
 POLL_S = 0.1
 """How often `await_stores` checks whether a child has its own store."""
@@ -51,13 +55,15 @@ class ChildShards:
 
     async def start(self, parent: HostedGroup) -> None:
         """Start the child shard of a replica that is paused at a split, and copy the parent's store for it."""
-        split = parent.group.machine.key_range.children[-1]
+        machine = parent.group.machine
+        split = machine.key_range.children[-1]
+        leases = await parent.divide_leases()  # The parent is paused until its store is frozen.
         async with parent.flusher.frozen_at_split() as has_state:
             can_copy = has_state and parent.group.applier.stored_split == split  # False after a snapshot.
             if (child := await self._host(split)) is not None:
                 async with child.flusher.idle():  # This waits for any snapshot that is being installed.
                     if can_copy and child.group.lost and _can_start_from_parent(child, split):
-                        await self._start_from(parent, child)
+                        await self._start_from(parent, child, leases if parent.group.machine is machine else None)
         parent.flusher.hurry()  # After this flush, the child's rows can be removed (rule 6).
 
     async def elect(self, parent: HostedGroup, split: ChildShard) -> None:
@@ -76,9 +82,9 @@ class ChildShards:
             if (child := await self._host(split)) is not None:
                 await until(self._clock, partial(_is_independent, child, split), poll_s=POLL_S)
 
-    async def _start_from(self, parent: HostedGroup, child: HostedGroup) -> None:
+    async def _start_from(self, parent: HostedGroup, child: HostedGroup, leases: Leases | None) -> None:
         try:
-            machine = await child.load_machine(parent.store)
+            machine = await child.load_machine(parent.store, leases)
             if child.group.is_closed:
                 return
             child.borrow_store(parent, machine)
@@ -90,11 +96,12 @@ class ChildShards:
         self.uncopied.discard(child)
 
     async def _copy_store(self, parent: HostedGroup, child: HostedGroup) -> None:
-        """Copy the parent shard's store, retrying until that succeeds or the child has moved away.
+        """Copy the parent shard's store, retrying until that succeeds or a snapshot can replace the copy.
 
         Raises DamagedStore.
         """
-        while not child.is_unwanted:
+        failures = 0
+        while not (child.is_unwanted or (failures >= COPY_ATTEMPTS and child.has_quorum_of_other_stores)):
             try:
                 return await child.copy_store(parent)
             except DamagedStore:
@@ -105,6 +112,7 @@ class ChildShards:
                     extra=fields(group=child.group.id, why=str(error)),
                 )
                 self.uncopied.add(child)
+                failures += 1
             await self._clock.sleep(COPY_RETRY_S)
         child.group.applier.lose()  # The parent's store is about to change.
         child.on_store_lost()

@@ -8,11 +8,12 @@ import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
+from math import inf
 from random import Random
 from typing import Protocol
 
 from ostraka._shared.waiting import until
-from ostraka.clock import Clock, WallClock
+from ostraka.clock import Clock, WallClock, next_turn
 from ostraka_server.calls.call import Call
 from ostraka_server.calls.responses import ReplyBuilder
 from ostraka_server.config import Config
@@ -33,6 +34,7 @@ from ostraka_server.driver.driver import Driver
 from ostraka_server.epochs import FIRST_EPOCH, Configuration, Voters, ends_epoch
 from ostraka_server.logging_setup import fields
 from ostraka_server.machine import Caches, ChildShard, Machine, children_in
+from ostraka_server.machine.lease.leases import KEY_PREFIX, PREFIX, Leases
 from ostraka_server.membership.notices import FIRST_NOTICES_S
 from ostraka_server.paxos import Durable, PaxosConfig, Replica
 from ostraka_server.runner import Runner
@@ -57,6 +59,9 @@ from ostraka_server.values import EMPTY_STATE, Ballot, Faulty, ReplicaId
 
 LOOP_RECORDS_MAX = 2048
 """The number of records, such as leases and their keys, that the event loop loads itself. That takes about 15 ms."""
+
+DIVIDED_LEASES_MAX = 2048
+"""The number of leases that one step of a division files. That takes about 15 ms."""
 
 KEPT_SUFFIX = "kept"
 """The suffix of the file that keeps a discarded store whose rows may differ from those of the other replicas."""
@@ -353,18 +358,28 @@ class HostedGroup:
         store = self.store
         return self.store_bytes * store.rows // max(1, store.rows + store.past_rows)
 
-    async def has_room_to_split(self, at: bytes) -> bool:
-        """Return whether the disk has room for the store of a child shard that starts at the key `at`."""
-        space = self._node.space
-        if space.has_room(self._factory.size):
-            return True
+    def has_room_to_copy(self, size: float | None = None) -> bool:
+        """Return whether this node's disk has room for a store of `size` bytes, or else for a copy of the whole one."""
+        return size != inf and self._node.space.has_room(self._factory.size if size is None else int(size))
+
+    async def estimate_child(self, at: bytes) -> float:
+        """Return an upper bound on the store of a child shard that starts at `at`. It is infinite if unknown."""
         try:
-            return space.has_room(0) and space.has_room(await self._child_bytes(at))
+            return await self._child_bytes(at)
         except DamagedStore as damage:
             self.group.applier.report_damage(damage)
         except StoreError as error:
             log.warning("cannot estimate the size of a new shard", extra=fields(group=self.group.id, why=str(error)))
-        return False
+        return inf
+
+    async def divide_leases(self) -> Leases | None:
+        """Return the child's half of the leases. Return None unless the replica is paused at a split."""
+        applier, machine = self.group.applier, self.group.machine
+        while applier.machine is machine and applier.is_paused_at_split and not applier.lost:
+            if not machine.lessor.division_at(machine.key_range.end).step(DIVIDED_LEASES_MAX):
+                return machine.lessor.divide()
+            await next_turn()
+        return None
 
     async def _child_bytes(self, start: bytes) -> int:
         return await self._node.snapshot_runner.run(lambda: child_bytes(self._factory, start))
@@ -398,6 +413,13 @@ class HostedGroup:
         self.group.applier.borrows_store = False
         self.group.enter_applied_epoch()
         self._node.services.refresh()
+
+    @property
+    def has_quorum_of_other_stores(self) -> bool:
+        """Whether the other voters that report a store of this group are a quorum."""
+        replica = self.group.replica
+        with_store = self._node.services.sources(self.group.id).with_store
+        return len({*with_store} & {*replica.others}) >= replica.quorum
 
     @property
     def has_own_store(self) -> bool:
@@ -512,15 +534,22 @@ class HostedGroup:
         state, number = store.state() or EMPTY_STATE, self._descriptor.group
         return Machine(store, state, group=number, cache=self._node.caches.begin(number), now=self._node.clock.now)
 
-    async def load_machine(self, store: Store) -> Machine:
-        """Create this group's state machine from a store that is not being flushed, without blocking the node."""
-        if store.record_rows <= LOOP_RECORDS_MAX:
-            return self._machine_over(store)
+    async def load_machine(self, store: Store, inherited: Leases | None = None) -> Machine:
+        """Create this group's state machine from a store that is not being flushed, without blocking the node.
+
+        `inherited` is the result of the parent's `divide_leases`, which replaces the leases in the store.
+        """
         state, number = store.state() or EMPTY_STATE, self._descriptor.group
-        create = partial(
-            Machine, store, state, group=number, cache=self._node.caches.begin(number), now=self._node.clock.now
-        )
-        return await self._node.store_runner.run(lambda: create(records=store.records(as_writer=True)))
+        cache, without = self._node.caches.begin(number), () if inherited is None else (PREFIX, KEY_PREFIX)
+
+        def create(*, as_writer: bool = True) -> Machine:
+            records = store.records(as_writer=as_writer, without=without)
+            now = self._node.clock.now
+            return Machine(store, state, group=number, cache=cache, records=records, inherited=inherited, now=now)
+
+        if store.record_rows <= LOOP_RECORDS_MAX:
+            return create(as_writer=False)
+        return await self._node.store_runner.run(create)
 
     def _open_group(self, machine: Machine) -> Group:
         descriptor, node = self._descriptor, self._node

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping, Sequence
 from functools import partial
 from random import Random
+from typing import Any
 
 from ostraka._shared.background import Background
 from ostraka._shared.waiting import within
@@ -33,6 +34,8 @@ from ostraka_server.hosting.peer_replicas import PeerReplicas
 from ostraka_server.hosting.reconciler import Reconciler
 from ostraka_server.hosting.reports import GroupReports
 from ostraka_server.hosting.space_recovery import SpaceRecovery
+from ostraka_server.hosting.split_preparation import SplitPreparation
+from ostraka_server.hosting.stragglers import Stragglers
 from ostraka_server.hosting.tombstones import freeze, is_tombstone, skip_to
 from ostraka_server.levels import UnknownLevel
 from ostraka_server.logging_setup import fields
@@ -124,6 +127,8 @@ class Replicas:
         self.on_refresh: Callable[[], object] = lambda: None
         """Called when a replica has a new store or key range."""
         self._children = ChildShards(self._host, clock)
+        self.splits = SplitPreparation(self.hosted, roster, board, clock, self._start_task)
+        self.stragglers = Stragglers(self.hosted, self._children.uncopied, clock)
         self._hosting = asyncio.Lock()
         self._tasks: asyncio.TaskGroup | None = None
         self._mover = Mover(self.groups, self.digest_checks, roster, board, clock)
@@ -185,6 +190,7 @@ class Replicas:
                 notice_of(hosted, revisions.get(number, 0), waits_for.get(number, ""), self._learners(hosted.group))
                 for number, hosted in self.hosted.items()
             ],
+            planned_splits=self.splits.planned(),
             directory_version=self._roster.directory.version,
             free_bytes=max(0, self.reserve.free_bytes - self.reserve.needed_bytes),
             discards=self.space_recovery.discards,
@@ -247,6 +253,7 @@ class Replicas:
         try:
             async with asyncio.TaskGroup() as tasks:
                 self._tasks = tasks
+                self._board.listeners.append(self.splits.on_notices)
                 tasks.create_task(self.driver.run())
                 tasks.create_task(self.disk.run())
                 tasks.create_task(self._mover.run())
@@ -256,6 +263,7 @@ class Replicas:
                 try:
                     await asyncio.Future()  # The first task that fails cancels this wait.
                 finally:
+                    self._board.listeners.remove(self.splits.on_notices)
                     # Cancelling the tasks may take long if the disk hangs. New requests are rejected meanwhile.
                     self._gateway.reject_all(errors.shutting_down(self._members.identity.node))
         except BaseExceptionGroup as failures:
@@ -273,6 +281,10 @@ class Replicas:
         self._tasks.create_task(self.host_all(hosted.group.machine.key_range.children))
         if hosted.group.applier.is_paused_at_split:
             self.on_split(hosted)
+
+    def _start_task(self, work: Coroutine[Any, Any, None]) -> None:
+        assert self._tasks is not None
+        self._tasks.create_task(work)
 
     def _send_news(self) -> None:
         self._board.on_news()

@@ -116,6 +116,10 @@ class Claims:
     def __bool__(self) -> bool:
         return bool(self._singles) or bool(self._ranges)
 
+    def leases(self) -> Iterator[int]:
+        """Yield the id of each claimed lease."""
+        return (int.from_bytes(start[1:]) for start in self._singles if start.startswith(_LEASE))
+
     def add(self, holder: bytes, claimed: Iterable[Claim]) -> None:
         """Record the claims (intents) of the transaction part `holder`, which must not have any yet."""
         ranges = []

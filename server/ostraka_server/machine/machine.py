@@ -46,6 +46,7 @@ from ostraka_server.machine.claims import Claim, claims_in
 from ostraka_server.machine.configuration import StoredConfiguration
 from ostraka_server.machine.entry import DecodedEntry, decode_entry
 from ostraka_server.machine.key_range import KeyRange
+from ostraka_server.machine.lease.leases import Leases
 from ostraka_server.machine.lease.lessor import Lessor
 from ostraka_server.machine.mvcc.cache import Cache
 from ostraka_server.machine.mvcc.change_scan import ChangeScan
@@ -89,13 +90,15 @@ class Machine:
         group: int = 1,
         cache: Cache | None = None,
         records: Stored = None,
+        inherited: Leases | None = None,
         now: Callable[[], float] = float,
     ) -> None:
         """Create the state machine of one shard from a checkpoint.
 
         `base` is the group's own checkpoint or, directly after a split, the checkpoint of its parent. If its
         `records` are passed, this does not read from it, and may run in any thread. `now` returns the time, and only
-        makes reads take shorter steps while the disk is slow.
+        makes reads take shorter steps while the disk is slow. `inherited` has the leases from the parent's
+        `Lessor.divide`, and `records` must then lack those of leases.
         """
         self._layers = Layers(base, cache or Cache(), now)
         self.key_range = KeyRange(group)
@@ -107,12 +110,16 @@ class Machine:
         """The leases and locks. Callers must not modify them."""
         self._participant = Participant(self.key_range, self._layers, self.lessor, self.staging, self.rows_at)
         leases, locks = self.lessor.leases, self.lessor.locks
+        if inherited is not None:
+            leases.take_over(inherited)
         self._configuration = StoredConfiguration()
         self.restore = Restore(self._layers, self.key_range, self.lessor, self.staging, self._discard_history)
         """The state of the latest restore from a backup. Callers must not modify it."""
         self.usage = Usage(self._layers, self.key_range)
         parts = self.key_range, self._history, self._times, self._sessions, leases, locks, self.staging, self.usage
-        self._records = Records(records or base.records(), (*parts, self._configuration, self.restore))
+        self._records = Records(
+            base.records() if records is None else records, (*parts, self._configuration, self.restore)
+        )
         self._configuration.begin_after(self.key_range.began, self.key_range.first_configuration)
         self._applied_slot, self._revision, self._digest, self._level = state
         self._flushed_slot = self._flushing_slot = state.applied_slot

@@ -228,6 +228,12 @@ OF_GROUP: tuple[Metric[Group], ...] = (
     Metric(G, "ostraka_group_held_revisions", "Revisions written since the oldest compaction hold.", held_revisions),
     Metric(G, "ostraka_group_leases", "Active leases.", lambda g: len(g.machine.lessor.leases)),
     Metric(
+        G,
+        "ostraka_group_lease_memory_bytes",
+        "Estimated memory of the leases, including those of keys with a ttl.",
+        lambda g: g.machine.lessor.leases.memory_bytes,
+    ),
+    Metric(
         C,
         "ostraka_group_expired_leases_total",
         "Leases that have expired. Resets when a snapshot is installed.",

@@ -59,7 +59,7 @@ from ostraka_server.shard.group import Group
 from ostraka_server.status.call_samples import CallSamples
 from ostraka_server.status.node_load import NodeLoad
 from ostraka_server.status.node_status import NodeStatus
-from ostraka_server.status.problems import ProblemMonitor, of_clock, of_disk, of_quotas, of_zones
+from ostraka_server.status.problems import ProblemMonitor, of_clock, of_disk, of_quotas, of_stragglers, of_zones
 from ostraka_server.status.reporter import Reporter, ReportingPart
 from ostraka_server.status.serving import Serving
 
@@ -286,6 +286,7 @@ class Node:
         monitor, name, replicas = self.status.monitor, self.config.node, serving.replicas
         monitor.checks += (
             partial(of_disk, name, replicas),
+            partial(of_stragglers, name, replicas),
             partial(of_clock, name, self.clocks),
             partial(of_zones, replicas.local.table, self.roster),
             partial(of_quotas, serving.quotas),

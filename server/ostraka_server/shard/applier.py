@@ -211,7 +211,7 @@ class Applier:
             self._wake()
 
     def on_flush_begun(self, records: int) -> None:
-        """Let the entries after a large delete, or after the end of many leases, continue while that is being written."""
+        """Let the entries after a large delete, or after the end of many leases, continue during their flush."""
         self._is_flush_large = records > LARGE_FLUSH_RECORDS
         if self._flushing_delete_bytes or self._is_flush_large:
             self._wake()

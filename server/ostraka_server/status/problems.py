@@ -65,6 +65,7 @@ class Kind(StrEnum):
 
     DISK_FULL = auto()
     DISK_HUNG = auto()
+    NOT_CATCHING_UP = auto()
     CLOCK_OFFSET = auto()
     MAJORITY_IN_ONE_ZONE = auto()
     CERTIFICATE_EXPIRING = auto()
@@ -151,6 +152,16 @@ def of_disk(node: str, replicas: Replicas) -> Iterator[Finding]:
             f"The disk of {node} hangs: a write to {'its log' if disk.log_hangs else 'a store'} has not returned. "
             "Check its volume and the kernel log, or run `ostraka node replace` if the disk has failed.",
             f"the disk of {node} was hanging",
+        )
+
+
+def of_stragglers(node: str, replicas: Replicas) -> Iterator[Finding]:
+    """Yield a problem for each replica that is behind and cannot catch up."""
+    for group, why in replicas.stragglers.check():
+        yield Kind.NOT_CATCHING_UP.problem(
+            f"The replica of {groups_named([group])} on {node} cannot catch up: {why}.",
+            f"the replica of {groups_named([group])} on {node} could not catch up",
+            instance=str(group),
         )
 
 

@@ -211,6 +211,7 @@ class Notices(_message.Message):
     MOVES_FIELD_NUMBER: _builtins.int
     IS_SLOW_FIELD_NUMBER: _builtins.int
     DISCARDS_FIELD_NUMBER: _builtins.int
+    PLANNED_SPLITS_FIELD_NUMBER: _builtins.int
     OBSERVATIONS_FIELD_NUMBER: _builtins.int
     directory_version: _builtins.int
     """The version of the node directory that the node uses."""
@@ -229,6 +230,10 @@ class Notices(_message.Message):
         """The history that the node gives up because its disk is low. Nodes before 0.5 send none, and ignore it."""
 
     @_builtins.property
+    def planned_splits(self) -> _containers.RepeatedCompositeFieldContainer[Global___PlannedSplit]:
+        """The splits for which the node is preparing. Releases before 0.5 neither send nor read this hint."""
+
+    @_builtins.property
     def observations(self) -> Global___Observations: ...
     def __init__(
         self,
@@ -239,11 +244,12 @@ class Notices(_message.Message):
         moves: _abc.Iterable[Global___Move] | None = ...,
         is_slow: _builtins.bool = ...,
         discards: _abc.Iterable[Global___Discard] | None = ...,
+        planned_splits: _abc.Iterable[Global___PlannedSplit] | None = ...,
         observations: Global___Observations | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["observations", b"observations"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["directory_version", b"directory_version", "discards", b"discards", "free_bytes", b"free_bytes", "is_slow", b"is_slow", "moves", b"moves", "observations", b"observations", "replicas", b"replicas"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["directory_version", b"directory_version", "discards", b"discards", "free_bytes", b"free_bytes", "is_slow", b"is_slow", "moves", b"moves", "observations", b"observations", "planned_splits", b"planned_splits", "replicas", b"replicas"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -281,6 +287,37 @@ class Discard(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Discard: _TypeAlias = Discard  # noqa: Y015
+
+@_typing.final
+class PlannedSplit(_message.Message):
+    """A split that has not been proposed yet. See hosting/split_preparation.py."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    GROUP_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    IS_REQUEST_FIELD_NUMBER: _builtins.int
+    IS_PREPARED_FIELD_NUMBER: _builtins.int
+    group: _builtins.int
+    key: _builtins.bytes
+    is_request: _builtins.bool
+    """True if the sender leads the group, and asks the other replicas to prepare."""
+    is_prepared: _builtins.bool
+    def __init__(
+        self,
+        *,
+        group: _builtins.int = ...,
+        key: _builtins.bytes = ...,
+        is_request: _builtins.bool = ...,
+        is_prepared: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "is_prepared", b"is_prepared", "is_request", b"is_request", "key", b"key"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PlannedSplit: _TypeAlias = PlannedSplit  # noqa: Y015
 
 @_typing.final
 class Observations(_message.Message):

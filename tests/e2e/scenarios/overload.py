@@ -35,9 +35,9 @@ RECOVERED_MIN, RECOVERED_MAX = 0.95, 2.0
 They allow for the machine's noise, but not for any lasting effect of the overload.
 """
 NODE_MIB_MAX = 859
-"""The total in docs/limits.md, "Memory of a node", without stored responses and a hanging disk.
+"""The total in docs/limits.md, "Memory of a node", without what this load does not have.
 
-This load has neither.
+That is stored responses, a hanging disk, and the headroom for the entries of leases.
 """
 
 

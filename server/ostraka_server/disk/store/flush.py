@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Mapping, Sequence
+from itertools import islice
 from typing import Any
 
 from ostraka_server.disk.store.checksums import COLUMNS, Total, record_crc, sealed
 from ostraka_server.disk.store.schema import remove
 from ostraka_server.disk.store.statements import checked_total, insert, parts, transaction
 from ostraka_server.values import Row
+
+SORTED_RECORDS_MAX = 32_768
+"""The number of records that are sorted and written together, because Python's sort holds the GIL."""
 
 
 def write_rows(connection: sqlite3.Connection, changes: Mapping[bytes, Row | None], before: Total, name: str) -> Total:
@@ -64,7 +68,19 @@ def write_records(
 
     Raises DamagedStore.
     """
-    names = sorted(records)
+    total, unsorted = before, iter(records)
+    while names := sorted(islice(unsorted, SORTED_RECORDS_MAX)):
+        total = _write_records(connection, names, records, total, name)
+    return total
+
+
+def _write_records(
+    connection: sqlite3.Connection,
+    names: Sequence[bytes],
+    records: Mapping[bytes, bytes | None],
+    before: Total,
+    name: str,
+) -> Total:
     replaced, written = _total_of(connection, "record", names, name), Total()
     for part in parts([(each, value) for each in names if (value := records[each]) is not None]):
         cells = [(each, value, record_crc(each, value)) for each, value in part]

@@ -170,14 +170,27 @@ class Store:
         with translating_errors(self._name):
             return installed_slot(self._reader)
 
-    def records(self, *, as_writer: bool = False) -> Mapping[bytes, bytes]:
-        """Return all metadata records of the shard, such as its leases and sessions, by name.
+    def records(self, *, as_writer: bool = False, without: Sequence[bytes] = ()) -> Mapping[bytes, bytes]:
+        """Return the metadata records of the shard, such as its leases and sessions, by name.
 
-        With `as_writer`, this may be called from any thread, like `write`.
+        Those whose names start with a prefix in `without` are not read. With `as_writer`, this may be called from any
+        thread, like `write`.
         """
-        connection, query = self._writer if as_writer else self._reader, f"SELECT {RECORD} FROM record ORDER BY name"
-        with translating_errors(self._name), closing(connection.execute(query)) as rows:
-            return dict(checked_record(row, self._name) for row in rows)
+        connection = self._writer if as_writer else self._reader
+        prefixes = sorted(without)
+        starts = [b"", *(prefix[:-1] + bytes([prefix[-1] + 1]) for prefix in prefixes)]
+
+        records: dict[bytes, bytes] = {}
+        for start, end in zip(starts, [*prefixes, None], strict=True):
+            # Without bounds, a name that damage has turned into another type is read too, and fails its check.
+            where = " AND ".join(["name >= :start"] * bool(start) + ["name < :end"] * bool(end)) or "TRUE"
+            query = f"SELECT {RECORD} FROM record WHERE {where} ORDER BY name"
+            with (
+                translating_errors(self._name),
+                closing(connection.execute(query, {"start": start, "end": end})) as rows,
+            ):
+                records.update(checked_record(row, self._name) for row in rows)
+        return records
 
     def get(self, key: bytes) -> Row | None:
         """Return the current row of `key`, or None if the key does not exist."""

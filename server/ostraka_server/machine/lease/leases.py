@@ -14,8 +14,10 @@ The limits that affect results are part of the entry format, as in `sessions.py`
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
+from copy import copy
 from heapq import heapify, heappop, heappush, heapreplace
 from sys import intern
+from typing import NamedTuple
 
 from sortedcontainers import SortedList
 
@@ -28,7 +30,10 @@ from ostraka_server.wire.record_pb2 import GroupTime, Leased
 from ostraka_server.wire.record_pb2 import Lease as Record
 
 LEASES_MAX = 1_000_000
-"""The maximum number of leases in a shard. Each lease, and each attached key, takes about 400 bytes of memory."""
+"""The maximum number of leases in a shard."""
+
+LEASE_BYTES, ATTACHED_KEY_BYTES = 400, 150
+"""The estimated memory of a lease, and of each key that is attached to one."""
 
 CLAIMED_KEYS_MAX = 4096
 """From feature level 11 on, ending a lease with more keys conflicts with every claim on any key of the shard."""
@@ -49,13 +54,13 @@ class Lease:
     """A lease that was granted and has not been ended."""
 
     __slots__ = (
+        "_keys",
         "_sorted",
         "also",
         "confirmed",
         "deadline_ms",
         "due_ms",
         "id",
-        "keys",
         "lock",
         "of_key",
         "owner",
@@ -79,8 +84,8 @@ class Lease:
         """Other shards that have keys or the lock of this lease after a split. The client must renew it there too."""
         self.confirmed: tuple[int, ...] = ()
         """The shards in `also` that have had a copy which ends only with the whole lease."""
-        self.keys: dict[bytes, int] = {}
-        """Maps each attached key to the estimated memory needed to delete it."""
+        self._keys: dict[bytes, int] | bytes = b""
+        """The attached keys. A single key or none is kept without a dictionary, which would double the memory."""
         self._sorted: SortedList | None = None
         self.size = 0
         """The estimated memory needed to delete all keys that are attached to the lease."""
@@ -89,27 +94,57 @@ class Lease:
         self.due_ms = deadline_ms
         """The deadline under which the lease is filed in the heap of `Leases`. A renewal can leave it too early."""
 
+    @property
+    def keys(self) -> Mapping[bytes, int]:
+        """Maps each attached key to the estimated memory needed to delete it. It is valid until the lease changes."""
+        keys = self._keys
+        if isinstance(keys, dict):
+            return keys
+        return {keys: self.size} if keys else {}
+
     def sorted_keys(self) -> Sequence[bytes]:
         """Return the attached keys in ascending order, in constant time. They are valid until the lease changes."""
         return sorted(self.keys) if self._sorted is None else self._sorted
 
     def add_key(self, key: bytes, size: int) -> None:
         """Add a key, or update its size. Only `Leases` may call this."""
-        if key not in self.keys:
+        keys = self._keys
+        if not isinstance(keys, dict):
+            if not keys or keys == key:
+                self._keys, self.size, self.units = key, size, key_units(key)
+                return
+            keys = self._keys = {keys: self.size}
+
+        if key not in keys:
             self.units += key_units(key)
             if self._sorted is not None:
                 self._sorted.add(key)
-            elif len(self.keys) >= UNSORTED_KEYS_MAX:
-                self._sorted = SortedList((*self.keys, key))
-        self.size += size - self.keys.get(key, 0)
-        self.keys[key] = size
+            elif len(keys) >= UNSORTED_KEYS_MAX:
+                self._sorted = SortedList((*keys, key))
+        self.size += size - keys.get(key, 0)
+        keys[key] = size
 
     def remove_key(self, key: bytes) -> None:
         """Remove an attached key. Only `Leases` may call this."""
-        self.size -= self.keys.pop(key)
+        keys = self._keys
+        if not isinstance(keys, dict):
+            self._keys, self.size, self.units = b"", 0, 0
+            return
+
+        self.size -= keys.pop(key)
         self.units -= key_units(key)
-        if self._sorted is not None:
+        if len(keys) == 1:
+            self._keys, self._sorted = next(iter(keys)), None
+        elif self._sorted is not None:
             self._sorted.remove(key)
+
+    def copy(self) -> Lease:
+        """Return an equal lease that shares nothing mutable with this one."""
+        other = Lease(self.id, self.ttl_ms, self.deadline_ms, self.lock, of_key=self.of_key, owner=self.owner)
+        other.also, other.confirmed, other.due_ms = self.also, self.confirmed, self.due_ms
+        other._keys, other._sorted = copy(self._keys), copy(self._sorted)
+        other.size, other.units = self.size, self.units
+        return other
 
     def claims(self, *, allows_large: bool) -> Iterator[Claim]:
         """Yield claims (intents) on everything that ending the lease would change: itself, its lock and its keys."""
@@ -120,6 +155,13 @@ class Lease:
             yield ALL_KEYS
         else:
             yield from (of_key(key, writes=True) for key in self.keys)
+
+
+class Changes(NamedTuple):
+    """The leases and the attached keys that have changed."""
+
+    ids: set[int]
+    keys: set[bytes]
 
 
 class Leases:
@@ -155,11 +197,16 @@ class Leases:
         """`_touched`, `_touched_keys` and `_ticked` track the lease, key and time records that have changed."""
         self._encoded: dict[bytes, bytes | None] = {}
         """The changed records that have been encoded already, and are no longer tracked as touched."""
+        self._changes: Changes | None = None
+        self._shared: dict[int, None] | None = None
+        self._left_out: dict[bytes, bytes | None] = {}
+        """In a half of a `Division`: the leases that the other half has too, and the records that only it has."""
 
     def load(self, records: Mapping[bytes, bytes]) -> None:
         """Load the leases and the time by which they expire from the records of a checkpoint."""
         time = decoded(GroupTime, records.get(TIME, b""))
         self.time_ms, self.generation = time.time_ms, time.generation
+        loaded = []
         for name, data in named(records, PREFIX):
             record = decoded(Record, data)
             lease = Lease(
@@ -171,8 +218,8 @@ class Leases:
                 owner=record.owner,
             )
             lease.also, lease.confirmed = tuple(record.also), tuple(record.confirmed)
-            self._add(lease)
-        self._ids.update(self._table)
+            loaded.append(self._add(lease).id)
+        self._ids.update(loaded)
         for key, data in named(records, KEY_PREFIX):
             leased = decoded(Leased, data)
             if leased.lease not in self._table:
@@ -189,6 +236,10 @@ class Leases:
 
     def encode_changes(self) -> None:
         """Encode the changed records now, so that `changed` does not have to encode too many in one step."""
+        if self._changes is not None:
+            self._changes.ids.update(self._touched)
+            self._changes.keys.update(self._touched_keys)
+
         changed = self._encoded
         changed.update({KEY_PREFIX + key: self._attachment(key) for key in self._touched_keys})
         if self._ticked:
@@ -210,6 +261,11 @@ class Leases:
     def __len__(self) -> int:
         """Return the number of leases, including those that have expired but have not been ended yet."""
         return len(self._table)
+
+    @property
+    def memory_bytes(self) -> int:
+        """An estimate of the memory that the leases and their short keys take."""
+        return LEASE_BYTES * len(self._table) + ATTACHED_KEY_BYTES * len(self.attached)
 
     def begin(self, generation: int) -> None:
         """Initialize the high bits of fencing tokens when the shard reaches the feature level that supports leases."""
@@ -242,6 +298,8 @@ class Leases:
             else:
                 lease.due_ms = lease.deadline_ms
                 heapreplace(order, (lease.due_ms, name))
+                if self._changes is not None:  # No record changes, but the heap of a half is now wrong.
+                    self._changes.ids.add(name)
         self._drop_stale()
         return None
 
@@ -249,6 +307,14 @@ class Leases:
         """Return the lease with this id, or None if it does not exist or has expired."""
         found = self._table.get(lease)
         return found if found is not None and found.deadline_ms > self.time_ms else None
+
+    def find(self, lease: int) -> Lease | None:
+        """Return the lease with this id, even if it has expired, or None."""
+        return self._table.get(lease)
+
+    def ids(self) -> list[int]:
+        """Return the ids of all leases in ascending order."""
+        return list(self._ids)
 
     def of(self, key: bytes) -> Lease | None:
         """Return the lease that a key is attached to, even if it has expired, or None."""
@@ -304,13 +370,7 @@ class Leases:
 
     def end(self, lease: Lease) -> None:
         """Remove a lease, and detach its keys."""
-        del self._table[lease.id]
-        self._ids.remove(lease.id)
-        if lease.owner:
-            owned = self._ids_by_owner[lease.owner]
-            owned.remove(lease.id)
-            if not owned:
-                del self._ids_by_owner[lease.owner]
+        self._remove(lease)
         self._drop_stale()
         self._touched[lease.id] = None
         for key in lease.keys:
@@ -372,6 +432,81 @@ class Leases:
             lease.confirmed = tuple(dict.fromkeys((*lease.confirmed, *shards)))
         self._touched[lease.id] = None
 
+    # The halves of a split. See `division.py`.
+
+    @classmethod
+    def for_half(cls) -> Leases:
+        """Create the empty table of one half."""
+        half = cls(lambda lease: False, {})
+        half._shared = {}
+        return half
+
+    def follow_changes(self) -> Changes:
+        """Return the sets to which `encode_changes` adds from now on, instead of any earlier ones."""
+        self.encode_changes()  # The earlier changes are of no interest.
+        self._changes = Changes(set(), set())
+        return self._changes
+
+    def unfollow_changes(self, changes: Changes) -> None:
+        """Stop adding to these sets."""
+        if self._changes is changes:
+            self._changes = None
+
+    def file(self, lease: Lease, *, is_shared: bool) -> None:
+        """Add a lease and its keys to a half. No record changes."""
+        assert self._shared is not None, "only a half files leases"
+        self._ids.add(self._add(lease).id)
+        self.attached.update(dict.fromkeys(keys := lease.keys, lease.id))
+        for name in record_names(lease.id, *keys):
+            self._left_out.pop(name, None)
+        if is_shared:
+            self._shared[lease.id] = None
+
+    def unfile(self, lease: int) -> None:
+        """Undo `file`, except for the keys that the lease has lost since."""
+        assert self._shared is not None, "only a half files leases"
+        if (found := self._table.get(lease)) is not None:
+            self._remove(found)
+            self._shared.pop(lease, None)
+            for key in found.keys:
+                if self.attached.get(key) == lease:
+                    del self.attached[key]
+
+    def forget_key(self, key: bytes) -> int:
+        """Remove a key from a half, and return the lease with which it was filed, or 0."""
+        return self.attached.pop(key, 0)
+
+    def leave_out(self, names: Iterable[bytes]) -> None:
+        """Name records that the checkpoint has, and that this half must delete."""
+        self._left_out.update(dict.fromkeys(names))
+
+    def take_over(self, half: Leases) -> None:
+        """Replace the leases with those of a half. The records stay unchanged until `finish_division`."""
+        assert self._shared is None, "the leases can be divided only once for each split"
+        self._table, self._ids, self._ids_by_owner = half._table, half._ids, half._ids_by_owner
+        self._order, self._shared, self._left_out = half._order, half._shared, half._left_out
+        self.attached.clear()  # The rows get their lease ids from this very dictionary.
+        self.attached.update(half.attached)
+        self._drop_stale()
+
+    def finish_division(self) -> list[Lease] | None:
+        """Delete the records of the other half, and return the shared leases. Return None if there was no division."""
+        if (shared := self._shared) is None:
+            return None
+        self._left_out.update(self._encoded)
+        self._encoded, self._left_out, self._shared = self._left_out, {}, None
+        return [self._table[lease] for lease in shared]
+
+    # Internals
+
+    def _remove(self, lease: Lease) -> None:
+        del self._table[lease.id]
+        self._ids.remove(lease.id)
+        if (owned := self._ids_by_owner.get(lease.owner)) is not None:
+            owned.discard(lease.id)  # A half may have filed the lease before it had an owner.
+            if not owned:
+                del self._ids_by_owner[lease.owner]
+
     def _add(self, lease: Lease) -> Lease:
         self._table[lease.id] = lease
         heappush(self._order, (lease.due_ms, lease.id))
@@ -402,3 +537,8 @@ class Leases:
     def _attachment(self, key: bytes) -> bytes | None:
         lease = self.attached.get(key)
         return None if lease is None else Leased(lease=lease, size=self._table[lease].keys[key]).SerializeToString()
+
+
+def record_names(lease: int, *keys: bytes) -> list[bytes]:
+    """Return the names of the records of a lease and of some attached keys."""
+    return [PREFIX + lease.to_bytes(8), *(KEY_PREFIX + key for key in keys)]

@@ -24,6 +24,7 @@ from ostraka_server.commands.table import RELEASE, REVOKE
 from ostraka_server.levels import Level
 from ostraka_server.machine.claims import Claim, Claims, of_lease
 from ostraka_server.machine.key_range import KeyRange
+from ostraka_server.machine.lease.division import Division
 from ostraka_server.machine.lease.leases import LEASES_MAX, Lease, Leases
 from ostraka_server.machine.lease.locks import WAITERS_MAX, Contender, Lock, Locks, generation_at, token_base_at
 from ostraka_server.machine.lease.overdue import Overdue
@@ -75,6 +76,7 @@ class Lessor:
         """The number of leases that have expired since this replica loaded the shard's state."""
         self._key_range = key_range
         self._claims = claims
+        self._division: Division | None = None
 
     def begin(self, level: int, wall_ms: int, digest: StateDigest) -> None:
         """Initialize leases and locks when the shard reaches the feature level that supports them."""
@@ -83,6 +85,24 @@ class Lessor:
         else:
             self.locks.token_base = token_base_at(wall_ms)
             digest.token_base(self.locks.token_base)
+
+    def division_at(self, key: bytes) -> Division:
+        """Return the division of the leases for a split at `key`. A new one replaces that for another key."""
+        if self._division is None or self._division.at != key:
+            self._division = Division(self.leases, key)
+        return self._division
+
+    def abandon_division(self, key: bytes) -> None:
+        """Free the division for a split at `key`, if there is one."""
+        if self._division is not None and self._division.at == key:
+            self._division.close()
+            self._division = None
+
+    def divide(self) -> Leases:
+        """Keep this shard's half of the leases, and return the child's. The last applied entry must be a split."""
+        division = self.division_at(self._key_range.end)
+        self._division = None
+        return division.complete(self._claims.leases())
 
     def finish_split(self) -> Steps[None]:
         """Drop the leased keys and the locks that belong to the other shard after a split.
@@ -118,8 +138,11 @@ class Lessor:
                     leases.share(lease, key_range.sibling, had_lock=had_lock)
             leases.encode_changes()
 
-        yield from in_lease_steps(leases.attached, find_moved)
-        yield from in_lease_steps(leases.after(0), mark)
+        # A division has already put each of the other leases into the right shard.
+        divided = leases.finish_division()
+        keys = leases.attached if divided is None else (key for lease in divided for key in lease.keys)
+        yield from in_lease_steps(keys, find_moved)
+        yield from in_lease_steps(leases.after(0) if divided is None else divided, mark)
         yield from in_lease_steps(moved, detach)
         yield from in_lease_steps(locks.names, lambda names: moved_locks.extend(filterfalse(key_range.has, names)))
         yield from in_lease_steps(moved_locks, lambda names: holders.update(dict.fromkeys(locks.remove(names))))

@@ -27,7 +27,7 @@ class CatchingUp:
         self._positions: dict[ReplicaId, _Position] = {}
 
     def on_fetch(self, replica: ReplicaId, first: int, *, is_complete: bool) -> None:
-        """Record that entries from `first` on were sent to a replica. `is_complete` means that no decided one is left."""
+        """Record that a replica was sent entries from `first` on. `is_complete` means that none is left."""
         known = self._positions.get(replica)
         if is_complete:
             self._positions.pop(replica, None)

@@ -121,6 +121,11 @@ class SnapshotSink:
         transfer = self._transfer
         return (0, 0) if transfer is None else (transfer.received, transfer.offer.size)
 
+    @property
+    def lacks_space(self) -> bool:
+        """Whether the latest snapshot that was offered did not fit on the disk."""
+        return self._too_large is not None
+
     def receive(self, sender: ReplicaId, message: Delivery) -> None:
         """Queue a message from another replica."""
         if not self._inbox.full():
@@ -199,6 +204,7 @@ class SnapshotSink:
             await self._discard()
             if not self._space.has_room_to_catch_up(offer.size):
                 return self._skip_too_large(offer)
+            self._too_large = None
             self._set_aside.enter_context(self._space.set_aside(offer.size))
             log.info("receiving a snapshot", extra=fields(group=self._group.id, slot=offer.slot, size=offer.size))
             image = await self._runner.run(self._store.receive)

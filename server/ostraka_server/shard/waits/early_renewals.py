@@ -1,7 +1,7 @@
 """Renews leases while the leader cannot apply entries, for example during a large delete.
 
-A client gives up its lock if a renewal gets no response in time, even if the shard has not expired the lease. The leader
-therefore proposes renewals behind the entries that it has not applied, and responds as soon as they are decided.
+A client gives up its lock if a renewal gets no response in time, even if the shard has not expired the lease. The
+leader therefore proposes renewals behind the entries that it has not applied, and responds once they are decided.
 
 Rule 1. A renewal is proposed early only if its result is certain. It then needs no session and has no options, and each
 of its leases outlives the entry's group time (`Lessor.predict_renewal`).
@@ -82,9 +82,7 @@ class EarlyRenewals:
             return self.reset()
 
         self._respond()
-        if self.next_at == inf:
-            self.next_at = now + INTERVAL_S
-        elif now >= self.next_at and self._replica.has_room and self._propose(now):
+        if self.next_at == inf or (now >= self.next_at and self._replica.has_room and self._propose(now)):
             self.next_at = now + INTERVAL_S
 
     def _respond(self) -> None:
@@ -111,7 +109,7 @@ class EarlyRenewals:
         slot = proposer.propose_calls(now, calls, self._lease_clock.stamp(now))
         for call in calls:
             self._undecided.append(_Renewal(slot, call, results[call]))
-            for lease, left_ms in zip(call.request.leases, results[call].numbers, strict=False):
+            for lease, left_ms in zip(call.parsed.renew.leases, results[call].numbers, strict=False):
                 self._deadlines_ms[lease] = time_ms + left_ms
         return True
 
@@ -119,18 +117,18 @@ class EarlyRenewals:
         machine = self._applier.machine
         if machine.key_range.check(call.spec, call.request) is not None:
             return None
-        for each in call.request.leases:
+        for each in call.parsed.renew.leases:
             lease = machine.lessor.leases.get(each)
             if lease is None or each in endangered.leases or lease.lock in endangered.locks:
                 return None
 
         actor = call.parsed.actor if call.parsed.HasField("actor") else None
-        numbers = machine.lessor.predict_renewal(call.request.leases, actor, time_ms, self._deadlines_ms)
+        numbers = machine.lessor.predict_renewal(call.parsed.renew.leases, actor, time_ms, self._deadlines_ms)
         return None if numbers is None else NumbersResult(machine.revision, numbers)
 
 
 def _is_plain_renewal(call: Call) -> bool:
-    return call.spec is table.RENEW and not call.parsed.client and not _has_options(call.request)
+    return call.spec is table.RENEW and not call.parsed.client and not _has_options(call.parsed.renew)
 
 
 def _has_options(request: RenewRequest) -> bool:

@@ -1,16 +1,20 @@
-"""Splits and snapshots that take many seconds, under a steady load. A slow disk makes a small shard stand for a large one."""
+"""Splits and snapshots that take many seconds, under load. A slow disk makes a small shard stand for a large one."""
 
 import asyncio
 from contextlib import asynccontextmanager
 
 import pytest
 
+from ostraka.errors import OstrakaError
 from ostraka_server.config import Log, Store
 from ostraka_server.driver import driver
 from ostraka_server.gateway.routing import FIRST_GROUP
+from ostraka_server.hosting import split_preparation, stragglers
+from ostraka_server.hosting.hosted_group import HostedGroup
 from ostraka_server.shard import budgets
 from tests.simulation.network import Conditions
 from tests.simulation.stack.simulator.cluster import KiB, run
+from tests.simulation.stack.simulator.disk import PLENTY
 
 pytestmark = [pytest.mark.simulation, pytest.mark.long]
 
@@ -75,6 +79,94 @@ def test_a_new_shard_accepts_any_number_of_small_writes_while_its_store_is_copie
         assert not any(group.has_own_store for group in cluster.groups(2))
 
     run(scenario, store=Store(flush_interval_ms=500, unflushed_entries_max=20))
+
+
+def test_every_voter_divides_its_leases_before_the_split_is_proposed(monkeypatch):
+    async def scenario(cluster):
+        client = cluster.client(timeout=20)
+        keys = [f"{half}/{number}" for half in "az" for number in range(40)]
+        await asyncio.gather(*(client.put(key, "", ttl=10) for key in keys))
+        await client.split("m")
+        await cluster.until(lambda: [len(each.machine.lessor.leases) for each in cluster.groups(2)] == [40] * 3, 1.0)
+        assert unfiled_at_split == [0, 0, 0]
+        assert await client.count("a", "zz") == 80
+
+        await cluster.sleep(11.0)
+        assert await client.count("a", "zz") == 0
+        assert not any(list(node.up.replicas.splits.planned()) for node in cluster.nodes)
+
+    async def divide_leases(hosted):
+        machine = hosted.group.machine
+        unfiled_at_split.append(len(machine.lessor.division_at(machine.key_range.end)._unfiled))
+        return await original(hosted)
+
+    unfiled_at_split, original = [], HostedGroup.divide_leases
+    monkeypatch.setattr(HostedGroup, "divide_leases", divide_leases)
+    monkeypatch.setattr(split_preparation, "DIVIDED_LEASES_MAX", 2)
+    run(scenario)
+
+
+def leave_free(node, size):
+    node.disk.free_bytes = node.up.replicas.reserve.needed_bytes + size
+
+
+def test_a_split_is_rejected_if_a_follower_has_no_room():
+    async def scenario(cluster):
+        client, tight = cluster.client(), cluster.followers[0]
+        await client.put_many({f"z/{number}": bytes(10_000) for number in range(20)})
+        await cluster.sleep(2.0)
+        leave_free(tight, 50_000)
+        await cluster.sleep(2.0)
+        with pytest.raises(OstrakaError, match=f"disk of {tight.config.node} does not have enough space"):
+            await client.split("m")
+
+    run(scenario, store=Store(flush_interval_ms=500))
+
+
+def test_a_follower_that_cannot_copy_a_new_shard_continues_and_recovers_when_it_has_room():
+    async def scenario(cluster):
+        client, tight = cluster.client(), cluster.followers[0]
+        await client.put_many({f"z/{number}": bytes(10_000) for number in range(20)})
+        await cluster.sleep(2.0)
+        tight.kill()  # A node that is down cannot be checked.
+        await cluster.sleep(4.0)
+        await client.split("m")
+        tight.disk.free_bytes = cluster.must_lead.up.replicas.reserve.needed_bytes + 50_000
+        tight.start()
+        await cluster.until_serves(tight)
+
+        await cluster.until(
+            lambda: 2 in tight.up.replicas.groups and tight.up.replicas.hosted[2].sink.lacks_space, 20.0
+        )
+        await client.put("a", "new")
+        await cluster.until(
+            lambda: tight.up.group.machine.get(b"a") and not tight.up.group.machine.unflushed_entries, 5.0
+        )
+        assert (await cluster.client_through(tight).get("z/0")).value == bytes(10_000)
+        assert any("no room for a copy" in each.message for each in tight.up.node.status.monitor.current())
+
+        tight.disk.free_bytes = PLENTY
+        await cluster.until(lambda: tight.up.replicas.groups[2].has_own_store, 10.0)
+        await cluster.sleep(1.0)
+        assert not tight.up.node.status.monitor.current()
+
+    run(scenario, store=Store(flush_interval_ms=500))
+
+
+def test_a_replica_that_is_slower_than_the_load_is_reported(monkeypatch):
+    async def scenario(cluster):
+        client, slow = cluster.client(), cluster.followers[0]
+        monitor = slow.up.node.status.monitor
+        slow.disk.slowness["store"] = 4000.0
+        async with repeating(cluster, lambda number: client.put("key", str(number)), 0.02):
+            await cluster.until(lambda: bool(monitor.latest), 20.0)
+        assert "written faster than it can fetch and apply" in monitor.latest[0].message
+
+        slow.disk.slowness.clear()
+        await cluster.until(lambda: not monitor.latest, 20.0)
+
+    monkeypatch.setattr(stragglers, "NO_GAIN_S", 5.0)
+    run(scenario, store=Store(flush_interval_ms=100, unflushed_entries_max=10))
 
 
 def test_a_returning_replica_needs_one_snapshot_although_its_catch_up_outlasts_the_log(monkeypatch):

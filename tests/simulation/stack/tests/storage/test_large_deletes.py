@@ -129,7 +129,7 @@ def test_a_renewal_does_not_overtake_the_end_of_its_lease_behind_a_delete(monkey
 
         def submit(**request):
             command = Command(**request)
-            return asyncio.ensure_future(leader.up.gateway.client.request(command, cluster.now + 20))
+            return asyncio.ensure_future(leader.up.gateway.backend.shards.request(command, cluster.now + 20))
 
         await submit(acquire={"name": b"lock", "owner": 7, "ttl_ms": 10_000})
         await submit(grant={"key": b"a", "lease": 8, "ttl_ms": 10_000})
@@ -263,9 +263,9 @@ def test_many_leased_keys_are_loaded_outside_the_event_loop_after_a_split_and_a_
         await lease.revoke()
         assert await client.count() == 0
 
-    def recorded(store, *, as_writer=False):
+    def recorded(store, *, as_writer=False, without=()):
         loads.append(as_writer)
-        return records(store, as_writer=as_writer)
+        return records(store, as_writer=as_writer, without=without)
 
     loads, records = [], Store.records
     monkeypatch.setattr(hosted_group, "LOOP_RECORDS_MAX", 20)

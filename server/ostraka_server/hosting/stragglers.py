@@ -1,0 +1,73 @@
+"""Finds the replicas of this node that cannot catch up, and the reason."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import dataclass
+from math import inf
+from typing import Final
+
+from ostraka.clock import Clock
+from ostraka_server.hosting.hosted_group import HostedGroup
+
+NO_GAIN_S: Final = 60.0
+"""A replica is not catching up if the number of entries that it lacks has reached no new minimum for this long."""
+
+
+@dataclass(slots=True)
+class _Progress:
+    """What a replica has achieved since it was last current."""
+
+    snapshots_before: int
+    gained_at: float
+    least_missing: float = inf
+
+
+class Stragglers:
+    """Follows the replicas that are behind. It judges them by their progress, however long they need."""
+
+    def __init__(self, hosted: Mapping[int, HostedGroup], uncopied: Collection[HostedGroup], clock: Clock) -> None:
+        """Create the monitor. Both collections are live, and `uncopied` has the new shards that lack a store."""
+        self._hosted = hosted
+        self._uncopied = uncopied
+        self._clock = clock
+        self._progress: dict[HostedGroup, _Progress] = {}
+
+    def check(self) -> Iterator[tuple[int, str]]:
+        """Yield each group that cannot catch up, with the reason and its remedy. Call this about once per second."""
+        now = self._clock.now()
+        self._progress = {
+            each: self._progress.get(each) or _Progress(each.sink.installed, now)
+            for each in self._hosted.values()
+            if _is_behind(each)
+        }
+        for hosted, progress in self._progress.items():
+            if (why := self._obstacle(hosted, progress, now)) is not None:
+                yield hosted.group.id, why
+
+    def _obstacle(self, hosted: HostedGroup, progress: _Progress, now: float) -> str | None:
+        group, sink = hosted.group, hosted.sink
+        if hosted in self._uncopied or sink.lacks_space:
+            return "its disk has no room for a copy of the shard. Free some space or enlarge the volume"
+        if (snapshots := sink.installed - progress.snapshots_before) > 1:
+            return (
+                f"it has needed {snapshots} snapshots in a row, because the leader did not keep the log in between. "
+                "Give the leader more free disk space, and check whether it changes often"
+            )
+
+        missing = group.replica.lag.reported - group.machine.applied_slot
+        if not group.has_own_store or sink.progress != (0, 0) or group.replica.leader is None:
+            progress.least_missing, progress.gained_at = inf, now  # The gap grows during a copy.
+        elif missing < progress.least_missing:
+            progress.least_missing, progress.gained_at = missing, now
+        if now >= progress.gained_at + NO_GAIN_S:
+            return (
+                "the shard is written faster than it can fetch and apply the entries. Reduce the load, or check the "
+                "node's CPU, disk and network"
+            )
+        return None
+
+
+def _is_behind(hosted: HostedGroup) -> bool:
+    group = hosted.group
+    return not group.has_own_store or (group.replica.lag.is_behind and not group.leads)

@@ -1,0 +1,97 @@
+"""Divides a shard's leases between the two shards of a split, while the shard keeps applying entries.
+
+Loading a million leases from a store, and dropping those of the other shard, would stop both shards for half a minute.
+A division does that work beforehand. It changes no result: `Lessor.finish_split` reaches the same state without it.
+
+Rule 1. A lease is *simple* if a put has created it, it has one key, and no other shard or transaction depends on it.
+A split leaves it unchanged in the shard of that key, and ends it in the other one. Only that half gets it.
+Rule 2. Both halves get every other lease, and `finish_split` visits only those.
+Rule 3. A lease that changes after it was filed is filed again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from ostraka_server.machine.lease.leases import Lease, Leases, record_names
+
+
+class Division:
+    """The leases that a shard and its child would have after a split at the key `at`."""
+
+    def __init__(self, leases: Leases, at: bytes) -> None:
+        """Begin to follow the changes of `leases`, until `close` or `complete` is called."""
+        self.at = at
+        self._leases = leases
+        self._lower = Leases.for_half()
+        self._upper = Leases.for_half()
+        self._unfiled = leases.ids()
+        self._unfiled.reverse()  # They are taken from the end, and a sorted list grows fastest in ascending order.
+        self._large: set[int] = set()
+        self._changes = leases.follow_changes()
+
+    def step(self, leases_max: int) -> bool:
+        """File some leases, and return whether more are waiting. `collect_changes` adds the changed ones."""
+        for _ in range(min(leases_max, len(self._unfiled))):
+            lease = self._leases.find(number := self._unfiled.pop())
+            if lease is not None and len(lease.keys) > leases_max:
+                self._large.add(number)  # Each change of its keys would otherwise cost a long step.
+            else:
+                self._file(number)
+        return bool(self._unfiled)
+
+    def collect_changes(self) -> None:
+        """Add the leases that have changed to those that `step` files."""
+        leases, changes = self._leases, self._changes
+        leases.encode_changes()
+
+        # The keys go first, because a lease does not know the keys that it had when it was filed.
+        for key in changes.keys:
+            changes.ids.add(leases.attached.get(key, 0))
+            for half in (self._lower, self._upper):
+                changes.ids.add(half.forget_key(key))
+
+        changes.ids.discard(0)
+        self._unfiled += sorted(changes.ids, reverse=True)
+        changes.ids.clear()
+        changes.keys.clear()
+
+    def complete(self, claimed: Iterable[int]) -> Leases:
+        """Leave the lower half to the shard, and return the upper half. The shard must have just applied the split.
+
+        `claimed` has the leases on which staged transactions depend.
+        """
+        self.collect_changes()
+        for lease in (*reversed(self._unfiled), *sorted(self._large)):
+            self._file(lease)
+        for lease in claimed:
+            self._file(lease, is_claimed=True)
+
+        self.close()
+        self._leases.take_over(self._lower)
+        return self._upper
+
+    def close(self) -> None:
+        """Stop following the changes."""
+        self._leases.unfollow_changes(self._changes)
+
+    def _file(self, number: int, *, is_claimed: bool = False) -> None:
+        lower, upper = self._lower, self._upper
+        lower.unfile(number)
+        upper.unfile(number)
+        if (lease := self._leases.find(number)) is None:
+            return
+
+        if (key := _only_key(lease)) is None or is_claimed:
+            lower.file(lease, is_shared=True)
+            upper.file(lease.copy(), is_shared=True)
+        else:
+            owner, other = (upper, lower) if key >= self.at else (lower, upper)
+            owner.file(lease, is_shared=False)
+            other.leave_out(record_names(number, key))
+
+
+def _only_key(lease: Lease) -> bytes | None:
+    """Return the key of a simple lease, or None."""
+    keys = lease.keys
+    return next(iter(keys)) if lease.of_key and len(keys) == 1 and not (lease.lock or lease.also) else None
