@@ -60,6 +60,8 @@ class Preparation:
     async def voters_without_room(self, hosted: Hosted, key: bytes) -> list[str]:
         return [] if hosted.has_room else ["n1"]
 
+    def unfinished(self, group: int) -> None: ...
+
     async def prepare(self, hosted: Hosted, key: bytes) -> None: ...
 
 

@@ -71,6 +71,15 @@ def test_a_comparison_of_rows_is_progress() -> None:
         assert history.supervise(model.view(notices), model.requested, step * (STUCK_S + 1))[1] == []
 
 
+def test_the_creation_of_a_snapshot_is_progress() -> None:
+    model, history = growing()
+    notices = model.notices()
+    source = next(each for each in notices[model.id_of("n1")].replicas if each.group == 1)
+    for step in range(3):
+        source.creating_snapshot_s = step
+        assert history.supervise(model.view(notices), model.requested, step * (STUCK_S + 1))[1] == []
+
+
 def test_a_node_is_unstable_after_it_returns_but_not_after_it_first_appears() -> None:
     observer = Observer()
     observer.watch(3, down={4})

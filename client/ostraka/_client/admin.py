@@ -209,7 +209,8 @@ class AdminMethods(BaseClient):
         Args:
             key: The first key of the new shard. Nothing changes if a shard already starts there.
             shard: The number of a shard to split in the middle of its keys.
-            timeout: The time limit in seconds. The default is the client's.
+            timeout: The time limit in seconds. The default is the client's, and is extended for as long as the nodes
+                are preparing a shard that has many leases.
 
         Returns:
             The number and the first key of the new shard.
@@ -223,6 +224,15 @@ class AdminMethods(BaseClient):
                 "pass either key= (the first key of the new shard) or shard= (the number of the shard to split)"
             )
         request = cluster_pb2.SplitRequest(key=b"" if key is None else as_bytes(key), shard=shard or 0)
+        while True:
+            try:
+                return await self._split(request, timeout)
+            except DeadlineExceeded as error:
+                if timeout is not None or not error.detail.key:
+                    raise
+                request = cluster_pb2.SplitRequest(key=error.detail.key)  # The nodes are preparing for this key.
+
+    async def _split(self, request: cluster_pb2.SplitRequest, timeout: Duration | None) -> cluster_pb2.SplitResponse:
         action, since = "splitting a shard", "0.2"
         if request.key:  # Only a split at a key is idempotent.
             return await self._core.record(SPLIT, request, timeout, action=action, since=since)

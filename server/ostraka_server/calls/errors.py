@@ -243,6 +243,14 @@ def still_reserved(key: bytes) -> Reply:
     return Condition.DEADLINE.reply(message, key=key)
 
 
+def still_preparing_split(key: bytes) -> Reply:
+    """Build the error for a split at `key` whose deadline has passed while the replicas were making progress."""
+    message = (
+        "the replicas are still dividing the shard's leases: repeat the split to continue, or use a longer timeout"
+    )
+    return Condition.DEADLINE.reply(message, key=key)
+
+
 def still_claimed() -> Reply:
     """Build the error for a read that has waited too long for a cross-shard transaction to finish."""
     return Condition.STILL_CLAIMED.reply(

@@ -138,6 +138,10 @@ class Splitter:
             await self._propose(hosted, number, key)
             await self._await_leader(number)
             return key
+
+        unfinished = None if was_proposed else self._preparation.unfinished(group)
+        if unfinished is not None and at in (None, unfinished):
+            raise RequestFailed(errors.still_preparing_split(unfinished))
         raise RequestFailed(errors.deadline(surely_not_done=not was_proposed))
 
     def waits_for(self, group: int) -> str:

@@ -36,10 +36,13 @@ POLL_S: Final = 0.02
 @dataclass(slots=True)
 class _Plan:
     key: bytes
+    made_at: float
     kept_until: float
     is_request: bool = False
     """Whether this node wants the split, as opposed to following the leader."""
     is_prepared: bool = False
+    is_awaited: bool = False
+    """Whether this node wants the split, and some voter is not prepared yet."""
 
 
 class SplitPreparation:
@@ -66,6 +69,11 @@ class SplitPreparation:
         for group, plan in self._plans.items():
             yield PlannedSplit(group=group, key=plan.key, is_request=plan.is_request, is_prepared=plan.is_prepared)
 
+    def unfinished(self, group: int) -> bytes | None:
+        """Return the key of a split for which this node is waiting, or was when `prepare` was cancelled."""
+        plan = self._plans.get(group)
+        return plan.key if plan is not None and plan.is_awaited else None
+
     def on_notices(self, node: NodeId, notices: Notices) -> None:
         """Prepare for the splits that another node has requested."""
         for each in notices.planned_splits:
@@ -88,7 +96,6 @@ class SplitPreparation:
         group = hosted.group
         if len(group.machine.lessor.leases) <= DIVIDED_LEASES_MAX:
             return
-        echo_until = self._clock.now() + ECHO_S
 
         def is_prepared() -> bool:
             if not group.leads or group.lost or not _can_split_at(hosted, key):
@@ -97,7 +104,8 @@ class SplitPreparation:
             plan.is_request = True
             theirs = (each for notices in self._other_voters(hosted).values() for each in notices.planned_splits)
             is_waiting = any(each.group == group.id and each.key == key and not each.is_prepared for each in theirs)
-            return plan.is_prepared and not is_waiting and self._clock.now() >= echo_until
+            plan.is_awaited = is_waiting or not plan.is_prepared or self._clock.now() < plan.made_at + ECHO_S
+            return not plan.is_awaited
 
         await until(self._clock, is_prepared, poll_s=POLL_S)
 
@@ -110,7 +118,7 @@ class SplitPreparation:
         kept_until = self._clock.now() + KEPT_S
         plan = self._plans.get(hosted.group.id)
         if plan is None or plan.key != key:
-            plan = _Plan(key, kept_until)
+            plan = _Plan(key, self._clock.now(), kept_until)
             if not hosted.group.lost and _can_split_at(hosted, key):
                 self._plans[hosted.group.id] = plan
                 self._start(self._divide(hosted, plan))

@@ -134,11 +134,16 @@ class MoveHistory:
 
 
 def _progress(group: GroupView, joining: Collection[NodeId]) -> tuple[int, ...]:
-    """Return a value that increases while new voters copy the group or catch up with it, or while rows are compared."""
+    """Return a value that increases while new voters copy the group or catch up with it, or while rows are compared.
+
+    The time for which a snapshot is being created counts too. It grows with the shard, whatever the target.
+    """
     notices = [group.replicas[node] for node in joining if node in group.replicas and not group.is_current(node)]
     stages = sum(group.has_store(node) + group.is_current(node) for node in joining)
     compared = sum(each.compared_keys for node, each in group.replicas.items() if node in joining or each.serving)
-    return stages, sum(each.applied_slot for each in notices), sum(each.received_bytes for each in notices), compared
+    applied = sum(each.applied_slot for each in notices)
+    received = sum(each.received_bytes for each in notices)
+    return stages, applied, received, compared, sum(each.creating_snapshot_s for each in group.replicas.values())
 
 
 def _unexpired(deadlines: dict[_Key, float], now: float) -> dict[_Key, float]:

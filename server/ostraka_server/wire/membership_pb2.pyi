@@ -488,6 +488,7 @@ class Notice(_message.Message):
     REPAIR_FIELD_NUMBER: _builtins.int
     EVIDENCE_FIELD_NUMBER: _builtins.int
     COMPARED_KEYS_FIELD_NUMBER: _builtins.int
+    CREATING_SNAPSHOT_S_FIELD_NUMBER: _builtins.int
     HELD_REVISION_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     start: _builtins.bytes
@@ -520,6 +521,8 @@ class Notice(_message.Message):
     evidence: Global___Notice.Evidence.ValueType
     compared_keys: _builtins.int
     """The progress of a comparison that a move may be waiting for."""
+    creating_snapshot_s: _builtins.int
+    """The seconds for which the replica has been copying and verifying a snapshot for another one, or 0."""
     held_revision: _builtins.int
     """Set by a leader that serves `Discard` requests: the oldest revision that a compaction hold may need, or 0 if none."""
     @_builtins.property
@@ -561,11 +564,12 @@ class Notice(_message.Message):
         repair: _builtins.int = ...,
         evidence: Global___Notice.Evidence.ValueType = ...,
         compared_keys: _builtins.int = ...,
+        creating_snapshot_s: _builtins.int = ...,
         held_revision: _builtins.int | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_held_revision", b"_held_revision", "held_revision", b"held_revision"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_held_revision", b"_held_revision", "applied_slot", b"applied_slot", "children", b"children", "compared_keys", b"compared_keys", "decided_through", b"decided_through", "diverged", b"diverged", "end", b"end", "epoch", b"epoch", "epoch_began", b"epoch_began", "evidence", b"evidence", "feature_level", b"feature_level", "group", b"group", "has_store", b"has_store", "held_revision", b"held_revision", "learners", b"learners", "move_waits_for", b"move_waits_for", "received_bytes", b"received_bytes", "repair", b"repair", "round", b"round", "serving", b"serving", "snapshot_bytes", b"snapshot_bytes", "split_revision", b"split_revision", "split_slot", b"split_slot", "start", b"start", "store_bytes", b"store_bytes", "voters", b"voters"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_held_revision", b"_held_revision", "applied_slot", b"applied_slot", "children", b"children", "compared_keys", b"compared_keys", "creating_snapshot_s", b"creating_snapshot_s", "decided_through", b"decided_through", "diverged", b"diverged", "end", b"end", "epoch", b"epoch", "epoch_began", b"epoch_began", "evidence", b"evidence", "feature_level", b"feature_level", "group", b"group", "has_store", b"has_store", "held_revision", b"held_revision", "learners", b"learners", "move_waits_for", b"move_waits_for", "received_bytes", b"received_bytes", "repair", b"repair", "round", b"round", "serving", b"serving", "snapshot_bytes", b"snapshot_bytes", "split_revision", b"split_revision", "split_slot", b"split_slot", "start", b"start", "store_bytes", b"store_bytes", "voters", b"voters"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__held_revision: _TypeAlias = _typing.Literal["held_revision"]  # noqa: Y015
     _WhichOneofArgType__held_revision: _TypeAlias = _typing.Literal["_held_revision", b"_held_revision"]  # noqa: Y015

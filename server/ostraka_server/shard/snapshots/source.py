@@ -72,6 +72,7 @@ class SnapshotSource:
         self._requests: asyncio.Queue[tuple[ReplicaId, Request] | None] = asyncio.Queue(REQUESTS_MAX)
         self._snapshot: Snapshot | None = None
         self._is_creating = self._is_pinned = False
+        self._began_at = 0.0
         self._used_at = 0.0
         self.taken = 0
         self.sent_bytes = 0
@@ -87,6 +88,11 @@ class SnapshotSource:
         if self._is_creating:
             return self._applier.base
         return None if self._snapshot is None else self._snapshot.slot
+
+    @property
+    def creating_s(self) -> float:
+        """The time since the creation of a snapshot began, or 0 if none is being created."""
+        return self._clock.now() - self._began_at if self._is_creating else 0.0
 
     def offer(self, to: ReplicaId, ballot: Ballot) -> None:
         """Offer a snapshot to a replica that has requested truncated entries."""
@@ -137,6 +143,7 @@ class SnapshotSource:
     async def _renew(self) -> None:
         await self._remove()
         self._is_creating = True
+        self._began_at = self._clock.now()
         try:
             if self._space.has_room(size := self._store.size):
                 with self._space.set_aside(size):

@@ -5,7 +5,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from ostraka.errors import OstrakaError
+from ostraka.errors import DeadlineExceeded, OstrakaError
 from ostraka_server.config import Log, Store
 from ostraka_server.driver import driver
 from ostraka_server.gateway.routing import FIRST_GROUP
@@ -103,6 +103,23 @@ def test_every_voter_divides_its_leases_before_the_split_is_proposed(monkeypatch
     unfiled_at_split, original = [], HostedGroup.divide_leases
     monkeypatch.setattr(HostedGroup, "divide_leases", divide_leases)
     monkeypatch.setattr(split_preparation, "DIVIDED_LEASES_MAX", 2)
+    run(scenario)
+
+
+@pytest.mark.parametrize("where", [{"key": "m"}, {"shard": 1}])
+def test_a_split_outlasts_the_default_timeout_while_it_is_being_prepared(monkeypatch, where):
+    async def scenario(cluster):
+        client = cluster.client(timeout=1)
+        await asyncio.gather(*(client.put(f"{half}/{number}", "", ttl=60) for half in "az" for number in range(40)))
+        with pytest.raises(DeadlineExceeded, match="still dividing"):
+            await client.split(**where, timeout=0.5)
+
+        began = cluster.now
+        assert (await client.split(**where)).shard == 2
+        assert cluster.now - began > 2.0
+
+    monkeypatch.setattr(split_preparation, "DIVIDED_LEASES_MAX", 2)
+    monkeypatch.setattr(split_preparation, "PAUSE_S", 0.1)
     run(scenario)
 
 
