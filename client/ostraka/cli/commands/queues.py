@@ -80,7 +80,7 @@ def put(
     """Add the job VALUE to the queue NAME.
 
     The command prints the ID of the job. If VALUE is -, the job is read from standard input, including any trailing
-    newline. With --dedup-key and --json, the field `new` tells whether the job was added.
+    newline. With --dedup-key and --json, the field `new` reports whether the job was added.
     """
     data, key = read_value(value, file), optional_bytes(dedup_key)
 
