@@ -59,7 +59,16 @@ from ostraka_server.shard.group import Group
 from ostraka_server.status.call_samples import CallSamples
 from ostraka_server.status.node_load import NodeLoad
 from ostraka_server.status.node_status import NodeStatus
-from ostraka_server.status.problems import ProblemMonitor, of_clock, of_disk, of_quotas, of_stragglers, of_zones
+from ostraka_server.status.problems import (
+    ProblemMonitor,
+    of_clock,
+    of_disk,
+    of_quotas,
+    of_shards,
+    of_split_settings,
+    of_stragglers,
+    of_zones,
+)
 from ostraka_server.status.reporter import Reporter, ReportingPart
 from ostraka_server.status.serving import Serving
 
@@ -290,6 +299,8 @@ class Node:
             partial(of_clock, name, self.clocks),
             partial(of_zones, replicas.local.table, self.roster),
             partial(of_quotas, serving.quotas),
+            partial(of_shards, replicas.local.table),
+            partial(of_split_settings, name, self.config.split),
         )
         monitor.watch_limit("streams_max", "streams", lambda: self.services.exchange.streams_rejected)
         monitor.watch_limit("watches_max", "watches", lambda: self.gateway.watches_rejected)
