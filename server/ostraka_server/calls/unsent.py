@@ -9,7 +9,8 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from enum import StrEnum
 from functools import partial
 from math import inf
@@ -83,6 +84,7 @@ class Backlog:
         "_progressed_at",
         "_sending_bytes",
         "bytes_max",
+        "count_running",
         "is_unary",
         "method",
         "peer",
@@ -109,6 +111,8 @@ class Backlog:
         self.peer = peer
         self.method = method
         self.is_unary = False
+        self.count_running: Callable[[int], None] | None = None
+        """Changes the number of requests that count toward `limits.rpcs_max` on the stream's port."""
         self.bytes_max = inf
         """The size above which this backlog is treated like the holder of an exhausted pool."""
         self.queued_bytes = 0
@@ -164,12 +168,28 @@ class Backlog:
         unsent = self.unsent
         granted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         waiter = self, size, granted
-        unsent.report_delay(Delay.MEMORY, self.peer, self.method)
         unsent._waiting.add(self.peer, waiter)
         try:
-            await granted
+            with self.waiting(Delay.MEMORY):
+                await granted
         finally:
             unsent._waiting.discard(self.peer, waiter)
+
+    @contextmanager
+    def waiting(self, cause: Delay) -> Iterator[None]:
+        """Report a wait for memory, during which the request does not count toward `limits.rpcs_max`.
+
+        A few clients that do not read could otherwise use up that limit.
+        """
+        self.unsent.report_delay(cause, self.peer, self.method)
+        count_running = self.count_running if self.is_unary else None
+        if count_running is not None:
+            count_running(-1)
+        try:
+            yield
+        finally:
+            if count_running is not None:
+                count_running(1)
 
     def _set_sending(self, size: int) -> None:
         change = size - self._sending_bytes

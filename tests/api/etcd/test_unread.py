@@ -44,12 +44,12 @@ async def test_stalled_holders_of_large_responses_pay_and_connections_take_turns
     monkeypatch.setattr(memory, "ORDINARY_BYTES", ordinary_bytes)
     monkeypatch.setattr(memory, "HUGE_POOL_BYTES_MIN", 20 * MIB)
     node = filled(clock)
-    port = port_of(node, clock)
+    port = port_of(node, clock, Limits(rpcs_max=30))
     stalled, healthy = await with_closed_streams(port), await with_open_windows(port)
-    for _ in range(30):
+    for _ in range(50):
         request(stalled, EVERYTHING, RANGE)
-    await port.settle()
-    assert port.unsent.delayed[Delay.LARGE_RESPONSES] >= 20
+        await port.settle()
+    assert port.unsent.delayed[Delay.LARGE_RESPONSES] >= 40
 
     response = await healthy.call(RANGE, EVERYTHING)
     assert list(map(values_in, response.messages)) == [VALUES]

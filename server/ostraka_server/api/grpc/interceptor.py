@@ -31,7 +31,7 @@ from ostraka_server.api.grpc.orca import Load, Trailers
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import set_caller
 from ostraka_server.calls.conditions import Condition
-from ostraka_server.calls.unsent import Backlog, UnsentResponses
+from ostraka_server.calls.unsent import UnsentResponses
 from ostraka_server.commands.txn_validation import is_read_only
 from ostraka_server.config import Limits
 from ostraka_server.logging_setup import LogLimiter, fields
@@ -190,12 +190,9 @@ class Interceptor(grpc.GenericRpcHandler):
         self.stats[method].started += 1
         self.stats[method].handled[_interruption_of(context).value[0]] += 1
 
-    async def _wait_for_memory(self, backlog: Backlog, size: int) -> None:
-        self.running -= 1  # Otherwise a few clients that do not read could use up `rpcs_max`.
-        try:
-            await backlog.wait_for(size)
-        finally:
-            self.running += 1
+    def count_running(self, change: int) -> None:
+        """Change the number of requests that count toward `rpcs_max`."""
+        self.running += change
 
     def _wrap(self, method: str, handler: Handler) -> Handler:
         kind, make_handler = _KINDS[handler.request_streaming, handler.response_streaming]
@@ -217,7 +214,7 @@ class Interceptor(grpc.GenericRpcHandler):
                     size = size_of(response)
                     if context.backlog().must_wait_for(size):
                         del response
-                        await self._wait_for_memory(context.backlog(), size)
+                        await context.backlog().wait_for(size)
                         response = await inner(request, context)
                 if handler.request_streaming:
                     await next_turn()  # A cancellation first looks like the end of the stream, and is raised here.

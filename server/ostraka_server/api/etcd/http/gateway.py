@@ -127,6 +127,7 @@ class JsonGateway:
         """Run one call and send its outcome. A call whose client goes away is counted as cancelled."""
         exchange.backlog.method = method.path
         exchange.backlog.is_unary = not method.streams_responses
+        exchange.backlog.count_running = self._count_running
         if (stats := self._stats.get(method.path)) is None:
             stats = self._stats[method.path] = MethodStats(_KINDS[method.streams_requests, method.streams_responses])
         stats.started += 1
@@ -169,8 +170,8 @@ class JsonGateway:
         if self._running >= self._limits.requests_allowed:
             self._stats.rejected += 1
             raise Known.TOO_MANY_REQUESTS.error()
-        self._running += 1
-        cleanup.callback(self._count_end)
+        self._count_running(1)
+        cleanup.callback(self._count_running, -1)
 
     def _count_long_rpc(self, path: str, exchange: Exchange, cleanup: ExitStack) -> None:
         if only_waits(path) and not exchange.allows_waiting():
@@ -180,8 +181,8 @@ class JsonGateway:
             raise Known.TOO_MANY_REQUESTS.error()
         cleanup.callback(self._long_rpcs.leave, path, exchange.peer.address)
 
-    def _count_end(self) -> None:
-        self._running -= 1
+    def _count_running(self, change: int) -> None:
+        self._running += change
 
     async def _run(self, method: Method, exchange: Exchange, cleanup: ExitStack) -> None:
         def when_sent(callback: Callable[[], None]) -> None:
@@ -202,7 +203,7 @@ class JsonGateway:
                 response = await run(request, rpc)
                 if exchange.backlog.must_wait_for(size := size_of(response)) and is_read(method.path, request):
                     del response
-                    await self._wait_for_memory(exchange.backlog, size)
+                    await exchange.backlog.wait_for(size)
                     response = await run(request, rpc)
             with _queued(exchange.backlog, response):
                 return await _send_response(exchange, response)
@@ -213,13 +214,6 @@ class JsonGateway:
                     with _queued(exchange.backlog, result):
                         await _send_result(exchange, result)
         await exchange.end_chunks()
-
-    async def _wait_for_memory(self, backlog: Backlog, size: int) -> None:
-        self._running -= 1  # Otherwise a few clients that do not read could use up `rpcs_max`.
-        try:
-            await backlog.wait_for(size)
-        finally:
-            self._running += 1
 
     def _until(self, deadline: float) -> AbstractAsyncContextManager[None]:
         return nullcontext() if deadline == inf else _deadline(self._clock, deadline)

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import nullcontext, suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from math import inf
 from typing import Final, TypeVar
 
@@ -58,12 +58,14 @@ class _Pool:
         peer = "" if backlog is None else backlog.peer
         self.waiting.add(peer, (size, granted))
         self.give(0)
+        waiting: AbstractContextManager[None] = nullcontext()
         if backlog is not None and not granted.done():
-            backlog.unsent.report_delay(Delay.LARGE_RESPONSES, peer, backlog.method)
+            waiting = backlog.waiting(Delay.LARGE_RESPONSES)
             backlog.unsent.check_soon()
 
         try:
-            await asyncio.shield(granted)
+            with waiting:
+                await asyncio.shield(granted)
         except BaseException:
             self.waiting.discard(peer, (size, granted))
             self.give(size if granted.done() else 0)

@@ -156,6 +156,7 @@ class Rpc(Metered):
                 progressed_at=partial(self._http.progress_of, self._stream),
             )
             self._backlog.is_unary = not self._handler.response_streaming
+            self._backlog.count_running = self._connection.server.interceptor.count_running
             if self._stream.id not in self._http.streams:
                 self._backlog.close()
         return self._backlog
@@ -323,7 +324,7 @@ class Rpc(Metered):
             if self._is_over:  # The cancellation of the task may be waiting for its turn.
                 raise asyncio.CancelledError
         except asyncio.CancelledError:
-            self._connection.server.count_unstarted(method, self)
+            self._connection.server.interceptor.count_unstarted(method, self)
             raise
 
     async def _requests(self) -> AsyncIterator[Any]:

@@ -82,7 +82,8 @@ class BuiltinServer:
         """Held while a large compressed request is inflated."""
         self.reserved_bytes = 0
         """The size of the large requests that are being received."""
-        self.unsent, self.count_unstarted = services.unsent, services.count_unstarted
+        self.interceptor = services
+        self.unsent = services.unsent
         self.incomplete_requests = 0
         """The number of RPCs that wait for their only request."""
         self.cancellations = Intake()
