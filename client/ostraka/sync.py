@@ -27,7 +27,7 @@ from ostraka._blocking.transactions import Transaction, transact
 from ostraka._blocking.typed import TypedFactory
 from ostraka._blocking.watches import Cache, Subscription, Watch
 from ostraka._blocking.wrapping import Wrapper, blocking_method, documented_like
-from ostraka._calls.bulk import Items, item_windows, key_windows, read_window
+from ostraka._calls.bulk import Items, delete_windows, item_windows, key_windows, read_window
 from ostraka._calls.scan import Scan
 from ostraka._calls.tracing import span_of
 from ostraka._client.admin import Progress
@@ -36,6 +36,7 @@ from ostraka._client.core import Core
 from ostraka._client.transactional import decorate
 from ostraka._codec import Bytes, Duration, Leased, ReadOptions
 from ostraka._routing.endpoints import ClientFactories
+from ostraka._shared.deprecation import warns_of_positional_end
 from ostraka.balancing import Balancing
 from ostraka.position import Position
 from ostraka.v1 import cluster_pb2
@@ -265,6 +266,16 @@ class Client(Wrapper[aio.Client], TypedFactory, ClientFactories):
             for window in item_windows(items, is_fenced=fence is not None):
                 self._portal.run(bulk.write(window))
 
+    @documented_like(aio.Client.delete_many)
+    def delete_many(
+        self, keys: Iterable[Bytes], *, fence: Fence | Iterable[Fence] | None = None, timeout: Duration | None = None
+    ) -> int:
+        self = self._here()
+        with span_of("delete_many"), self._inner._bulk_delete(fence, timeout) as bulk:
+            for window in delete_windows(keys, is_fenced=fence is not None):
+                self._portal.run(bulk.write(window))
+        return bulk.changed
+
     @documented_like(aio.Client.transact)
     def transact(
         self,
@@ -338,7 +349,7 @@ class Client(Wrapper[aio.Client], TypedFactory, ClientFactories):
     get = blocking_method(aio.Client.get, is_short=True)
     read = blocking_method(aio.Client.read, is_short=True)
     put = blocking_method(aio.Client.put, is_short=True)
-    delete = blocking_method(aio.Client.delete, is_short=True)
+    delete = warns_of_positional_end(blocking_method(aio.Client.delete, is_short=True))
     increment = blocking_method(aio.Client.increment, is_short=True)
     expire = blocking_method(aio.Client.expire, is_short=True)
     ttl = blocking_method(aio.Client.ttl, is_short=True)

@@ -24,7 +24,7 @@ from contextlib import suppress
 from contextvars import ContextVar
 from datetime import datetime
 from types import TracebackType
-from typing import Any, Final, Protocol, Self, SupportsBytes, TypeVar
+from typing import Any, Final, Protocol, Self, SupportsBytes, TypeVar, overload
 
 from ostraka._calls.bulk import key_windows
 from ostraka._calls.caller import Caller
@@ -33,6 +33,7 @@ from ostraka._calls.scan import Scan
 from ostraka._calls.write_buffer import WriteBuffer
 from ostraka._client.transactional import check_not_generator
 from ostraka._codec import END_OF_KEYS, Bytes, Duration, Fence, Leased, as_bytes, key_or_range, key_range
+from ostraka._shared.deprecation import deprecated, warns_of_positional_end
 from ostraka.clock import Clock
 from ostraka.errors import Aborted, AnswerLost, OstrakaError, OutcomeUnknown, TooLarge
 from ostraka.txn import Compare, Enqueue, Increment, Operation, Put, Txn, mod_revision
@@ -257,8 +258,18 @@ class Transaction:
         self._check_open()
         self._writes.increment(Increment(as_bytes(key), by, ttl=ttl))
 
+    @overload
+    def delete(self, key: Bytes | None = None, *, end: Bytes | None = None, prefix: Bytes | None = None) -> None: ...
+
+    @overload
+    @deprecated("delete(a, b) deletes the range from a up to b: write end=b, or delete each key separately")
+    def delete(self, key: Bytes | None, end: Bytes | None, *, prefix: Bytes | None = None) -> None: ...
+
+    @warns_of_positional_end
     def delete(self, key: Bytes | None = None, end: Bytes | None = None, *, prefix: Bytes | None = None) -> None:
         """Delete one key, the keys in [key, end), or all keys with `prefix` when the transaction commits.
+
+        Pass `end` by name; a positional end emits a `FutureWarning`.
 
         Raises:
             RuntimeError: The transaction has ended.

@@ -19,7 +19,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator
 from dataclasses import KW_ONLY, dataclass
 from datetime import datetime
-from typing import Any, Final, Generic, NoReturn, SupportsBytes, TypeVar
+from typing import Any, Final, Generic, NoReturn, SupportsBytes, TypeVar, overload
 
 from ostraka._codec import (
     Bytes,
@@ -44,6 +44,7 @@ from ostraka._codec import (
     put_order_and_filters,
     put_result,
 )
+from ostraka._shared.deprecation import deprecated, warns_of_positional_end
 from ostraka.errors import TooLarge
 from ostraka.parsing.numbers import UINT64_LIMIT
 from ostraka.position import Position
@@ -461,11 +462,12 @@ def _put_revision(revision: int | Position | None, request: kv_pb2.RangeRequest)
     ReadOptions(revision).put_into(request)
 
 
-@dataclass(frozen=True, eq=False)
+@dataclass(frozen=True, eq=False, init=False)
 class Delete(Operation[DeleteResult]):
     """Deletes one key, the keys in [key, end), or all keys with `prefix`.
 
-    The result is a `DeleteResult`, which includes the deleted keys if `prev` is true.
+    The result is a `DeleteResult`, which includes the deleted keys if `prev` is true. Pass `end` by name; a positional
+    end emits a `FutureWarning`.
     """
 
     key: bytes | str | None = None
@@ -475,6 +477,33 @@ class Delete(Operation[DeleteResult]):
     prev: bool = False
 
     writes = True
+
+    @overload
+    def __init__(
+        self,
+        key: bytes | str | None = None,
+        *,
+        end: bytes | str | None = None,
+        prefix: bytes | str | None = None,
+        prev: bool = False,
+    ) -> None: ...
+
+    @overload
+    @deprecated("Delete(a, b) deletes the range from a up to b: write end=b, or use one Delete for each key")
+    def __init__(
+        self, key: bytes | str | None, end: bytes | str | None, *, prefix: bytes | str | None = None, prev: bool = False
+    ) -> None: ...
+
+    @warns_of_positional_end
+    def __init__(
+        self,
+        key: bytes | str | None = None,
+        end: bytes | str | None = None,
+        *,
+        prefix: bytes | str | None = None,
+        prev: bool = False,
+    ) -> None:
+        vars(self).update(key=key, end=end, prefix=prefix, prev=prev)
 
     def put_into(self, operation: kv_pb2.Operation) -> None:
         request = operation.delete

@@ -53,9 +53,9 @@ async def test_ranges_counts_and_range_deletes(clock: VirtualClock) -> None:
         assert await client.count() == 5
         assert await client.count(prefix="b") == 3
         assert await client.count("b2", "c") == 2
-        assert (await client.delete("b1", "b2")).deleted == 1
+        assert (await client.delete("b1", end="b2")).deleted == 1
         assert (await client.delete(prefix="b")).deleted == 2
-        assert (await client.delete("b", "zz")).deleted == 1
+        assert (await client.delete("b", end="zz")).deleted == 1
         assert await client.count("") == 1
 
 
@@ -206,7 +206,7 @@ async def test_invalid_arguments_are_rejected_locally(clock: VirtualClock) -> No
         with pytest.raises(ValueError, match="no keys were specified"):
             await client.delete()
         with pytest.raises(ValueError, match="end is empty"):
-            await client.delete("k", "")
+            await client.delete("k", end="")
         with pytest.raises(ValueError, match="limit must be 0 or more; got -1"):
             client.range(limit=-1)
         with pytest.raises(TypeError, match="not int"):

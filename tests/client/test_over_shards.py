@@ -81,11 +81,11 @@ async def test_a_fenced_delete_over_two_shards_deletes_all_while_the_lock_is_hel
         async with here.client.lock("b") as lock:
             await here.client.put("a", "1")
             await here.client.put("z", "1")
-            assert (await here.client.delete("a", "zz", fence=lock)).deleted == 2
+            assert (await here.client.delete("a", end="zz", fence=lock)).deleted == 2
             await here.client.put("z", "2", fence=lock)
             token = lock.token
         with pytest.raises(Fenced):
-            await here.client.delete("a", "zz", fence=("b", token))
+            await here.client.delete("a", end="zz", fence=("b", token))
         assert await here.keys() == [b"z"]
 
 

@@ -18,7 +18,7 @@ def test_the_synchronous_client_splits_and_reads_positions() -> None:
         before = client.position()
         made = client.split("m")
         assert (made.shard, made.key) == (2, b"m")
-        client.delete("a", "zz")
+        client.delete("a", end="zz")
         assert [kv.key for kv in client.range(revision=before)] == [b"a", b"m", b"z"]
         assert client.count() == 0
         assert len(client.position().revisions) == 2

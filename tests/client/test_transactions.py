@@ -24,7 +24,7 @@ def test_a_transaction_sees_its_own_writes_and_others_see_them_at_its_end(cuts):
             async with client.transaction() as tx:
                 tx.put("a", "new")
                 assert (await tx.get("a")).value == b"new"
-                tx.delete("b", "d")
+                tx.delete("b", end="d")
                 assert await tx.get("c") is None
                 tx.put("c", "again")
                 assert [(kv.key, kv.value) for kv in await tx.range()] == [

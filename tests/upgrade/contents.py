@@ -82,7 +82,7 @@ async def _overwrite(client: Client) -> None:
     for time_ in range(3):
         await asyncio.gather(*(client.put(f"row/{number:03}", f"again {time_}") for number in range(time_, ROWS, 3)))
     await client.delete(b"\0")
-    await client.delete("row/100", "row/150")
+    await client.delete("row/100", end="row/150")
     await client.put("row/120", "made again")
 
 

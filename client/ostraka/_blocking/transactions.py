@@ -6,7 +6,7 @@ import inspect
 from collections.abc import Callable, Iterable
 from datetime import datetime
 from types import TracebackType
-from typing import Self, SupportsBytes, TypeVar
+from typing import Self, SupportsBytes, TypeVar, overload
 
 from ostraka import transactions
 from ostraka._blocking.loop_thread import Portal
@@ -14,6 +14,7 @@ from ostraka._blocking.wrapping import Wrapper, blocking_method, documented_like
 from ostraka._calls.bulk import key_windows
 from ostraka._client.transactional import check_not_generator
 from ostraka._codec import Bytes, Duration, Leased
+from ostraka._shared.deprecation import deprecated, warns_of_positional_end
 from ostraka.txn import Compare
 from ostraka.values import KeyValue
 
@@ -59,9 +60,17 @@ class Transaction(Wrapper[transactions.Transaction]):
     def increment(self, key: Bytes, by: int = 1, *, ttl: Duration | None = None) -> None:
         self._inner.increment(key, by, ttl=ttl)
 
+    @overload
+    def delete(self, key: Bytes | None = None, *, end: Bytes | None = None, prefix: Bytes | None = None) -> None: ...
+
+    @overload
+    @deprecated("delete(a, b) deletes the range from a up to b: write end=b, or delete each key separately")
+    def delete(self, key: Bytes | None, end: Bytes | None, *, prefix: Bytes | None = None) -> None: ...
+
     @documented_like(transactions.Transaction.delete)
+    @warns_of_positional_end
     def delete(self, key: Bytes | None = None, end: Bytes | None = None, *, prefix: Bytes | None = None) -> None:
-        self._inner.delete(key, end, prefix=prefix)
+        self._inner.delete(key, end=end, prefix=prefix)
 
     @documented_like(transactions.Transaction.enqueue)
     def enqueue(

@@ -25,7 +25,7 @@ from ostraka._typed.options import (
     WatchOptions,
     WriteOptions,
 )
-from ostraka._typed.schema import BaseTypedClient, BulkDelete, Items, Schema, TypedEvent, TypedItem, expiry_of_update
+from ostraka._typed.schema import BaseTypedClient, Items, Schema, TypedEvent, TypedItem, expiry_of_update
 from ostraka.position import Position
 from ostraka.values import DeleteResult, KeyValue, PutResult
 
@@ -296,7 +296,7 @@ class TypedClient(BaseTypedClient[Value]):
 
         Args:
             keys: The keys, which may repeat.
-            options: `fence` and `timeout`, which apply to each batch of keys as in `Client.txn`.
+            options: `fence` and `timeout`, as in `Client.delete_many`.
 
         Raises:
             OutcomeUnknown: Some keys were or may have been deleted, and others may not. It is safe to repeat the call.
@@ -304,10 +304,8 @@ class TypedClient(BaseTypedClient[Value]):
         Example:
             users.delete_many(["ada", "grace"])
         """
-        with BulkDelete(self._schema.keys(keys), options) as bulk:
-            while batch := bulk.next_batch():
-                bulk.count(batch, self._client.txn(then=batch, **bulk.options))
-        return bulk.deleted
+        deleted: int = self._client.delete_many(self._schema.keys(keys), **options)
+        return deleted
 
     def within(self, tx: Transaction) -> TypedTransaction[Value]:
         """Return a view that reads and writes the keys of this typed client in a transaction.

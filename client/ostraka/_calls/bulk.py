@@ -11,29 +11,41 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from itertools import islice
 from types import TracebackType
-from typing import Any, Final, Self, TypeAlias, TypeVar, cast
+from typing import Any, Final, Generic, Self, TypeAlias, TypeVar, cast
 
 from ostraka._codec import Bytes, as_bytes
 from ostraka.errors import OstrakaError, OutcomeUnknown, Permanent, Retryable
 
 WINDOW_KEYS: Final = 1024
-"""The maximum number of keys that one `get_many` or `put_many` has in flight."""
+"""The maximum number of keys that one bulk call has in flight."""
 FENCED_WINDOW_KEYS: Final = 16
-"""The limit for fenced puts. Each is a cross-shard transaction if the lock is in another shard, so they take longer."""
+"""The limit for fenced writes, which are slow cross-shard transactions if the lock is in another shard."""
 WINDOW_BYTES: Final = 1 << 20
 """A window of puts ends with the key and value that bring it to this size."""
 
 Result = TypeVar("Result")
+Entry = TypeVar("Entry")
 Items: TypeAlias = Mapping[Any, Bytes] | Iterable[tuple[Bytes, Bytes]]
 """The argument of `put_many`. The key type of a mapping is invariant, so it cannot be given as a union."""
 
 
 def key_windows(keys: Iterable[Bytes]) -> Iterator[list[bytes]]:
-    """Yield the keys in windows. Raises TypeError if one is invalid."""
+    """Yield the keys to read in windows. Raises TypeError if one is invalid."""
+    return _windows(keys, WINDOW_KEYS, "get")
+
+
+def delete_windows(keys: Iterable[Bytes], *, is_fenced: bool) -> Iterator[list[bytes]]:
+    """Yield the keys to delete in windows. Raises TypeError if one is invalid."""
+    return _windows(keys, FENCED_WINDOW_KEYS if is_fenced else WINDOW_KEYS, "delete")
+
+
+def _windows(keys: Iterable[Bytes], size: int, single_call: str) -> Iterator[list[bytes]]:
     if isinstance(keys, Bytes):
-        raise TypeError("keys must be a list or another iterable of keys, not a single key: use get() for one key")
+        raise TypeError(
+            f"keys must be a list or another iterable of keys, not a single key: use {single_call}() for one key"
+        )
     raw = map(as_bytes, keys)
-    while window := list(islice(raw, WINDOW_KEYS)):
+    while window := list(islice(raw, size)):
         yield window
 
 
@@ -46,7 +58,7 @@ async def read_window(get: Callable[[bytes], Awaitable[Result]], keys: list[byte
     return cast("list[Result]", outcomes)
 
 
-def item_windows(items: Items, *, is_fenced: bool = False) -> Iterator[dict[bytes, bytes]]:
+def item_windows(items: Items, *, is_fenced: bool = False) -> Iterator[Iterable[tuple[bytes, bytes]]]:
     """Yield the keys and values in windows, in which a repeated key has its last value. Raises TypeError."""
     window, size = dict[bytes, bytes](), 0
     for item in items.items() if isinstance(items, Mapping) else items:
@@ -56,27 +68,30 @@ def item_windows(items: Items, *, is_fenced: bool = False) -> Iterator[dict[byte
         window[key] = value
         size += len(key) + len(value)
         if len(window) == (FENCED_WINDOW_KEYS if is_fenced else WINDOW_KEYS) or size >= WINDOW_BYTES:
-            yield window
+            yield window.items()
             window, size = {}, 0
     if window:
-        yield window
+        yield window.items()
 
 
-class BulkPut:
-    """Writes the windows of one `put_many`.
+class BulkWrite(Generic[Entry]):
+    """Writes the windows of one `put_many` or `delete_many`.
 
     An error that leaves its `with` block is changed so that it never claims that nothing was written if something was.
     """
 
-    def __init__(self, put: Callable[[bytes, bytes], Awaitable[object]]) -> None:
-        self._put = put
-        self._written = 0
+    def __init__(self, write_one: Callable[[Entry], Awaitable[int]], progress: str) -> None:
+        """Prepare the call. `write_one` returns how many keys it has changed, and `progress` begins error messages."""
+        self._write_one = write_one
+        self._progress = progress
+        self.changed = 0
+        """The number of keys that have been put or deleted."""
 
-    async def write(self, window: Mapping[bytes, bytes]) -> None:
-        """Put the keys concurrently. Raises an error that says "not applied" only if that holds for every failure."""
-        outcomes = await asyncio.gather(*map(self._put, window, window.values()), return_exceptions=True)
+    async def write(self, window: Iterable[Entry]) -> None:
+        """Write the keys concurrently. Raises an error that says "not applied" only if that holds for every failure."""
+        outcomes = await asyncio.gather(*map(self._write_one, window), return_exceptions=True)
         errors = [outcome for outcome in outcomes if isinstance(outcome, BaseException)]
-        self._written += len(outcomes) - len(errors)
+        self.changed += sum(outcome for outcome in outcomes if isinstance(outcome, int))
         if errors:
             raise next((error for error in errors if not isinstance(error, Retryable | Permanent)), errors[0])
 
@@ -86,9 +101,9 @@ class BulkPut:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        if not self._written or not isinstance(error, Exception):
+        if not self.changed or not isinstance(error, Exception):
             return
-        progress = f"put_many has written at least {self._written:,} of its keys"
+        progress = f"{self._progress} at least {self.changed:,} of its keys"
         if isinstance(error, OstrakaError):
             raise OutcomeUnknown(f"{progress}; then {error.what}: {error.why}") from error
         error.add_note(f"{progress}.")

@@ -6,9 +6,9 @@ import math
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from datetime import datetime
 from functools import partial
-from typing import Any
+from typing import Any, overload
 
-from ostraka._calls.bulk import BulkPut, Items, item_windows, key_windows, read_window
+from ostraka._calls.bulk import BulkWrite, Items, delete_windows, item_windows, key_windows, read_window
 from ostraka._calls.conditions import conditions_of, current_of
 from ostraka._calls.discovery import probe_of
 from ostraka._calls.reservations import CommitCompares
@@ -40,6 +40,7 @@ from ostraka._codec import (
     put_result,
     routing_key,
 )
+from ostraka._shared.deprecation import deprecated, warns_of_positional_end
 from ostraka.errors import AnswerLost, OutcomeUnknown
 from ostraka.position import Position
 from ostraka.recipes import queue_puts
@@ -184,6 +185,36 @@ class KeyMethods(BaseClient):
             return await core.batcher.put(key, value, core.seconds(timeout))
         return await self._put(kv_pb2.PutRequest(key=key, value=value, prev_kv=prev), ttl, lease, fence, timeout)
 
+    @overload
+    async def delete(
+        self,
+        key: Bytes | None = None,
+        *,
+        end: Bytes | None = None,
+        prefix: Bytes | None = None,
+        prev: bool = False,
+        if_value: Bytes | None = None,
+        if_revision: int | None = None,
+        fence: Fence | Iterable[Fence] | None = None,
+        timeout: Duration | None = None,
+    ) -> DeleteResult: ...
+
+    @overload
+    @deprecated("delete(a, b) deletes the range from a up to b: write end=b, or use delete_many for several keys")
+    async def delete(
+        self,
+        key: Bytes | None,
+        end: Bytes | None,
+        *,
+        prefix: Bytes | None = None,
+        prev: bool = False,
+        if_value: Bytes | None = None,
+        if_revision: int | None = None,
+        fence: Fence | Iterable[Fence] | None = None,
+        timeout: Duration | None = None,
+    ) -> DeleteResult: ...
+
+    @warns_of_positional_end
     @traced("delete")
     async def delete(
         self,
@@ -197,7 +228,7 @@ class KeyMethods(BaseClient):
         fence: Fence | Iterable[Fence] | None = None,
         timeout: Duration | None = None,
     ) -> DeleteResult:
-        """Delete one key, the keys in [key, end), or all keys with a prefix.
+        """Delete one key, the keys in [key, end), or all keys with a prefix. For a list of keys, use `delete_many`.
 
         The delete is atomic, even across shards, which limits it to 300,000 keys per shard.
         To delete more, read a page with `range(limit=..., keys_only=True)`, delete from its first key to its last key
@@ -205,7 +236,7 @@ class KeyMethods(BaseClient):
 
         Args:
             key: The key, or the start of the range.
-            end: The end of the range, which is excluded.
+            end: The end of the range, which is excluded. Pass it by name; a positional end emits a `FutureWarning`.
             prefix: Delete all keys that start with this, instead of `key` and `end`.
             prev: If true, also return the deleted keys and values.
             if_value: Delete the key only if it has this value. It cannot be combined with a range.
@@ -232,11 +263,7 @@ class KeyMethods(BaseClient):
             delete, conditions = Delete(named, prev=prev), conditions_of(named, False, if_value, if_revision)
             done = await self._write_if(conditions, delete, named if prev else None, fence, timeout)
             return done[delete] if done else DeleteResult(done.revision, 0, current_of(done), applied=False)
-        command = fenced(fence, delete=request)
-        key, core = lowest(named, command), self._core
-        shard_of = core.caller.router.shard_of
-        is_small = not (prev or request.range_end) and shard_of(key) == shard_of(named)
-        return delete_result((await (core.batcher if is_small else core.writer).write(command, key, seconds)).delete)
+        return await self._delete(request, fence, seconds)
 
     @traced("get_many")
     async def get_many(
@@ -302,6 +329,35 @@ class KeyMethods(BaseClient):
         with self._bulk_put(ttl, lease, fence, timeout) as bulk:
             for window in item_windows(items, is_fenced=fence is not None):
                 await bulk.write(window)
+
+    @traced("delete_many")
+    async def delete_many(
+        self, keys: Iterable[Bytes], *, fence: Fence | Iterable[Fence] | None = None, timeout: Duration | None = None
+    ) -> int:
+        """Delete any number of keys, in any shards, in batches. The call is not atomic; use `txn` if it must be.
+
+        Each key is a separate delete. `keys` is consumed while the call runs, so it can be a generator. Available since
+        0.5, with a cluster of any release.
+
+        Args:
+            keys: The keys, which may repeat.
+            fence: This applies to each key, as in `delete`.
+            timeout: The time limit in seconds for each batch. The default is the client's timeout.
+
+        Returns:
+            The number of keys that existed.
+
+        Raises:
+            OutcomeUnknown: Some keys were or may have been deleted, and others may not. It is safe to repeat the call.
+            Retryable, Permanent: A delete failed as in `delete`, and no key was deleted.
+
+        Example:
+            await client.delete_many(["users/ada", "users/grace"])
+        """
+        with self._bulk_delete(fence, timeout) as bulk:
+            for window in delete_windows(keys, is_fenced=fence is not None):
+                await bulk.write(window)
+        return bulk.changed
 
     @traced("increment")
     async def increment(
@@ -608,11 +664,33 @@ class KeyMethods(BaseClient):
         lease: Leased | int | None,
         fence: Fence | Iterable[Fence] | None,
         timeout: Duration | None,
-    ) -> BulkPut:
+    ) -> BulkWrite[tuple[bytes, bytes]]:
+        async def put(item: tuple[bytes, bytes]) -> int:
+            await put_one(self, *item, ttl=ttl, lease=lease, fence=fence, timeout=seconds)
+            return 1
+
         check_expiry(ttl, False, lease)
         fence = list(fence) if isinstance(fence, Iterator) else fence  # Every put iterates over it.
-        put = untraced(KeyMethods.put)
-        return BulkPut(partial(put, self, ttl=ttl, lease=lease, fence=fence, timeout=self._core.seconds(timeout)))
+        put_one = untraced(KeyMethods.put)
+        seconds = self._core.seconds(timeout)
+        return BulkWrite(put, "put_many has written")
+
+    def _bulk_delete(self, fence: Fence | Iterable[Fence] | None, timeout: Duration | None) -> BulkWrite[bytes]:
+        async def delete(key: bytes) -> int:
+            return (await self._delete(kv_pb2.DeleteRequest(key=key), fence, seconds)).deleted
+
+        fence = list(fence) if isinstance(fence, Iterator) else fence  # Every delete iterates over it.
+        seconds = self._core.seconds(timeout)
+        return BulkWrite(delete, "delete_many has deleted")
+
+    async def _delete(
+        self, request: kv_pb2.DeleteRequest, fence: Fence | Iterable[Fence] | None, seconds: float
+    ) -> DeleteResult:
+        command = fenced(fence, delete=request)
+        key, core = lowest(request.key, command), self._core
+        shard_of = core.caller.router.shard_of
+        is_small = not (request.prev_kv or request.range_end) and shard_of(key) == shard_of(request.key)
+        return delete_result((await (core.batcher if is_small else core.writer).write(command, key, seconds)).delete)
 
     @traced("range")
     async def _page(self, request: kv_pb2.RangeRequest, timeout: float) -> kv_pb2.RangeResponse:

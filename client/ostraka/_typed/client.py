@@ -24,7 +24,7 @@ from ostraka._typed.options import (
     WriteOptions,
 )
 from ostraka._typed.queue import TypedQueue
-from ostraka._typed.schema import BaseTypedClient, BulkDelete, Items, Schema, TypedEvent, TypedItem, expiry_of_update
+from ostraka._typed.schema import BaseTypedClient, Items, Schema, TypedEvent, TypedItem, expiry_of_update
 from ostraka.position import Position
 from ostraka.transactions import Transaction
 from ostraka.values import DeleteResult, PutResult
@@ -287,7 +287,7 @@ class TypedClient(BaseTypedClient[Value]):
 
         Args:
             keys: The keys, which may repeat.
-            options: `fence` and `timeout`, which apply to each batch of keys as in `Client.txn`.
+            options: `fence` and `timeout`, as in `Client.delete_many`.
 
         Raises:
             OutcomeUnknown: Some keys were or may have been deleted, and others may not. It is safe to repeat the call.
@@ -295,10 +295,8 @@ class TypedClient(BaseTypedClient[Value]):
         Example:
             await users.delete_many(["ada", "grace"])
         """
-        with BulkDelete(self._schema.keys(keys), options) as bulk:
-            while batch := bulk.next_batch():
-                bulk.count(batch, await self._client.txn(then=batch, **bulk.options))
-        return bulk.deleted
+        deleted: int = await self._client.delete_many(self._schema.keys(keys), **options)
+        return deleted
 
     def within(self, tx: Transaction) -> TypedTransaction[Value]:
         """Return a view that reads and writes the keys of this typed client in a transaction.

@@ -4,24 +4,18 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from itertools import islice
-from types import EllipsisType, TracebackType
-from typing import Any, Final, Generic, Literal, Self, TypeAlias, TypeVar
+from types import EllipsisType
+from typing import Any, Generic, Literal, TypeAlias, TypeVar
 
 from ostraka._codec import END_OF_KEYS, Bytes, Duration, Leased, as_bytes, prefix_end
 from ostraka._typed.codec import Codec
-from ostraka._typed.options import ExpiryOptions, WriteOptions
-from ostraka.errors import OstrakaError, OutcomeUnknown
-from ostraka.txn import Delete
-from ostraka.values import Event, KeyValue, TxnResult
+from ostraka._typed.options import ExpiryOptions
+from ostraka.values import Event, KeyValue
 
 Value = TypeVar("Value")
 
 Items: TypeAlias = Mapping[str, Value] | Mapping[bytes, Value] | Iterable[tuple[Bytes, Value]]
 """The argument of `put_many`."""
-
-DELETES_PER_TRANSACTION: Final = 128
-"""The maximum number of operations in a transaction."""
 
 
 class Schema(Generic[Value]):
@@ -130,42 +124,6 @@ def _key_bytes(key: Bytes) -> bytes:
 def expiry_of_update(ttl: Duration | None, lease: Leased | int | None) -> ExpiryOptions:
     """Return the options of an update's put, which keeps the key's expiry unless a new one is given."""
     return {"ttl": ttl, "lease": lease, "keep_ttl": ttl is None and lease is None}
-
-
-class BulkDelete:
-    """Divides the keys of one `delete_many` into transactions, and counts their results.
-
-    An error that leaves its `with` block is changed so that it never claims that nothing was deleted if something was.
-    """
-
-    def __init__(self, keys: Iterator[bytes], options: WriteOptions) -> None:
-        self._keys = keys
-        self.options = options
-        if isinstance(fence := options.get("fence"), Iterator):  # Every transaction iterates over it.
-            self.options = {**options, "fence": list(fence)}
-        self.deleted = 0
-
-    def next_batch(self) -> list[Delete]:
-        """Return the operations of the next transaction, or none at the end."""
-        return [Delete(key) for key in dict.fromkeys(islice(self._keys, DELETES_PER_TRANSACTION))]
-
-    def count(self, batch: list[Delete], done: TxnResult) -> None:
-        """Record the result of a transaction."""
-        self.deleted += sum(done[each].deleted for each in batch)
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        if not self.deleted or not isinstance(error, Exception):
-            return
-
-        progress = f"delete_many has deleted at least {self.deleted:,} of its keys"
-        if isinstance(error, OstrakaError):
-            raise OutcomeUnknown(f"{progress}; then {error.what}: {error.why}") from error
-        error.add_note(f"{progress}.")
 
 
 class TypedItem(Generic[Value]):

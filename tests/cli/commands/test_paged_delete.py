@@ -28,7 +28,7 @@ class LimitedClient(FakeClient):
         keys = self._between(key, key + b"\0" if key and not end else end, prefix)
         if sum(len(self.rows[each].value) for each in keys) > BYTES_MAX:
             raise TooLarge("over the limit")
-        result = await super().delete(key, end, prefix=prefix, prev=prev)
+        result = await super().delete(key, end=end, prefix=prefix, prev=prev)
         self.after_delete()
         return result
 

@@ -86,7 +86,7 @@ async def test_other_small_writes_share_a_command_and_each_has_its_own_result(cl
     async with client_of(cluster, clock) as client:
         await client.put("a", "v")
         assert [done.deleted for done in await asyncio.gather(*map(client.delete, "ab"))] == [1, 0]
-        await asyncio.gather(client.delete("a"), client.delete("a", prev=True), client.delete("a", "b"))
+        await asyncio.gather(client.delete("a"), client.delete("a", prev=True), client.delete("a", end="b"))
     assert batch_sizes(cluster) == [1, 2, 1, 1, 1]
 
 

@@ -67,7 +67,7 @@ async def test_a_position_reads_a_snapshot_of_all_shards_and_a_bare_revision_is_
     async with await filled(cluster, clock, b"m", b"x") as client:
         await client.put("a", "second")
         position = Position.parse(str(await client.position()))
-        await client.delete("a", "y")
+        await client.delete("a", end="y")
         cluster.node.split(b"n")
         assert [kv.key async for kv in client.range(revision=position)] == KEYS
         assert await client.count("b", "o", revision=position) == 4
@@ -81,7 +81,7 @@ async def test_a_position_reads_a_snapshot_of_all_shards_and_a_bare_revision_is_
 async def test_compaction_discards_the_history_before_a_position(clock: VirtualClock) -> None:
     async with await filled(NodeTransport(clock), clock, b"m", b"x") as client:
         before = await client.position()
-        await client.delete("a", "y")
+        await client.delete("a", end="y")
         now = await client.position()
         with pytest.raises(InvalidRequest, match="applies to one shard, but the cluster has several"):
             await client.compact(3)
@@ -97,7 +97,7 @@ async def test_a_position_of_a_single_shard_works_before_and_after_a_split(clock
     cluster = NodeTransport(clock)
     async with await filled(cluster, clock) as client:
         position = await client.position()
-        await client.delete("b", "y")
+        await client.delete("b", end="y")
         assert await client.count(revision=position) == 8
         cluster.node.split(b"m")
         assert [kv.key async for kv in client.range("c", revision=position)] == KEYS[2:]
@@ -143,7 +143,7 @@ async def test_a_range_delete_covers_shards_that_the_client_does_not_know(
             await client.get("x")
             await clock.sleep(1.0)
         cluster.node.split(b"c", b"n")
-        result = await client.delete("b", "y", prev=True)
+        result = await client.delete("b", end="y", prev=True)
         assert result.deleted == 6
         assert [kv.key for kv in result.prev] == KEYS[1:7]
         assert [kv.key async for kv in client.range()] == [b"a", b"y"]

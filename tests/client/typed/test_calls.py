@@ -11,7 +11,7 @@ from unittest.mock import patch
 import pytest
 
 from ostraka import Client, Fenced, InvalidValue, NoLeader, OutcomeUnknown, QueueEmpty, WaitCancelled, aio
-from ostraka._typed import schema
+from ostraka._calls import bulk
 from ostraka.clock import BootClock
 from ostraka.txn import Enqueue, Put
 from tests.rigs.clocks import virtual_runner, virtual_time
@@ -118,7 +118,7 @@ async def test_a_bulk_delete_that_fails_halfway_does_not_claim_that_nothing_chan
         raise NoLeader("a test")
 
     await done(users.put("ada", ADA))
-    with patch.object(schema, "DELETES_PER_TRANSACTION", 1), pytest.raises(OutcomeUnknown, match="at least 1 of"):
+    with patch.object(bulk, "WINDOW_KEYS", 1), pytest.raises(OutcomeUnknown, match="at least 1 of"):
         await done(users.delete_many(names()))
 
 

@@ -22,8 +22,8 @@ WRITES = {
     "put": lambda client, key, fence: client.put(key, "", fence=fence),
     "put with a ttl": lambda client, key, fence: client.put(key, "", ttl=60, fence=fence),
     "delete": lambda client, key, fence: client.delete(key, fence=fence),
-    "delete of a range": lambda client, key, fence: client.delete(key, "zz", fence=fence),
-    "delete of an empty range": lambda client, key, fence: client.delete(key, key, fence=fence),
+    "delete of a range": lambda client, key, fence: client.delete(key, end="zz", fence=fence),
+    "delete of an empty range": lambda client, key, fence: client.delete(key, end=key, fence=fence),
     "delete of everything": lambda client, key, fence: client.delete(prefix="", fence=fence),
 }
 

@@ -402,7 +402,7 @@ async def _delete(client: Client, span: Span, prev: bool, fence: Fences, conditi
 
     try:
         return await client.delete(
-            span["start"], span["end"], prefix=span["prefix"], prev=prev, fence=fence, **condition
+            span["start"], end=span["end"], prefix=span["prefix"], prev=prev, fence=fence, **condition
         )
     except TooLarge as error:
         if span["end"] is None and span["prefix"] is None:
@@ -452,7 +452,7 @@ async def _delete_in_pages(client: Client, start: bytes, end: bytes, fence: Fenc
         while keys:
             page = keys[:size]
             try:
-                result = await client.delete(page[0], page[-1] + b"\0" if len(page) > 1 else None, fence=fence)
+                result = await client.delete(page[0], end=page[-1] + b"\0" if len(page) > 1 else None, fence=fence)
             except TooLarge:
                 if len(page) == 1:
                     raise

@@ -76,7 +76,7 @@ def _expire(arguments: list[bytes], options: dict[str, Any]) -> Operation[Any]:
 def _delete(arguments: list[bytes], options: dict[str, Any]) -> Operation[Any]:
     if bool(arguments) == ("prefix" in options) or ("range_end" in options and not arguments):
         raise BadLine("del needs either a KEY or --prefix")
-    return Delete(arguments[0] if arguments else None, options.pop("range_end", None), **options)
+    return Delete(arguments[0] if arguments else None, end=options.pop("range_end", None), **options)
 
 
 def _range(arguments: list[bytes], options: dict[str, Any]) -> Operation[Any]:

@@ -299,7 +299,7 @@ def random_loss(seed: int) -> None:
         assert writers.increments * is_lossless <= counter <= writers.attempted_increments
         for each in writers.clients:  # No key is blocked, and no client is stuck with its old layout or sessions.
             await each.txn(then=[Put(f"{letter}/last", "") for letter in LETTERS], timeout=20.0)
-        await client.delete("a", "{")
+        await client.delete("a", end="{")
         assert await contents(client) == {}
 
     run(scenario, seed=seed, size=size)

@@ -293,10 +293,10 @@ class TxnLoad:
 
     async def _leave(self, client, random, number, timeout):
         if random.random() < 0.5:
-            await client.delete(self._duties[0], self._duties[-1] + "~", timeout=timeout)
+            await client.delete(self._duties[0], end=self._duties[-1] + "~", timeout=timeout)
         else:
             key = random.choice(self._duties)
-            await client.delete(key, key + "\0", timeout=timeout)
+            await client.delete(key, end=key + "\0", timeout=timeout)
 
     async def _look(self, client, random, number, timeout):
         found = (

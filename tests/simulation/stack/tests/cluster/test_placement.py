@@ -137,7 +137,7 @@ async def use_every_request(client: SimulatedClient) -> None:
         assert await client.leases()
     assert await client.get("z leased") is None
     await client.raise_token_floor(1000)
-    assert (await client.delete("a", "zz")).deleted == 3
+    assert (await client.delete("a", end="zz")).deleted == 3
     await client.compact(await client.position())
     assert all(shard.leader_node for shard in (await client.shards()).shards if shard.shard != SYSTEM_GROUP)
 

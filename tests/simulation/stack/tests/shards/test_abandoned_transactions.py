@@ -28,7 +28,7 @@ REQUESTS = {
     "range": lambda client, timeout: client.txn(then=[Range("a", "zz")], timeout=timeout),
     "position": lambda client, timeout: client.position(timeout=timeout),
     "write": lambda client, timeout: client.txn(then=[Put(key, "new") for key in KEYS], timeout=timeout),
-    "delete": lambda client, timeout: client.delete("a", "zz", timeout=timeout),
+    "delete": lambda client, timeout: client.delete("a", end="zz", timeout=timeout),
 }
 
 

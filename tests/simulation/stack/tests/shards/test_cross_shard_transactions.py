@@ -24,7 +24,7 @@ def test_every_operation_is_applied_in_its_shard() -> None:
         assert done.results[3].value == b"1"
         assert [kv.value async for kv in client.range()] == [b"1", b"2", b"3"]
         done = await client.txn(
-            [version("z") == 0], then=[Put("a", "4")], otherwise=[Range("a", "zz"), Delete("a", "j")]
+            [version("z") == 0], then=[Put("a", "4")], otherwise=[Range("a", "zz"), Delete("a", end="j")]
         )
         assert not done.succeeded
         assert [kv.key for kv in done.results[0].kvs] == [b"a", b"i", b"z"]
@@ -47,7 +47,7 @@ def test_compares_and_ranges_behave_as_in_a_single_shard() -> None:
         done = await client.txn([exists("z")], then=[inner, Put("q", "")])
         assert done.results[0].succeeded
         assert (await client.get("a")).value == b"in"
-        assert (await client.delete("a", "zz")).deleted == 4
+        assert (await client.delete("a", end="zz")).deleted == 4
         await nothing_is_left(cluster)
 
     run(scenario)

@@ -49,7 +49,7 @@ STAGING = {
     "read": lambda client: client.txn(then=[Get(key) for key in KEYS]),
     "range in a transaction": lambda client: client.txn(then=[Range("a", "zz")]),
     "write": lambda client: client.txn(then=[Put(key, "new") for key in KEYS]),
-    "delete": lambda client: client.delete("a", "zz"),
+    "delete": lambda client: client.delete("a", end="zz"),
 }
 """The requests that take claims."""
 

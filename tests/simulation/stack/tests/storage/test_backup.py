@@ -194,7 +194,7 @@ def test_pages_that_end_inside_a_revision_continue_after_splits_and_leader_kills
         calls = list[None]()
         await client.put_many((key, "old") for key in keys)
         await create(client, path)
-        await client.delete(keys[5], keys[-5])
+        await client.delete(keys[5], end=keys[-5])
         await client.put_many((key, "new") for key in keys[::7])
         before_each_page(monkeypatch, "_read_changes", disturb)
         await update(client, path)

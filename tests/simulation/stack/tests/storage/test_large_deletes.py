@@ -185,7 +185,7 @@ def test_a_second_large_delete_waits_for_the_flush_of_the_first_without_delaying
         await client.txn(then=[Put(key, key) for key in KEYS])
         await cluster.sleep(5)
         delay_flushes(cluster, 8)
-        await client.delete(KEYS[0], KEYS[30])
+        await client.delete(KEYS[0], end=KEYS[30])
         second = asyncio.ensure_future(client.delete(prefix="k"))
         await cluster.sleep(0.5)
         await client.put("z", "value", timeout=1)
@@ -202,7 +202,7 @@ def test_a_follower_with_a_slow_store_holds_one_large_delete_at_a_time() -> None
         await cluster.sleep(5)
         slow.disk.hung_until["store"] = cluster.now + 8
         for last in (30, 59):
-            await client.delete(KEYS[0], KEYS[last])
+            await client.delete(KEYS[0], end=KEYS[last])
             await cluster.sleep(1)
         machine = slow.up.group.machine
         assert machine.is_applying and machine.unflushed_deletes == 30
@@ -218,9 +218,9 @@ def test_a_small_entry_with_several_steps_does_not_wait_for_the_delete_of_anothe
         await client.split(KEYS[55], timeout=10)
         await cluster.sleep(5)
         delay_flushes(cluster, 8)
-        await client.delete(KEYS[0], KEYS[50])
+        await client.delete(KEYS[0], end=KEYS[50])
         await cluster.sleep(1)
-        assert (await client.delete(KEYS[55], "l")).deleted == 5
+        assert (await client.delete(KEYS[55], end="l")).deleted == 5
 
     run(scenario)
 
@@ -239,7 +239,7 @@ def test_a_node_holds_the_large_delete_of_one_shard_at_a_time(monkeypatch) -> No
             return advance(machine, slot, payload)
 
         monkeypatch.setattr(Machine, "advance", observed)
-        await asyncio.gather(*(client.delete(KEYS[first], KEYS[first + 19]) for first in (0, 20, 40)))
+        await asyncio.gather(*(client.delete(KEYS[first], end=KEYS[first + 19]) for first in (0, 20, 40)))
         assert most == [1]
 
     run(scenario, size=1)

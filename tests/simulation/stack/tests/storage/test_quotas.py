@@ -252,7 +252,7 @@ def test_the_usage_stays_exact_through_splits_expiry_restarts_a_move_and_a_recov
         await client.split("a/5")
         await client.put("a/70", "expires", ttl=1)
         await client.txn(then=[Put("a/1", "across"), Put("a/9", "shards")])
-        await client.delete("a/4", "a/6")
+        await client.delete("a/4", end="a/6")
         await assert_exact(cluster, client)
         for host in cluster.nodes:
             host.kill()

@@ -1,0 +1,54 @@
+"""Warns of a delete whose end is a positional argument, at run time and in type checkers.
+
+In redis-py, `delete(a, b)` deletes two keys. Here it has always deleted a range, and programs rely on that.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import warnings
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+
+if TYPE_CHECKING:
+    from typing_extensions import deprecated as deprecated
+else:
+
+    def deprecated(message):
+        """Mark an overload for type checkers, without a dependency on `typing_extensions` at run time."""
+        return lambda overload: overload
+
+
+Method = TypeVar("Method", bound=Callable[..., Any])
+
+_POSITIONAL_END: Final = (
+    "{0}(a, b) deletes the whole range from a up to b, not two keys: write {0}(a, end=b) for a range. For several "
+    "keys, use client.delete_many([a, b]), or delete each of them in a transaction"
+)
+
+
+def warns_of_positional_end(method: Method) -> Method:
+    """Decorate a method that takes `key` and `end`, so that a positional `end` warns before anything is deleted.
+
+    The warning is a FutureWarning, because Python hides a DeprecationWarning outside the main module.
+    """
+    name = "Delete" if method.__name__ == "__init__" else method.__name__
+
+    def checked(args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, ...]:
+        if len(args) != 3 or "end" in kwargs:
+            return args
+        if args[2] is not None:
+            warnings.warn(_POSITIONAL_END.format(name), FutureWarning, stacklevel=3)
+        kwargs["end"] = args[2]  # A wrapped method of the asyncio client must not warn again.
+        return args[:2]
+
+    def call(*args: Any, **kwargs: Any) -> Any:
+        args = checked(args, kwargs)
+        return method(*args, **kwargs)
+
+    async def call_async(*args: Any, **kwargs: Any) -> Any:
+        args = checked(args, kwargs)
+        return await method(*args, **kwargs)
+
+    return cast(Method, functools.wraps(method)(call_async if inspect.iscoroutinefunction(method) else call))

@@ -1,0 +1,121 @@
+"""Deleting several keys, and the warning about a range that looks like two keys."""
+
+import asyncio
+import dataclasses
+import inspect
+import subprocess
+import sys
+import warnings
+from unittest.mock import patch
+
+import pytest
+
+from ostraka import Client, aio
+from ostraka._calls import bulk
+from ostraka.errors import Fenced, NoLeader, OutcomeUnknown
+from ostraka.txn import Delete
+from tests.rigs.clocks import virtual_time
+from tests.rigs.transport.cluster import FakeCluster
+from tests.rigs.transport.real_node import contents, over_shards
+
+
+@pytest.fixture
+def cluster():
+    return FakeCluster(1)
+
+
+@pytest.fixture
+def client(cluster):
+    with Client("a1:1", _transport=cluster) as client:
+        client.put_many(dict.fromkeys("abc", ""))
+        yield client
+
+
+@virtual_time
+async def test_delete_many_deletes_only_the_listed_keys_and_counts_each_once(clock):
+    async with over_shards(clock) as client:
+        await client.put_many(dict.fromkeys("abyz", ""))
+        assert await client.delete_many(iter(["a", "z", "missing", "a"])) == 2
+        assert await client.delete_many([]) == 0
+        assert set(await contents(client)) == {b"b", b"y"}
+
+
+@virtual_time
+async def test_a_fence_applies_to_each_key_of_delete_many(clock):
+    async with over_shards(clock) as client:
+        await client.put_many(dict.fromkeys("abyz", ""))
+        async with client.lock("lock") as lock:
+            assert await client.delete_many(["a", "z"], fence=iter([lock])) == 2
+            stale = lock.fence
+        with pytest.raises(Fenced):
+            await client.delete_many(["b", "y"], fence=stale)
+        assert set(await contents(client)) == {b"b", b"y"}
+
+
+@pytest.mark.parametrize(("first", "raised"), [("a", OutcomeUnknown), ("missing", NoLeader)])
+def test_an_error_of_delete_many_says_not_applied_only_if_no_key_was_deleted(client, first, raised):
+    def keys():
+        yield first
+        raise NoLeader("a test")
+
+    with patch.object(bulk, "WINDOW_KEYS", 1), pytest.raises(raised):
+        client.delete_many(keys())
+
+
+def test_delete_many_rejects_a_single_key(cluster, client):
+    with pytest.raises(TypeError, match=r"not a single key: use delete\(\)"):
+        client.delete_many("abc")
+    assert len(cluster.data) == 3
+
+
+def test_a_positional_end_warns_once_at_the_callers_line_and_deletes_the_range(cluster, client):
+    with pytest.warns(FutureWarning, match=r"delete\(a, end=b\).*delete_many") as warned:
+        assert client.delete("a", "c").deleted == 2
+    assert ([each.filename for each in warned], set(cluster.data)) == ([__file__], {b"c"})
+
+
+def test_every_form_of_a_delete_warns_of_a_positional_end(client):
+    async def with_asyncio():
+        async with aio.Client("a1:1", _transport=FakeCluster(1)) as other:
+            await other.delete("a", "c")
+            other.transaction().delete("a", "c")
+
+    with warnings.catch_warnings(record=True, action="always", category=FutureWarning) as warned:
+        asyncio.run(with_asyncio())
+        client.transaction().delete("a", "c")
+        operation = Delete("a", "c", prev=True)
+    assert [each.filename for each in warned] == [__file__] * 4
+    assert dataclasses.astuple(operation) == ("a", "c", None, True)
+    assert inspect.iscoroutinefunction(aio.Client.delete)
+
+
+def test_as_an_error_the_warning_prevents_the_delete_and_spares_other_calls(cluster, client):
+    with warnings.catch_warnings():
+        warnings.simplefilter("error")
+        with pytest.raises(FutureWarning):
+            client.delete("a", "c")
+        assert len(cluster.data) == 3
+        assert (client.delete("a", None).deleted, client.delete("b", end="d").deleted) == (1, 2)
+
+
+PROGRAM = """\
+from ostraka import Client, Transaction, aio
+from ostraka.txn import Delete
+async def use(one: Client, two: aio.Client, tx: Transaction, atx: aio.Transaction) -> None:
+    one.delete("a", ARGUMENT)
+    await two.delete("a", ARGUMENT)
+    tx.delete("a", ARGUMENT)
+    atx.delete("a", ARGUMENT)
+    Delete("a", ARGUMENT)
+"""
+
+
+@pytest.mark.long
+def test_mypy_reports_each_positional_end(tmp_path):
+    (tmp_path / "named.py").write_text(PROGRAM.replace("ARGUMENT", 'end="b"'))
+    (tmp_path / "positional.py").write_text(PROGRAM.replace("ARGUMENT", '"b"'))
+    command = [sys.executable, "-m", "mypy", "--strict", "--config-file=", "--enable-error-code=deprecated", "."]
+    output = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True).stdout
+    errors = [line for line in output.splitlines() if ": error:" in line]
+    assert [line.partition(": ")[0] for line in errors] == [f"positional.py:{line}" for line in range(4, 9)], output
+    assert all(line.endswith("[deprecated]") for line in errors)
