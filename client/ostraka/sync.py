@@ -18,6 +18,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, Self, TypeVar, cast, overload
 
 from ostraka import aio
+from ostraka._blocking import declarations
 from ostraka._blocking.access import Access
 from ostraka._blocking.locks import Election, Lease, Lock, in_a_thread
 from ostraka._blocking.loop_thread import Portal
@@ -52,17 +53,6 @@ Inner = TypeVar("Inner")
 Made = TypeVar("Made")
 
 __all__ = ["Client", "Rows"]
-
-
-def _made_like(
-    make: Callable[Parameters, aio.Client],
-) -> Callable[[Callable[..., None]], Callable[Concatenate[Client, Parameters], None]]:
-    """Return a decorator that gives a constructor the signature and the docstring of `make`."""
-
-    def decorated(init: Callable[..., None]) -> Callable[Concatenate[Client, Parameters], None]:
-        return functools.wraps(aio.Client.__init__)(init)
-
-    return decorated
 
 
 class Rows(Iterator[KeyValue]):
@@ -161,7 +151,7 @@ def _changing(
     return call
 
 
-class Client(Wrapper[aio.Client], TypedFactory, ClientFactories):
+class Client(declarations.ClientMethods, Wrapper[aio.Client], TypedFactory, ClientFactories):
     """A client of one cluster. One endpoint is enough, because the client discovers the other nodes.
 
     Every call ends within its `timeout`, even if no node responds. Until then it is retried. A retried write is
@@ -187,10 +177,12 @@ class Client(Wrapper[aio.Client], TypedFactory, ClientFactories):
     _standby: tuple[Client, Core] | None = None
     """The standby client, and the core from which it was derived. The test kit and a fork replace that core."""
 
-    @_made_like(aio.Client)
-    def __init__(self, *args: Any, **kwargs: Any) -> None:
-        inner = aio.Client(*args, **kwargs)
-        super().__init__(Portal(inner), inner)
+    if not TYPE_CHECKING:
+
+        @functools.wraps(aio.Client.__init__)
+        def __init__(self, *args: Any, **kwargs: Any) -> None:
+            inner = aio.Client(*args, **kwargs)
+            super().__init__(Portal(inner), inner)
 
     def _here(self) -> Self:
         """Return this client, or its standby client if a finalizer is blocking its event loop."""
@@ -228,6 +220,12 @@ class Client(Wrapper[aio.Client], TypedFactory, ClientFactories):
 
     @documented_like(aio.Client.close)
     def close(self) -> None:
+        """Release the locks and leases that the client renews, and close its sessions and connections.
+
+        The `on_lost` callback of each such lock and lease is called first. Each step waits for at most 0.5 seconds.
+        Calls in flight raise `ClientClosed`, or `OutcomeUnknown` if they are writes that have been sent. Watches
+        raise `ClientClosed`, and caches and callbacks stop. Closing a closed client has no effect.
+        """
         try:
             self._portal.close()
         finally:
@@ -246,6 +244,25 @@ class Client(Wrapper[aio.Client], TypedFactory, ClientFactories):
         min_revision: int | Position | None = None,
         timeout: Duration | None = None,
     ) -> list[KeyValue | None]:
+        """Read any number of keys, from any shards, in batches.
+
+        By default each key is read linearizably, but not all at the same point in time. For a consistent snapshot,
+        pass the result of `position` as `revision`.
+
+        Args:
+            keys: The keys, which may repeat.
+            revision, at, serializable, max_staleness, min_revision: These apply to each key, as in `get`.
+            timeout: The time limit in seconds for each batch. The default is the client's timeout.
+
+        Returns:
+            One result for each key, in the order of `keys`. It is None if the key does not exist.
+
+        Raises:
+            OstrakaError: A read failed, as in `get`.
+
+        Example:
+            ada, grace = client.get_many(["users/ada", "users/grace"])
+        """
         self = self._here()
         with span_of("get_many"):
             get = self._inner._bulk_get(ReadOptions(revision, at, serializable, max_staleness, min_revision), timeout)
@@ -261,6 +278,23 @@ class Client(Wrapper[aio.Client], TypedFactory, ClientFactories):
         fence: Fence | Iterable[Fence] | None = None,
         timeout: Duration | None = None,
     ) -> None:
+        """Set any number of keys, in any shards, in batches. The call is not atomic; use `txn` if it must be.
+
+        Each key is a separate put, and the puts of different keys are applied in any order. If a key repeats, its last
+        value wins. `items` is consumed while the call runs, so it can be a generator that exceeds the memory.
+
+        Args:
+            items: A mapping from keys to values, or an iterable of (key, value) pairs.
+            ttl, lease, fence: These apply to each key, as in `put`.
+            timeout: The time limit in seconds for each batch. The default is the client's timeout.
+
+        Raises:
+            OutcomeUnknown: Some keys were or may have been written, and others may not. Repeating the call writes all.
+            Retryable, Permanent: A put failed as in `put`, and no key was written.
+
+        Example:
+            client.put_many({"users/ada": "1815", "users/grace": "1906"})
+        """
         self = self._here()
         with span_of("put_many"), self._inner._bulk_put(ttl, lease, fence, timeout) as bulk:
             for window in item_windows(items, is_fenced=fence is not None):
@@ -270,6 +304,26 @@ class Client(Wrapper[aio.Client], TypedFactory, ClientFactories):
     def delete_many(
         self, keys: Iterable[Bytes], *, fence: Fence | Iterable[Fence] | None = None, timeout: Duration | None = None
     ) -> int:
+        """Delete any number of keys, in any shards, in batches. The call is not atomic; use `txn` if it must be.
+
+        Each key is a separate delete. `keys` is consumed while the call runs, so it can be a generator. Available since
+        0.5, with a cluster of any release.
+
+        Args:
+            keys: The keys, which may repeat.
+            fence: This applies to each key, as in `delete`.
+            timeout: The time limit in seconds for each batch. The default is the client's timeout.
+
+        Returns:
+            The number of keys that existed.
+
+        Raises:
+            OutcomeUnknown: Some keys were or may have been deleted, and others may not. It is safe to repeat the call.
+            Retryable, Permanent: A delete failed as in `delete`, and no key was deleted.
+
+        Example:
+            client.delete_many(["users/ada", "users/grace"])
+        """
         self = self._here()
         with span_of("delete_many"), self._inner._bulk_delete(fence, timeout) as bulk:
             for window in delete_windows(keys, is_fenced=fence is not None):
@@ -284,6 +338,24 @@ class Client(Wrapper[aio.Client], TypedFactory, ClientFactories):
         fence: Fence | Iterable[Fence] | None = None,
         timeout: Duration | None = None,
     ) -> Result:
+        """Run `function(tx)` in a transaction, and retry it until it commits without a conflict.
+
+        The function can run several times, so it should have no side effects other than calls on `tx`. After a
+        conflict, it waits in a queue for its keys, so it rarely runs more than twice.
+
+        Args:
+            function: Takes a `Transaction`. It cannot be a generator, and it cannot start another transaction.
+            fence: Commit only while this lock is held, as in `put`.
+            timeout: The time limit in seconds for all attempts together.
+
+        Returns:
+            The function's result from the attempt that committed.
+
+        Raises:
+            Aborted: The transaction did not commit within the timeout. Nothing was written.
+            OutcomeUnknown: The commit got no response. It was applied completely or not at all.
+            RuntimeError: This client is already running a transaction in the calling thread or task.
+        """
         self = self._here()
         with span_of("transact", is_parent=True):
             return transact(self._portal, self._inner._attempts(fence, timeout), function)
@@ -302,6 +374,14 @@ class Client(Wrapper[aio.Client], TypedFactory, ClientFactories):
     def transactional(
         self, function: Callable[Concatenate[Transaction, Parameters], Result] | Callable[..., Result]
     ) -> Callable[Parameters, Result]:
+        """Decorate a function or method so that each call runs it with `transact`.
+
+        The transaction is passed as the first argument, or after `self` or `cls`. A caller that is already in a
+        transaction passes it explicitly, and the function then runs as a part of that transaction.
+
+        Raises:
+            TypeError: The function is a generator.
+        """
         return decorate(function, Transaction, self.transact)
 
     @documented_like(aio.Client.wait_for_change)
@@ -313,6 +393,21 @@ class Client(Wrapper[aio.Client], TypedFactory, ClientFactories):
         wait_timeout: Duration | None = None,
         timeout: Duration | None = None,
     ) -> cluster_pb2.NodesResponse:
+        """Wait until a change is complete: its moves are done and its old nodes are removed.
+
+        Args:
+            change: The result of a method that was called with `wait=False`, but not of a dry run.
+            progress: A function that receives the result of `nodes` several times per second, including the last one.
+            wait_timeout: The time limit of the wait in seconds. By default, there is none.
+            timeout: The time limit in seconds of each request. The default is the client's.
+
+        Returns:
+            The state of the nodes after the change.
+
+        Raises:
+            ChangeIncomplete: `wait_timeout` has passed, no node has responded within `timeout`, or another request has
+                reversed the change.
+        """
         self = self._here()
         waiter = self._inner._waiter(change, wait_timeout, timeout)
         while True:
@@ -337,6 +432,25 @@ class Client(Wrapper[aio.Client], TypedFactory, ClientFactories):
         start_in_background: bool = False,
         timeout: Duration | None = None,
     ) -> Callable[[Callable[[Event], object]], Subscription]:
+        """Decorate a function so that it is called in the background with each event of a watch.
+
+        The calls are made one at a time and in order. An exception in the function is logged, and the watch continues.
+        The other arguments and the exceptions are those of `watch`.
+
+        Args:
+            on_error: Called with the error if the watch cannot continue, such as `Compacted`. The error is also logged.
+            start_in_background: If true, do not wait for the cluster, and keep trying to start during an outage instead
+                of reporting a `Retryable` error. Also pass `initial` or `after`, or the changes before the start are
+                missed. `Subscription.started` waits for the start.
+
+        Returns:
+            A decorator. It starts the watch, and replaces the function with a `Subscription` that can stop it.
+
+        Example:
+            @client.on_change(prefix="flags/")
+            def log_change(event):
+                print(event.kind, event.key)
+        """
         self = self._here()
         watch = functools.partial(
             self._inner.watch, key, end, prefix=prefix, after=after, initial=initial, prev_kv=prev_kv, only=only
@@ -346,50 +460,51 @@ class Client(Wrapper[aio.Client], TypedFactory, ClientFactories):
             Watch(self._portal, watch(timeout=timeout), starts=not start_in_background), function, on_error
         )
 
-    get = blocking_method(aio.Client.get, is_short=True)
-    read = blocking_method(aio.Client.read, is_short=True)
-    put = blocking_method(aio.Client.put, is_short=True)
-    delete = warns_of_positional_end(blocking_method(aio.Client.delete, is_short=True))
-    increment = blocking_method(aio.Client.increment, is_short=True)
-    expire = blocking_method(aio.Client.expire, is_short=True)
-    ttl = blocking_method(aio.Client.ttl, is_short=True)
-    range = _iterating(aio.Client.range)
-    count = blocking_method(aio.Client.count, is_short=True)
-    txn = blocking_method(aio.Client.txn, is_short=True)
-    position = blocking_method(aio.Client.position, is_short=True)
-    ping = blocking_method(aio.Client.ping, is_short=True)
-    compact = blocking_method(aio.Client.compact)
-    watch = _making(aio.Client.watch, Watch)
-    cache = _making(aio.Client.cache, Cache)
-    transaction = _making(aio.Client.transaction, Transaction)
-    lease = _making(aio.Client.lease, Lease)
-    lock = _making(aio.Client.lock, Lock)
-    election = _making(aio.Client.election, Election)
-    semaphore = _making(aio.Client.semaphore, Semaphore)
-    rwlock = _making(aio.Client.rwlock, ReadWriteLock)
-    barrier = _making(aio.Client.barrier, Barrier)
-    queue = _making(aio.Client.queue, Queue)
-    locks = blocking_method(aio.Client.locks)
-    raise_token_floor = blocking_method(aio.Client.raise_token_floor)
-    leases = blocking_method(aio.Client.leases)
-    status = blocking_method(aio.Client.status)
-    members = blocking_method(aio.Client.members)
-    shards = blocking_method(aio.Client.shards)
-    transfer_leader = blocking_method(aio.Client.transfer_leader)
-    split = blocking_method(aio.Client.split)
-    enable_etcd = blocking_method(aio.Client.enable_etcd)
-    etcd_status = blocking_method(aio.Client.etcd_status)
-    set_quota = blocking_method(aio.Client.set_quota)
-    remove_quota = blocking_method(aio.Client.remove_quota)
-    quotas = blocking_method(aio.Client.quotas)
-    init_cluster = blocking_method(aio.Client.init_cluster)
-    finish_upgrade = blocking_method(aio.Client.finish_upgrade)
-    nodes = blocking_method(aio.Client.nodes)
-    events = blocking_method(aio.Client.events)
-    add_node = _changing(aio.Client.add_node)
-    replace_node = _changing(aio.Client.replace_node)
-    remove_nodes = _changing(aio.Client.remove_nodes)
-    drain_node = _changing(aio.Client.drain_node)
-    undrain_node = blocking_method(aio.Client.undrain_node)
-    move_replica = _changing(aio.Client.move_replica)
-    configure_placement = _changing(aio.Client.configure_placement)
+    if not TYPE_CHECKING:
+        get = blocking_method(aio.Client.get, is_short=True)
+        read = blocking_method(aio.Client.read, is_short=True)
+        put = blocking_method(aio.Client.put, is_short=True)
+        delete = warns_of_positional_end(blocking_method(aio.Client.delete, is_short=True))
+        increment = blocking_method(aio.Client.increment, is_short=True)
+        expire = blocking_method(aio.Client.expire, is_short=True)
+        ttl = blocking_method(aio.Client.ttl, is_short=True)
+        range = _iterating(aio.Client.range)
+        count = blocking_method(aio.Client.count, is_short=True)
+        txn = blocking_method(aio.Client.txn, is_short=True)
+        position = blocking_method(aio.Client.position, is_short=True)
+        ping = blocking_method(aio.Client.ping, is_short=True)
+        compact = blocking_method(aio.Client.compact)
+        watch = _making(aio.Client.watch, Watch)
+        cache = _making(aio.Client.cache, Cache)
+        transaction = _making(aio.Client.transaction, Transaction)
+        lease = _making(aio.Client.lease, Lease)
+        lock = _making(aio.Client.lock, Lock)
+        election = _making(aio.Client.election, Election)
+        semaphore = _making(aio.Client.semaphore, Semaphore)
+        rwlock = _making(aio.Client.rwlock, ReadWriteLock)
+        barrier = _making(aio.Client.barrier, Barrier)
+        queue = _making(aio.Client.queue, Queue)
+        locks = blocking_method(aio.Client.locks)
+        raise_token_floor = blocking_method(aio.Client.raise_token_floor)
+        leases = blocking_method(aio.Client.leases)
+        status = blocking_method(aio.Client.status)
+        members = blocking_method(aio.Client.members)
+        shards = blocking_method(aio.Client.shards)
+        transfer_leader = blocking_method(aio.Client.transfer_leader)
+        split = blocking_method(aio.Client.split)
+        enable_etcd = blocking_method(aio.Client.enable_etcd)
+        etcd_status = blocking_method(aio.Client.etcd_status)
+        set_quota = blocking_method(aio.Client.set_quota)
+        remove_quota = blocking_method(aio.Client.remove_quota)
+        quotas = blocking_method(aio.Client.quotas)
+        init_cluster = blocking_method(aio.Client.init_cluster)
+        finish_upgrade = blocking_method(aio.Client.finish_upgrade)
+        nodes = blocking_method(aio.Client.nodes)
+        events = blocking_method(aio.Client.events)
+        add_node = _changing(aio.Client.add_node)
+        replace_node = _changing(aio.Client.replace_node)
+        remove_nodes = _changing(aio.Client.remove_nodes)
+        drain_node = _changing(aio.Client.drain_node)
+        undrain_node = blocking_method(aio.Client.undrain_node)
+        move_replica = _changing(aio.Client.move_replica)
+        configure_placement = _changing(aio.Client.configure_placement)

@@ -20,6 +20,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, overload
 
 from ostraka import election, locks
+from ostraka._blocking import declarations
 from ostraka._blocking.loop_thread import called_here, is_exiting
 from ostraka._blocking.waiting import spawn
 from ostraka._blocking.wrapping import Wrapper, blocking_method, documented_like
@@ -157,12 +158,37 @@ def _forwarded(name: str) -> Any:
 
 
 @documented_like(lease.Lease)
-class Lease(_Resource[lease.Lease]):
-    renew = blocking_method(lease.Lease.renew)
-    revoke = _releasing(lease.Lease.revoke)
+class Lease(declarations.LeaseMethods, _Resource[lease.Lease]):
+    """A lease, whose keys are deleted when it ends. Get one from `Client.lease`.
+
+    The client renews the lease in the background until it is revoked or the client is closed.
+
+    Example:
+        with client.lease(ttl=10) as lease:
+            client.put("workers/7", "here", lease=lease)
+
+    Entering the `with` block grants the lease, and leaving it revokes the lease. If the block raises an exception, a
+    failure to revoke is logged instead of raised.
+    """
+
+    if not TYPE_CHECKING:
+        renew = blocking_method(lease.Lease.renew)
+        revoke = _releasing(lease.Lease.revoke)
 
     @documented_like(lease.Lease.grant)
     def grant(self, *, renew: bool = True, timeout: Duration | None = None) -> None:
+        """Start the lease, or reset its TTL if it already exists.
+
+        The lease is renewed until it is revoked, even if the program keeps no reference to it.
+
+        Args:
+            renew: If false, do not renew the lease in the background.
+            timeout: The time limit of this call in seconds. The default is the client's timeout.
+
+        Raises:
+            Retryable: The cluster was unavailable, and the lease was not granted.
+            OutcomeUnknown: No response arrived. If the lease was granted, it is not renewed and expires.
+        """
         site = CallSite()
         try:
             site.keeps_alive = self._portal
@@ -174,16 +200,19 @@ class Lease(_Resource[lease.Lease]):
     @property
     @documented_like(lease.Lease.id)
     def id(self) -> int:
+        """The lease's id. Another process can pass it as `lease=` or to `Client.lease`."""
         return self._inner.id
 
     @property
     @documented_like(lease.Lease.ttl)
     def ttl(self) -> float:
+        """The number of seconds for which the lease lives after a renewal."""
         return self._inner.ttl
 
     @property
     @documented_like(lease.Lease.lost)
     def lost(self) -> bool:
+        """Whether the lease has expired or was revoked by someone else, as far as the client knows."""
         return self._inner.lost
 
     def __enter__(self) -> Self:
@@ -240,21 +269,28 @@ class _Locking(_Resource[Inner]):
             raise
 
 
-class BaseLock(_Locking[AnyLock]):
+class BaseLock(declarations.BaseLockMethods, _Locking[AnyLock]):
     """The methods that `Lock` shares with the permits of the recipes."""
 
-    release = _releasing(locks.BaseLock.release)
-    extend = blocking_method(locks.BaseLock.extend)
-    reacquire = blocking_method(locks.BaseLock.reacquire)
-    owned = blocking_method(locks.BaseLock.owned)
-    cancel = cancelling(locks.BaseLock.cancel)
+    if not TYPE_CHECKING:
+        release = _releasing(locks.BaseLock.release)
+        extend = blocking_method(locks.BaseLock.extend)
+        reacquire = blocking_method(locks.BaseLock.reacquire)
+        owned = blocking_method(locks.BaseLock.owned)
+        cancel = cancelling(locks.BaseLock.cancel)
 
     timeout: float = _forwarded("timeout")
+    """The `timeout` argument of `Client.lock`."""
     sleep: float | None = _forwarded("sleep")
+    """The `sleep` argument of `Client.lock`."""
     blocking: bool = _forwarded("blocking")
+    """The `blocking` argument of `Client.lock`."""
     blocking_timeout: float | None = _forwarded("blocking_timeout")
+    """The `blocking_timeout` argument of `Client.lock`."""
     thread_local: bool = _forwarded("thread_local")
+    """The `thread_local` argument of `Client.lock`."""
     raise_on_release_error: bool = _forwarded("raise_on_release_error")
+    """The `raise_on_release_error` argument of `Client.lock`."""
 
     @documented_like(locks.Lock.acquire)
     def acquire(
@@ -265,6 +301,27 @@ class BaseLock(_Locking[AnyLock]):
         sleep: float | None = None,
         token: Bytes | None = None,
     ) -> bool:
+        """Acquire the lock. A blocking call keeps trying during an outage, for as long as `blocking_timeout` allows.
+
+        The lock stays held until it is released, even if the program keeps no reference to it. If the call is cancelled
+        or interrupted, the lock is not held.
+
+        Args:
+            blocking: If false, do not wait for another holder. The default is the lock's `blocking`.
+            blocking_timeout: The maximum number of seconds to wait. With 0 or less, the call makes one attempt. The
+                default is the lock's `blocking_timeout`.
+            token: Identifies this holder in listings, in place of the lock's `label`. It is not the fencing token.
+            sleep: Accepted for compatibility with redis-py. It has no effect, because waiters do not poll.
+
+        Returns:
+            True if the lock was acquired, or False if it was not free in time.
+
+        Raises:
+            LockError: The caller already holds the lock and would wait for itself.
+            WaitCancelled: `cancel` was called during the wait.
+            Retryable: The cluster was unavailable until the time ran out.
+            OutcomeUnknown: The request got no response in time. If it was granted, the lock is released or expires.
+        """
         if len(more) > 2:
             raise TypeError(f"acquire() takes at most 4 positional arguments; got {2 + len(more)}")
         if more:  # The order of redis-py's synchronous lock is sleep, blocking, blocking_timeout, token.
@@ -281,39 +338,89 @@ class BaseLock(_Locking[AnyLock]):
     @property
     @documented_like(locks.Lock.name)
     def name(self) -> str:
+        """The name of the lock."""
         return self._inner.name
 
     @property
     @documented_like(locks.Lock.token)
     def token(self) -> int:
+        """The fencing token of the caller's acquisition, which is higher than that of every earlier holder of the lock.
+
+        Raises:
+            LockError: The caller has not acquired the lock.
+        """
         with called_here():
             return self._inner.token
 
     @property
     @documented_like(locks.Lock.fence)
     def fence(self) -> tuple[bytes, int]:
+        """The lock's name and fencing token, which can be passed as `fence=` to a write, even in another process.
+
+        Raises:
+            LockError: The caller has not acquired the lock.
+            LockNotOwnedError: The lock was lost.
+        """
         with called_here():
             return self._inner.fence
 
 
 @documented_like(locks.Lock)
-class Lock(BaseLock[locks.Lock]):
-    locked = blocking_method(locks.Lock.locked)
-    contenders = blocking_method(locks.Lock.contenders)
-    info = blocking_method(locks.Lock.info)
-    release_by_force = blocking_method(locks.Lock.release_by_force)
+class Lock(declarations.LockMethods, BaseLock[locks.Lock]):
+    """A named lock that has at most one holder in the whole cluster. Get one from `Client.lock`.
+
+    Waiters get the lock in the order of their requests. One object can be shared: each thread or task that acquires it
+    is a separate owner, unless `thread_local` is false. With asyncio, tasks that an owner starts can use its lock.
+    `bool(lock)` is true while the caller holds the lock, as far as the client knows.
+
+    Example:
+        with client.lock("orders/17", blocking_timeout=5) as lock:
+            client.put("orders/17/state", "paid", fence=lock)
+
+    Entering the block raises `LockError` if the lock is not acquired in time. Leaving it raises the same exceptions as
+    `release`, unless the block itself raised an exception or `raise_on_release_error` is false.
+
+    Attributes:
+        sleep, blocking, blocking_timeout, thread_local, raise_on_release_error: The arguments of `Client.lock`.
+    """
+
+    if not TYPE_CHECKING:
+        locked = blocking_method(locks.Lock.locked)
+        contenders = blocking_method(locks.Lock.contenders)
+        info = blocking_method(locks.Lock.info)
+        release_by_force = blocking_method(locks.Lock.release_by_force)
 
 
 @documented_like(election.Election)
-class Election(_Locking[election.Election]):
-    proclaim = blocking_method(election.Election.proclaim)
-    resign = _releasing(election.Election.resign)
-    leader = blocking_method(election.Election.leader)
-    cancel = cancelling(election.Election.cancel)
+class Election(declarations.ElectionMethods, _Locking[election.Election]):
+    """Elects one leader at a time among the clients that campaign under a name. Get one from `Client.election`.
+
+    An election is a lock whose holder publishes a value. `bool(election)` is true while this object is the leader, as
+    far as the client knows.
+
+    Example:
+        with client.election("scheduler", value="host-1") as election:
+            client.put("scheduler/last-run", "12:00", fence=election)
+
+    Entering the `with` block campaigns, and raises `LockError` if `blocking_timeout` passes first. Leaving it resigns.
+    If the block raises an exception, a failure to resign is logged instead of raised.
+    """
+
+    if not TYPE_CHECKING:
+        proclaim = blocking_method(election.Election.proclaim)
+        resign = _releasing(election.Election.resign)
+        leader = blocking_method(election.Election.leader)
+        cancel = cancelling(election.Election.cancel)
 
     @property
     @documented_like(election.Election.fence)
     def fence(self) -> tuple[bytes, int]:
+        """The election's name and the leader's fencing token, which can be passed as `fence=`, even in another process.
+
+        Raises:
+            LockError: This object has not been elected.
+            LockNotOwnedError: The leadership was lost.
+        """
         with called_here():
             return self._inner.fence
 
@@ -324,6 +431,17 @@ class Election(_Locking[election.Election]):
 
     @documented_like(election.Election.campaign)
     def campaign(self, value: Bytes | None = None, *, blocking_timeout: Duration | None = None) -> None:
+        """Wait until this object is the leader. The call keeps trying during an outage.
+
+        Args:
+            value: The value that observers see. The default is the value that was given before.
+            blocking_timeout: The maximum number of seconds to wait. The default is the election's `blocking_timeout`.
+
+        Raises:
+            LockError: The time ran out, or the caller is already the leader and would wait for itself.
+            WaitCancelled: `cancel` was called during the wait.
+            Retryable, OutcomeUnknown: The cluster was unavailable until the time ran out.
+        """
         site = CallSite()
         try:
             site.keeps_alive = self._portal
@@ -334,6 +452,22 @@ class Election(_Locking[election.Election]):
 
     @documented_like(election.Election.observe)
     def observe(self, timeout: Duration | None = None) -> Iterator[bytes | None]:
+        """Iterate over the values that the election's leaders publish, until `cancel` is called. Outages do not end it.
+
+        Args:
+            timeout: End the iteration when no value has arrived for this many seconds. By default there is no limit.
+
+        Yields:
+            The leader's current value, and then the new value whenever the leader or its value changes. The value is
+            None while there is no leader. Of several changes in quick succession, only the last may be seen.
+
+        Raises:
+            ClientClosed: The client was closed.
+
+        Example:
+            for address in client.election("scheduler").observe():
+                print("the leader is now", address)
+        """
         observation = election.Observation(self._inner, timeout)
         while (change := self._portal.run(observation.next())) is not None:
             yield change[1]
@@ -346,4 +480,18 @@ class Election(_Locking[election.Election]):
 
     @documented_like(election.Election.next_leader)
     def next_leader(self, seen: int, timeout: Duration | None = None) -> tuple[int, bytes | None] | None:
+        """Wait until the election's leader or its value changes. The call keeps trying during an outage.
+
+        Args:
+            seen: The revision that the previous call returned, or 0 to get the current state.
+            timeout: The maximum number of seconds to wait, including the time for the request. By default there is no
+                limit.
+
+        Returns:
+            A pair of the revision of the change and the leader's value or None, or None if the time ran out.
+
+        Raises:
+            WaitCancelled: `cancel` was called during the wait.
+            ClientClosed: The client was closed.
+        """
         return self._portal.run(self._inner.next_leader(seen, timeout))

@@ -10,8 +10,9 @@ from collections.abc import Callable, Iterable, Mapping
 from datetime import datetime
 from functools import partial
 from types import TracebackType
-from typing import Any, Self
+from typing import TYPE_CHECKING, Any, Self
 
+from ostraka._blocking import declarations
 from ostraka._blocking.locks import _block_exit, _Resource, cancelling
 from ostraka._blocking.worker_threads import HandlerThreads
 from ostraka._blocking.wrapping import Wrapper, blocking_method, documented_like
@@ -26,19 +27,66 @@ __all__ = ["Job", "Queue"]
 
 
 @documented_like(aio.Job)
-class Job(_Resource[aio.Job]):
-    ack = blocking_method(aio.Job.ack)
+class Job(declarations.JobMethods, _Resource[aio.Job]):
+    """One delivery of a job. Get one from `Queue.take`.
+
+    Leaving the job's `with` block acknowledges it, and raises the exceptions of `ack`. The job is released instead if
+    the block raises an exception, or if a call of `ack` inside the block has failed. A job that the program no longer
+    references is delivered again after the queue's `ttl`.
+
+    Example:
+        with queue.take() as job:
+            job.ack(Put(f"results/{job.id}", "done"))
+    """
+
+    if not TYPE_CHECKING:
+        ack = blocking_method(aio.Job.ack)
 
     @documented_like(aio.Job.release)
     def release(self, *, delay: Duration | None = None, error: BaseException | str | None = None) -> None:
+        """End this delivery as a failed attempt. The release continues if the call is cancelled.
+
+        The job waits for the queue's `backoff`, and then returns to its place. After `max_deliveries` attempts, it is
+        set aside as failed instead. This has no effect on a job that was acknowledged, released or delivered again.
+
+        Args:
+            delay: The seconds to wait instead of the backoff. Available since 0.4.
+            error: The reason, which is stored as the job's last error. Available since 0.4.
+
+        Raises:
+            Retryable, OutcomeUnknown: The cluster was unavailable. The claim is no longer renewed, and expires.
+            NotUpgraded: `delay` was passed, and a node runs a release before 0.4. The claim expires in this case too.
+        """
         self._end(Ending.of(error, None if delay is None else delay_of(delay)))
 
     @documented_like(aio.Job.fail)
     def fail(self, error: BaseException | str) -> None:
+        """Set the job aside as failed now, without further attempts. Available since 0.5.
+
+        Use this for an error that a retry cannot fix. `Queue.retry` makes the job ready again. The call has no effect
+        in the same cases as `release`, and raises the same errors.
+
+        Args:
+            error: The reason, which is stored as the job's last error.
+
+        Example:
+            job.fail("the address does not exist")
+        """
         self._end(Ending.fatal(error))
 
     @documented_like(aio.Job.postpone)
     def postpone(self, delay: Duration) -> None:
+        """Return the job for a later delivery, without using an attempt. Available since 0.5.
+
+        Use this if nothing is wrong with the job, for example at a rate limit. The call has no effect in the same
+        cases as `release`, and raises the same errors.
+
+        Args:
+            delay: The seconds for which the job waits.
+
+        Example:
+            job.postpone(60)
+        """
         self._end(Ending.postponed(delay))
 
     def _end(self, ending: Ending) -> None:
@@ -51,40 +99,51 @@ class Job(_Resource[aio.Job]):
     @property
     @documented_like(aio.Job.id)
     def id(self) -> int:
+        """The number that `Queue.put` returned. It is the same in every delivery of the job."""
         return self._inner.id
 
     @property
     @documented_like(aio.Job.queue)
     def queue(self) -> str:
+        """The name of the job's queue. Available since 0.5."""
         return self._inner.queue
 
     @property
     @documented_like(aio.Job.value)
     def value(self) -> bytes:
+        """The content of the job."""
         return self._inner.value
 
     @property
     @documented_like(aio.Job.text)
     def text(self) -> str:
+        """The content of the job, decoded as UTF-8."""
         return self._inner.text
 
     @documented_like(aio.Job.json)
     def json(self) -> Any:
+        """Return the content of the job, parsed as JSON. Raises ValueError if it is not valid JSON."""
         return self._inner.json()
 
     @property
     @documented_like(aio.Job.deliveries)
     def deliveries(self) -> int:
+        """The number of times that the job has been claimed, starting at 1. It is the job's fencing token."""
         return self._inner.deliveries
 
     @property
     @documented_like(aio.Job.attempts)
     def attempts(self) -> int:
+        """The number of deliveries that count toward `max_deliveries`, including this one. Available since 0.4.
+
+        It excludes those that were postponed or that a shutdown interrupted, and starts again after `Queue.retry`.
+        """
         return self._inner.attempts
 
     @property
     @documented_like(aio.Job.lost)
     def lost(self) -> bool:
+        """Whether another worker may have the job, because its claim has expired or `Queue.run` has released it."""
         return self._inner.lost
 
     def __enter__(self) -> Self:
@@ -109,18 +168,31 @@ class Job(_Resource[aio.Job]):
 
 
 @documented_like(aio.Queue)
-class Queue(Wrapper[aio.Queue]):
-    put = blocking_method(aio.Queue.put)
-    get_or_put = blocking_method(aio.Queue.get_or_put)
-    size = blocking_method(aio.Queue.size)
-    stats = blocking_method(aio.Queue.stats)
-    jobs = blocking_method(aio.Queue.jobs)
-    job = blocking_method(aio.Queue.job)
-    retry = blocking_method(aio.Queue.retry)
-    retry_failed = blocking_method(aio.Queue.retry_failed)
-    delete = blocking_method(aio.Queue.delete)
-    purge = blocking_method(aio.Queue.purge)
-    cancel = cancelling(aio.Queue.cancel)
+class Queue(declarations.QueueMethods, Wrapper[aio.Queue]):
+    """A FIFO queue that delivers each job to one worker at a time. Get one from `Client.queue`.
+
+    A job stays in the queue until a worker acknowledges it. If the worker dies, the job is delivered again. Share one
+    object between the threads or tasks of a process, because it combines their requests.
+
+    Example:
+        queue = client.queue("emails", backoff=(1, 300), max_deliveries=10)
+        queue.put("ada@example.com")
+        with queue.take(timeout=5) as job:
+            print(job.text)
+    """
+
+    if not TYPE_CHECKING:
+        put = blocking_method(aio.Queue.put)
+        get_or_put = blocking_method(aio.Queue.get_or_put)
+        size = blocking_method(aio.Queue.size)
+        stats = blocking_method(aio.Queue.stats)
+        jobs = blocking_method(aio.Queue.jobs)
+        job = blocking_method(aio.Queue.job)
+        retry = blocking_method(aio.Queue.retry)
+        retry_failed = blocking_method(aio.Queue.retry_failed)
+        delete = blocking_method(aio.Queue.delete)
+        purge = blocking_method(aio.Queue.purge)
+        cancel = cancelling(aio.Queue.cancel)
 
     def __repr__(self) -> str:
         return repr(self._inner)
@@ -131,6 +203,7 @@ class Queue(Wrapper[aio.Queue]):
     @property
     @documented_like(aio.Queue.name)
     def name(self) -> str:
+        """The name of the queue."""
         return self._inner.name
 
     @documented_like(aio.Queue.put_many)
@@ -144,11 +217,35 @@ class Queue(Wrapper[aio.Queue]):
         fence: Fence | Iterable[Fence] | None = None,
         timeout: Duration | None = None,
     ) -> list[int]:
+        """Add any number of jobs in their order, much faster than a loop over `put`. Available since 0.5.
+
+        The call is not atomic. If it fails, the jobs that it has added are the first ones.
+
+        Args:
+            values: The contents of the jobs. They are all read into memory before the first job is added.
+            keys: A deduplication key for each value, as in `put`. With keys, it is safe to repeat the call.
+            delay, at, fence: These apply to each job, as in `put`.
+            timeout: The time limit in seconds for each batch. The default is the client's timeout.
+
+        Returns:
+            The id of each job.
+
+        Raises:
+            OutcomeUnknown: Some jobs were or may have been added, and others may not.
+            Retryable, Permanent: The call failed as `put` does, and no job was added.
+
+        Example:
+            ids = queue.put_many(["ada@example.com", "grace@example.com"])
+        """
         jobs = queue_puts.jobs_of(bytes(self), values, keys, delay, at)  # The iterables may block or call the client.
         return self._portal.complete(queue_puts.put_many(self._inner._client, jobs, fence, timeout))
 
     @documented_like(aio.Queue.stop)
     def stop(self) -> None:
+        """Make the waiting and all later calls of `take` on this object raise `WaitCancelled`. Available since 0.4.
+
+        Running jobs can still be finished. `run` waits for them, as it does after SIGTERM, and then returns.
+        """
         self._inner.stop()  # Any thread can call it, and it also applies to the calls that have not begun yet.
 
     @documented_like(aio.Queue.run)
@@ -164,6 +261,35 @@ class Queue(Wrapper[aio.Queue]):
         rotate: bool = False,
         stop_on_sigterm: bool = True,
     ) -> None:
+        """Call a function for each job, until SIGTERM arrives or `stop` is called. Available since 0.5.
+
+        The job is acknowledged when the handler returns, unless the handler has finished it itself. If the handler
+        raises an exception, that is logged and the job is released. The worker keeps running through outages. If this
+        call is cancelled or interrupted, it releases the running jobs immediately.
+
+        Args:
+            handler: A function that takes the job. It runs in a thread with `ostraka.Client`, and is a coroutine
+                function with `ostraka.aio.Client`.
+            concurrency: The maximum number of jobs that run at the same time.
+            time_limit: The seconds after which a job is released as a failed attempt. A coroutine is cancelled. A
+                thread cannot be stopped, so it is replaced, and its `job.lost` becomes true. By default there is no
+                limit.
+            shutdown_timeout: The seconds for which a stopped worker waits for its running jobs before it releases
+                them, or None to wait indefinitely.
+            burst: Return as soon as no job is ready and none is running in this worker. Delayed jobs stay.
+            lower_priority: More queues of the same client. Each is served only while those before it have no ready
+                job. Pass a dict to give each queue its own handler.
+            rotate: Serve the queues in turn instead, so that a busy one cannot starve the others.
+            stop_on_sigterm: Whether to handle SIGTERM, which is possible only on the main thread. A handler that the
+                program has installed earlier is called too.
+
+        Raises:
+            Permanent: No job can be taken, for example because a permission is missing or the client was closed.
+            RuntimeError: More than `concurrency` + 100 handlers still run after their time limit.
+
+        Example:
+            queue.run(send_email, concurrency=8, time_limit=60)
+        """
         settings = Settings.checked(concurrency, time_limit, shutdown_timeout, burst, rotate, stop_on_sigterm)
         routes = routes_of(self, handler, lower_priority, is_blocking=True)
         threads = HandlerThreads(self._portal)
@@ -177,6 +303,28 @@ class Queue(Wrapper[aio.Queue]):
 
     @documented_like(aio.Queue.take)
     def take(self, timeout: Duration | None = None) -> Job:
+        """Claim the oldest available job, and wait for one if there is none. The wait continues during an outage.
+
+        Use the job in a `with` block, or call its `ack` or `release` method. If this call is cancelled or interrupted,
+        it holds no job.
+
+        Args:
+            timeout: The maximum number of seconds to wait for a job. With 0, the call takes only a job that is already
+                available. By default there is no limit.
+
+        Returns:
+            The job. Its claim is renewed in the background.
+
+        Raises:
+            QueueEmpty: No job became available in time.
+            WaitCancelled: `cancel` or `stop` was called.
+            NotUpgraded: The queue has a `backoff`, and a node runs a release before 0.4.
+            Retryable: The cluster was unavailable when the time ran out.
+
+        Example:
+            with queue.take(timeout=5) as job:
+                print(job.text)
+        """
         taken: list[aio.Job] = []
 
         async def take() -> None:

@@ -6,9 +6,10 @@ import inspect
 from collections.abc import Callable, Iterable
 from datetime import datetime
 from types import TracebackType
-from typing import Self, SupportsBytes, TypeVar, overload
+from typing import TYPE_CHECKING, Self, SupportsBytes, TypeVar, overload
 
 from ostraka import transactions
+from ostraka._blocking import declarations
 from ostraka._blocking.loop_thread import Portal
 from ostraka._blocking.wrapping import Wrapper, blocking_method, documented_like
 from ostraka._calls.bulk import key_windows
@@ -24,12 +25,27 @@ Result = TypeVar("Result")
 
 
 @documented_like(transactions.Transaction)
-class Transaction(Wrapper[transactions.Transaction]):
-    get = blocking_method(transactions.Transaction.get, is_short=True)
+class Transaction(declarations.TransactionMethods, Wrapper[transactions.Transaction]):
+    """A transaction that records its reads, buffers its writes, and commits them atomically.
+
+    Get one from `Client.transaction`, or as the argument of a function that `Client.transact` runs.
+
+    Example:
+        with client.transaction() as tx:
+            found = tx.get("counter")
+            tx.put("counter", str(int(found.value) + 1))
+
+    Leaving the `with` block commits, and raises `Aborted` if anything that was read has changed. An exception in the
+    block discards all writes. Reads can come from different points in time until the commit has validated them.
+    """
+
+    if not TYPE_CHECKING:
+        get = blocking_method(transactions.Transaction.get, is_short=True)
+        range = blocking_method(transactions.Transaction.range)
+        commit = blocking_method(transactions.Transaction.commit, is_short=True)
+        holds = blocking_method(transactions.Transaction.holds, is_short=True)
+
     _get_many = blocking_method(transactions.Transaction.get_many)
-    range = blocking_method(transactions.Transaction.range)
-    commit = blocking_method(transactions.Transaction.commit, is_short=True)
-    holds = blocking_method(transactions.Transaction.holds, is_short=True)
 
     def __repr__(self) -> str:
         return f"<ostraka.Transaction {self._inner._describe()}>"
@@ -41,6 +57,25 @@ class Transaction(Wrapper[transactions.Transaction]):
 
     @documented_like(transactions.Transaction.get_many)
     def get_many(self, keys: Iterable[Bytes], *, for_update: bool = False) -> list[KeyValue | None]:
+        """Read several keys in one round trip, taking the transaction's own writes into account.
+
+        Available since 0.5.
+
+        Args:
+            keys: The keys, which may repeat and may be in any shards.
+            for_update: Reserve all keys first, as in `get`. Their order does not matter.
+
+        Returns:
+            One result for each key, in the order of `keys`. It is None if the key does not exist.
+
+        Raises:
+            Aborted: The keys did not become free within the timeout.
+            OstrakaError: A read failed, as in `Client.get`.
+            RuntimeError: The transaction function has already returned.
+
+        Example:
+            ann, zoe = tx.get_many(["accounts/ann", "accounts/zoe"], for_update=True)
+        """
         # The iterable runs on this thread, because it may block or call the client.
         return self._get_many([key for window in key_windows(keys) for key in window], for_update=for_update)
 
@@ -54,10 +89,26 @@ class Transaction(Wrapper[transactions.Transaction]):
         keep_ttl: bool = False,
         lease: Leased | int | None = None,
     ) -> None:
+        """Set a key when the transaction commits. `ttl`, `keep_ttl` and `lease` work as in `Client.put`.
+
+        `ttl` and `keep_ttl` are available since 0.3.
+
+        Raises:
+            RuntimeError: The transaction has ended.
+        """
         self._inner.put(key, value, ttl=ttl, keep_ttl=keep_ttl, lease=lease)
 
     @documented_like(transactions.Transaction.increment)
     def increment(self, key: Bytes, by: int = 1, *, ttl: Duration | None = None) -> None:
+        """Add to a counter when the transaction commits. The arguments are those of `Client.increment`.
+
+        This does not read the key, so it does not conflict with other writes. `get` returns the new value, but makes
+        the commit depend on the key. The commit can raise `NotACounter`. Available since 0.3.
+
+        Raises:
+            NotACounter: The transaction itself has put a value that is not an integer, or its increments overflow.
+            RuntimeError: The transaction has ended.
+        """
         self._inner.increment(key, by, ttl=ttl)
 
     @overload
@@ -70,6 +121,13 @@ class Transaction(Wrapper[transactions.Transaction]):
     @documented_like(transactions.Transaction.delete)
     @warns_of_positional_end
     def delete(self, key: Bytes | None = None, end: Bytes | None = None, *, prefix: Bytes | None = None) -> None:
+        """Delete one key, the keys in [key, end), or all keys with `prefix` when the transaction commits.
+
+        Pass `end` by name; a positional end emits a `FutureWarning`.
+
+        Raises:
+            RuntimeError: The transaction has ended.
+        """
         self._inner.delete(key, end=end, prefix=prefix)
 
     @documented_like(transactions.Transaction.enqueue)
@@ -82,10 +140,22 @@ class Transaction(Wrapper[transactions.Transaction]):
         at: datetime | None = None,
         key: Bytes | None = None,
     ) -> None:
+        """Add a job to a `Queue`, or to the queue with that name, if and when the transaction commits.
+
+        The options are those of `Queue.put`. This never conflicts with other transactions. Available since 0.4.
+
+        Raises:
+            RuntimeError: The transaction has ended.
+        """
         self._inner.enqueue(queue, value, delay=delay, at=at, key=key)
 
     @documented_like(transactions.Transaction.require)
     def require(self, *compares: Compare) -> None:
+        """Add conditions that must be true for the transaction to commit, for example `tx.require(held(lock))`.
+
+        Raises:
+            RuntimeError: The transaction has ended.
+        """
         self._inner.require(*compares)
 
     def __enter__(self) -> Self:

@@ -66,15 +66,35 @@ class Watch(Wrapper[watches.Watch], Iterator[Event]):
     @property
     @documented_like(watches.Watch.position)
     def position(self) -> Position | None:
+        """The position up to which every event has been delivered. Pass it as `after` to resume from there.
+
+        It passes a revision only with the last event of that revision, so a watch that resumes from the middle of a
+        revision delivers the whole revision again. It is None until the watch has started and has delivered its initial
+        state.
+        """
         return self._inner.position
 
     @property
     @documented_like(watches.Watch.closed)
     def closed(self) -> bool:
+        """Whether the watch was closed, or a wait for events has found that it has reached its end position."""
         return self._inner.closed
 
     @documented_like(watches.Watch.poll)
     def poll(self, timeout: Duration | None = None) -> Event | None:
+        """Wait for the next event.
+
+        Args:
+            timeout: The longest wait in seconds. By default there is no limit. With 0, only an event that has already
+                arrived is returned. A watch that has not started yet is started first, within its own timeout.
+
+        Returns:
+            The event, or None if none arrived in time or the watch is `closed`.
+
+        Raises:
+            Compacted: The cluster no longer keeps the changes after the watch's position, or it was replaced.
+            ClientClosed: The client was closed.
+        """
         until = self._inner._deadline(timeout)
         while (event := self._inner._take()) is None and self._receive(until):
             pass
@@ -82,6 +102,14 @@ class Watch(Wrapper[watches.Watch], Iterator[Event]):
 
     @documented_like(watches.Watch.poll_revision)
     def poll_revision(self, timeout: Duration | None = None) -> Sequence[Event]:
+        """Wait for the next revision, and return all of its events. The argument and exceptions are those of `poll`.
+
+        Use this to apply a transaction's or a range delete's changes in one shard together. The initial state is
+        returned in pages instead.
+
+        Returns:
+            The events in key order. There are none if none arrived in time or the watch is `closed`.
+        """
         until = self._inner._deadline(timeout)
         while not (events := self._inner._take_revision()) and self._receive(until):
             pass
@@ -89,11 +117,13 @@ class Watch(Wrapper[watches.Watch], Iterator[Event]):
 
     @documented_like(watches.Watch.events)
     def events(self, timeout: Duration | None = None) -> Iterator[Event]:
+        """Iterate over the events until none has arrived for `timeout` seconds. The watch then stays open."""
         while (event := self.poll(timeout)) is not None:
             yield event
 
     @documented_like(watches.Watch.close)
     def close(self) -> None:
+        """Stop the watch, and end the iteration. `position` stays valid. Closing a closed watch has no effect."""
         self._inner._is_closed = True
         self._portal.start(self._inner.close())
 
@@ -124,10 +154,15 @@ class Subscription(watches.BaseSubscription):
     @property
     @documented_like(watches.Subscription.position)
     def position(self) -> Position | None:
+        """The position of the watch, including the event with which the function is being called."""
         return self._watch.position
 
     @documented_like(watches.Subscription.started)
     def started(self) -> None:
+        """Wait until the watch has started or is closed. Raises the exceptions of `Client.watch`.
+
+        With `start_in_background`, this waits through an outage of any length.
+        """
         self._watch._inner._check_not_inherited()
         self._has_started.wait()
         if self._start_error is not None:
@@ -135,6 +170,7 @@ class Subscription(watches.BaseSubscription):
 
     @documented_like(watches.Subscription.wait)
     def wait(self) -> None:
+        """Wait until the subscription has ended, and raise its `error` if it has one."""
         self._watch._inner._check_not_inherited()
         self._thread.join()
         if self.error is not None:
@@ -142,6 +178,7 @@ class Subscription(watches.BaseSubscription):
 
     @documented_like(watches.Subscription.close)
     def close(self) -> None:
+        """Stop calling the function, and wait for a call that is in progress, unless that call is the caller."""
         self._watch.close()
         may_wait = self._thread is not threading.current_thread() and not is_loop_thread()
         if may_wait and not self._watch._inner._is_inherited:
@@ -198,6 +235,20 @@ async def _await(result: Awaitable[object]) -> None:
 
 @documented_like(cache.Cache)
 class Cache(cache.CacheView):
+    """A read-only mapping from keys to values that a watch keeps up to date. Get one from `Client.cache`.
+
+    Keys may be passed as str or bytes, and are returned as bytes. Any task or thread may read the cache. It usually
+    lags by milliseconds, and keeps its last state during an outage; `current` shows that, and `sync` waits until it has
+    caught up. If its position is compacted, it reloads itself. It is closed at the end of its block, or when nothing
+    references it any more. While its user lacks access, every read raises `PermissionDenied` or `Unauthenticated`.
+
+    Example:
+        with client.cache(prefix="flags/") as flags:
+            client.put("flags/dark-mode", "on")
+            flags.sync()
+            assert flags["flags/dark-mode"] == b"on"
+    """
+
     def __init__(self, portal: Portal, inner: cache.Cache) -> None:
         """Load a cache. Applications use `Client.cache` instead."""
         self._mirror = inner._mirror
@@ -215,6 +266,15 @@ class Cache(cache.CacheView):
 
     @documented_like(cache.Cache.sync)
     def sync(self, timeout: Duration | None = None) -> None:
+        """Wait until the cache reflects every write that was acknowledged before this call, by any client.
+
+        Args:
+            timeout: The time limit in seconds. The default is the one with which the cache was created.
+
+        Raises:
+            Retryable: The cluster did not respond in time, so the cache may be stale.
+            ClientClosed: The cache or its client was closed.
+        """
         self._opened()
         self._portal.run(self._inner.sync(timeout))
 
@@ -233,5 +293,6 @@ class Cache(cache.CacheView):
 
     @documented_like(cache.Cache.close)
     def close(self) -> None:
+        """Stop updating the cache. It stays readable. Closing a closed cache has no effect."""
         self._mirror.is_closed = True
         self._portal.start(self._inner.close())

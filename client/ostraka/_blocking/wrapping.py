@@ -36,11 +36,19 @@ def unwrapped(wrapper: object) -> Any:
     return getattr(wrapper, "_inner", wrapper)
 
 
+def for_threads(docstring: str) -> str:
+    """Rewrite the examples in the docstring of an asyncio class or method for threads."""
+    return re.sub(r"\bawait |\basync (?=with |for |def )", "", docstring)
+
+
 def documented_like(original: object) -> Callable[[Documented], Documented]:
-    """Copy the docstring of an asyncio class or method, with its examples rewritten for threads."""
+    """Copy the docstring of an asyncio class or method, with its examples rewritten for threads.
+
+    Editors do not run this code, so `python -m scripts.blocking_docs` also writes that docstring into the source.
+    """
 
     def decorate(twin: Documented) -> Documented:
-        twin.__doc__ = original.__doc__ and re.sub(r"\bawait |\basync (?=with |for )", "", original.__doc__)
+        twin.__doc__ = original.__doc__ and for_threads(original.__doc__)
         return twin
 
     return decorate
