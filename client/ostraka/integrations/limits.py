@@ -78,7 +78,7 @@ class _Windows:
         page = Range(prefix=self._prefix, limit=_RESET_PAGE_KEYS, keys_only=True, without_count=True)
         deleted, has_more = 0, True
         while has_more and (found := (await self._client.txn(then=[page]))[page]).kvs:
-            deleted += (await self._client.delete(found.kvs[0].key, found.kvs[-1].key + b"\0")).deleted
+            deleted += (await self._client.delete(found.kvs[0].key, end=found.kvs[-1].key + b"\0")).deleted
             has_more = found.more
         return deleted
 

@@ -39,7 +39,7 @@ def _delete(client: Client, keys: list[bytes]) -> None:
         client.delete(keys[0])
         return
     try:
-        client.delete(keys[0], keys[-1] + b"\0")
+        client.delete(keys[0], end=keys[-1] + b"\0")
     except TooLarge:
         _delete(client, keys[: len(keys) // 2])
         _delete(client, keys[len(keys) // 2 :])
