@@ -187,7 +187,7 @@ _HOMES = {
     "JobInfo": "ostraka.recipes.queue_inspection",
     "QueueStats": "ostraka.recipes.queue_inspection",
     "Client": "ostraka.sync",
-    "Rows": "ostraka.sync",
+    "Rows": "ostraka._blocking.rows",
     "Transaction": "ostraka._blocking.transactions",
     "TypedClient": "ostraka._blocking.typed",
     "TypedRows": "ostraka._blocking.typed",

@@ -12,18 +12,19 @@ from __future__ import annotations
 
 import functools
 import inspect
-from collections.abc import Callable, Coroutine, Iterable, Iterator
+from collections.abc import Callable, Coroutine, Iterable
 from datetime import datetime
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, Self, TypeVar, cast, overload
 
 from ostraka import aio
-from ostraka._blocking import declarations
 from ostraka._blocking.access import Access
+from ostraka._blocking.declarations import sync as declarations
 from ostraka._blocking.locks import Election, Lease, Lock, in_a_thread
 from ostraka._blocking.loop_thread import Portal
 from ostraka._blocking.queue import Queue
 from ostraka._blocking.recipes import Barrier, ReadWriteLock, Semaphore
+from ostraka._blocking.rows import Rows
 from ostraka._blocking.transactions import Transaction, transact
 from ostraka._blocking.typed import TypedFactory
 from ostraka._blocking.watches import Cache, Subscription, Watch
@@ -53,46 +54,6 @@ Inner = TypeVar("Inner")
 Made = TypeVar("Made")
 
 __all__ = ["Client", "Rows"]
-
-
-class Rows(Iterator[KeyValue]):
-    """An iterator over the keys that `Client.range` returns. Iterating raises the exceptions of `Client.range`.
-
-    You can stop iterating at any time, because the nodes keep no state for a scan.
-    """
-
-    def __init__(self, portal: Portal, scan: Scan) -> None:
-        self._portal = portal
-        self._scan = scan
-        self._page: Iterator[KeyValue] = iter(())
-        self._is_closed = False
-
-    def __repr__(self) -> str:
-        return f"<ostraka.Rows {self._scan._describe()}>"
-
-    def __next__(self) -> KeyValue:
-        while (row := next(self._page, None)) is None:
-            if self._is_closed or self._scan.ended:
-                raise StopIteration
-            self._page = iter(self._portal.run(self._scan.page()))
-        return row
-
-    def close(self) -> None:
-        """End the iteration. Calling this method is optional."""
-        self._is_closed, self._page = True, iter(())
-
-    @property
-    def revision(self) -> int:
-        """The revision that the scan reads (the highest one if it spans shards), or 0 before the first page."""
-        return self._scan.revision
-
-    @property
-    def position(self) -> Position | None:
-        """The revision of each shard that the scan reads, or None before the first page.
-
-        Pass it as `revision=` to read the same snapshot again.
-        """
-        return self._scan.position
 
 
 def _iterating(

@@ -45,6 +45,7 @@ def _fenced(example):
 
 def _use_declaration(declarations, member):
     """Remove an assignment such as `get = blocking_method(aio.Client.get)`, which hides its inherited declaration."""
-    declared = declarations.members.get(f"{member.parent.name}Methods")
+    module = declarations.members.get(member.module.name)
+    declared = None if module is None else module.members.get(f"{member.parent.name}Methods")
     if declared is not None and member.name in declared.members:
         member.parent.del_member(member.name)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from ostraka import access
-from ostraka._blocking import declarations
+from ostraka._blocking.declarations import access as declarations
 from ostraka._blocking.wrapping import Wrapper, blocking_method, documented_like
 
 __all__ = ["Access"]

@@ -20,7 +20,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, overload
 
 from ostraka import election, locks
-from ostraka._blocking import declarations
+from ostraka._blocking.declarations import locks as declarations
 from ostraka._blocking.loop_thread import called_here, is_exiting
 from ostraka._blocking.waiting import spawn
 from ostraka._blocking.wrapping import Wrapper, blocking_method, documented_like

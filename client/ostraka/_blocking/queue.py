@@ -12,7 +12,7 @@ from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
 
-from ostraka._blocking import declarations
+from ostraka._blocking.declarations import queue as declarations
 from ostraka._blocking.locks import _block_exit, _Resource, cancelling
 from ostraka._blocking.worker_threads import HandlerThreads
 from ostraka._blocking.wrapping import Wrapper, blocking_method, documented_like

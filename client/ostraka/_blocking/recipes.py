@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from ostraka._blocking import declarations
+from ostraka._blocking.declarations import recipes as declarations
 from ostraka._blocking.locks import BaseLock, cancelling
 from ostraka._blocking.loop_thread import Portal, called_here
 from ostraka._blocking.wrapping import Wrapper, blocking_method, documented_like

@@ -9,7 +9,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Self, SupportsBytes, TypeVar, overload
 
 from ostraka import transactions
-from ostraka._blocking import declarations
+from ostraka._blocking.declarations import transactions as declarations
 from ostraka._blocking.loop_thread import Portal
 from ostraka._blocking.wrapping import Wrapper, blocking_method, documented_like
 from ostraka._calls.bulk import key_windows

@@ -5,8 +5,9 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Iterable, Iterator
 from types import EllipsisType, TracebackType
-from typing import TYPE_CHECKING, Any, Generic, Protocol, Self, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, Unpack, overload
 
+from ostraka._blocking.rows import Rows
 from ostraka._blocking.transactions import Transaction
 from ostraka._blocking.typed_queue import TypedQueue
 from ostraka._blocking.watches import Subscription, Watch
@@ -27,22 +28,13 @@ from ostraka._typed.options import (
 )
 from ostraka._typed.schema import BaseTypedClient, Items, Schema, TypedEvent, TypedItem, expiry_of_update
 from ostraka.position import Position
-from ostraka.values import DeleteResult, KeyValue, PutResult
+from ostraka.values import DeleteResult, PutResult
 
 if TYPE_CHECKING:
     from typing_extensions import TypeForm
 
 Value = TypeVar("Value")
 Default = TypeVar("Default")
-
-
-class _Rows(Protocol):
-    """The result of `ostraka.Client.range`."""
-
-    def __next__(self) -> KeyValue: ...
-
-    @property
-    def position(self) -> Position | None: ...
 
 
 class TypedFactory:
@@ -426,7 +418,7 @@ class TypedTransaction(Generic[Value]):
 class TypedRows(Iterator[TypedItem[Value]]):
     """An iterator over the items that `TypedClient.range` returns. You can stop iterating at any time."""
 
-    def __init__(self, schema: Schema[Value], rows: _Rows) -> None:
+    def __init__(self, schema: Schema[Value], rows: Rows) -> None:
         """Wrap a scan. Applications use `TypedClient.range` instead."""
         self._schema = schema
         self._rows = rows
