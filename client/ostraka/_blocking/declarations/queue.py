@@ -69,7 +69,7 @@ class QueueMethods:
                 at: Deliver the job only when the cluster's clock has reached this time, which must have a time zone.
                     Available since 0.4.
                 key: If a ready, running or delayed job has this deduplication key, return its id and add nothing.
-                    `get_or_put` also tells whether that has happened. Available since 0.4.
+                    Available since 0.4. `get_or_put` also reports whether the job is new.
                 fence: Add the job only while this lock is held, as in `Client.put`.
                 timeout: The time limit in seconds. The default is the client's timeout.
 
@@ -94,7 +94,7 @@ class QueueMethods:
             fence: Fence | Iterable[Fence] | None = None,
             timeout: Duration | None = None,
         ) -> tuple[int, bool]:
-            """Call `put` with a deduplication key, and also tell whether the job is new. Available since 0.5.
+            """Call `put` with a deduplication key, and also report whether the job is new. Available since 0.5.
 
             The arguments and errors are those of `put`. If a call is repeated after `OutcomeUnknown`, it may find the job
             that the first call has added.
