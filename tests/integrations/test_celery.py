@@ -5,7 +5,7 @@ from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
 
 import pytest
-from celery import Celery
+from celery import Celery, beat
 from celery.schedules import crontab
 from kombu import Connection
 
@@ -186,15 +186,73 @@ def test_a_daily_entry_runs_once_when_daylight_saving_time_changes(site, start, 
     assert [task for _ in range(24) for task in site.tick(active, minutes=30)] == list(entries)
 
 
-def test_a_rolling_deployment_keeps_the_last_runs_of_both_schedules(site):
-    old, new = site.started({"kept": 60, "removed": 600}), site.started({"kept": 120, "added": 60})
-    assert site.tick(old, minutes=1) == ["kept"]
+def test_a_rolling_deployment_keeps_the_last_run_of_an_unchanged_entry(site):
+    old, new = site.started({"kept": 120, "removed": 60}), site.started({"kept": 120, "added": 60})
+    assert site.tick(old, minutes=1) == ["removed"]
     old._resign()
-    assert site.tick(new, minutes=1) == []
-    assert sorted(site.tick(new, minutes=1)) == ["added", "kept"]
+    assert site.tick(new, minutes=1) == ["kept"]
+    assert site.tick(new, minutes=1) == ["added"]
     expire(new)
     assert site.tick(old) == []
-    assert sorted(site.tick(old, minutes=7)) == ["kept", "removed"]
+    assert sorted(site.tick(old, minutes=1)) == ["kept", "removed"]
+
+
+@pytest.mark.parametrize(
+    ("schedule", "settings", "hours"),
+    [(crontab(hour=13, minute=0), {}, 23), (crontab(hour=12, minute=0), {"timezone": "Etc/GMT+1"}, 23), (3600, {}, 1)],
+    ids=["hour", "time zone", "interval"],
+)
+def test_a_changed_entry_counts_from_its_deployment(site, schedule, settings, hours):
+    old = site.started({"report": crontab(hour=12, minute=0)})
+    assert site.tick(old, hours=1) == ["report"]
+    old._resign()
+    site.now += timedelta(hours=2)
+    new = site.started({"report": schedule}, **settings)
+    assert site.tick(new, hours=hours - 1) == []
+    assert site.tick(new, hours=1) == ["report"]
+    assert site.client.get(RECORD).json()["count"] == 2
+
+
+def test_an_equivalent_crontab_is_not_a_change(site):
+    site.started({"report": crontab(minute="0,1,2")})._resign()
+    assert site.tick(site.beat({"report": crontab(minute="0-2", hour="*/1")}, timezone="UTC"), hours=1) == ["report"]
+
+
+def test_a_record_of_0_4_keeps_its_last_run_and_gets_a_schedule(site):
+    site.client.put(RECORD, '{"at": "2030-11-02T11:10:00+00:00", "count": 5, "id": "a"}')
+    site.started()._resign()
+    assert site.client.get(RECORD).json() == {
+        "at": "2030-11-02T11:10:00+00:00",
+        "count": 5,
+        "id": "a",
+        "schedule": "crontab 0 0-23 1-31 1-12 0-6 UTC",
+    }
+
+
+def test_each_run_goes_through_apply_entry(site, monkeypatch):
+    monitored, original = [], beat.Scheduler.apply_entry
+
+    def apply_entry(scheduler, entry, producer=None):
+        monitored.append(entry.name)
+        original(scheduler, entry, producer)
+
+    monkeypatch.setattr(beat.Scheduler, "apply_entry", apply_entry)
+    assert site.tick(site.started(), hours=1) == monitored == ["report"]
+
+
+@pytest.mark.parametrize(
+    ("schedule", "settings", "warnings"),
+    [
+        ({"report": 60}, {}, []),
+        ({"reindex": 60}, {}, ["does not schedule reindex"]),
+        ({"report": 60}, {"broker_url": "memory:///staging"}, ["has another broker URL"]),
+    ],
+)
+def test_a_standby_of_another_application_warns_once(site, caplog, schedule, settings, warnings):
+    active, standby = site.started(), site.started(schedule, **settings)
+    assert site.tick(standby) + site.tick(active) == []
+    logged = [each.getMessage() for each in caplog.records if each.levelname == "WARNING"]
+    assert len(logged) == len(warnings) and all(map(str.__contains__, logged, warnings))
 
 
 def test_applications_and_prefixes_are_independent(site):

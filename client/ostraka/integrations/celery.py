@@ -8,8 +8,10 @@ sent twice. DESIGN.md states the invariants.
 
 from __future__ import annotations
 
+import hashlib
 import json
 import logging
+import re
 import signal
 import threading
 import uuid
@@ -19,7 +21,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
-from celery import Celery, beat
+from celery import Celery, beat, schedules
 from celery.utils.time import maybe_make_aware
 
 from ostraka import Client, KeyValue, Lock, OstrakaError, Permanent, Retryable
@@ -34,6 +36,8 @@ _WAIT_S_MAX: Final = 5.0
 _SLEEP_S_MIN: Final = 0.01
 _SKEW_MAX: Final = timedelta(minutes=1)
 """A last run that is further in the future than this is reported."""
+_ABSENT: Final = "absent"
+"""The schedule in the record of an entry that the active process does not have."""
 
 
 class _BrokerUnavailable(Exception):
@@ -42,7 +46,7 @@ class _BrokerUnavailable(Exception):
 
 @dataclass(frozen=True)
 class _Run:
-    """A write of an entry's record. Repeating it is harmless, and reveals whether it has been applied."""
+    """The write that records a run. Repeating it is harmless, and reveals whether it has been applied."""
 
     entry: beat.ScheduleEntry
     count: int
@@ -73,6 +77,8 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         self._unresolved: _Run | None = None
         """The run that may have been recorded, and whose task has not been sent."""
         self._producer: Any = None
+        self._announced: tuple[Any, int] | None = None
+        """The fence with which this process last described its application to the standbys."""
         self._reported: dict[str, str] = {}
         super().__init__(app, *args, **kwargs)
 
@@ -115,6 +121,15 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         finally:
             super().close()
 
+    def apply_async(self, entry: beat.ScheduleEntry, *args: Any, **kwargs: Any) -> Any:
+        """Send an entry's task. If that fails, drop the connection, and let `apply_entry` log the cause."""
+        try:
+            return super().apply_async(entry, *args, **kwargs)
+        except Exception:
+            _logger.error("beat: This run of %s may not have reached the broker, and is not repeated.", entry.name)
+            self._disconnect()
+            raise
+
     def _is_active(self) -> bool:
         if self._lock:
             return True
@@ -123,7 +138,39 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
             self._report("role", "active", f"This process now sends the tasks of {self._prefix}", logging.INFO)
             return True
         self._report("role", "standby", f"Standing by, because another process holds {self._lock.name}", logging.INFO)
+        self._compare_with_active()
         return False
+
+    def _application(self) -> dict[str, Any]:
+        """Describe the application. The broker's URL is hashed, because its options can contain secrets."""
+        without_credentials = re.sub(r"//[^;]*@", "//", str(self.app.conf.broker_write_url))
+        broker = hashlib.sha256(without_credentials.encode()).hexdigest()[:16]
+        return {"broker": broker, "tasks": sorted({entry.task for entry in self.schedule.values()})}
+
+    def _announce(self, fence: tuple[Any, int]) -> None:
+        if self._announced != fence:
+            description = self._application() | {"token": fence[1]}
+            self._client.put(self._prefix + "active", json.dumps(description), fence=fence)
+            self._announced = fence
+
+    def _compare_with_active(self) -> None:
+        """Warn if the active process does not send this process's tasks to this process's broker."""
+        record, own = self._client.get(self._prefix + "active"), self._application()
+        try:
+            active = record.json() if record else {}
+            is_current = active["token"] == self._lock.info().holder.token
+            unsent, broker = sorted({*own["tasks"]} - {*active["tasks"]}), active["broker"]
+        except (ValueError, TypeError, KeyError):  # Release 0.4 does not describe its application.
+            return
+
+        if is_current and (unsent or broker != own["broker"]):
+            difference = f"does not schedule {', '.join(unsent)}" if unsent else "has another broker URL"
+            self._report(
+                "application",
+                difference,
+                f"This process sends no tasks, and the process that holds {self._lock.name} {difference}. Unless a "
+                "deployment is in progress, two applications share that prefix: give each its own ostraka_beat_prefix.",
+            )
 
     def _resign(self) -> None:
         lock, self._lock = self._lock, self._new_lock(self.app)
@@ -132,13 +179,19 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
 
     def _send_due_tasks(self) -> float:
         fence = self._lock.fence
+        self._announce(fence)
         records = {record.key: record for record in self._client.range(prefix=self._prefix + "runs/")}
+
         delay: float = self.max_interval
         for entry in list(self.schedule.values()):
-            record = records.get(self._key(entry))
+            record = records.pop(self._key(entry), None)
             revision = record.mod_revision if record else 0
             if record is None or not self._load(entry, record):
                 is_recorded = self._record(_Run(entry, 0, revision, fence))
+            elif (fields := record.json()).get("schedule") != (schedule := _described(entry.schedule)):
+                if "schedule" in fields:  # Release 0.4 stores none, so its last run still counts.
+                    fields["at"] = max(self._now(entry), entry.last_run_at).astimezone(UTC).isoformat()
+                is_recorded = self._amend(record, fields | {"schedule": schedule}, fence)
             elif (wait := self._wait_for(entry)) is None:
                 is_recorded = self._send(_Run(entry, entry.total_run_count + 1, revision, fence))
             else:
@@ -148,7 +201,17 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
                 self._resign()
                 return _RETRY_S
             delay = 0
+
+        for record in records.values():
+            with suppress(ValueError, TypeError, AttributeError):  # An invalid record is replaced if its entry returns.
+                if (fields := record.json()).get("schedule") != _ABSENT:
+                    self._amend(record, fields | {"schedule": _ABSENT}, fence)
         return delay
+
+    def _amend(self, record: KeyValue, fields: dict[str, Any], fence: tuple[Any, int]) -> bool:
+        """Change a record without a run. It keeps its id, by which a predecessor may still resolve its last write."""
+        is_unchanged = mod_revision(record.key) == record.mod_revision
+        return bool(self._client.txn([held(fence), is_unchanged], then=[Put(record.key, json.dumps(fields))]))
 
     def _key(self, entry: beat.ScheduleEntry) -> bytes:
         return f"{self._prefix}runs/{entry.name}".encode()
@@ -194,7 +257,8 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
     def _record(self, run: _Run) -> bool:
         """Write the record, and return whether it now contains this run. If not, no earlier attempt can succeed."""
         key = self._key(run.entry)
-        fields = {"at": self._now(run.entry).astimezone(UTC).isoformat(), "count": run.count, "id": run.id}
+        at = self._now(run.entry).astimezone(UTC).isoformat()
+        fields = {"at": at, "count": run.count, "id": run.id, "schedule": _described(run.entry.schedule)}
         current = Get(key)
         result = self._client.txn(
             [held(run.fence), mod_revision(key) == run.revision],
@@ -216,16 +280,8 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
                 raise
             self._unresolved = None
             if is_recorded:
-                self._publish(run.entry)
+                self.apply_entry(run.entry, producer=self._producer)
         return is_recorded
-
-    def _publish(self, entry: beat.ScheduleEntry) -> None:
-        _logger.info("Scheduler: Sending due task %s (%s)", entry.name, entry.task)
-        try:
-            self.apply_async(entry, producer=self._producer, advance=False)
-        except Exception:
-            _logger.exception("beat: This run of %s may not have reached the broker, and is not repeated.", entry.name)
-            self._disconnect()
 
     def _connect(self) -> None:
         """Open a connection for this tick. An older one could have broken unnoticed, which would lose a run."""
@@ -250,6 +306,29 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         if self._reported.get(subject) != state:
             self._reported[subject] = state
             _logger.log(level, "beat: %s", message)
+
+
+def _described(schedule: Any) -> str:
+    """Return a text that is the same in all processes, and changes if the schedule's times change.
+
+    Of a custom schedule, only the class is known. Its `repr` could contain a memory address.
+    """
+    if isinstance(schedule, schedules.crontab):
+        parts = (schedule.minute, schedule.hour, schedule.day_of_month, schedule.month_of_year, schedule.day_of_week)
+        zone = getattr(schedule.tz, "key", None) or getattr(schedule.tz, "zone", None)
+        return " ".join(["crontab", *map(_ranges, parts), zone or ("UTC" if schedule.tz is UTC else "local")])
+    if isinstance(schedule, schedules.solar):
+        return f"solar {schedule.event} {schedule.lat:g} {schedule.lon:g}"
+    if isinstance(schedule, schedules.schedule):
+        return f"every {schedule.run_every.total_seconds()} s" + (", relative" if schedule.relative else "")
+    return type(schedule).__qualname__
+
+
+def _ranges(numbers: set[int]) -> str:
+    """Return the numbers of a crontab field in one canonical form, such as "1-5,7"."""
+    starts = sorted(number for number in numbers if number - 1 not in numbers)
+    ends = sorted(number for number in numbers if number + 1 not in numbers)
+    return ",".join(str(start) if start == end else f"{start}-{end}" for start, end in zip(starts, ends, strict=True))
 
 
 @contextmanager
