@@ -1,6 +1,8 @@
 """The storage for `limits`. The strategies run in the simulator, where keys expire in simulated time."""
 
 import asyncio
+import sys
+import threading
 from datetime import UTC, datetime
 from random import Random
 
@@ -11,10 +13,11 @@ from limits.errors import ConfigurationError, StorageError
 from limits.storage import storage_from_string
 from limits.strategies import STRATEGIES as BLOCKING_STRATEGIES
 
-from ostraka import OstrakaError
+from ostraka import NoLeader, OstrakaError, OutcomeUnknown, PermissionDenied, Retryable
 from ostraka._client.base import core_of
-from ostraka.clock import BootClock
+from ostraka.clock import BootClock, next_turn
 from ostraka.integrations import limits as integration
+from tests.e2e.commands import output
 from tests.rigs.clocks import virtual_time
 from tests.rigs.transport.real_node import ADDRESS, NodeTransport, contents, over_shards
 from tests.simulation.stack.simulator.cluster import run
@@ -212,3 +215,97 @@ def test_an_invalid_configuration_is_rejected_without_showing_the_url(uri, optio
     with pytest.raises(ConfigurationError) as raised:
         storage_from_string(uri, **options)
     assert "secret" not in str(raised.value)
+
+
+class Outage:
+    """Replaces a client. Its increments have a given outcome, and its reads wait until the outage ends."""
+
+    def __init__(self, error):
+        self.error, self.increments, self.probed, self.has_ended = error, 0, [], asyncio.Event()
+
+    async def increment(self, *args, **kwargs):
+        self.increments += 1
+        await next_turn()
+        if self.error:
+            raise self.error
+        return 1
+
+    async def get(self, key):
+        self.probed.append(key)
+        await self.has_ended.wait()
+
+
+async def outcomes(limiter, hits):
+    results = await asyncio.gather(*(limiter.hit(parse("9/day")) for _ in range(hits)), return_exceptions=True)
+    return {type(each) for each in results}
+
+
+@pytest.mark.parametrize(("error", "rejection"), [(NoLeader, NoLeader), (OutcomeUnknown, Retryable)])
+def test_hits_are_rejected_without_a_request_from_the_second_failure_until_the_probe_succeeds(error, rejection):
+    async def scenario():
+        limiter = limiter_of("fixed-window", client := Outage(error("down")))
+        assert await outcomes(limiter, 5) == {error}  # Concurrent failures count as one.
+        assert await outcomes(limiter, 1) == {error}
+        assert await outcomes(limiter, 20) == {rejection} and not await limiter.storage.check()
+        assert (client.increments, len(client.probed)) == (6, 1)
+
+        client.error = None
+        client.has_ended.set()
+        await next_turn()
+        assert await outcomes(limiter, 1) == {bool}
+
+    asyncio.run(scenario())
+
+
+def test_permanent_errors_and_separate_failures_are_not_an_outage():
+    async def scenario():
+        limiter = limiter_of("fixed-window", client := Outage(None))
+        for client.error in [NoLeader("electing"), None, NoLeader("electing"), *[PermissionDenied("no grant")] * 3]:
+            await outcomes(limiter, 1)
+        assert (client.increments, client.probed) == (6, [])
+
+    asyncio.run(scenario())
+
+
+def test_an_outage_does_not_outlast_its_event_loop():
+    limiter = limiter_of("fixed-window", client := Outage(NoLeader("down")))
+    with asyncio.Runner() as runner:
+        assert [runner.run(outcomes(limiter, 1)) for _ in range(3)] == [{NoLeader}] * 3
+        client.error = None
+        assert asyncio.run(outcomes(limiter, 1)) == {bool}
+
+
+def test_the_blocking_storage_probes_on_a_thread():
+    storage, has_ended, increments = storage_from_string("ostraka://"), threading.Event(), []
+    storage.client.increment = lambda *args, **kwargs: increments.append(args) or fail(NoLeader("down"))
+    storage.client.get = lambda key: has_ended.wait()
+    for _ in range(5):
+        with pytest.raises(NoLeader):
+            storage.incr(key="ada", expiry=60)
+    assert len(increments) == 2
+
+    (probe,) = (each for each in threading.enumerate() if each.name == "ostraka-limits-probe")
+    has_ended.set()
+    probe.join()
+    assert storage.check()
+
+
+def fail(error):
+    raise error
+
+
+@pytest.mark.parametrize(("option", "status"), [("in_memory_fallback_enabled", 200), ("swallow_errors", 500)])
+@pytest.mark.long
+def test_only_the_fallback_of_slowapi_survives_an_outage_as_the_guide_says(option, status):
+    program = f"""
+import fastapi, fastapi.testclient, slowapi, ostraka.integrations.limits
+app, limiter = fastapi.FastAPI(), slowapi.Limiter(lambda: "ada", storage_uri="ostraka://", {option}=True)
+limiter._storage.client.close()
+
+@app.get("/")
+@limiter.limit("9/day")
+def index(request: fastapi.Request): ...
+
+print(fastapi.testclient.TestClient(app, raise_server_exceptions=False).get("/").status_code)
+"""
+    assert int(output(sys.executable, "-c", program)) == status

@@ -24,12 +24,14 @@ import limits.storage as blocking
 from limits.errors import ConfigurationError
 
 from ostraka import Client, KeyValue, OstrakaError, aio
+from ostraka.integrations._outages import Breaker, Start, in_a_task, in_a_thread
 from ostraka.txn import Compare, Get, Increment, Put, Range, Txn, absent, create_revision, mod_revision, value
 
 __all__ = ["AsyncStorage", "Storage"]
 
 _Parameters = ParamSpec("_Parameters")
 _Result = TypeVar("_Result")
+_Method = TypeVar("_Method", bound=Callable[..., Coroutine[Any, Any, Any]])
 _AnyClient = TypeVar("_AnyClient", Client, aio.Client)
 
 _PREFIX: Final = "rate-limits/"
@@ -45,14 +47,26 @@ _TALLY_EXTRA_S: Final = 10
 """How much longer than a hit a moving window's tally lives, so that slow callers rarely see it replaced."""
 
 
+def _guarded(method: _Method) -> _Method:
+    """Make a method for one limit fail immediately during an outage."""
+
+    @functools.wraps(method)
+    async def call(self: _Windows, key: str, *args: Any, **kwargs: Any) -> Any:
+        with self._breaker.guard(self._base(key)):
+            return await method(self, key, *args, **kwargs)
+
+    return cast(_Method, call)
+
+
 class _Windows:
     """The three strategies, written once for the asyncio client."""
 
-    def __init__(self, client: aio.Client, key_prefix: str) -> None:
+    def __init__(self, client: aio.Client, key_prefix: str, start_probe: Start) -> None:
         if not key_prefix:
             raise ConfigurationError("key_prefix must not be empty, because reset() deletes every key that has it")
         self._client = client
         self._prefix = key_prefix
+        self._breaker = Breaker(lambda key: self._client.get(key), start_probe)
 
     def _base(self, key: str) -> str:
         """Return the prefix of the keys of one limit. It is not a prefix of the keys of any other limit."""
@@ -66,11 +80,13 @@ class _Windows:
 
     async def check(self) -> bool:
         try:
-            await self._client.get(self._prefix)
+            with self._breaker.guard(self._prefix):
+                await self._client.get(self._prefix)
         except OstrakaError:
             return False
         return True
 
+    @_guarded
     async def clear(self, key: str) -> None:
         await self._client.delete(prefix=self._base(key))
 
@@ -84,13 +100,16 @@ class _Windows:
 
     # -- fixed window
 
+    @_guarded
     async def incr(self, key: str, expiry: int, amount: int = 1) -> int:
         return await self._client.increment(self._base(key), amount, ttl=expiry)
 
+    @_guarded
     async def get(self, key: str) -> int:
         found = await self._client.get(self._base(key))
         return int(found.value) if found else 0
 
+    @_guarded
     async def get_expiry(self, key: str) -> float:
         return (await self._client.ttl(self._base(key)) or 0.0) + _unix_time()
 
@@ -103,6 +122,7 @@ class _Windows:
         oldest = min((*read[units].kvs, *read[others].kvs), key=lambda hit: hit.key.rpartition(b"/")[2], default=None)
         return read[tally], oldest, read[units].count + sum(int(hit.value) for hit in read[others].kvs)
 
+    @_guarded
     async def acquire_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
         if not 0 < amount <= limit:
             return amount <= limit
@@ -127,6 +147,7 @@ class _Windows:
                 return True
         return False
 
+    @_guarded
     async def get_moving_window(self, key: str, limit: int, expiry: int) -> tuple[float, int]:
         _tally, oldest, used = await self._hits(self._base(key))
         age = expiry - await self._remaining(oldest.key, expiry) if oldest else 0.0
@@ -140,6 +161,7 @@ class _Windows:
         read = await self._client.txn(then=[previous, latest])
         return read[previous], read[latest]
 
+    @_guarded
     async def acquire_sliding_window_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
         if not 0 < amount <= limit:
             return amount <= limit
@@ -171,6 +193,7 @@ class _Windows:
                     return fits
         return False
 
+    @_guarded
     async def get_sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:
         previous, latest = await self._counters(self._base(key))
         if not latest:
@@ -180,6 +203,7 @@ class _Windows:
             return _count(latest), remaining, 0, remaining + expiry
         return _count(previous), remaining, _count(latest), remaining + expiry
 
+    @_guarded
     async def clear_sliding_window(self, key: str, expiry: int) -> None:
         await self._client.delete(prefix=self._base(key))
 
@@ -214,7 +238,7 @@ class AsyncStorage(
     """The storage `async+ostraka://`, for the strategies in `limits.aio`. Its arguments are those of `Storage`.
 
     Attributes:
-        client: The `ostraka.aio.Client`. Close it before its event loop ends.
+        client: The `ostraka.aio.Client`. It works on any event loop.
     """
 
     STORAGE_SCHEME = ["async+ostraka", "async+ostrakas"]  # noqa: RUF012
@@ -224,7 +248,7 @@ class AsyncStorage(
         self, uri: str = "ostraka://", wrap_exceptions: bool = False, key_prefix: str = _PREFIX, **options: Any
     ) -> None:
         self.client = _connect(aio.Client, uri, options)
-        _Windows.__init__(self, self.client, key_prefix)
+        _Windows.__init__(self, self.client, key_prefix, in_a_task)
         asynchronous.Storage.__init__(self, uri, wrap_exceptions)
 
 
@@ -278,7 +302,7 @@ class Storage(blocking.Storage, blocking.MovingWindowSupport, blocking.SlidingWi
         self, uri: str = "ostraka://", wrap_exceptions: bool = False, key_prefix: str = _PREFIX, **options: Any
     ) -> None:
         self.client = _connect(Client, uri, options)
-        self._windows = _Windows(cast(aio.Client, _NeverSuspending(self.client)), key_prefix)
+        self._windows = _Windows(cast(aio.Client, _NeverSuspending(self.client)), key_prefix, in_a_thread)
         super().__init__(uri, wrap_exceptions)
 
     check = _blocking(_Windows.check)

@@ -1,0 +1,90 @@
+"""A circuit breaker, which makes calls fail immediately while the cluster is evidently unavailable."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import contextmanager
+from typing import Any, Final
+
+from ostraka import OstrakaError, OutcomeUnknown, Retryable
+
+FAILURES_MAX: Final = 2
+"""The number of calls that must fail one after another. One failure can be due to an election."""
+IDLE_PROBES_MAX: Final = 10
+"""The number of probes after the last rejected call. A breaker that is no longer used thus stops probing."""
+
+Probe = Coroutine[Any, Any, None]
+Start = Callable[[Probe], Callable[[], bool]]
+"""Runs a probe in the background, and returns a function that reports whether it is still running."""
+
+
+class Breaker:
+    """Rejects calls for as long as a probe in the background cannot read from the cluster.
+
+    Threads share it without a lock, because a race only starts a second probe or lets one more call through.
+    """
+
+    def __init__(self, read: Callable[[str], Coroutine[Any, Any, object]], start: Start) -> None:
+        self._read = read
+        self._start = start
+        self._failures = 0
+        self._changes = 0
+        """The number of times that `_failures` was set. Calls that overlap count as one failure."""
+        self._is_probing: Callable[[], bool] = lambda: False
+        self._error: OstrakaError | None = None
+        self._key = ""
+        """The key of the latest call. Probing it keeps one unavailable shard from blocking the calls to the others."""
+        self._idle_probes = 0
+
+    @contextmanager
+    def guard(self, key: str) -> Iterator[None]:
+        """Run a block that uses the shard of `key`. Raises Retryable instead during an outage."""
+        if self._error is not None and self._is_probing():
+            self._key, self._idle_probes = key, 0
+            if isinstance(self._error, Retryable):
+                raise self._error.again()
+            raise Retryable(f"the call was not sent, because the previous calls have failed: {self._error.why}")
+
+        changes = self._changes
+        try:
+            yield
+        except (Retryable, OutcomeUnknown) as error:
+            if changes == self._changes:
+                self._count(self._failures + 1)
+                if self._failures >= FAILURES_MAX:
+                    self._error, self._key, self._idle_probes = error.again(), key, 0
+                    self._is_probing = self._start(self._probe())
+            raise
+        self._count(0)
+
+    def _count(self, failures: int) -> None:
+        self._failures = failures
+        self._changes += 1
+
+    async def _probe(self) -> None:
+        while self._idle_probes < IDLE_PROBES_MAX:
+            self._idle_probes += 1
+            try:
+                await self._read(self._key)
+            except Retryable as error:
+                self._error = error.again()
+            except OstrakaError:  # The next call reports this error itself.
+                break
+            else:
+                break
+        self._error = None
+
+
+def in_a_task(probe: Probe) -> Callable[[], bool]:
+    """Run a probe on the current event loop. It counts as running only while that loop is."""
+    task = asyncio.create_task(probe)
+    return lambda: not task.done() and task.get_loop().is_running()
+
+
+def in_a_thread(probe: Probe) -> Callable[[], bool]:
+    """Run a probe that never suspends on a new thread. In a forked process, it does not count as running."""
+    thread = threading.Thread(target=next, args=(probe.__await__(), None), name="ostraka-limits-probe", daemon=True)
+    thread.start()
+    return thread.is_alive
