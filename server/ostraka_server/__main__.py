@@ -49,12 +49,12 @@ REFUSED = 4
 """The node cannot run until its configuration, ports or data directory are corrected."""
 
 
-def run(config: Config) -> int:
+def run(config: Config, *, serves_test_kit: bool = False) -> int:
     """Run a node until it receives SIGTERM or SIGINT, and return the exit code for the process."""
     output = NonBlockingHandler(STANDARD_ERROR)
     logging_setup.configure(config.logging.level, config.logging.format, output)
     try:
-        _run_event_loop(config)
+        _run_event_loop(config, serves_test_kit)
     except Exception as error:
         if (failure := _expected_failure(error)) is None:
             raise
@@ -65,7 +65,7 @@ def run(config: Config) -> int:
     return OK
 
 
-def _run_event_loop(config: Config) -> None:
+def _run_event_loop(config: Config, serves_test_kit: bool) -> None:
     try:
         import uvloop
     except ImportError:  # uvloop is not available on every platform.
@@ -75,7 +75,7 @@ def _run_event_loop(config: Config) -> None:
 
     check_sqlite()
     with runner:
-        runner.run(_run(config))
+        runner.run(_run(config, serves_test_kit))
 
 
 def _expected_failure(error: Exception) -> BaseException | None:
@@ -114,12 +114,13 @@ def _log_data_directory(config: Config) -> None:
         log.warning(what, extra=fields(data_dir=where, though=reason))
 
 
-async def _run(config: Config) -> None:
+async def _run(config: Config, serves_test_kit: bool) -> None:
     config = replace(
         config, limits=replace(config.limits, memory_bytes=config.limits.memory_bytes or available_bytes())
     )
     certificates = Certificates(config.tls) if config.tls.cert else None
     node = Node(config, this_machine(config, certificates))
+    node.gateway.serves_test_kit = serves_test_kit
     _tune_garbage_collector()
     loop = asyncio.get_running_loop()
     for signal_number in (signal.SIGTERM, signal.SIGINT):
@@ -152,13 +153,14 @@ def main() -> int:
     """Parse the command line, run the node, and return the exit code."""
     parser = argparse.ArgumentParser(prog="python -m ostraka_server", description="Run one Ostraka node.")
     parser.add_argument("--config", type=path, metavar="FILE", help="TOML file with the node's settings")
+    parser.add_argument("--test-kit", action="store_true", help=argparse.SUPPRESS)
     arguments = parser.parse_args()
     try:
         config = Config.from_sources(arguments.config, os.environ, {})
     except ConfigError as error:
         sys.stderr.write(f"ostraka: {error}\n")
         return USAGE
-    return run(config)
+    return run(config, serves_test_kit=arguments.test_kit)
 
 
 if __name__ == "__main__":

@@ -92,6 +92,9 @@ class Level(IntEnum):
     CROSS_SHARD_BATCHES = 12
     """Batches of cross-shard transactions, which share one two-phase commit."""
 
+    AGED_LEASES = 12
+    """The command with which the test kit shortens leases."""
+
     PASSWORD_PARAMETERS = 12
     """Password hashes that record their parameters, which allows a higher cost."""
 

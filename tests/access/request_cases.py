@@ -25,7 +25,15 @@ from ostraka.v1 import recovery_pb2 as recovery
 from ostraka.v1 import restore_pb2 as restore
 from ostraka.v1 import session_pb2 as session
 from ostraka.v1.events_pb2 import EventsRequest
-from ostraka.v1.exchange_pb2 import BatchRequest, Call, Command, ExchangeRequest, PinRequest, TxnsRequest
+from ostraka.v1.exchange_pb2 import (
+    AgeLeasesRequest,
+    BatchRequest,
+    Call,
+    Command,
+    ExchangeRequest,
+    PinRequest,
+    TxnsRequest,
+)
 from ostraka.v1.reservation_pb2 import ReservationRequest, ReserveRequest
 from ostraka.v1.watch_pb2 import ChangesRequest, WatchRequest
 from ostraka_server.commands.table import request_in
@@ -180,6 +188,7 @@ CASES = (
     Case(kv.CompactRequest(shard=1, revision=1), ADMIN),
     Case(lock.TokenFloorRequest(name=KEY), ADMIN),
     Case(PinRequest(key=KEY), ADMIN),
+    Case(AgeLeasesRequest(key=KEY, leases=[1]), ADMIN),
     Case(quota.SetQuotaRequest(prefix=KEY), ADMIN),
     Case(quota.RemoveQuotaRequest(prefix=KEY), ADMIN),
     Case(quota.ListQuotasRequest(), MONITOR),

@@ -47,7 +47,7 @@ _OSTRAKA: Mapping[str, Mapping[Effect, str]] = {
         "cross_shard_txns "
         "grant create_lease renew revoke leases lease_keys acquire release proclaim locks wait "
         "reserve renew_reservation release_reservation",
-        ADMIN: "compact pin token_floor hold describe_shard export_leases "
+        ADMIN: "age_leases compact pin token_floor hold describe_shard export_leases "
         "restore_state restore_begin restore_import restore_finish restore_cancel restore_reset",
         NODES: "stage commit resolve outcome forget",
         DELIVERY: "client sequence attempt answered_below",
@@ -121,6 +121,7 @@ _OSTRAKA: Mapping[str, Mapping[Effect, str]] = {
 _OSTRAKA_RESTRICTED: Mapping[str, str] = {
     "CompactRequest": "shard revision",
     "TokenFloorRequest": "name floor",
+    "AgeLeasesRequest": "key leases elapsed_ms",
     "PinRequest": "key end release",
     "HoldRequest": "key hold revision release",
     "DescribeShardRequest": "key",

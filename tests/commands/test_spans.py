@@ -88,6 +88,7 @@ ONE_KEY = {
     "create_lease": Command(create_lease=GrantRequest(key=b"k", lease=5)),
     "lease_keys": Command(lease_keys={"key": b"k", "lease": 5}),
     "renew": Command(renew=RenewRequest(key=b"k", leases=[5])),
+    "age_leases": Command(age_leases={"key": b"k", "leases": [5]}),
     "revoke": Command(revoke=RevokeRequest(key=b"k", lease=5)),
     "leases": Command(leases=LeasesRequest(key=b"k")),
     "acquire": Command(acquire=AcquireRequest(name=b"k", owner=5)),

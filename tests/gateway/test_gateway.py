@@ -49,6 +49,18 @@ async def test_malformed_command_is_rejected(clock: VirtualClock) -> None:
 
 
 @virtual_time
+async def test_only_a_node_of_the_test_kit_shortens_leases(clock: VirtualClock) -> None:
+    rig, command = ScriptedNode(clock), Command(age_leases={"key": b"k", "leases": [5], "elapsed_ms": 1})
+    rig.data.lead()
+    (reply,) = rig.submit(command)
+    assert reply.error.detail.reason == Reason.INVALID and "ostraka.testing" in reply.error.message
+    assert (rig.wakes, rig.gateway.in_flight) == (0, 0)
+
+    rig.gateway.serves_test_kit = True
+    assert not any("ostraka.testing" in each.error.message for each in rig.submit(command))
+
+
+@virtual_time
 async def test_leader_accepts_the_call_and_wakes_the_group(clock: VirtualClock) -> None:
     rig = ScriptedNode(clock)
     rig.data.lead()

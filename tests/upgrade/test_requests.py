@@ -136,6 +136,7 @@ def serve(level):
     @virtual_time
     async def run(clock):
         node = SteppedNode(clock, level=level)
+        node.gateway.serves_test_kit = True
         group = node.groups[1]
         for command in commands(group.machine, seed=level):
             if group.machine.unflushed_entries > 500:  # The node stops applying entries at 1,000.

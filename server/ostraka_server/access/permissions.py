@@ -159,7 +159,7 @@ _RULES: Mapping[Rule, str] = {
     _release: "release",
     _reserve: "reserve",
     _batch: "batch",
-    _admin: "compact pin token_floor hold describe_shard export_leases "
+    _admin: "age_leases compact pin token_floor hold describe_shard export_leases "
     "restore_state restore_begin restore_import restore_finish restore_cancel restore_reset",
     _nodes_only: "stage commit resolve outcome forget",
 }

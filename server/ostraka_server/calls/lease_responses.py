@@ -17,6 +17,7 @@ from ostraka_server.commands.results import CONFIRMED_COPY
 from ostraka_server.commands.spec import CommandSpec
 from ostraka_server.commands.table import (
     ACQUIRE,
+    AGE_LEASES,
     CREATE_LEASE,
     DESCRIBE_SHARD,
     EXPORT_LEASES,
@@ -58,6 +59,7 @@ _NUMBERS: Mapping[CommandSpec[Any], Sequence[str]] = {
     RELEASE: ("released",),
     PROCLAIM: (),
     PIN: (),
+    AGE_LEASES: (),
 }
 """For each lease or lock command, the response fields that receive the numbers in its result, in order."""
 

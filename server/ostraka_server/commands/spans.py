@@ -14,7 +14,7 @@ from ostraka.v1 import kv_pb2 as kv
 from ostraka.v1 import lock_pb2 as lock
 from ostraka.v1 import restore_pb2 as restore
 from ostraka.v1.backup_pb2 import DescribeShardRequest, ExportLeasesRequest, HoldRequest
-from ostraka.v1.exchange_pb2 import PinRequest, TxnsRequest
+from ostraka.v1.exchange_pb2 import AgeLeasesRequest, PinRequest, TxnsRequest
 from ostraka.v1.lease_pb2 import GrantRequest, LeaseKeysRequest, LeasesRequest, RenewRequest, RevokeRequest
 from ostraka.v1.reservation_pb2 import ReservationRequest, ReservedKey, ReserveRequest
 from ostraka.v1.transaction_pb2 import CommitRequest, ForgetRequest, OutcomeRequest, Part, ResolveRequest, StageRequest
@@ -182,7 +182,7 @@ def of_grant(request: GrantRequest) -> Iterator[Span]:
     yield _single(LEASES, request.lease.to_bytes(8), writes=True)
 
 
-def of_renew(request: RenewRequest) -> Iterator[Span]:
+def of_renew(request: RenewRequest | AgeLeasesRequest) -> Iterator[Span]:
     yield from _if_named(KEYS, request.key)
     for lease in request.leases:
         yield _single(LEASES, lease.to_bytes(8), writes=True)

@@ -17,7 +17,7 @@ from ostraka.v1 import restore_pb2 as restore
 from ostraka.v1 import session_pb2 as session
 from ostraka.v1 import transaction_pb2 as transaction
 from ostraka.v1 import watch_pb2 as watch
-from ostraka.v1.exchange_pb2 import BatchRequest, Command, PinRequest, TxnsRequest
+from ostraka.v1.exchange_pb2 import AgeLeasesRequest, BatchRequest, Command, PinRequest, TxnsRequest
 from ostraka_server.commands import (
     growth,
     reservation_validation,
@@ -267,6 +267,16 @@ _LEASE_WRITE = _shared(**_LEASE, routing=Routing.PLACEMENT_KEY, batchable=always
 GRANT = CommandSpec("grant", lease.GrantRequest, spans=spans.of_grant, check=validation.check_grant, **_LEASE_WRITE)
 RENEW = CommandSpec(
     "renew", lease.RenewRequest, spans=spans.of_renew, growth=adds_nothing, check=validation.check_renew, **_LEASE_WRITE
+)
+AGE_LEASES = CommandSpec(
+    "age_leases",
+    AgeLeasesRequest,
+    spans=spans.of_renew,
+    growth=adds_nothing,
+    check=validation.check_age_leases,
+    check_limits=validation.limit_key,
+    level=Level.AGED_LEASES,
+    feature="advancing the time",
 )
 REVOKE = CommandSpec(
     "revoke",

@@ -13,7 +13,7 @@ from typing import Any, Protocol
 from ostraka.v1 import common_pb2
 from ostraka.v1 import kv_pb2 as kv
 from ostraka.v1.common_pb2 import Strength
-from ostraka.v1.exchange_pb2 import TxnsRequest
+from ostraka.v1.exchange_pb2 import AgeLeasesRequest, TxnsRequest
 from ostraka.v1.lease_pb2 import GrantRequest, LeaseKeysRequest, RenewRequest, RevokeRequest
 from ostraka.v1.lock_pb2 import AcquireRequest, FencedRequest, ProclaimRequest, ReleaseRequest, TokenFloorRequest
 from ostraka.v1.reservation_pb2 import ReservedKey
@@ -247,6 +247,12 @@ def check_renew(request: RenewRequest) -> Rejected | None:
     if len(request.shards) > KEYS_TOGETHER_MAX:
         return invalid(f"a renewal can list at most {KEYS_TOGETHER_MAX} shards; got {len(request.shards)}")
     return _check_ttl(request.ttl_ms) if request.ttl_ms and not request.add else None
+
+
+def check_age_leases(request: AgeLeasesRequest) -> Rejected | None:
+    if not 0 < len(request.leases) <= KEYS_TOGETHER_MAX:
+        return invalid(f"the request must have 1 to {KEYS_TOGETHER_MAX} leases; got {len(request.leases)}")
+    return check_key(request)
 
 
 def check_name(request: _HasName) -> Rejected | None:

@@ -25,7 +25,7 @@ from ostraka_server.calls.intake import Intake
 from ostraka_server.calls.request_levels import has_unknown_fields
 from ostraka_server.commands.prefix_limits import validate
 from ostraka_server.commands.spec import CrossShard, Routing
-from ostraka_server.commands.table import CHANGES, OUTCOME, RANGE
+from ostraka_server.commands.table import AGE_LEASES, CHANGES, OUTCOME, RANGE
 from ostraka_server.commands.validation import Limits
 from ostraka_server.gateway.admission import Admission, AdmissionLimits, Tally
 from ostraka_server.gateway.routing import FIRST_LAYOUT, SHARDS, SYSTEM_GROUP, Layout, RoutingTable, Shard
@@ -102,6 +102,8 @@ class Gateway:
         self.rejection: Reply | None = errors.not_ready("the other nodes")
         """The reply to every new call, or None while the node accepts calls."""
         self.backend: Backend | None = None
+        self.serves_test_kit = False
+        """Whether the test kit has started this node, and may therefore shorten leases."""
         self.tally = Tally()
         self.watches_rejected = 0
         self.random = random
@@ -365,6 +367,8 @@ class Gateway:
     def _locate(self, call: Call) -> Target:
         layout, spec = self._table.layout, call.spec
         call.is_cross_shard = False
+        if spec is AGE_LEASES and not self.serves_test_kit:
+            return errors.invalid("time can be advanced only in a cluster that ostraka.testing has started")
         if spec.routing is Routing.SHARD_NUMBER:
             return self._locate_by_number(call)
         if spec.cross_shard is CrossShard.COORDINATE:

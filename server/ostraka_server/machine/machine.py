@@ -165,6 +165,7 @@ class Machine:
             table.REVOKE: in_steps(lessor.revoke),
             table.ACQUIRE: revising(lessor.acquire),
             table.RELEASE: in_steps(lessor.release),
+            table.AGE_LEASES: revising(lessor.age),
             table.PROCLAIM: revising(lessor.proclaim),
             table.TOKEN_FLOOR: revising(lessor.raise_token_floor),
             table.STAGE: in_steps(participant.stage),

@@ -361,12 +361,20 @@ class Leases:
             lease.ttl_ms, lease.deadline_ms = ttl_ms, self.time_ms + ttl_ms
         else:
             lease.deadline_ms = max(lease.deadline_ms, self.time_ms + lease.ttl_ms)
+        self._reschedule(lease)
+        return lease.deadline_ms - self.time_ms
+
+    def shorten(self, lease: Lease, elapsed_ms: int) -> None:
+        """Subtract from the remaining time of a lease, and leave its TTL unchanged."""
+        lease.deadline_ms = max(self.time_ms, lease.deadline_ms - elapsed_ms)
+        self._reschedule(lease)
+
+    def _reschedule(self, lease: Lease) -> None:
         if lease.deadline_ms < lease.due_ms:  # Its place in the heap may be too early, but never too late.
             lease.due_ms = lease.deadline_ms
             heappush(self._order, (lease.due_ms, lease.id))
             self._drop_stale()
         self._touched[lease.id] = None
-        return lease.deadline_ms - self.time_ms
 
     def end(self, lease: Lease) -> None:
         """Remove a lease, and detach its keys."""

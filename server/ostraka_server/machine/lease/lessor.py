@@ -14,7 +14,7 @@ from struct import Struct
 from typing import Any, NamedTuple
 
 from ostraka.v1 import common_pb2
-from ostraka.v1.exchange_pb2 import Actor
+from ostraka.v1.exchange_pb2 import Actor, AgeLeasesRequest
 from ostraka.v1.kv_pb2 import LeasedPutRequest, PutRequest
 from ostraka.v1.lease_pb2 import GrantRequest, RenewRequest, RevokeRequest
 from ostraka.v1.lock_pb2 import AcquireRequest, FencedRequest, ProclaimRequest, ReleaseRequest, TokenFloorRequest
@@ -406,6 +406,14 @@ class Lessor:
             if lease.also:
                 elsewhere.update(self._copies_of(lease, len(left)))
         return (*left, *sorted(elsewhere))
+
+    def age(self, request: AgeLeasesRequest, revision: int, digest: StateDigest) -> Applied:
+        """Shorten leases for the test kit. Those that have no time left are ended by the following entries."""
+        for each in request.leases:
+            if (lease := self.leases.get(each)) is not None:
+                self.leases.shorten(lease, request.elapsed_ms)
+                digest.lease(lease.id, lease.deadline_ms, lease.owner)
+        return NumbersResult(revision, ()), revision
 
     def revoke(self, request: RevokeRequest, revision: int, digest: StateDigest) -> Steps[Applied]:
         lease = self.leases.get(request.lease)
