@@ -390,8 +390,8 @@ class BaseLock(ABC):
         if self._renew:
             leasing.holds[held.key] = held.holder = hold
             leasing.keeper.keep(held)
-        elif self._on_lost is not None:
-            leasing.keeper.watch(held)
+        else:
+            leasing.keeper.leave(held, reports_loss=self._on_lost is not None)
 
     async def _undo(self, site: CallSite) -> None:
         """Release the lock in the background if the interrupted call at `site` has acquired it. This never suspends."""

@@ -91,7 +91,7 @@ def test_untidy(ostraka_cluster, ostraka_client, leave):
 
 def test_a_cluster_is_replaced_only_if_it_cannot_be_reset():
     assert [seen.index(each) for each in seen] == [0, 0, 0, 3, 4]
-    assert os.environ["OSTRAKA_CA"] == "production.crt"
+    assert "OSTRAKA_CA" not in os.environ
 """
 
 

@@ -107,10 +107,10 @@ def test_a_client_of_another_test_cluster_stays(request, monkeypatch):
         request.getfixturevalue("ostraka_cluster")
         assert own.endpoints in repr(client)
 
-def test_without_the_fixtures_everything_is_as_before():
-    assert shop.client.get("order").text == "paid" and shop.singleton.owned()
+def test_without_the_fixtures_the_real_cluster_is_not_used_either(real):
+    assert shop.client.get("order") is None and real.lock("singleton").locked()
     shop.flags.sync()
-    assert dict(shop.flags) == {b"flags/real": b"on"}
+    assert dict(shop.flags) == {}
 """
 
 

@@ -23,7 +23,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import defaultdict
+import weakref
+from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from heapq import heapify, heappop, heappush
@@ -56,6 +57,17 @@ STALE_MAX: Final = 1000
 
 _logger: Final = logging.getLogger("ostraka")
 
+_keepers: Final[set[weakref.ref[LeaseKeeper]]] = set()
+"""Every keeper of this process. Unlike a WeakSet, this set can be copied while other threads change it."""
+unrenewed: Final = deque[int](maxlen=1000)
+"""The ids of the latest leases that this process has obtained without renewal. Only the test kit reads them."""
+
+
+def renewed() -> set[int]:
+    """Return the ids of the leases that any client of this process renews. The test kit calls this from any thread."""
+    keepers = (reference() for reference in _keepers.copy())
+    return {lease for keeper in keepers if keeper is not None for lease, _ in list(keeper._held)}
+
 
 class LeaseKeeper:
     """Renews one client's leases in the background, and reports those that expire or are lost."""
@@ -80,6 +92,7 @@ class LeaseKeeper:
         self.copying: Copying = {}
         self._stopped = 0
         """The number of leases that were being renewed when the event loop ended."""
+        _keepers.add(weakref.ref(self, _keepers.discard))
 
     @property
     def held(self) -> list[HeldLease]:
@@ -96,6 +109,12 @@ class LeaseKeeper:
                 self._wake.set()
         if self._task is None or self._task.done():
             self._task = self._background.start(self._run())
+
+    def leave(self, held: HeldLease, *, reports_loss: bool) -> None:
+        """Record that a lease is not renewed. With `reports_loss`, report its loss when it expires."""
+        unrenewed.append(held.id)
+        if reports_loss:
+            self.watch(held)
 
     def watch(self, held: HeldLease) -> None:
         """Report the loss of a lease when it expires, without renewing it."""

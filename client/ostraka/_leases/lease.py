@@ -384,8 +384,8 @@ class Lease:
             leasing.keeper.lose(held)
         elif renew:
             leasing.keeper.keep(held)
-        elif self._on_lost is not None:
-            leasing.keeper.watch(held)
+        else:
+            leasing.keeper.leave(held, reports_loss=self._on_lost is not None)
 
     async def _undo(self, site: CallSite) -> None:
         """Stop renewing the lease if the interrupted call at `site` has granted it.

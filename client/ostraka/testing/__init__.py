@@ -9,6 +9,7 @@
         assert client.get("greeting").value == b"hello"
 
 pytest finds the fixtures `ostraka_cluster`, `ostraka_client` and `ostraka_aio_client` without any configuration.
+`ClusterMixin` serves `unittest` and Django's test runner.
 Exported names are imported on first use, because pytest imports this package in every run.
 """
 
@@ -20,11 +21,12 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from ostraka.testing.cluster import Cluster
     from ostraka.testing.errors import ClusterError
+    from ostraka.testing.mixin import ClusterMixin
     from ostraka.testing.node import Node
 
-__all__ = ["Cluster", "ClusterError", "Node"]
+__all__ = ["Cluster", "ClusterError", "ClusterMixin", "Node"]
 
-_MODULES = {"Cluster": "cluster", "ClusterError": "errors", "Node": "node"}
+_MODULES = {"Cluster": "cluster", "ClusterError": "errors", "ClusterMixin": "mixin", "Node": "node"}
 
 
 def __getattr__(name: str) -> object:

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+from itertools import groupby
+
 from ostraka.errors import TooLarge
 from ostraka.sync import Client
+from ostraka.testing._baseline import Baseline
 from ostraka.v1.access_pb2 import ACCESS_OFF, PolicyChange
+from ostraka.v1.lease_pb2 import LeaseInfo
 
 PAGE_KEYS = 5000
 
@@ -18,19 +22,39 @@ def reset_access(client: Client) -> None:
         client.access.change(PolicyChange(set_mode=ACCESS_OFF), *users, *roles)
 
 
-def remove_some(client: Client) -> bool:
-    """Delete a page of keys, or revoke all leases if no key is left. Return False if there was nothing to remove.
+def remove_some(client: Client, baseline: Baseline) -> bool:
+    """Delete a page of keys, or revoke the leases if no key is left. Return False if there was nothing to remove.
 
     Keys go first, because deleting a key also ends the lease of its TTL. A held lock is a lease, so revoking the leases
-    frees the locks. A waiter then gets the lock with a new lease, which the next call revokes.
+    frees the locks. A waiter then gets the lock with a new lease, which the next call revokes. What is in the
+    baseline stays, except for keys with a TTL.
     """
-    if keys := [row.key for row in client.range(prefix=b"", limit=PAGE_KEYS, keys_only=True)]:
-        _delete(client, keys)
+    kept = {*baseline.keys}
+    if baseline.leases:
+        kept.update(key for each in client.leases() if _is_kept(each, baseline) for key in each.keys)
+
+    keys = [row.key for row in client.range(prefix=b"", limit=len(kept) + PAGE_KEYS, keys_only=True)]
+    runs = [list(run) for is_kept, run in groupby(keys, kept.__contains__) if not is_kept]
+    for run in runs:
+        _delete(client, run)
+    if runs:
         return True
-    leases = client.leases()
+
+    leases = [each for each in client.leases() if not _is_kept(each, baseline)]
     for each in leases:
         client.lease(id=each.lease).revoke()
     return bool(leases)
+
+
+def restore(client: Client, baseline: Baseline) -> None:
+    """Write the keys of the baseline that are missing or changed. A key with a TTL gets its full TTL."""
+    for (key, stored), row in zip(baseline.keys.items(), client.get_many(list(baseline.keys)), strict=True):
+        if stored is not None and (row is None or row.value != stored.value):
+            client.put(key, stored.value, ttl=stored.ttl)
+
+
+def _is_kept(lease: LeaseInfo, baseline: Baseline) -> bool:
+    return (lease.lock or lease.lease) in baseline.leases
 
 
 def _delete(client: Client, keys: list[bytes]) -> None:

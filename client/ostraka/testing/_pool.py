@@ -1,55 +1,189 @@
-"""Shares clusters between the tests of one pytest process, and adds their logs to the reports of failed tests."""
+"""Shares clusters between the tests of one process, and keeps the whole run away from other clusters."""
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
-from typing import Any
+import atexit
+import os
+from collections.abc import Iterator, Mapping
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from typing import Any, Final
 
-import pytest
-
-from ostraka.testing.cluster import Cluster
+from ostraka.testing._baseline import Baseline, combined
+from ostraka.testing._redirection import redirected
+from ostraka.testing.cluster import Cluster, unavailable
 from ostraka.testing.errors import ClusterError
 
-CLUSTERS_MAX = 3
+CLUSTERS_MAX: Final = 3
 """The number of clusters with different options that keep running. The least recently used one is closed."""
-
-_CLUSTER = pytest.StashKey[Cluster]()
+NOWHERE: Final = "ostraka-testing-cannot-run-nodes.invalid:7401"
+"""The address that replaces the shared cluster where the kit cannot run nodes, so that other tests still run."""
 
 
 class Pool:
-    """The running clusters of a pytest process. It is registered as a plugin when a test first needs a cluster."""
+    """The running clusters of a test process.
 
-    def __init__(self) -> None:
+    One of them is *shared*: the environment points at it outside the tests that borrow a cluster. It starts when it is
+    first needed. A *scope* is a fixture or a test class, whose data lasts until `end_scope`.
+    """
+
+    def __init__(self, shared_options: Mapping[str, Any]) -> None:
+        self._shared_options = shared_options
         self._clusters: dict[str, Cluster] = {}
+        self._shared: Cluster | None = None
+        self._redirection: ExitStack | None = None
+        self._changes: dict[object, Baseline] = {}
+        self._open_scope: object | None = None
+        """The scope to which the next changes of the shared cluster belong."""
+        self._needs_reset = False
+        """Whether the shared cluster may have data that belongs to no scope."""
+        self._may_have_faults = False
+        self._running_tests = 0
+
+    def share(self) -> None:
+        """Point the environment and the application's clients at the shared cluster, until the pool is closed."""
+        if self._redirection is not None:
+            return
+        redirection: AbstractContextManager[None]
+        if unavailable():
+            redirection = redirected([NOWHERE], (), set)
+        else:
+            key = _key(self._shared_options)
+            self._needs_reset = self._may_have_faults = key in self._clusters
+            self._shared = self._clusters.pop(key, None) or Cluster(**self._shared_options)
+            redirection = self._shared._redirect((), is_lasting=True)
+        self._redirection = ExitStack()
+        self._redirection.enter_context(redirection)
+
+    def begin_scope(self, scope: object) -> None:
+        """Prepare the shared cluster for the setup of a scope. What is written until the next test belongs to it."""
+        if not self._running_tests:  # A fixture that a test requests dynamically uses that test's cluster.
+            self.share()
+            self._close_scope()
+            self._reset_shared()
+            self._open_scope = scope
+
+    def begin_class(self, scope: object) -> None:
+        """Like `begin_scope`, for a runner whose other tests may have written without `guard`."""
+        self.share()
+        self._needs_reset = True
+        self.begin_scope(scope)
+
+    def prepare_teardown(self) -> None:
+        """Undo the faults that a test has left in the shared cluster, because a scope's teardown may use it."""
+        if self._may_have_faults and not self._running_tests:
+            self._reset_shared()
+
+    def end_scope(self, scope: object) -> None:
+        """Forget the data of a scope whose teardown has run."""
+        self._close_scope()
+        self._changes.pop(scope, None)
+        self._needs_reset = True
 
     @contextmanager
-    def lend(self, options: Mapping[str, Any], item: pytest.Item) -> Iterator[Cluster]:
-        """Yield a healthy, empty cluster for a test. A cluster that cannot be reset is replaced."""
-        key = repr(sorted(options.items()))
-        if key in self._clusters:
+    def guard(self) -> Iterator[None]:
+        """Keep a test that has not requested a cluster in the shared one. It sees the data of similar tests."""
+        self.share()
+        self._close_scope()
+        if self._may_have_faults:
+            self._reset_shared()
+
+        # A fixture may have pointed the environment at a cluster of its own.
+        shared = self._shared
+        redirection = shared.redirect() if shared and os.environ.get("OSTRAKA_ENDPOINTS") == shared.endpoints else None
+        self._needs_reset = True
+        with self._running(), redirection or nullcontext():
+            yield
+
+    @contextmanager
+    def lend(self, options: Mapping[str, Any]) -> Iterator[Cluster]:
+        """Yield a healthy cluster for a test, which has only the data of the scopes, and redirect clients to it."""
+        self._close_scope()
+        if self._shared is not None and _key(options) == _key(self._shared_options):
+            self._reset_shared()
+            self._needs_reset = self._may_have_faults = True
+            cluster = self._shared
+        else:
+            cluster = self._unshared(options)
+        with self._running(), cluster.redirect():
             try:
-                self._clusters[key].reset()
-            except ClusterError:
-                self._clusters.pop(key).close()
-        if key not in self._clusters and len(self._clusters) == CLUSTERS_MAX:
-            self._clusters.pop(next(iter(self._clusters))).close()
-        cluster = self._clusters.pop(key, None) or Cluster(**options)
-        self._clusters[key] = item.stash[_CLUSTER] = cluster
-        try:
-            yield cluster
-        finally:
-            cluster._clients.close()
+                yield cluster
+            finally:
+                cluster._clients.close()
 
     def close(self) -> None:
-        """Close all clusters."""
+        """End the redirection, and close all clusters."""
         with ExitStack() as stack:
-            for cluster in self._clusters.values():
+            for cluster in filter(None, (self._shared, *self._clusters.values())):
                 stack.callback(cluster.close)
+            if self._redirection is not None:
+                self._redirection.close()
 
-    @pytest.hookimpl(wrapper=True)
-    def pytest_runtest_makereport(self, item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-        report = yield
-        if report.failed and _CLUSTER in item.stash:
-            report.sections.append(("Ostraka node logs", item.stash[_CLUSTER].logs()))
-        return report
+    @contextmanager
+    def _running(self) -> Iterator[None]:
+        self._running_tests += 1
+        try:
+            yield
+        finally:
+            self._running_tests -= 1
+
+    def _close_scope(self) -> None:
+        scope, self._open_scope = self._open_scope, None
+        if scope is not None and self._shared is not None:
+            self._changes[scope] = self._shared._contents().since(combined(self._changes.values()))
+
+    def _reset_shared(self) -> None:
+        """Reset the shared cluster if that is needed, or replace it if that fails."""
+        if self._shared is None or self._redirection is None or not self._needs_reset:
+            return
+        baseline = combined(self._changes.values())
+        try:
+            self._shared._reset(baseline)
+        except ClusterError:
+            if self._running_tests:  # Redirections must end in the reverse order of their starts.
+                raise
+            replacement = Cluster(**self._shared_options)
+            self._redirection.close()
+            self._shared.close()
+            self._shared = replacement
+            self._redirection.enter_context(replacement._redirect((), is_lasting=True))
+            replacement._reset(baseline)
+        self._needs_reset = self._may_have_faults = False
+
+    def _unshared(self, options: Mapping[str, Any]) -> Cluster:
+        key, baseline = _key(options), combined(self._changes.values())
+        if key in self._clusters:
+            try:
+                self._clusters[key]._reset(baseline)
+            except ClusterError:
+                self._clusters.pop(key).close()
+            else:
+                self._clusters[key] = self._clusters.pop(key)
+                return self._clusters[key]
+
+        if len(self._clusters) == CLUSTERS_MAX:
+            self._clusters.pop(next(iter(self._clusters))).close()
+        cluster = self._clusters[key] = Cluster(**options)
+        if baseline.keys:
+            cluster._reset(baseline)
+        return cluster
+
+
+def _key(options: Mapping[str, Any]) -> str:
+    return repr(sorted(options.items()))
+
+
+pools: Final[dict[int, Pool]] = {}
+"""The pool of each process, by its id. A forked test worker must not use the clusters of its parent."""
+
+
+def process_pool(shared_options: Mapping[str, Any]) -> Pool:
+    """Return the pool of this process. If there is none, create one that lasts until the process exits."""
+    if (pid := os.getpid()) not in pools:
+        pools[pid] = Pool(shared_options)
+        atexit.register(_close_own_pool)
+    return pools[pid]
+
+
+def _close_own_pool() -> None:
+    if (pool := pools.pop(os.getpid(), None)) is not None:
+        pool.close()

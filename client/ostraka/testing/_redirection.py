@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import weakref
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -11,25 +12,40 @@ from typing import Final, cast
 from ostraka import aio
 from ostraka._blocking.wrapping import unwrapped
 from ostraka._client.base import core_of
+from ostraka._client.core import Core
 from ostraka._client.visits import visiting
 from ostraka._routing import ambient
-from ostraka._routing.endpoints import environment_endpoints, token_from_env
+from ostraka._routing.endpoints import LOCAL_ENDPOINTS, environment_endpoints, token_from_env
 from ostraka._shared.tokens import Secret
 from ostraka.transport.credentials import TokenSource, token_source
 
 _CREDENTIALS: Final = ("OSTRAKA_CA", "OSTRAKA_CERT", "OSTRAKA_KEY", "OSTRAKA_TOKEN", "OSTRAKA_TOKEN_FILE")
 
 
+_lasting: Final = weakref.WeakSet[Core]()
+"""The cores that clients have between tests. Unless a fixture has used such a core, each test gets a new one."""
+
+
 @contextmanager
-def redirected(endpoints: list[str], named: Iterable[object], exempt: Callable[[], set[str]]) -> Iterator[None]:
-    """Redirect the `named` clients, and the ambient ones that have none of the `exempt()` endpoints, during a block."""
+def redirected(
+    endpoints: list[str], named: Iterable[object], exempt: Callable[[], set[str]], *, is_lasting: bool = False
+) -> Iterator[None]:
+    """Redirect the `named` clients, and the ambient ones that have none of the `exempt()` endpoints, during a block.
+
+    `is_lasting` means that the block spans several tests.
+    """
     with ExitStack() as undo:
 
         def move(client: aio.Client, unless: Iterable[str] = ()) -> None:
             core = core_of(client)
-            if not core.leasing.is_closed and {*endpoints, *unless}.isdisjoint(core.options.seeds):
+            is_spare = core in _lasting and core.caller.is_unused
+            if not core.leasing.is_closed and (is_spare or {*endpoints, *unless}.isdisjoint(core.options.seeds)):
                 undo.enter_context(visiting(client, endpoints, _Token()))
+                if is_lasting:
+                    _lasting.add(core_of(client))
 
+        ambient.displaced.append({*LOCAL_ENDPOINTS, *environment_endpoints()} - {*endpoints, *exempt()})
+        undo.callback(ambient.displaced.pop)
         for name in ("OSTRAKA_ENDPOINTS", *_CREDENTIALS):
             undo.callback(_set_variable, name, os.environ.pop(name, None))
         os.environ["OSTRAKA_ENDPOINTS"] = ",".join(endpoints)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import secrets
 import shutil
@@ -9,15 +10,16 @@ import sys
 import tempfile
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from pathlib import Path
 from threading import Event
 from types import TracebackType
 from typing import Any, Final, Self, TypeVar
 
 from ostraka import aio
+from ostraka._blocking.loop_thread import Portal
 from ostraka._blocking.recipes import ReadWriteLock
-from ostraka._codec import Fence, Leased, as_bytes
+from ostraka._codec import Duration, Fence, Leased, as_bytes, seconds_of
 from ostraka._devcluster import plan
 from ostraka._devcluster.launcher import Launcher
 from ostraka._devcluster.ports import HOST, in_use, reserved
@@ -26,7 +28,9 @@ from ostraka._shared.extras import missing, unable_to_run_nodes
 from ostraka.clock import BootClock
 from ostraka.errors import OstrakaError
 from ostraka.sync import Client
-from ostraka.testing._cleanup import remove_some, reset_access
+from ostraka.testing import _baseline, _time
+from ostraka.testing._baseline import Baseline
+from ostraka.testing._cleanup import remove_some, reset_access, restore
 from ostraka.testing._holds import fences_of, lease_of
 from ostraka.testing._redirection import redirected
 from ostraka.testing.errors import ClusterError
@@ -42,6 +46,7 @@ NODES_MAX: Final = 9
 START_ATTEMPTS: Final = 3
 POLL_S: Final = 0.03
 STATUS_TIMEOUT_S: Final = 1.0
+ADVANCE_S_MAX: Final = 1000 * 366 * 86400
 BROKEN: Final = "broken by a test"
 
 SETTINGS: Final = {
@@ -126,7 +131,7 @@ class Cluster:
         if not timeout > 0:
             raise ValueError(f"timeout must be positive; got {timeout!r}")
         environment = _environment({**SETTINGS, **(settings or {})})
-        if problem := unable_to_run_nodes() if sys.platform == "win32" else missing(["server"]):
+        if problem := unavailable():
             raise ClusterError(f"ostraka.testing cannot run nodes: {problem}")
         if replicas is None and (factor := (settings or {}).get("placement.replicas")) is not None:
             replicas = int(factor)
@@ -169,6 +174,9 @@ class Cluster:
         self._admin = undo.enter_context(
             Client(self.endpoints, timeout=self._timeout, token_file=self._admin_token_file)
         )
+        self._aio_admin = aio.Client(self.endpoints, timeout=self._timeout, token_file=self._admin_token_file)
+        self._portal = Portal(self._aio_admin)
+        undo.callback(self._portal.close)
         self._id = self._wait("the cluster did not start", lambda: self._identify(planned))
         if self._has_etcd:
             self._wait("the cluster did not start", self._healthy_shards)
@@ -223,7 +231,7 @@ class Cluster:
         return self._clients.enter_context(Client(self.endpoints, **self._with_credentials(options)))
 
     def aio_client(self, **options: Any) -> aio.Client:
-        """Return a new asyncio client. Use it in `async with`, because only its own event loop can close it.
+        """Return a new asyncio client. Use it in `async with`, which closes it.
 
         `options` are passed to `ostraka.aio.Client`. The credentials are chosen as in `client`.
         """
@@ -244,11 +252,16 @@ class Cluster:
             with cluster.redirect(shop.client):
                 shop.cancel(17)
         """
+        with self._redirect(clients):
+            yield
+
+    def _redirect(self, clients: Iterable[object], *, is_lasting: bool = False) -> AbstractContextManager[None]:
+        def exempt() -> set[str]:
+            return {node.endpoint for each in _private for node in each.nodes}
+
         self._check_open()
         _private.discard(self)
-        endpoints = [node.endpoint for node in self._nodes]
-        with redirected(endpoints, clients, lambda: {node.endpoint for each in _private for node in each.nodes}):
-            yield
+        return redirected([node.endpoint for node in self._nodes], clients, exempt, is_lasting=is_lasting)
 
     def _with_credentials(self, options: dict[str, Any]) -> dict[str, Any]:
         return options if options.keys() & {"token", "token_file"} else options | {"token_file": self._admin_token_file}
@@ -340,6 +353,39 @@ class Cluster:
         if not self._admin.lock(lock).release_by_force(BROKEN):
             raise ClusterError(f"lock {lock!r} cannot be broken, because nobody holds it")
 
+    def advance_time(self, duration: Duration, *, keep: Iterable[bytes | str | Leased | int] = ()) -> None:
+        """Let time pass for TTLs, leases, locks and delayed jobs, without waiting for it. Available since 0.5.
+
+        Leases, locks and jobs that a live client renews are not affected. Those of this process are recognized
+        immediately. For another process, this waits for the next renewal, which is due after a third of the TTL.
+
+        Args:
+            duration: The time in seconds, or a `timedelta`.
+            keep: Further leases and lock names that are not affected. List those that another process renews if
+                their TTL is longer than 60 seconds.
+
+        Raises:
+            ClusterError: No majority of the nodes is running, or a request failed.
+            ValueError: The duration is negative, or longer than 1,000 years.
+
+        Example:
+            client.put("sessions/ada", "active", ttl=86400)
+            cluster.advance_time(timedelta(days=1))
+            assert client.get("sessions/ada") is None
+        """
+        if not 0 <= (seconds := seconds_of(duration)) <= ADVANCE_S_MAX:
+            raise ValueError(f"duration must be between 0 seconds and 1,000 years; got {duration!r}")
+        named = [keep] if isinstance(keep, bytes | str) else keep
+        kept = {as_bytes(each) if isinstance(each, bytes | str) else lease_of(each) for each in named}
+
+        self._wait("the time cannot be advanced", self._healthy_shards)
+        try:
+            self._portal.run(_time.advance(self._aio_admin, math.ceil(1000 * seconds), kept))
+        except OstrakaError as error:  # Repeating the steps could advance some deadlines twice.
+            raise self._add_logs(ClusterError(f"the time may have been advanced only in part: {error}")) from None
+        for node in self._nodes:
+            node._record(f"the time was advanced by {seconds:g} s")
+
     def _take_away(self, held: Holdable) -> None:
         if (fences := fences_of(held)) is None:
             lease = lease_of(held)
@@ -386,9 +432,14 @@ class Cluster:
             ClusterError: The shards, nodes or placement settings have changed, the cluster is not healthy, or a client
                 keeps writing.
         """
+        self._reset(Baseline())
 
+    def _contents(self) -> Baseline:
+        return self._wait("the data cannot be read", lambda: self._portal.run(_baseline.read(self._aio_admin)))
+
+    def _reset(self, baseline: Baseline) -> None:
         def empty() -> None:
-            if remove_some(self._admin):
+            if remove_some(self._admin, baseline):
                 raise _NotYet("keys or leases remain, possibly because a client is still writing")
 
         self.heal()
@@ -397,6 +448,7 @@ class Cluster:
             raise ClusterError("the cluster cannot be reset, because its shards or nodes have changed: start a new one")
         self._wait("the cluster cannot be reset", lambda: reset_access(self._admin))
         self._wait("the cluster cannot be reset", empty)
+        self._wait("the cluster cannot be reset", lambda: restore(self._admin, baseline))
         for node in self._nodes:
             node._record("the cluster was reset; earlier lines belong to earlier tests")
 
@@ -490,6 +542,11 @@ class Cluster:
         for number in (0, *(shard.shard for shard in shards)):  # The system group has the number 0.
             _agreed_leader(number, statuses)
         return shards
+
+
+def unavailable() -> str | None:
+    """Return the reason why this installation cannot run nodes, if there is one."""
+    return unable_to_run_nodes() if sys.platform == "win32" else missing(["server"])
 
 
 def _split_keys(split_at: Iterable[str], *, etcd: bool) -> list[str]:

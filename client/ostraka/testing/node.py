@@ -35,7 +35,7 @@ class Node:
     def __init__(self, planned: plan.Node, launcher: Launcher, environment: Mapping[str, str]) -> None:
         """Start the node's process. Tests do not call this."""
         self._planned = planned
-        self._launch = partial(launcher.start, planned.command, environment, planned.log_file)
+        self._launch = partial(launcher.start, [*planned.command, "--test-kit"], environment, planned.log_file)
         self._process = self._launch()
         self._state: State = "running"
         self._is_closed = False

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import os
+import sys
 from collections.abc import Iterator, Mapping
+from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -13,44 +16,90 @@ if TYPE_CHECKING:
     from ostraka.testing._pool import Pool
     from ostraka.testing.cluster import Cluster
 
-__all__ = ["ostraka_aio_client", "ostraka_client", "ostraka_cluster", "ostraka_options"]
+__all__ = [
+    "ostraka_aio_client",
+    "ostraka_client",
+    "ostraka_cluster",
+    "ostraka_options",
+    "ostraka_session_client",
+    "ostraka_session_options",
+]
 
 
 @pytest.fixture(scope="session")
-def _ostraka_pool(pytestconfig: pytest.Config) -> Iterator[Pool]:
-    from ostraka.testing._pool import Pool
-
-    pool = Pool()
-    pytestconfig.pluginmanager.register(pool)
-    yield pool
-    pytestconfig.pluginmanager.unregister(pool)
-    pool.close()
-
-
-@pytest.fixture
-def ostraka_options() -> Mapping[str, Any]:
-    """The arguments of `ostraka.testing.Cluster` for `ostraka_cluster`. Override or parametrize this fixture."""
+def ostraka_session_options() -> Mapping[str, Any]:
+    """The arguments of `ostraka.testing.Cluster` for the whole run. Override this fixture in `conftest.py`."""
     return {}
 
 
+@pytest.fixture
+def ostraka_options(ostraka_session_options: Mapping[str, Any]) -> Mapping[str, Any]:
+    """The arguments of `ostraka.testing.Cluster` for `ostraka_cluster`. Override or parametrize this fixture."""
+    return ostraka_session_options
+
+
+@pytest.fixture(scope="session")
+def _ostraka_pool(pytestconfig: pytest.Config, ostraka_session_options: Mapping[str, Any]) -> Iterator[Pool]:
+    from ostraka.testing._hooks import Hooks
+    from ostraka.testing._pool import Pool, pools
+
+    pool = pools[os.getpid()] = Pool(ostraka_session_options)
+    hooks = Hooks(pool)
+    pytestconfig.pluginmanager.register(hooks)
+    yield pool
+    pytestconfig.pluginmanager.unregister(hooks)
+    pools.pop(os.getpid(), None)
+    pool.close()
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _ostraka_run(request: pytest.FixtureRequest) -> Pool | None:
+    """Create the pool before all other fixtures, if any test of the run uses the kit."""
+    if any("_ostraka_pool" in getattr(item, "fixturenames", ()) or _has_mixin(item) for item in request.session.items):
+        pool: Pool = request.getfixturevalue("_ostraka_pool")
+        return pool
+    return None
+
+
+def _has_mixin(item: pytest.Item) -> bool:
+    mixin = sys.modules.get("ostraka.testing.mixin")
+    return mixin is not None and issubclass(getattr(item, "cls", None) or object, mixin.ClusterMixin)
+
+
 @pytest.fixture(autouse=True)
-def _ostraka_first(request: pytest.FixtureRequest) -> None:
+def _ostraka_first(request: pytest.FixtureRequest, _ostraka_run: Pool | None) -> Iterator[None]:
     """Redirect the application's clients before the other fixtures of a test start, and until they have ended."""
-    if "_ostraka_redirected" in request.fixturenames:
-        request.getfixturevalue("_ostraka_redirected")
+    with ExitStack() as stack:
+        if "_ostraka_redirected" in request.fixturenames:
+            request.getfixturevalue("_ostraka_redirected")
+        elif _ostraka_run is not None and not _has_mixin(request.node):
+            stack.enter_context(_ostraka_run.guard())
+        yield
 
 
 @pytest.fixture
 def _ostraka_redirected(
     _ostraka_pool: Pool, ostraka_options: Mapping[str, Any], request: pytest.FixtureRequest
 ) -> Iterator[Cluster]:
-    with _ostraka_pool.lend(ostraka_options, request.node) as cluster, cluster.redirect():
+    from ostraka.testing._hooks import CLUSTER
+
+    with _ostraka_pool.lend(ostraka_options) as cluster:
+        request.node.stash[CLUSTER] = cluster
         yield cluster
+
+
+@pytest.fixture(scope="session")
+def ostraka_session_client(_ostraka_pool: Pool) -> Iterator[Client]:
+    """An `ostraka.Client` for fixtures of any scope. Each test starts with the keys that such fixtures have written."""
+    from ostraka.sync import Client
+
+    with Client.from_env() as client:
+        yield client
 
 
 @pytest.fixture
 def ostraka_cluster(_ostraka_redirected: Cluster) -> Iterator[Cluster]:
-    """A healthy `ostraka.testing.Cluster` without keys, leases or locks. The application's clients use it."""
+    """A healthy `ostraka.testing.Cluster` without the data of other tests. The application's clients use it."""
     with _ostraka_redirected.redirect():  # An earlier fixture may have changed the environment again.
         yield _ostraka_redirected
 
@@ -63,5 +112,5 @@ def ostraka_client(ostraka_cluster: Cluster) -> Client:
 
 @pytest.fixture
 def ostraka_aio_client(ostraka_cluster: Cluster) -> aio.Client:
-    """An `ostraka.aio.Client` of `ostraka_cluster`. Use it in `async with`, on the test's event loop."""
+    """An `ostraka.aio.Client` of `ostraka_cluster`. Use it in `async with`, which closes it."""
     return ostraka_cluster.aio_client()

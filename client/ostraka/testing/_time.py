@@ -1,0 +1,103 @@
+"""Advances a cluster's time by moving its deadlines closer. DESIGN.md explains why no clock is changed."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import Final
+
+from ostraka import aio
+from ostraka._client.base import core_of
+from ostraka._leases import keepalive
+from ostraka._shared.recipe_keys import QUEUES
+from ostraka.backup import source
+from ostraka.backup.hold import shard_starts
+from ostraka.recipes import queue_inspection
+from ostraka.recipes.queue_keys import CLAIM, Keys
+from ostraka.txn import Delete, Put, version
+from ostraka.v1.exchange_pb2 import AgeLeasesRequest, Command
+from ostraka.v1.lease_pb2 import LeaseInfo
+from ostraka.values import KeyValue
+
+OBSERVED_TTL_MS_MAX: Final = 60_000
+"""The longest TTL for which the kit waits to see whether another process renews a lease."""
+RENEWAL_MARGIN_MS: Final = 2000
+"""A lease counts as abandoned once half of its TTL and this margin have passed without a renewal."""
+GAIN_MS_MIN: Final = 500
+"""The gain in remaining time that proves a renewal. It exceeds what a change of the leader usually adds."""
+POLL_S: Final = 0.05
+LEASES_TOGETHER_MAX: Final = 4096
+
+
+async def advance(client: aio.Client, ms: int, kept: Collection[int | bytes]) -> None:
+    """Let `ms` pass for the delayed jobs, and for the leases that are neither renewed nor `kept` by id or lock name."""
+    clock = core_of(client).clock
+    jobs = await _delayed_jobs(client)
+    leases = {each.lease: each for each in await client.leases() if each.lease not in kept and each.lock not in kept}
+    listed_at = clock.now()
+
+    unrenewed = {*await key_ttls(client, leases.values()), *list(keepalive.unrenewed)}
+    unknown = [each for each in leases.values() if each.lease not in unrenewed and each.ttl_ms <= OBSERVED_TTL_MS_MAX]
+    renewed = await _observe(client, {each.lease: each for each in unknown}, listed_at, ms) | keepalive.renewed()
+    left_ms = max(0, ms - int(1000 * (clock.now() - listed_at)))
+
+    # The real time that has passed counts, except for what must expire: a shard's clock stops during an election.
+    aged = [each for each in leases.values() if each.lease not in renewed]
+    await _age(client, [each.lease for each in aged if each.remaining_ms <= ms], ms)
+    await _age(client, [each.lease for each in aged if each.remaining_ms > ms], left_ms)
+    while any(not each.remaining_ms for each in await client.leases()):
+        await clock.sleep(POLL_S)
+
+    # Jobs come last, so that a worker which wakes up finds the keys expired.
+    for keys, rows in jobs:
+        await _hasten(client, keys, rows, left_ms)
+
+
+async def key_ttls(client: aio.Client, leases: Collection[LeaseInfo]) -> set[int]:
+    """Return the ids of those leases that are merely the TTL of a key. The claim on a job is not such a lease."""
+    of_keys = {lease async for page in source.leases(client) for lease, _, _, of_key, _ in page if of_key}
+    return {each.lease for each in leases if each.lease in of_keys and not any(map(_is_claim, each.keys))}
+
+
+def _is_claim(key: bytes) -> bool:
+    return key.startswith(QUEUES) and key.endswith(CLAIM)
+
+
+async def _observe(client: aio.Client, leases: Mapping[int, LeaseInfo], listed_at: float, ms: int) -> set[int]:
+    """Wait until each lease is renewed or abandoned, but for at most `ms`. Return the ids of the renewed ones."""
+    clock, renewed = core_of(client).clock, set[int]()
+    undecided = leases.keys() - keepalive.renewed()
+    while undecided and (elapsed_ms := 1000 * (clock.now() - listed_at)) < ms:
+        pending = set[int]()
+        for lease in await client.leases():
+            if lease.lease in undecided:
+                gain_ms = lease.remaining_ms - (leases[lease.lease].remaining_ms - elapsed_ms)
+                if gain_ms > min(GAIN_MS_MIN, lease.ttl_ms / 4):
+                    renewed.add(lease.lease)
+                elif lease.remaining_ms > max(0, lease.ttl_ms / 2 - RENEWAL_MARGIN_MS):
+                    pending.add(lease.lease)
+        undecided = pending - keepalive.renewed()
+        await clock.sleep(POLL_S)
+    return renewed
+
+
+async def _age(client: aio.Client, leases: list[int], ms: int) -> None:
+    core = core_of(client)
+    for start in await shard_starts(client) if leases and ms else ():
+        for at in range(0, len(leases), LEASES_TOGETHER_MAX):
+            request = AgeLeasesRequest(key=start, leases=leases[at : at + LEASES_TOGETHER_MAX], elapsed_ms=ms)
+            await core.writer.write(Command(age_leases=request), start, core.timeout)
+
+
+async def _delayed_jobs(client: aio.Client) -> list[tuple[Keys, list[KeyValue]]]:
+    queues = [Keys(name) for name in await queue_inspection.names(client)]
+    return [(keys, [row async for row in client.range(prefix=keys.later)]) for keys in queues]
+
+
+async def _hasten(client: aio.Client, keys: Keys, jobs: list[KeyValue], ms: int) -> None:
+    """Make delayed jobs due earlier, in the order in which they are due. Each move wakes the waiting workers."""
+    for job in jobs if ms else ():
+        entry = keys.entry(job.key)
+        target = keys.delayed(entry._replace(time_ms=max(1, entry.time_ms - ms)))
+        marker = [Put(keys.marker(entry.key), target)] if entry.key else []
+        if target != job.key:
+            await client.txn([version(job.key) == job.version], then=[Delete(job.key), Put(target, job.value), *marker])
