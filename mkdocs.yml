@@ -87,6 +87,8 @@ nav:
           - queues.md
           - lock-command.md
       - Frameworks:
+          - fastapi.md
+          - django.md
           - celery.md
           - rate-limits.md
       - Integrate:

@@ -42,7 +42,7 @@ EXPECTED_OUTPUT = {
     "rate_limiter.py": ["ada: 5 of 8 requests allowed", "grace: 1 of 1 requests allowed", "ada can try again in"],
     "leader_election.py": ["demo leads, and starts run 1", "demo leads, and starts run 3"],
     "job_queue.py": [
-        "the job has failed: the payment service is down",
+        "has failed in attempt 1: ConnectionError: the payment service is down",
         "set aside after 3 attempts: not JSON",
         "billing/orders/3 = paid on delivery 2",
         "billing/total = 150",
@@ -52,7 +52,9 @@ EXPECTED_OUTPUT = {
 
 
 def test_every_example_is_run() -> None:
-    assert {path.name for path in sources.python_files("examples")} == set(EXPECTED_OUTPUT)
+    """test_web_examples.py runs the applications, which have a directory each."""
+    found = {path.relative_to(sources.ROOT / "examples").parts[0] for path in sources.python_files("examples")}
+    assert found == {*EXPECTED_OUTPUT, "django_shop", "fastapi_shop"}
 
 
 @pytest.mark.long

@@ -54,14 +54,17 @@ def wheel_of(sdist: Path, directory: Path) -> Path:
 class Environment:
     """A virtual environment with the wheel in it."""
 
-    def __init__(self, directory: Path, wheel: Path, extras: str = "") -> None:
-        """Create the environment. `extras` is the suffix of the requirement, such as "[cli]"."""
+    def __init__(self, directory: Path, wheel: Path, extras: str = "", *others: str) -> None:
+        """Create the environment. `extras` is the suffix of the requirement, such as "[cli]".
+
+        `others` are further packages to install.
+        """
         # The environment gets no pip of its own, because installing it would take longer than all other packages.
         output(sys.executable, "-m", "venv", "--without-pip", str(directory))
         self._python = directory / "bin" / "python"
         digest = hashlib.sha256(wheel.read_bytes()).hexdigest()
         wanted = f"ostraka{extras} @ {wheel.as_uri()}#sha256={digest}"
-        self._pip("install", "--no-compile", "--constraint", str(LOCKED), wanted)
+        self._pip("install", "--no-compile", "--constraint", str(LOCKED), wanted, *others)
 
     def command(self, name: str) -> list[str]:
         """Return the prefix of a command that runs one of the environment's programs."""
