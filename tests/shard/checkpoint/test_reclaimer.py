@@ -10,7 +10,14 @@ import pytest
 from ostraka_server.disk.store import DamagedStore, DiskFull
 from ostraka_server.machine import Machine
 from ostraka_server.shard.checkpoint.flusher import Flusher
-from ostraka_server.shard.checkpoint.reclaimer import BATCH_S, PAUSE_S, RETRY_S, TRIM_INTERVAL_S, Reclaimer
+from ostraka_server.shard.checkpoint.reclaimer import (
+    BATCH_S,
+    LOW_BLOCKS_MIN,
+    PAUSE_S,
+    RETRY_S,
+    TRIM_INTERVAL_S,
+    Reclaimer,
+)
 from tests.machine.bases import DictBase
 from tests.machine.commands import entry, put
 from tests.rigs.clocks import VirtualClock, turns, virtual_time
@@ -372,4 +379,18 @@ async def test_a_low_disk_is_trimmed_before_a_long_sweep_has_ended(clock: Virtua
         await clock.sleep(1.0)
         assert rig.base.sweep_steps > 0
         assert not rig.base.has_slack
+        await rig.stop()
+
+
+@virtual_time
+async def test_a_low_disk_starts_with_large_steps_unless_one_has_found_no_space(clock: VirtualClock) -> None:
+    with pytest.MonkeyPatch.context() as patched:
+        set_reclaimable(patched, 7)
+        rig = ReclaimedGroup(clock)
+        rig.base.failure = DiskFull("no space")
+        rig.reclaimer.conserve_space(is_low=True, is_full=False)
+        await clock.sleep(1.0)
+        rig.base.failure = None
+        await clock.sleep(RETRY_S + 1)
+        assert rig.base.sizes[:2] == [1, LOW_BLOCKS_MIN]
         await rig.stop()

@@ -24,6 +24,9 @@ BATCH_BLOCKS_MIN, BATCH_BLOCKS_MAX = 1, 128
 Steps start small and grow while they are fast. A block holds 64 small rows, or one row of 1 MiB.
 """
 
+LOW_BLOCKS_MIN = 32
+"""The minimum size of a step that frees space on a low disk. With less, flushes could outpace it on a busy node."""
+
 SWEEP_BLOCKS_MAX = 512
 """The maximum size of a step of a sweep. It visits the whole store, so its steps must fill `BATCH_S`."""
 
@@ -271,6 +274,9 @@ class Reclaimer:
         The last step of a job resets the size, because its duration says nothing about the next job.
         """
         began, blocks = self._clock.now(), self._blocks.pop(kind, BATCH_BLOCKS_MIN)
+        if self._is_disk_low and kind in ("reclaim", "sweep", "trim") and not self._has_failed:
+            blocks = max(blocks, LOW_BLOCKS_MIN)
+
         more = await self._runner.run(partial(step, blocks))
         took = self._clock.now() - began
         self.batch_seconds.observe(took)
