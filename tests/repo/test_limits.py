@@ -14,6 +14,7 @@ from ostraka.transport import connection
 from ostraka_server.access import changes, pages
 from ostraka_server.api.etcd.http import decoding, requests
 from ostraka_server.api.http import server
+from ostraka_server.calls import unsent
 from ostraka_server.commands import reservation_validation, txn_validation, validation
 from ostraka_server.config import Config
 from ostraka_server.gateway import routing
@@ -68,7 +69,7 @@ FIXED_LIMITS = {
     "HEADER_BYTES_MAX": server.HEADER_BYTES_MAX,
     "HEADER_TIMEOUT_MS": server.HEADER_TIMEOUT_MS,
     "BODY_TIMEOUT_MS": requests.BODY_TIMEOUT_MS,
-    "WRITE_TIMEOUT_MS": server.WRITE_TIMEOUT_MS,
+    "WRITE_TIMEOUT_MS": unsent.WRITE_TIMEOUT_MS,
     "JSON_DEPTH_MAX": decoding.JSON_DEPTH_MAX,
     "JSON_TOKENS_MAX": decoding.JSON_TOKENS_MAX,
 }

@@ -316,14 +316,15 @@ class Limits:
     unsent_bytes_per_stream_max: Annotated[
         int,
         About(
-            "Maximum size of the responses that a client has not yet read from one Exchange stream. Above it, the "
-            "stream is closed."
+            "Maximum size of the responses that a client has not yet read from one Exchange stream. From half of "
+            "it, further requests are delayed. Above it, the stream is closed if the client has stopped reading."
         ),
     ] = 32 * MiB
     unsent_bytes_max: Annotated[
         int,
         About(
-            "Maximum size of the unread responses on all Exchange streams. Above it, reads are rejected as overloaded."
+            "Maximum size of the unread responses on all ports. Above it, large reads are delayed, and the largest "
+            "streams whose clients have stopped reading are closed."
         ),
     ] = 128 * MiB
     memory_bytes: Annotated[

@@ -67,6 +67,7 @@ class MachinePorts:
             methods=self._rpcs,
         )
         metric_definitions.show_access(self._metrics, node.access, node.audit, node.surroundings.wall)
+        metric_definitions.show_unsent(self._metrics, self._unsent)
         metric_definitions.show_clocks(self._metrics, node.clocks)
         monitor = node.status.monitor
         monitor.watch_limit("connections_max", "connections", self._times_full)

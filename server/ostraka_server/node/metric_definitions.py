@@ -28,6 +28,7 @@ from ostraka_server.access.source import PolicySource
 from ostraka_server.api.grpc.context import code_name
 from ostraka_server.api.grpc.interceptor import MethodStats
 from ostraka_server.api.v1.exchange_service import ExchangeService
+from ostraka_server.calls.unsent import UnsentResponses
 from ostraka_server.cluster.backups import last_backup_s
 from ostraka_server.coordination.txn.coordinator import Coordinator
 from ostraka_server.disk.directory.disk_reserve import DiskReserve
@@ -527,8 +528,25 @@ OF_EXCHANGE: tuple[Metric[ExchangeService], ...] = (
     Metric(
         C,
         "ostraka_exchange_replies_dropped_total",
-        "Read responses dropped because too much data was unsent. The clients received a retryable error.",
+        "Read responses dropped because too much data was unsent. The node repeated those reads later.",
         lambda e: e.replies_dropped,
+    ),
+)
+OF_UNSENT: tuple[Metric[UnsentResponses], ...] = (
+    Metric(G, "ostraka_unsent_bytes", "Size of the responses that wait for clients, on all ports.", lambda u: u.size),
+    Metric(
+        C,
+        "ostraka_requests_delayed_total",
+        "Requests that had to wait because responses were unread.",
+        lambda u: {(cause.value,): count for cause, count in u.delayed.items()},
+        ("cause",),
+    ),
+    Metric(
+        C,
+        "ostraka_stalled_clients_total",
+        "Streams and connections that were ended because their clients did not read.",
+        lambda u: {(cause.value,): count for cause, count in u.ended.items()},
+        ("cause",),
     ),
 )
 OF_PEERS: tuple[Metric[Peers], ...] = (
@@ -711,6 +729,11 @@ def show_access(metrics: Metrics, access: PolicySource, audit: AuditLog, wall: W
     metrics.show(OF_POLICY, access)
     metrics.show_each(OF_TOKEN_EXPIRY, (), lambda: token_expiry(access, wall))
     metrics.show(OF_AUDIT, audit)
+
+
+def show_unsent(metrics: Metrics, unsent: UnsentResponses) -> None:
+    """Export the metrics of unread responses."""
+    metrics.show(OF_UNSENT, unsent)
 
 
 def show_clocks(metrics: Metrics, clocks: ClockOffsets) -> None:

@@ -19,6 +19,7 @@ from ostraka_server.access.audit import AuditLog
 from ostraka_server.access.policy import Policy
 from ostraka_server.api.grpc.interceptor import MethodStats
 from ostraka_server.api.v1.exchange_service import ExchangeService
+from ostraka_server.calls.unsent import UnsentResponses
 from ostraka_server.cluster.control_plane import ControlPlane
 from ostraka_server.config import Address, Limits
 from ostraka_server.metrics.registry import Metrics
@@ -125,6 +126,7 @@ class MeteredNode(HostedNode):
             methods={"/ostraka.v1.KV/Get": self.rpcs},
         )
         metric_definitions.show_access(self.metrics, self.access, self.audit, SystemWallClock())
+        metric_definitions.show_unsent(self.metrics, UnsentResponses(1, self.clock))
         metric_definitions.show_certificates(self.metrics, cast(Certificates, ValidCertificates()))
 
     def serve(self) -> None:
