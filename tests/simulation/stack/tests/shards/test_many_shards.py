@@ -111,6 +111,24 @@ def test_load_splits_a_shard_only_if_the_split_divides_the_load(make_call, per_s
     run(scenario)
 
 
+def test_the_status_reports_a_tiny_threshold_and_why_a_shard_is_not_split(monkeypatch) -> None:
+    monkeypatch.setattr("ostraka_server.cluster.split_policy.AUTOMATIC_SHARDS_MAX", 3)
+    monkeypatch.setattr("ostraka_server.status.problems.WARNING_SHARDS", 3)
+    split_automatically(monkeypatch, Split(above_bytes=512))
+
+    async def scenario(cluster: Cluster) -> None:
+        client = cluster.client()
+        await client.put_many({f"{number:03}": "" for number in range(300)})
+        await cluster.sleep(20)
+        status = await client.status(cluster.nodes[0].address)
+        assert shards(cluster) in (3, 4)
+        assert {each.kind for each in status.problems} == {"shards_running_out", "split_threshold_low"}
+        assert all("automatic splits stop at 3" in each.split_waits_for for each in status.replicas if each.shard)
+        assert (await client.enable_etcd()).enabled
+
+    run(scenario, size=1)
+
+
 def test_revisions_can_be_compared_only_if_they_belong_to_one_shards_history() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client()
