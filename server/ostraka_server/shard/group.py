@@ -141,9 +141,8 @@ class Group:
         reserved = reserved_memory or ReservedMemory()
         self._waits = Waits(replica, self.applier, self.proposer, reserved, replies, clock, host.reroute, host.wake)
         reads, buffers = self.read_index.pending, change_buffers or ChangeBuffers()
-        self._local = LocalReads(
-            replies, reads, replica, clock, wall, step_rows, self._waits.take_read, self.stats, self.requests
-        )
+        take_read = self._waits.take_read
+        self._local = LocalReads(replies, reads, replica, clock, wall, step_rows, take_read, self.stats, self.requests)
         self.watches = Watches(replica, self.applier, reads, replies, buffers, clock, self._confirm)
         replica.may_lead = not self.lost
         replica.lag.applied_through = lambda: self.applier.machine.applied_slot
