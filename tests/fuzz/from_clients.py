@@ -25,7 +25,7 @@ from ostraka_server.api.grpc.orca import INTERVAL_MAX_S, LoadService
 from ostraka_server.api.grpc.reflection import parse_request
 from ostraka_server.api.http.page_server import PageServer
 from ostraka_server.api.http.server import Page
-from ostraka_server.api.v1.exchange_service import ExchangeService
+from ostraka_server.api.v1.exchange_service import ExchangeService, _renews
 from ostraka_server.calls.unsent import UnsentResponses
 from ostraka_server.config import Limits
 from ostraka_server.gateway.gateway import PARKED_RETRY_S
@@ -59,6 +59,7 @@ def decoders(traffic: Traffic) -> list[Decoder]:
             "frame of calls", ("api.v1.exchange_service:ExchangeService.handler",), _frame,
             traffic.samples("calls"), shape=ExchangeRequest,
         ),
+        Decoder("delayed command", ("api.v1.exchange_service:_renews",), _renews, commands, shape=Command),
         *(_unary(kind) for kind in _unary_requests()),
         Decoder(
             "reflection request", ("api.grpc.reflection:parse_request",), parse_request,

@@ -9,6 +9,7 @@ import asyncio
 import inspect
 from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import suppress
+from functools import partial
 from typing import Any, NoReturn
 
 import grpc
@@ -19,6 +20,7 @@ from google.protobuf.message_factory import GetMessageClass
 
 from ostraka.errors import Status, to_wire
 from ostraka.v1.exchange_pb2 import Call, Command, Error, ExchangeRequest, Reply
+from ostraka_server.api.grpc.metered_stream import serve_metered
 from tests.simulation.stack.simulator.host import Host
 from tests.simulation.stack.simulator.streams import Aborted, Credentials, RpcContext, error_of
 
@@ -48,6 +50,7 @@ class Rpc(RpcContext):
         self.is_reading.set()
         self._process = host.process
         self._handler = host.up.handler(path)
+        self._metered = partial(serve_metered, host.up.unsent, path) if path == EXCHANGE else None
         self._response_type = None if is_etcd(path) else GetMessageClass(method_at(path).output_type)
         self._timeout_s = timeout_s
         self._requests = asyncio.Queue[Any]()
@@ -119,6 +122,8 @@ class Rpc(RpcContext):
     async def _serve(self) -> None:
         handler = self._handler
         behavior = handler.unary_unary or handler.unary_stream or handler.stream_unary or handler.stream_stream
+        if self._metered is not None:
+            behavior = partial(self._metered, behavior)
         with suppress(Aborted):
             result = behavior(self._stream() if handler.request_streaming else await self.read(), self)
             if inspect.isasyncgen(result):
