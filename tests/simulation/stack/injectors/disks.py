@@ -28,6 +28,9 @@ STEPS_MAX = 20
 HANGING_SLOWNESS, HANG_S = 800, 6.0
 """A disk that is made slower than by this factor also hangs at first, long enough for its node to withdraw."""
 
+COPY_S_PER_BYTE = 5e-8
+"""This times the slowness is the time for copying one byte of a store. A store of 100 kB then needs up to 5 s."""
+
 
 class DiskInjectors:
     """The injectors of disk faults, listed in `by_fault`."""
@@ -53,6 +56,7 @@ class DiskInjectors:
         """End all I/O errors, slowness and lack of space. Damaged data stays damaged."""
         for host in (*self._scene.hosts, *self._scene.cluster.retired):
             host.disk.slowness.clear()
+            host.disk.seconds_per_byte = 0.0
             host.disk.hung_until.clear()
             host.disk.fill(PLENTY)
             host.disk.log.heal()
@@ -121,7 +125,15 @@ class DiskInjectors:
         disk.slowness[name] = slowness = random.uniform(50, 1000)
         if slowness > HANGING_SLOWNESS:
             disk.hung_until[name] = self._scene.timeline.now + HANG_S
-        self._scene.timeline.after(lasting(random), lambda: disk.slowness.update({name: 1.0}))
+        if name == "snapshot":
+            disk.seconds_per_byte = slowness * COPY_S_PER_BYTE
+
+        def end() -> None:
+            disk.slowness[name] = 1.0
+            if name == "snapshot":
+                disk.seconds_per_byte = 0.0
+
+        self._scene.timeline.after(lasting(random), end)
 
     def _lose_store(self, random: Random) -> None:
         """Stop a host and delete one of its stores. If the log is truncated, a snapshot must replace the store."""
