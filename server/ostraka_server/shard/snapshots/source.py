@@ -71,8 +71,8 @@ class SnapshotSource:
         self._space = space
         self._requests: asyncio.Queue[tuple[ReplicaId, Request] | None] = asyncio.Queue(REQUESTS_MAX)
         self._snapshot: Snapshot | None = None
-        self._is_creating = self._is_pinned = False
-        self._began_at = 0.0
+        self._is_pinned = False
+        self._creating_since: float | None = None
         self._used_at = 0.0
         self.taken = 0
         self.sent_bytes = 0
@@ -85,14 +85,14 @@ class SnapshotSource:
         While a snapshot is being created, the whole log is kept. Otherwise a busy group could truncate past each
         snapshot before it is finished.
         """
-        if self._is_creating:
+        if self._creating_since is not None:
             return self._applier.base
         return None if self._snapshot is None else self._snapshot.slot
 
     @property
     def creating_s(self) -> float:
         """The time since the creation of a snapshot began, or 0 if none is being created."""
-        return self._clock.now() - self._began_at if self._is_creating else 0.0
+        return 0.0 if self._creating_since is None else self._clock.now() - self._creating_since
 
     def offer(self, to: ReplicaId, ballot: Ballot) -> None:
         """Offer a snapshot to a replica that has requested truncated entries."""
@@ -142,8 +142,7 @@ class SnapshotSource:
 
     async def _renew(self) -> None:
         await self._remove()
-        self._is_creating = True
-        self._began_at = self._clock.now()
+        self._creating_since = self._clock.now()
         try:
             if self._space.has_room(size := self._store.size):
                 with self._space.set_aside(size):
@@ -155,7 +154,7 @@ class SnapshotSource:
         except OSError as error:
             self._log_failure(str(error))
         finally:
-            self._is_creating = False
+            self._creating_since = None
 
     async def _take(self, pinned: ReadableImage | None) -> None:
         """Create the snapshot from a copy of the store, or from its pinned file if there is no room for a copy."""
