@@ -3,6 +3,9 @@
 A handler holds a lock while it runs. If its thread made a blocking call meanwhile, from the handler itself or from a
 signal handler, and the loop then logged a message, each would wait for the other. The loop therefore passes its records
 to another thread.
+
+The `logging` module also has one global lock, which the interrupted code may hold. The loop never takes it: the loggers
+are looked up in advance, and their levels are checked without the cache that this lock protects.
 """
 
 from __future__ import annotations
@@ -31,14 +34,16 @@ FLUSH_S_MAX: Final = 1.0
 Handling = Callable[[], None]
 """Passes one log record to its handlers."""
 
+_loggers: Final = [logging.getLogger(name) for name in LOGGERS]
 _local: Final = process.original(_thread, "_local")()
 
 
 @contextmanager
 def diverted(receive: Callable[[Handling], object]) -> Iterator[None]:
     """Within a `with` block, pass the current thread's log records to `receive` instead of their handlers."""
-    for logger in map(logging.getLogger, LOGGERS):
+    for logger in _loggers:
         if _divert not in logger.filters:
+            vars(logger)["isEnabledFor"] = partial(_is_enabled, logger)
             logger.filters.insert(0, _divert)
     before = getattr(_local, "receive", None)
     try:
@@ -74,6 +79,12 @@ def relayed() -> Iterator[None]:
     finally:
         records.put(None)
         running.acquire(timeout=FLUSH_S_MAX)
+
+
+def _is_enabled(logger: logging.Logger, level: int) -> bool:
+    if getattr(_local, "receive", None) is None:
+        return type(logger).isEnabledFor(logger, level)
+    return not logger.disabled and level > logger.manager.disable and level >= logger.getEffectiveLevel()
 
 
 def _divert(record: logging.LogRecord) -> bool:

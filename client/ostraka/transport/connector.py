@@ -11,6 +11,7 @@
 from __future__ import annotations
 
 import asyncio
+import encodings.idna  # noqa: F401  # A name lookup would import it, and could wait for a thread that is importing.
 import itertools
 import socket
 import ssl

@@ -17,6 +17,7 @@ import sys
 import threading
 import weakref
 from collections.abc import Callable
+from functools import partial
 from types import ModuleType
 from typing import Any, Final, NoReturn, Protocol
 
@@ -102,8 +103,11 @@ def start_thread(function: Callable[[], object], name: str | None = None) -> Cal
         raise RuntimeError("a thread cannot be started while the interpreter is exiting")
     if (start := original(_thread, "start_new_thread")) is _thread.start_new_thread and name is not None:
         thread = threading.Thread(target=function, name=name, daemon=True)
-        thread.start()
-        return thread.join
+        if not _blocks_threading():
+            thread.start()
+            return lambda: None if _blocks_threading() else thread.join()
+        function = partial(_run_as, thread)
+
     running = original(_thread, "allocate_lock")()
 
     def run() -> None:
@@ -119,6 +123,22 @@ def start_thread(function: Callable[[], object], name: str | None = None) -> Cal
     running.acquire()
     start(run, ())
     return join
+
+
+def _blocks_threading() -> bool:
+    """Return whether this thread was interrupted while it held the lock that a `Thread` needs to begin and to end."""
+    is_owned = getattr(getattr(threading, "_active_limbo_lock", None), "_is_owned", bool)
+    return bool(is_owned())
+
+
+def _run_as(thread: threading.Thread) -> None:
+    """Run a `Thread` that was not started. `current_thread` would take that lock if the thread were not registered."""
+    active, ident = vars(threading)["_active"], threading.get_ident()
+    active[ident] = thread
+    try:
+        thread.run()
+    finally:
+        del active[ident]
 
 
 def leaker() -> Callable[[object], object]:

@@ -6,6 +6,7 @@ import gc
 import itertools
 import logging
 import queue
+import socket
 import sys
 import threading
 from concurrent.futures import Future
@@ -16,7 +17,7 @@ import pytest
 from ostraka import Client, errors
 from ostraka._blocking import loop_thread
 from ostraka._blocking.logs import LOGGERS
-from tests.client.sync.threads import loop_threads, started
+from tests.client.sync.threads import loop_threads, printed, started
 from tests.rigs.transport.cluster import FakeCluster
 from tests.rigs.transport.grpc_servers import WAIT_S, ServedCluster
 
@@ -185,6 +186,52 @@ def test_a_handler_for_debug_messages_does_not_repeat_the_first_call(caplog, mon
     with Client("a1:1", _transport=FakeCluster(1)) as client:
         monkeypatch.setattr(caplog.handler, "emit", lambda record: client.put("log", record.msg))
         assert client.put("key", "").revision == 2
+
+
+# -- on a thread that holds a lock of the standard library
+
+WHILE_HOLDING = """
+import _imp, logging, threading
+from ostraka import Client, errors
+logging.getLogger("ostraka").addHandler(logging.NullHandler())
+acquire, release = {lock}
+client, unreachable = Client({address!r}, timeout=60), Client({dead!r}, timeout=0.1)
+logging.getLogger("ostraka").setLevel(logging.INFO)
+acquire()
+print(client.put("key", "").revision)
+try:
+    unreachable.get("key")
+except errors.Retryable:
+    print("timed out")
+client.close()
+unreachable.close()
+release()
+"""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "lock",
+    [
+        "logging._lock.acquire, logging._lock.release",
+        "threading._active_limbo_lock.acquire, threading._active_limbo_lock.release",
+        "_imp.acquire_lock, _imp.release_lock",
+    ],
+    ids=["logging", "threading", "import"],
+)
+def test_a_process_can_make_its_first_call_while_the_interrupted_code_holds_a_lock(cluster, lock):
+    address = cluster.nodes[0].address.replace("127.0.0.1", "localhost")
+    with socket.socket() as not_listening:
+        not_listening.bind(("127.0.0.1", 0))
+        dead = f"127.0.0.1:{not_listening.getsockname()[1]}"
+        assert printed(WHILE_HOLDING.format(lock=lock, address=address, dead=dead)) == ["2", "timed out"]
+
+
+def test_the_loop_decides_whether_to_log_without_the_lock_of_logging(client, caplog):
+    caplog.set_level(logging.INFO, "ostraka")  # This empties the caches, which `logging` fills under its lock.
+    logger = logging.getLogger("ostraka")
+    with logging._lock:
+        assert on_loop_thread(lambda: [*map(logger.isEnabledFor, (logging.DEBUG, logging.INFO))]) == [False, True]
 
 
 # -- on a thread that is inside the SDK
