@@ -7,10 +7,11 @@ import sys
 import threading
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
+from unittest.mock import patch
 
 import pytest
 
-from ostraka import Client, LockError, errors
+from ostraka import Client, LockError, aio, errors
 from tests.rigs.transport.cluster import FakeCluster
 from tests.rigs.transport.locks import WAIT_SECONDS_MAX
 
@@ -336,4 +337,7 @@ def test_the_arguments_and_attributes_of_redis_py(client, cluster):
     assert lock.acquire(blocking_timeout=-0.01, token="job-17")
     assert not client.lock("door").acquire(0.1, False, None, b"job-18")
     assert not client.lock("door").acquire(None, True, 0.01)
+    with patch.object(aio.Lock, "_acquire") as acquire:
+        client.lock("door").acquire(0.1, True)
+    assert acquire.await_args.args[1:] == (True, None, None)
     assert cluster.locks.labels == ["job-17", "job-18", ""]

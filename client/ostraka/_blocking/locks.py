@@ -324,7 +324,10 @@ class BaseLock(declarations.BaseLockMethods, _Locking[AnyLock]):
         """
         if len(more) > 2:
             raise TypeError(f"acquire() takes at most 4 positional arguments; got {2 + len(more)}")
-        if more:  # The order of redis-py's synchronous lock is sleep, blocking, blocking_timeout, token.
+        # The order of redis-py's synchronous lock is sleep, blocking, blocking_timeout, token.
+        if not more and isinstance(blocking_timeout, bool) and not isinstance(blocking, bool):
+            more = (None,)
+        if more:
             blocking = None if blocking_timeout is None else bool(blocking_timeout)
             blocking_timeout, token = (*more, token)[:2]
         site = CallSite()
