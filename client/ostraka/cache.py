@@ -23,7 +23,7 @@ from types import TracebackType
 from typing import Any, Final, Self, TypeVar, overload
 
 from ostraka._calls.watching import RETRY_PAUSE_S
-from ostraka._codec import Bytes, Duration, as_bytes, key_value, seconds_of
+from ostraka._codec import END_OF_KEYS, Bytes, Duration, as_bytes, key_value, seconds_of
 from ostraka._feed.cursor import Cursor
 from ostraka._feed.feed import Batch, Feed, InitialPage
 from ostraka.errors import (
@@ -92,6 +92,7 @@ class Mirror:
         self._has_response = False
         """Whether the cluster has responded to a load."""
         self._was_forked = False
+        self._has_warned = False
         process.restart_after_fork(self)
 
     def _restart_in_child(self) -> None:
@@ -105,9 +106,16 @@ class Mirror:
         return self._watching.successor is not None and not self.is_closed
 
     @property
+    def is_parents(self) -> bool:
+        """Whether the copy is inherited from the parent of this process, and not set aside by the test kit."""
+        return self._was_forked and self.is_inherited
+
+    @property
     def has_lost_its_loop(self) -> bool:
         """Whether the copy is no longer updated, because its event loop has ended or its client has been closed."""
-        return self._task is not None and (self._task.done() or not self._watching.caller.is_active)
+        if self._task is None or self.is_inherited:
+            return False
+        return self._task.done() or not self._watching.caller.is_active
 
     @property
     def _is_loading(self) -> bool:
@@ -168,6 +176,16 @@ class Mirror:
         """Raise RuntimeError unless the cache has started."""
         if not self.has_started:
             raise RuntimeError("the cache is not loaded yet: use `await client.cache(...)` or `async with`")
+
+    def warn_if_outside(self, key: bytes) -> None:
+        """Log one warning if a lookup asks for a key that the cache can never contain, such as one without a prefix."""
+        start, end = self._request.key, self._request.range_end
+        is_inside = start <= key and (end == END_OF_KEYS or key < end) if end else key == start
+        if not is_inside and not self._has_warned:
+            self._has_warned = True
+            _logger.warning(
+                "%s can never contain the key %.100r: look up whole keys, with their prefix", self.name, key
+            )
 
     def check_loaded(self) -> None:
         """Raise the reason why the keys have not been loaded yet, if they have not."""
@@ -405,7 +423,10 @@ class CacheView(_KeyContainer, Mapping[bytes, bytes]):
         """Return a key with its value and revisions, or None if it does not exist."""
         raw = as_bytes(key)
         with (mirror := self._loaded()).lock:
-            return mirror.entries.get(raw)
+            found = mirror.entries.get(raw)
+        if found is None:
+            mirror.warn_if_outside(raw)
+        return found
 
     def snapshot(self) -> dict[bytes, bytes]:
         """Return a copy of the keys and values, in key order. Use it to read several keys from the same state.
@@ -465,7 +486,7 @@ class CacheView(_KeyContainer, Mapping[bytes, bytes]):
         return mirror
 
     def _reload_in_child(self) -> None:
-        raise ClientClosed("the cache was loaded before the process was forked: call `cache` again in the child")
+        raise ClientClosed("the cache was loaded before the process was forked: `await` it again in the child")
 
 
 class Cache(CacheView):
@@ -535,12 +556,24 @@ class Cache(CacheView):
             await mirror.start()
             self._mirror = mirror
 
+    @property
+    def closed(self) -> bool:
+        """Whether the cache or its client was closed, or its event loops have ended. It then keeps its last state."""
+        self._prefer_live_mirror()
+        return super().closed
+
+    def _prefer_live_mirror(self) -> None:
+        """Let code without a copy of its own read one that is still updated, if the newest one is not."""
+        if len(self._mirrors) > 1 and self._mirror.has_lost_its_loop:
+            self._mirror = next((each for each in self._mirrors.copy().values() if each.is_current), self._mirror)
+
     def _own_mirror(self) -> Mirror:
         """Return the copy of the running event loop, which is created on first use."""
+        process.check_fork()
         loop, watching = asyncio.get_running_loop(), self._current_watching()
-        if (mirror := self._mirrors.get(loop)) is not None:
+        if (mirror := self._mirrors.get(loop)) is not None and not mirror.is_parents:
             return mirror
-        if self._is_closed or self._mirror.is_inherited:
+        if self._is_closed or (self._mirror.is_inherited and not self._mirror.is_parents):
             return self._mirror
 
         for other, ended in self._mirrors.copy().items():
@@ -555,6 +588,7 @@ class Cache(CacheView):
 
     def _opened(self) -> Mirror:
         process.check_fork()
+        self._prefer_live_mirror()
         loop = asyncio._get_running_loop()
         if (own := self._mirrors.get(loop)) is not None and not own.is_inherited:
             if own.has_started:

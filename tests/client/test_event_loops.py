@@ -267,6 +267,16 @@ def test_only_the_loop_that_renews_a_lock_or_lease_controls_it(cluster, client):
         assert there(lease.revoke())
 
 
+def test_a_thread_reads_the_cache_of_a_running_loop_after_a_later_loop_has_ended(client):
+    cache = client.cache("key")
+    with running_loop() as there:
+        there(awaited(cache))
+        asyncio.run(cache.sync())
+        there(client.put("key", "value"))
+        there(cache.sync())
+        assert (cache.closed, cache.text("key")) == (False, "value")
+
+
 def test_a_blocking_client_has_one_core_whichever_loop_its_caller_runs(cluster):
     async def request():
         client.put("key", "value")
@@ -290,6 +300,28 @@ def test_a_visit_gives_every_loop_another_core_until_it_ends(cluster, client, op
             assert len({before, there(session()), asyncio.run(session())}) == 3
         assert there(session()) == before
     assert open_sockets() == 0
+
+
+@needs_fork
+def test_a_forked_process_reloads_a_cache_by_awaiting_it():
+    program = """
+import asyncio, os
+from ostraka import aio
+from tests.rigs.transport.cluster import FakeCluster
+client = aio.Client("a1:1", _transport=FakeCluster(1))
+cache = client.cache("key")
+async def read(value):
+    await client.put("key", value)
+    print((await cache).text("key"), flush=True)
+with asyncio.Runner() as parent:
+    parent.run(read("parent"))
+    if os.fork() == 0:
+        asyncio.run(read("child"))
+        os._exit(0)
+    os.wait()
+    parent.run(client.close())
+"""
+    assert printed(program) == ["parent", "child"]
 
 
 @needs_fork

@@ -219,3 +219,14 @@ client.put("key", "value")
 print(next(watch).value)
 """
     assert printed(WATCHED_SETTING + program) == ["closed", "closed", "b'value'"]
+
+
+@pytest.mark.parametrize(
+    ("keys", "inside", "outside"),
+    [({"prefix": "flags/"}, "flags/dark", "dark"), ({"key": "a"}, "a", "ab"), ({"key": "a", "end": "c"}, "b", "c")],
+)
+def test_a_lookup_outside_the_keys_of_a_cache_logs_one_warning(client, caplog, keys, inside, outside):
+    with client.cache(**keys) as cache, client.cache(prefix="") as everything:
+        assert (cache.get(inside), everything.get(outside), caplog.messages) == (None, None, [])
+        assert cache.get(outside) is None and outside not in cache
+    assert [f"can never contain the key b'{outside}'" in message for message in caplog.messages] == [True]
