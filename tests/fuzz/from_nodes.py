@@ -59,7 +59,9 @@ def decoders(traffic: Traffic) -> list[Decoder]:
         ),
         Decoder("HTTP/2 from a node", frames, _http2, _http2_samples()),
         Decoder("value as JSON", ("ostraka.values:_json",), _value_as_json, documents, (ValueError,), share=1),
-        Decoder("job as JSON", ("ostraka.recipes.queue:Job.json",), _job_as_json, documents, (ValueError,), share=1),
+        Decoder(
+            "job as JSON", ("ostraka.recipes.queue_job:Job.json",), _job_as_json, documents, (ValueError,), share=1
+        ),
         Decoder(
             "listed job as JSON", ("ostraka.recipes.queue_inspection:JobInfo.json",), _listed_job_as_json, documents,
             (ValueError,), share=1,
