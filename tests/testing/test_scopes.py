@@ -14,10 +14,11 @@ __all__ = ["run"]
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
 SHOP = """
-import functools, os, ostraka
+import functools, os, ostraka, ostraka.aio
 
 ADDRESS = os.environ["OSTRAKA_ENDPOINTS"]
 client = ostraka.Client.from_env(timeout=60)
+aio_client = ostraka.aio.Client.from_env(timeout=60)
 unused_by_fixtures = ostraka.Client.from_env(timeout=60)
 lazy = functools.cache(lambda: ostraka.Client(ADDRESS, timeout=60))
 """
@@ -44,7 +45,7 @@ def test_without_a_fixture():
 """
 
 SECOND = """
-import pytest, shop
+import asyncio, pytest, shop
 
 @pytest.fixture(scope="session")
 def seeded(ostraka_session_client):
@@ -57,6 +58,7 @@ def started(seeded):
     with shop.client.lock("singleton", timeout=600) as lock:
         yield lock
         shop.client.put("mode", "stopped", fence=lock)
+    asyncio.run(shop.aio_client.close())
 
 def contents(client):
     return {row.key.decode(): row.text for row in client.range(prefix="")}
@@ -78,12 +80,13 @@ def test_a_cluster_with_other_options_gets_a_copy(ostraka_client, started):
 """
 
 THIRD = """
-import pytest, shop
+import asyncio, pytest, shop
 from test_2 import contents
 
 @pytest.mark.parametrize("key", ["m", "n"])
 def test_the_data_of_a_module_ends_with_it_and_a_replaced_cluster_gets_the_rest(ostraka_client, key):
     assert contents(ostraka_client) == contents(shop.client) == {"session": "1", "mode": "session"}
+    assert asyncio.run(shop.aio_client.get("mode")).text == "session"
     ostraka_client.split(key, timeout=60)
 """
 

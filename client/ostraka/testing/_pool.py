@@ -9,7 +9,7 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, nullco
 from typing import Any, Final
 
 from ostraka.testing._baseline import Baseline, combined
-from ostraka.testing._redirection import redirected
+from ostraka.testing._redirection import Reopen, redirected
 from ostraka.testing.cluster import Cluster, unavailable
 from ostraka.testing.errors import ClusterError
 
@@ -31,6 +31,7 @@ class Pool:
         self._clusters: dict[str, Cluster] = {}
         self._shared: Cluster | None = None
         self._redirection: ExitStack | None = None
+        self._reopen: Reopen = lambda: None
         self._changes: dict[object, Baseline] = {}
         self._open_scope: object | None = None
         """The scope to which the next changes of the shared cluster belong."""
@@ -43,7 +44,7 @@ class Pool:
         """Point the environment and the application's clients at the shared cluster, until the pool is closed."""
         if self._redirection is not None:
             return
-        redirection: AbstractContextManager[None]
+        redirection: AbstractContextManager[Reopen]
         if unavailable():
             redirection = redirected([NOWHERE], (), set)
         else:
@@ -52,7 +53,7 @@ class Pool:
             self._shared = self._clusters.pop(key, None) or Cluster(**self._shared_options)
             redirection = self._shared._redirect((), is_lasting=True)
         self._redirection = ExitStack()
-        self._redirection.enter_context(redirection)
+        self._reopen = self._redirection.enter_context(redirection)
 
     def begin_scope(self, scope: object) -> None:
         """Prepare the shared cluster for the setup of a scope. What is written until the next test belongs to it."""
@@ -127,6 +128,10 @@ class Pool:
             self._running_tests -= 1
 
     def _close_scope(self) -> None:
+        """Record the data of the latest scope, and reopen the clients that an earlier test or fixture has closed."""
+        if not self._running_tests:
+            self._reopen()
+
         scope, self._open_scope = self._open_scope, None
         if scope is not None and self._shared is not None:
             self._changes[scope] = self._shared._contents().since(combined(self._changes.values()))
@@ -145,7 +150,7 @@ class Pool:
             self._redirection.close()
             self._shared.close()
             self._shared = replacement
-            self._redirection.enter_context(replacement._redirect((), is_lasting=True))
+            self._reopen = self._redirection.enter_context(replacement._redirect((), is_lasting=True))
             replacement._reset(baseline)
         self._needs_reset = self._may_have_faults = False
 

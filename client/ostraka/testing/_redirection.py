@@ -22,6 +22,9 @@ from ostraka.transport.credentials import TokenSource, token_source
 _CREDENTIALS: Final = ("OSTRAKA_CA", "OSTRAKA_CERT", "OSTRAKA_KEY", "OSTRAKA_TOKEN", "OSTRAKA_TOKEN_FILE")
 
 
+Reopen = Callable[[], None]
+"""Makes the redirected asyncio clients usable again that the application has closed, as it does at its shutdown."""
+
 _lasting: Final = weakref.WeakSet[Core]()
 """The cores that clients have between tests. Unless a fixture has used such a core, each test gets a new one."""
 
@@ -29,20 +32,30 @@ _lasting: Final = weakref.WeakSet[Core]()
 @contextmanager
 def redirected(
     endpoints: list[str], named: Iterable[object], exempt: Callable[[], set[str]], *, is_lasting: bool = False
-) -> Iterator[None]:
+) -> Iterator[Reopen]:
     """Redirect the `named` clients, and the ambient ones that have none of the `exempt()` endpoints, during a block.
 
     `is_lasting` means that the block spans several tests.
     """
     with ExitStack() as undo:
+        moved = weakref.WeakSet[aio.Client]()
+
+        def visit(client: aio.Client) -> None:
+            undo.enter_context(visiting(client, endpoints, _Token()))
+            moved.add(client)
+            if is_lasting:
+                _lasting.add(core_of(client))
+
+        def reopen() -> None:
+            for client in list(moved):
+                if core_of(client).leasing.is_closed:
+                    visit(client)
 
         def move(client: aio.Client, unless: Iterable[str] = ()) -> None:
             core = core_of(client)
             is_spare = core in _lasting and core.caller.is_unused
             if not core.leasing.is_closed and (is_spare or {*endpoints, *unless}.isdisjoint(core.options.seeds)):
-                undo.enter_context(visiting(client, endpoints, _Token()))
-                if is_lasting:
-                    _lasting.add(core_of(client))
+                visit(client)
 
         ambient.displaced.append({*LOCAL_ENDPOINTS, *environment_endpoints()} - {*endpoints, *exempt()})
         undo.callback(ambient.displaced.pop)
@@ -56,7 +69,7 @@ def redirected(
                 move(unwrapped(client))
             for client in list(ambient.clients):
                 move(client, exempt())
-            yield
+            yield reopen
         finally:
             ambient.observers.pop()
 

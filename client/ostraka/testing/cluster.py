@@ -32,7 +32,7 @@ from ostraka.testing import _baseline, _time
 from ostraka.testing._baseline import Baseline
 from ostraka.testing._cleanup import remove_some, reset_access, restore
 from ostraka.testing._holds import fences_of, lease_of
-from ostraka.testing._redirection import redirected
+from ostraka.testing._redirection import Reopen, redirected
 from ostraka.testing.errors import ClusterError
 from ostraka.testing.node import Node
 from ostraka.v1.cluster_pb2 import Shard, StatusResponse
@@ -255,7 +255,7 @@ class Cluster:
         with self._redirect(clients):
             yield
 
-    def _redirect(self, clients: Iterable[object], *, is_lasting: bool = False) -> AbstractContextManager[None]:
+    def _redirect(self, clients: Iterable[object], *, is_lasting: bool = False) -> AbstractContextManager[Reopen]:
         def exempt() -> set[str]:
             return {node.endpoint for each in _private for node in each.nodes}
 
@@ -357,7 +357,7 @@ class Cluster:
         """Let time pass for TTLs, leases, locks and delayed jobs, without waiting for it. Available since 0.5.
 
         Leases, locks and jobs that a live client renews are not affected. Those of this process are recognized
-        immediately. For another process, this waits for the next renewal, which is due after a third of the TTL.
+        immediately. For another process, this waits for the next renewal, which is due after 1/3 of the TTL.
 
         Args:
             duration: The time in seconds, or a `timedelta`.
