@@ -3,10 +3,11 @@
 import os
 import subprocess
 import sys
+from contextlib import closing
 
 import pytest
 
-from ostraka.testing import Cluster
+from ostraka.testing import Cluster, _pool
 from tests.testing.test_plugin import run
 
 __all__ = ["run"]
@@ -157,3 +158,11 @@ def test_the_mixin_works_with_unittest_and_leaves_no_files(tmp_path, real, untou
     done = subprocess.run(command, cwd=tmp_path, env=variables, capture_output=True, text=True)
     assert "Ran 3 tests" in done.stderr and done.stderr.endswith("\nOK\n"), done.stderr
     assert list(temporary.iterdir()) == []
+
+
+def test_where_nodes_cannot_run_other_tests_still_run_without_the_real_cluster(monkeypatch):
+    monkeypatch.setattr(_pool, "unavailable", lambda: "the server extra is missing")
+    monkeypatch.setenv("OSTRAKA_ENDPOINTS", "real.invalid:7401")
+    with closing(_pool.Pool({})) as pool, pool.guard():
+        assert os.environ["OSTRAKA_ENDPOINTS"] == _pool.NOWHERE
+    assert os.environ["OSTRAKA_ENDPOINTS"] == "real.invalid:7401"
