@@ -34,6 +34,7 @@ PARTS = (
     _scenario("stop", "Stops the leader or transfers leadership under load. Checks pauses and lost writes."),
     _scenario("away", "Checks that a replica catches up from a snapshot under load."),
     _scenario("overload", "Offers 20 times the sustainable load. Checks memory, latency, elections and recovery."),
+    _scenario("competitors", "Runs `ostraka verify` while other clients stall, flood and overwrite on small disks."),
     _scenario("many-keys", "Checks memory, start-up time, scans and puts with 1,000,000 keys."),
     _scenario("compaction", "Compacts 1,000,000 revisions under load. Checks latency and reclaimed space."),
     _scenario("upgrade", "Upgrades and downgrades a cluster node by node under load, then finishes the upgrade."),

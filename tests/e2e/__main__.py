@@ -19,6 +19,7 @@ from pathlib import Path
 from tests.e2e.scenarios.catch_up import catch_up_from_snapshot
 from tests.e2e.scenarios.clean_clone import clean_clone
 from tests.e2e.scenarios.compaction import compacts_under_load
+from tests.e2e.scenarios.competing_clients import verifies_despite_competitors
 from tests.e2e.scenarios.idle import idle
 from tests.e2e.scenarios.kills import Victims, kill_rounds
 from tests.e2e.scenarios.many_keys import holds_many_keys
@@ -51,6 +52,7 @@ PARTS = {
     "many-keys": partial(holds_many_keys, keys=1_000_000),
     "compaction": partial(compacts_under_load, revisions=1_000_000),
     "overload": partial(survives_overload, seconds=60),
+    "competitors": partial(verifies_despite_competitors, seconds=180),
     "upgrade": partial(rolls, old_level=releases.RELEASED[-1], rounds=3, callers=100),
     "replace-nodes": partial(replace_every_node, rounds=5, callers=100),
     "grow-shrink": partial(grow_and_shrink, rounds=3, callers=100),

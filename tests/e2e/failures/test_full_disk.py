@@ -2,14 +2,17 @@
 
 import asyncio
 import shutil
-import subprocess
+import signal
 from contextlib import ExitStack, suppress
 from functools import partial
 
 import pytest
 
 from ostraka.errors import OstrakaError, Overloaded
-from tests.e2e.harness import SHARD, configured, tool, until
+from ostraka_server.levels import Level
+from tests.e2e.harness import SHARD, configured, data_replica, until
+from tests.e2e.tools.file_systems import small_file_system
+from tests.upgrade import releases
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
@@ -28,16 +31,8 @@ disk_reserve_bytes = {RESERVE}
 @pytest.fixture
 def shrink():
     """Return a function that gives a node's data directory a file system of `DISK` bytes."""
-
-    def mount(member):
-        directory = member.node.data
-        directory.mkdir(parents=True, exist_ok=True)
-        if subprocess.run([tool("mount"), "-t", "tmpfs", "-o", f"size={DISK}", "ostraka-test", directory]).returncode:
-            pytest.skip("only root can mount a small file system")
-        mounts.callback(subprocess.run, [tool("umount"), "--lazy", directory], check=True)
-
     with ExitStack() as mounts:
-        yield mount
+        yield lambda member: mounts.enter_context(small_file_system(member.node.data, DISK))
 
 
 async def fill(client):
@@ -80,26 +75,32 @@ def test_a_full_cluster_keeps_its_locks_and_recovers_by_deleting_and_compacting(
         asyncio.run(scenario(cluster))
 
 
-def test_an_overwritten_value_does_not_fill_the_disk_of_a_follower_that_has_less_space(tmp_path, shrink):
+def test_an_overwritten_value_does_not_fill_a_followers_smaller_disk_before_an_upgrade_is_finished(tmp_path, shrink):
     async def scenario(cluster):
         async with cluster.client(timeout=30.0) as client:
             await cluster.until_ready(client)
-            small, large, _ = cluster
+            small, large, last = cluster
+            old_release.clear()
+            last.signal(signal.SIGTERM)
+            last.wait()
+            last.start()
+            await cluster.until_ready(client)
             await client.transfer_leader(SHARD, large.name)
 
             # Only the small node's requests keep its disk from overflowing, because a follower accepts every entry.
-            for _ in range(2 * DISK // MiB):
+            for _ in range(DISK // MiB):
                 await client.put("state", bytes(MiB))
                 await until(partial(has_space, small), "the small disk has space", 60)
 
             events = [each for each in await client.events() if each.kind == "history_discarded"]
             assert {node for each in events for node in each.nodes} == {small.name}
-            assert not small.has_exited
+            assert data_replica(await client.status(small.endpoint)).feature_level == Level.RELEASE_0_4
 
     async def has_space(member):
         return shutil.disk_usage(member.node.data).free > RESERVE + SEGMENT
 
-    with configured(tmp_path, settings=SETTINGS) as cluster:
+    old_release = {"n3": releases.install(releases.wheel(Level.RELEASE_0_4), tmp_path / "old")}
+    with configured(tmp_path, settings=SETTINGS, wrapper=lambda node: old_release.get(node.name, ())) as cluster:
         shrink(next(iter(cluster)))
         cluster.start()
         asyncio.run(scenario(cluster))

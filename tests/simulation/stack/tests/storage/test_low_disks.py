@@ -10,6 +10,10 @@ from ostraka_server.config import History, KiB, Store
 from ostraka_server.hosting import history_budget
 from ostraka_server.hosting.space_recovery import SHORTEN_LOG_AFTER_S
 from ostraka_server.shard.checkpoint.compaction import CHECK_INTERVAL_S, RECENT_S
+from ostraka_server.shard.checkpoint.holds import NEW_LEADER_GRACE_S
+from ostraka_server.wire.membership_pb2 import Discard, Notices
+from tests.simulation.stack.helpers.placement import outsiders, sharded
+from tests.simulation.stack.scenarios.scale_out import THREE
 from tests.simulation.stack.simulator.cluster import LIMITS, LOG, run
 
 pytestmark = [pytest.mark.simulation, pytest.mark.long]
@@ -174,6 +178,23 @@ def test_deleting_keys_ends_a_full_disk_without_a_compaction():
         await client.put("other", "value", timeout=2 * RECENT_S)
 
     run(scenario, **SETTINGS)
+
+
+def test_the_request_of_a_node_that_does_not_vote_in_a_shard_is_ignored():
+    async def scenario(cluster):
+        client = await sharded(cluster, paused=True)
+        await overwrite(cluster, client, "key", 5 * len(VALUE))
+        await cluster.sleep(NEW_LEADER_GRACE_S)
+        leader = cluster.must_lead
+        machine = leader.up.group.machine
+        request = Notices(discards=[Discard(group=1, through=2)])
+
+        for sender, compacted in ((outsiders(cluster, 1)[0], 0), (cluster.followers[0], 3)):
+            leader.up.replicas.disk.recovery._serve(sender.id, request)
+            await cluster.sleep(1)
+            assert machine.compact_revision == compacted
+
+    run(scenario, size=4, placement=THREE)
 
 
 def test_history_can_be_kept_at_the_price_of_rejected_writes():
