@@ -115,7 +115,7 @@ class Recorder:
         peers.loss_listeners.append(lambda *_: self._news.set())
         serving.replicas.local.table.subscribe(lambda _: self._news.set())
         serving.control.splitter.listeners.append(self._record_split)
-        serving.replicas.space_recovery.listeners.append(self._record_discard)
+        serving.replicas.disk.recovery.listeners.append(self._record_discard)
         status.roster.listeners.append(self._news.set)
         board.listeners.append(self._note)
         with suppress(NoStore):

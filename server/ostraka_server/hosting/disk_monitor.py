@@ -9,6 +9,7 @@ from ostraka_server.calls import errors
 from ostraka_server.commands.growth import Growth
 from ostraka_server.config import Config
 from ostraka_server.disk.directory.disk_reserve import DiskReserve
+from ostraka_server.disk.log import AcceptorLog
 from ostraka_server.driver.driver import SLOW_DISK_S, Driver
 from ostraka_server.gateway.local import Shortage
 from ostraka_server.hosting.delete_space import delete_bytes
@@ -33,13 +34,12 @@ class DiskMonitor:
         config: Config,
         hosted: Mapping[int, HostedGroup],
         reserve: DiskReserve,
+        log: AcceptorLog,
         driver: Driver,
         store_runner: TimedRunner,
         clock: Clock,
-        *,
         roster: Roster,
         board: NoticeBoard,
-        recovery: SpaceRecovery,
     ) -> None:
         """Create the monitor. `hosted` is a live mapping of this node's replicas."""
         self._hosted = hosted
@@ -50,7 +50,7 @@ class DiskMonitor:
         self._roster = roster
         self._board = board
         self._log_limit_s = SLOW_DISK_S + config.paxos.election_timeout_ms / 1000
-        self._recovery = recovery
+        self.recovery = SpaceRecovery(config, hosted, reserve, log, clock, roster=roster, board=board)
         self._full_nodes: set[str] = set()
         self._nodes_with_space: set[str] = set()
         self.log_hangs = self.store_hangs = False
@@ -112,7 +112,7 @@ class DiskMonitor:
         for each in self._hosted.values():
             rejects_data = self.shortage(each.group) is not None
             each.conserve_space(is_low=self._reserve.is_low, is_full=is_full, rejects_data=rejects_data)
-        self._recovery.check()
+        self.recovery.check()
 
 
 def _is_blocked(group: Group) -> bool:

@@ -33,7 +33,6 @@ from ostraka_server.hosting.notices import notice_of
 from ostraka_server.hosting.peer_replicas import PeerReplicas
 from ostraka_server.hosting.reconciler import Reconciler
 from ostraka_server.hosting.reports import GroupReports
-from ostraka_server.hosting.space_recovery import SpaceRecovery
 from ostraka_server.hosting.split_preparation import SplitPreparation
 from ostraka_server.hosting.stragglers import Stragglers
 from ostraka_server.hosting.tombstones import freeze, is_tombstone, skip_to
@@ -109,19 +108,8 @@ class Replicas:
         self.hosted: dict[int, HostedGroup] = {}
         self.digest_checks: dict[int, DigestCheck] = {}
         """The comparison of state digests for each group, by group number."""
-        self.space_recovery = SpaceRecovery(
-            config, self.hosted, self.reserve, self.log, clock, roster=roster, board=board
-        )
         self.disk = DiskMonitor(
-            config,
-            self.hosted,
-            self.reserve,
-            self.driver,
-            self._store_runner,
-            clock,
-            roster=roster,
-            board=board,
-            recovery=self.space_recovery,
+            config, self.hosted, self.reserve, self.log, self.driver, self._store_runner, clock, roster, board
         )
         self.local = LocalReplicas(RoutingTable(), self.groups, self.disk.shortage)
         self.on_refresh: Callable[[], object] = lambda: None
@@ -193,7 +181,7 @@ class Replicas:
             planned_splits=self.splits.planned(),
             directory_version=self._roster.directory.version,
             free_bytes=max(0, self.reserve.free_bytes - self.reserve.needed_bytes),
-            discards=self.space_recovery.discards,
+            discards=self.disk.recovery.discards,
         )
 
     def _learners(self, group: Group) -> Sequence[int]:
