@@ -1,4 +1,4 @@
-"""Which history a node gives up when its disk is low."""
+"""Which history a node discards when its disk is low."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ def shard(size: int, *, aged: int = 1000, held: int = 0) -> ShardHistory:
     return ShardHistory([HistoryPart(revision, MiB) for revision in range(1, size + 1)], aged, held)
 
 
-def chosen(free: int, *shards: ShardHistory) -> dict[int, tuple[int, bool]]:
+def chosen(free: int, *shards: ShardHistory, segment: int = 0) -> dict[int, tuple[int, bool]]:
     """Return the revision through which each shard is discarded, and whether that passes a hold."""
-    space = Space(free * MiB, LOW * MiB, NEEDED * MiB, FLOOR * MiB)
+    space = Space(free * MiB, LOW * MiB, NEEDED * MiB, FLOOR * MiB, segment * MiB)
     discards = choose_discards(dict(enumerate(shards, 1)), space)
     return {each.group: (each.through, each.overrides_holds) for each in discards}
 
@@ -53,6 +53,11 @@ def test_a_quiet_shard_does_not_pay_for_the_recent_history_of_a_busy_one() -> No
     assert chosen(80, shard(20), shard(100, aged=0)) == {2: (20, False)}
 
 
+def test_the_next_log_segment_counts_toward_that_danger() -> None:
+    assert chosen(105, shard(100, held=1), segment=15) == {}
+    assert chosen(104, shard(100, held=1), segment=15) == {1: (11, True)}
+
+
 def test_held_history_goes_last_even_if_its_shard_has_the_most() -> None:
     assert chosen(85, shard(20, aged=0), shard(500, held=1)) == {1: (15, False)}
     assert chosen(70, shard(11, aged=0), shard(500, held=1)) == {1: (10, False), 2: (20, True)}
@@ -64,7 +69,7 @@ def test_recent_and_held_history_goes_only_if_that_lifts_the_node_above_a_thresh
     assert bool(chosen(free, shard(11, aged=0))) == is_taken
 
 
-def test_a_choice_that_has_been_carried_out_is_followed_by_none_of_recent_or_held_history() -> None:
+def test_a_choice_that_has_been_applied_is_followed_by_none_of_recent_or_held_history() -> None:
     random = Random(1)
     for _ in range(200):
         free = random.randrange(LOW)

@@ -1,4 +1,4 @@
-"""Decides, without I/O, which history a node that is low on disk space gives up. DESIGN.md has the rules (H1 to H7)."""
+"""Decides, without I/O, which history a node that is low on disk space discards. DESIGN.md has the rules (H1 to H7)."""
 
 from __future__ import annotations
 
@@ -25,6 +25,8 @@ class Space(NamedTuple):
     low_bytes: int
     needed_bytes: int
     floor_bytes: int
+    segment_bytes: int
+    """The size of a log segment, by which the free space can drop between two checks."""
 
 
 class ShardHistory(NamedTuple):
@@ -55,8 +57,8 @@ def choose_discards(shards: Mapping[int, ShardHistory], space: Space) -> list[Di
     # Watches and backups fail without the rest, so it goes only at the last moment, and only if that helps.
     threshold = space.needed_bytes if choice.free_bytes >= space.floor_bytes else space.floor_bytes
     if choice.free_bytes + choice.remaining_bytes >= threshold:
-        critical = space.needed_bytes + margin // 4
-        goal = space.needed_bytes + margin // 2
+        critical = min(space.needed_bytes + space.segment_bytes + margin // 4, space.low_bytes)
+        goal = critical + margin // 4
         if choice.free_bytes < critical:
             choice.take(goal, recent=True)
         if choice.free_bytes < critical:

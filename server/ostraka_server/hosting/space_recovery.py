@@ -1,4 +1,4 @@
-"""Frees space on a disk that is low, before it is full: gives up old history and the log entries that nobody needs.
+"""Frees space on a disk that is low, before it is full: discards old history and unneeded log entries.
 
 A compaction is a command of the whole shard. A node therefore requests it in its notices, and the shard's leader
 proposes it. "Low disk space" in DESIGN.md has the rules.
@@ -43,7 +43,7 @@ log = logging.getLogger("ostraka.disk")
 
 
 class Discarded(NamedTuple):
-    """A compaction that this node has carried out as the leader, because a voter was low on disk space."""
+    """A compaction that this node has performed as the leader, because a voter was low on disk space."""
 
     shard: int
     node: str
@@ -56,7 +56,7 @@ class Discarded(NamedTuple):
 
 
 class SpaceRecovery:
-    """Chooses what this node gives up while its disk is low, and serves the requests of the shards that it leads."""
+    """Chooses what this node discards while its disk is low, and serves the requests of the shards that it leads."""
 
     def __init__(
         self,
@@ -123,7 +123,7 @@ class SpaceRecovery:
         self._pending.append(pending_bytes)
         reserve = self._reserve
         expected_bytes = reserve.free_bytes + max(self._pending)
-        space = Space(expected_bytes, reserve.low_bytes, reserve.needed_bytes, reserve.floor_bytes)
+        space = Space(expected_bytes, reserve.low_bytes, reserve.needed_bytes, reserve.floor_bytes, self._segment_bytes)
         return choose_discards(shards, space)
 
     def _notices_of(self, group: int) -> list[tuple[NodeId, Notice]]:

@@ -420,7 +420,7 @@ OF_HOSTED_GROUP: tuple[Metric[HostedGroup], ...] = (
     Metric(
         C,
         "ostraka_history_discards_total",
-        "Compactions that this leader has carried out because a voter's disk was almost full.",
+        "Compactions that this leader has performed because a voter's disk was almost full.",
         lambda h: h.compactor.early_compactions,
     ),
     Metric(G, "ostraka_store_past_rows", "Old key versions in the store.", lambda h: h.flusher.store.past_rows),

@@ -227,7 +227,7 @@ class Notices(_message.Message):
 
     @_builtins.property
     def discards(self) -> _containers.RepeatedCompositeFieldContainer[Global___Discard]:
-        """The history that the node gives up because its disk is low. Nodes before 0.5 send none, and ignore it."""
+        """The history that the node wants discarded because its disk is low. Nodes before 0.5 send none, and ignore it."""
 
     @_builtins.property
     def planned_splits(self) -> _containers.RepeatedCompositeFieldContainer[Global___PlannedSplit]:

@@ -72,7 +72,7 @@ class DiskReserve:
 
     @property
     def low_bytes(self) -> int:
-        """The free space below which the node gives up history, so that it need not reject new data."""
+        """The free space below which the node discards history, so that it need not reject new data."""
         return self.needed_bytes + self.needed_bytes // 2
 
     @property

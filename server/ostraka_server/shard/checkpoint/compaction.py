@@ -104,7 +104,7 @@ class Compactor:
         self._wall = wall
         self._sizes = sizes
         self.early_compactions = 0
-        """The number of compactions that this replica has carried out because a voter was low on disk space."""
+        """The number of compactions that this replica has performed because a voter was low on disk space."""
         self._discarding_until = -inf
         """The deadline of such a compaction, while it is in flight."""
         self._recent = RevisionAges(RECENT_S)

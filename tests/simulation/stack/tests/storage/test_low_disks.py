@@ -1,4 +1,4 @@
-"""A node gives up history before its disk becomes full, so a client that overwrites a value stops no other."""
+"""A node discards history before its disk becomes full, so a client that overwrites a value stops no other."""
 
 from dataclasses import replace
 
