@@ -95,8 +95,7 @@ class Discovery:
         """Continue the schedule of a component with the same router, whose event loop has ended."""
         self._has_predecessor = True
         self._overdue_at = ended._overdue_at
-        for ejection in self._nodes._ejections.values():
-            ejection.is_probed = False  # The probes have ended with that loop.
+        self._nodes.forget_probes()  # They have ended with that loop.
 
     def resume(self) -> None:
         """Start the periodic refresh after `take_over`. A router that is up to date would never trigger it."""

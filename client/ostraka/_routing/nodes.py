@@ -217,6 +217,11 @@ class Nodes:
         """Return whether the endpoint is currently excluded from calls."""
         return address in self._ejections
 
+    def forget_probes(self) -> None:
+        """Record that no probe of an ejected endpoint is in flight."""
+        for ejection in self._ejections.values():
+            ejection.is_probed = False
+
     # -- health
 
     @property
