@@ -74,6 +74,8 @@ BUDGETS = {
 """The budgets that only divide work into steps. Each replica may have its own values."""
 
 UNITS = {
+    "lease.leases.ATTACHED_KEY_BYTES",
+    "lease.leases.LEASE_BYTES",
     "lease.lessor.POSTPONED_MS",
     "lease.locks.FIRST_HOUR",
     "lease.locks.HOUR_MS",

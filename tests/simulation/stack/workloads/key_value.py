@@ -138,7 +138,7 @@ class Load:
             (
                 partial(client.put, "k", large),
                 partial(client.put, "", "no key"),
-                partial(client.delete, "b", "a"),
+                partial(client.delete, "b", end="a"),
                 partial(client.get, "k" * (self._plan.limits.key_bytes_max + 1)),
             )
         )

@@ -64,7 +64,7 @@ def _operation(part: Part) -> sdk.Operation[Any]:
         case Put(key, value, prev):
             return sdk.Put(key, value, prev=prev)
         case Delete(start, end):
-            return sdk.Delete(start, end)
+            return sdk.Delete(start, end=end)
         case Count(start, end):
             return sdk.Count(start, end)
         case Range(start, end, limit, keys_only):
