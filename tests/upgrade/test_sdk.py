@@ -212,6 +212,7 @@ OTHER_CALLS = {
         lambda client: applied(client.delete("once", if_value="1")),
     ],
     "put_many": [lambda client: done(client.put_many({"bulk/a": "1", "bulk/b": "2"}))],
+    "delete_many": [lambda client: client.delete_many(["bulk/b", "bulk/missing"])],
     "get_many": [lambda client: values(client.get_many(["bulk/b", "bulk/c", "bulk/a"]))],
     "ping": [lambda client: done(client.ping())],
     "txn": [

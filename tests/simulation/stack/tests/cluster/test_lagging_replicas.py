@@ -9,7 +9,7 @@ from ostraka_server.config import Store
 from ostraka_server.shard.status import why_not_ready
 from tests.simulation.stack.simulator.cluster import run
 
-pytestmark = pytest.mark.simulation
+pytestmark = [pytest.mark.simulation, pytest.mark.long]
 
 STORE = Store(flush_interval_ms=100, unflushed_entries_max=10)
 
@@ -26,7 +26,7 @@ async def leave_behind(cluster, node):
 
 
 @pytest.mark.parametrize("which", [0, 1])
-@pytest.mark.parametrize("fault", ["kill", pytest.param("freeze", marks=pytest.mark.long)])
+@pytest.mark.parametrize("fault", ["kill", "freeze"])
 def test_the_current_replica_replaces_a_failed_leader(which, fault):
     async def scenario(cluster):
         leader, lagging, current = cluster.must_lead, cluster.followers[which], cluster.followers[1 - which]
@@ -41,7 +41,6 @@ def test_the_current_replica_replaces_a_failed_leader(which, fault):
     run(scenario, store=STORE)
 
 
-@pytest.mark.long
 def test_a_lagging_replica_leads_if_no_other_can():
     async def scenario(cluster):
         lagging, current = cluster.followers
@@ -75,7 +74,6 @@ def test_a_lagging_replica_gets_no_leadership_and_no_reads_and_is_not_ready():
     run(scenario, store=STORE)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("which", [0, 1])
 def test_a_stopping_leader_hands_over_to_the_current_replica(which):
     async def scenario(cluster):
