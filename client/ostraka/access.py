@@ -28,7 +28,14 @@ Names: TypeAlias = str | Iterable[str]
 Mode: TypeAlias = Literal["off", "audit", "on"]
 
 MODES: Final = {"off": pb.ACCESS_OFF, "audit": pb.ACCESS_AUDIT, "on": pb.ACCESS_ON}
-PERMISSIONS: Final = {"read": pb.READ, "write": pb.WRITE, "lock": pb.LOCK, "monitor": pb.MONITOR, "admin": pb.ADMIN}
+PERMISSIONS: Final = {
+    "read": pb.READ,
+    "write": pb.WRITE,
+    "lock": pb.LOCK,
+    "produce": pb.PRODUCE,
+    "monitor": pb.MONITOR,
+    "admin": pb.ADMIN,
+}
 ON_CLUSTER: Final = frozenset((pb.MONITOR, pb.ADMIN))
 """The permissions that have no key range."""
 TTL_MAX_S: Final = 100 * 366 * 86_400
@@ -212,7 +219,8 @@ class Access:
 
         Args:
             role: The name of the role.
-            permissions: One or several of "read", "write" and "lock", which need keys, or of "monitor" and "admin".
+            permissions: One or several of "read", "write", "lock" and "produce", which need keys, or of "monitor" and
+                "admin". "produce" only adds jobs to the queues whose names are in the range. It is new in 0.5.
             key: A single key or lock name, or the start of a range if `end` is given.
             end: The exclusive end of the range. An empty `end` means unbounded.
             prefix: All keys and lock names that start with this. An empty prefix means all of them.

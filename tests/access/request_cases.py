@@ -20,6 +20,7 @@ from ostraka.v1 import cluster_pb2 as cluster
 from ostraka.v1 import kv_pb2 as kv
 from ostraka.v1 import lease_pb2 as lease
 from ostraka.v1 import lock_pb2 as lock
+from ostraka.v1 import queue_pb2 as queue
 from ostraka.v1 import quota_pb2 as quota
 from ostraka.v1 import recovery_pb2 as recovery
 from ostraka.v1 import restore_pb2 as restore
@@ -70,6 +71,8 @@ NOTHING, MONITOR, ADMIN = frozenset[Grant](), frozenset((Grant(access.MONITOR),)
 SPLIT_KEY = b"m"
 """The first key of the second shard. The range from `KEY` to `FAR` spans both shards."""
 KEY, NEAR, OTHER, FAR = b"b", b"d", b"f", b"x"
+QUEUE = b"q"
+"""The name of a queue. A grant on its keys under `_recipes/` would also suffice."""
 NEW_ID = 0x1EA5E
 """Stands for the id of a lease or a session. It is replaced with an unused id each time that a request is sent."""
 TTL_MS = 100
@@ -112,6 +115,9 @@ _PUT = {"key": KEY, "value": b"1"}
 _POSITION = {"parts": [{"revision": 1}, {"start": SPLIT_KEY, "revision": 1}]}
 _POSITION_READ = {"key": KEY, "range_end": FAR, "count_only": True, "without_count": True}
 _FENCE = {"name": OTHER, "token": 1}
+_JOB = b"_recipes/queue/q/jobs/0000000000000000001"
+_RECEIPT = queue.JobReceipt(queue=QUEUE, key=_JOB, version=2, owner=b"1", lease=1).SerializeToString()
+_WORKER = read(QUEUE) | write(QUEUE)
 _ADMIN_REQUESTS = (
     access.GetPolicyRequest, access.ChangePolicyRequest,
     cluster.TransferLeaderRequest, cluster.SplitRequest, cluster.FinishUpgradeRequest, cluster.AddNodeRequest,
@@ -174,6 +180,14 @@ CASES = (
     Case(ReservationRequest(reservation=NEW_ID, keys=[{"key": KEY}, {"key": FAR}]), NOTHING),
     Case(Command(release_reservation={"reservation": NEW_ID, "keys": [{"key": KEY}]}), NOTHING),
     Case(TxnsRequest(txns=[{"then": [{"put": _PUT}]}], reserved=[0]), write(KEY), "Exchange"),
+    Case(queue.PutJobRequest(queue=QUEUE), _on(access.PRODUCE, QUEUE)),
+    Case(queue.PutJobRequest(queue=QUEUE), _WORKER),
+    Case(queue.TakeJobsRequest(queue=QUEUE), _WORKER),
+    Case(queue.RenewJobRequest(receipt=_RECEIPT), _WORKER),
+    Case(queue.AcknowledgeJobRequest(receipt=_RECEIPT, next={"queue": QUEUE}), _WORKER),
+    Case(queue.AcknowledgeJobRequest(receipt=_RECEIPT, operations=[{"put": _PUT}]), _WORKER | write(KEY)),
+    Case(queue.ReleaseJobRequest(receipt=_RECEIPT), _WORKER),
+    Case(queue.ReleaseJobRequest(take={"queue": QUEUE, "id": NEW_ID}), _WORKER),
     Case(session.RegisterRequest(client=NEW_ID), NOTHING),
     Case(session.CloseRequest(client=7), NOTHING),
     Case(cluster.MembersRequest(), NOTHING),

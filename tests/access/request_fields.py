@@ -95,6 +95,13 @@ _OSTRAKA: Mapping[str, Mapping[Effect, str]] = {
         READ: "key range_end",
         VIEW: "after after_revision until until_revision initial prev_kv no_puts no_deletes",
     },
+    # Queues. A receipt names its queue.
+    "PutJobRequest": {WRITE: "queue", DATA: "value delay_ms at_unix_ms deduplication_key"},
+    "TakeJobsRequest": {READ_WRITE: "queue", DATA: "ttl_ms retry holder", DELIVERY: "id wait_ms count skip_suspects"},
+    "RetryPolicy": {DATA: "backoff_min_ms backoff_max_ms max_deliveries"},
+    "RenewJobRequest": {READ_WRITE: "receipt"},
+    "AcknowledgeJobRequest": {READ_WRITE: "receipt", NESTS: "operations next"},
+    "ReleaseJobRequest": {READ_WRITE: "receipt", NESTS: "take", DATA: "outcome delay_ms error"},
     # Reservations
     "ReserveRequest": {NESTS: "keys", DELIVERY: "reservation client no_wait"},
     "ReservationRequest": {ROUTE: "keys", DELIVERY: "reservation"},

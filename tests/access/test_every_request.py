@@ -125,6 +125,11 @@ def lacking(needs: frozenset[Grant]) -> Iterator[frozenset[Grant]]:
         if permission in (access.MONITOR, access.ADMIN):
             yield others
             continue
+        if start == cases.QUEUE:  # A worker may also produce.
+            lacked = access.WRITE if permission == access.PRODUCE else permission
+            around = (b"", b"_recipes/"), (b"_recipes0", start), (end, b"")
+            yield others - {Grant(lacked)} | {Grant(each, *keys) for each in (permission, lacked) for keys in around}
+            continue
         last = end[:-1] if end.endswith(b"\0") else (end[:-1] + bytes((end[-1] - 1,)) if end else b"") + b"\xff" * 4
         for key in sorted({start or b"\0", last}):
             yield others | {Grant(permission, b"", key), Grant(permission, key + b"\0")}

@@ -24,6 +24,7 @@ from tests.fuzz import (
     from_etcd,
     from_nodes,
     from_peers,
+    from_queues,
     traffic,
 )
 from tests.fuzz.bounds import bounded_memory, bounded_time
@@ -60,6 +61,7 @@ def all_decoders() -> Iterator[list[Decoder]]:
             *from_disk.decoders(Path(directory)),
             *from_etcd.decoders(),
             *from_access.decoders(),
+            *from_queues.decoders(),
             *from_backups.decoders(Path(directory)),
         ]
 

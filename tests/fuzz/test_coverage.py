@@ -46,6 +46,7 @@ OWN_BYTES = {
     "events.log:EventLog.head",
     "machine.mvcc.level_11_deletes:made_deterministic",
     "machine.mvcc.write_order:_index_finder",
+    "queues.clients:_Stream.send",
     "status.locks:contended_locks",
     "status.node_load:OrcaLoad.report",
 }

@@ -6,6 +6,7 @@ import asyncio
 import re
 import subprocess
 from collections.abc import Sequence
+from types import SimpleNamespace
 from typing import cast
 
 import pytest
@@ -18,6 +19,7 @@ from ostraka_server.disk.log import FaultySlot, RecoveredGroup
 from ostraka_server.disk.store import DamagedStore
 from ostraka_server.metrics.registry import Metric
 from ostraka_server.node import metric_definitions
+from ostraka_server.queues.census import QueueCount
 from ostraka_server.shard.divergence import Mismatch
 from tests.e2e.harness import tool
 from tests.rigs.node.disk import FREE
@@ -254,9 +256,20 @@ def exposed() -> str:
     node.group.replica.ignored["late promise"] += 1
     node.rpcs.handled[0] += 1
     node.serving.quotas.describe = lambda: [Quota(prefix=prefix) for prefix in (b"", b'""', b"\xff", b"\\xff")]
+    object.__setattr__(node.serving, "census", SimpleNamespace(counts={b"mail": QueueCount(1, 2, 3, 4, 5.5)}))
     text = node.metrics.exposition().decode()
     assert [declared.name for declared in DECLARED if f"\n# TYPE {declared.name} " not in f"\n{text}"] == []
     return text
+
+
+def test_a_queue_has_a_series_for_each_state() -> None:
+    assert [line for line in exposed().splitlines() if line.startswith("ostraka_queue_")] == [
+        'ostraka_queue_jobs{queue="mail",state="ready"} 1.0',
+        'ostraka_queue_jobs{queue="mail",state="running"} 2.0',
+        'ostraka_queue_jobs{queue="mail",state="delayed"} 3.0',
+        'ostraka_queue_jobs{queue="mail",state="failed"} 4.0',
+        'ostraka_queue_oldest_ready_age_seconds{queue="mail"} 5.5',
+    ]
 
 
 @pytest.mark.long

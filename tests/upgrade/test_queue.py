@@ -1,4 +1,4 @@
-"""The work queue next to the SDK and the nodes of release 0.3."""
+"""The work queue next to the SDK and the nodes of earlier releases."""
 
 import asyncio
 import json
@@ -7,9 +7,10 @@ import sys
 import pytest
 
 from ostraka import NotUpgraded
+from ostraka.recipes.queue_keys import take_id_of
 from ostraka.txn import Enqueue
 from tests.e2e.commands import output
-from tests.e2e.harness import running
+from tests.e2e.harness import running, until
 from tests.upgrade.conftest import Release
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
@@ -70,5 +71,39 @@ def test_an_old_cluster_rejects_only_what_needs_its_time(release_0_3, tmp_path):
             await (await queue.take(0)).release(error="it failed")
             assert [(job.state, job.error, job.time) for job in await queue.jobs()] == [("failed", "it failed", None)]
             assert await queue.retry(job_id)
+
+    asyncio.run(run())
+
+
+def test_a_worker_changes_to_the_service_when_its_cluster_is_upgraded(tmp_path):
+    release, upgraded = Release(11, tmp_path / "release"), set()
+
+    def wrapper(node):
+        return () if node.name in upgraded else release.command_prefix
+
+    async def run():
+        async with running(tmp_path / "cluster", wrapper=wrapper) as cluster, cluster.client(timeout=60.0) as client:
+            queue = client.queue("work", backoff=(1, 2), max_deliveries=1)
+
+            async def gets_a_job_from_a_node():
+                waiting = asyncio.ensure_future(queue.take(60))
+                job_id = await queue.put("")
+                job = await waiting
+                assert (job.id, await queue._ack_and_take(job)) == (job_id, None)
+                return bool(take_id_of(job._claim.owner))
+
+            for member in cluster:
+                assert not await gets_a_job_from_a_node()
+                member.kill()
+                upgraded.add(member.name)
+                member.start()
+                await cluster.until_ready(client)
+            with pytest.raises(NotUpgraded, match="the permission produce"):
+                await client.access.grant("web", "produce", prefix="")
+
+            await client.finish_upgrade()
+            await until(gets_a_job_from_a_node, "a job from a node")
+            await client.access.grant("web", "produce", prefix="")
+            assert await queue.jobs() == []
 
     asyncio.run(run())

@@ -208,6 +208,32 @@ class Caller:
                 raise OutcomeUnknown(f"an attempt got no response; then {error.what}: {error.why}") from None
             raise
 
+    async def call_leader(
+        self,
+        method: Method[Response],
+        request: Callable[[], Message],
+        key: bytes,
+        *,
+        write: bool,
+        timeout: float,
+        is_long_poll: bool = False,
+    ) -> Response:
+        """Make a unary call to the leader of the key's shard. `request` returns the request of each attempt."""
+        checks = (LONG_OVERDUE_S, LONG_OVERDUE_S) if is_long_poll else _LEADER_CHECKS
+
+        async def send(address: str, remaining: float) -> Response:
+            outcome = await self._call_unary(method, request(), address, remaining, key, checks)
+            if isinstance(outcome, Error):
+                raise TransportError(outcome)
+            header: ResponseHeader = outcome.header  # type: ignore[attr-defined]
+            self.router.record_leader_response(key, header.shard, header.node)
+            self._reached(address)
+            return outcome
+
+        began = self._clock.now()
+        address = self._pick(key, began)
+        return await self._retry(send(address, timeout), address, send, began, timeout, write=write, key=key)
+
     async def call_node(self, address: str, method: Method[Response], request: Message, *, timeout: float) -> Response:
         """Make one attempt of a read-only unary call to a specific node, which may belong to any cluster."""
         self._check_usable()
@@ -400,7 +426,13 @@ class Caller:
         return reply
 
     async def _call_unary(
-        self, method: Method[Response], request: Message, address: str, timeout: float
+        self,
+        method: Method[Response],
+        request: Message,
+        address: str,
+        timeout: float,
+        key: bytes | None = None,
+        checks: Checks = _LEADER_CHECKS,
     ) -> Response | Error:
         """Make one attempt of a unary call. Return its response, or the reason for abandoning it."""
         interrupt, reasons = interruptible(), list[Error]()
@@ -409,7 +441,7 @@ class Caller:
             reasons.append(reason)
             interrupt.fire()
 
-        attempt = self._failover.watch(address, self._key_of(request), self._clock.now(), abandon, _LEADER_CHECKS)
+        attempt = self._failover.watch(address, key or self._key_of(request), self._clock.now(), abandon, checks)
         attempt.is_query = method in (MEMBERS, SHARDS, NODES)
         try:
             async with interrupt:

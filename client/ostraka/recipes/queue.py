@@ -32,6 +32,7 @@ from ostraka.recipes.queue_inspection import Inspector, JobInfo, QueueStats
 from ostraka.recipes.queue_job import Job
 from ostraka.recipes.queue_keys import CLAIM, Keys
 from ostraka.recipes.queue_moves import Mover, Policy
+from ostraka.recipes.queue_producer import Producer
 from ostraka.recipes.store import Store
 from ostraka.recipes.worker import SHUTDOWN_TIMEOUT_S, Settings, Worker, routes_of, start_task
 from ostraka.transport import process
@@ -76,6 +77,7 @@ class Queue:
         self._keys = Keys(name)
         self._ttl = ttl_of(ttl)
         self._mover = Mover(client, self._keys, Policy.checked(backoff, max_deliveries))
+        self._producer = Producer(client, self._keys)
         self._inspector = Inspector(client, self._keys.raw_name)
         self._waits = Waits()
         self._is_stopped = False
@@ -127,7 +129,11 @@ class Queue:
             OutcomeUnknown: No response arrived in time. The job may have been added. With `key`, repeat the call.
         """
         job = Enqueue(self._keys.raw_name, value, delay=delay, at=at, key=key)
-        if key is not None:
+        directly = partial(self._put, job, fence, timeout)
+        return await self._producer.add([job], fence, timeout, directly, lambda added: added[0].id)
+
+    async def _put(self, job: Enqueue, fence: Fence | Iterable[Fence] | None, timeout: Duration | None) -> int:
+        if job.key is not None:
             return (await queue_puts.execute(self._client, Txn(then=[job]), fence, timeout))[job]
         call = queue_puts.Call(self._client, timeout)  # A plain put is batched more cheaply than a transaction.
         place = await call.place(self._keys, job, job_id := await call.assign(self._keys, 1))
@@ -156,7 +162,8 @@ class Queue:
             job_id, is_new = await queue.get_or_put("ada@example.com", key="welcome/ada")
         """
         job = Enqueue(self._keys.raw_name, value, delay=delay, at=at, key=key)
-        return await queue_puts.get_or_put(self._client, job, fence, timeout)
+        directly = partial(queue_puts.get_or_put, self._client, job, fence, timeout)
+        return await self._producer.add([job], fence, timeout, directly, lambda added: (added[0].id, added[0].is_new))
 
     async def put_many(
         self,
@@ -189,7 +196,8 @@ class Queue:
             ids = await queue.put_many(["ada@example.com", "grace@example.com"])
         """
         jobs = queue_puts.jobs_of(self._keys.raw_name, values, keys, delay, at)
-        return await queue_puts.put_many(self._client, jobs, fence, timeout)
+        directly = partial(queue_puts.put_many, self._client, jobs, fence, timeout)
+        return await self._producer.add(jobs, fence, timeout, directly, lambda added: [each.id for each in added])
 
     def take(self, timeout: Duration | None = None) -> PendingJob:
         """Claim the oldest available job, and wait for one if there is none. The wait continues during an outage.

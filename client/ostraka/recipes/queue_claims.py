@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import weakref
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import Any, cast
 
 from ostraka._client.base import core_of
@@ -15,13 +16,27 @@ from ostraka._leases.validity import HeldLease
 from ostraka.errors import AnswerLost, JobLost, OstrakaError, OutcomeUnknown, Permanent, Retryable
 from ostraka.recipes import queue_puts
 from ostraka.recipes.queue_combiner import Combiner
-from ostraka.recipes.queue_keys import CLAIM
+from ostraka.recipes.queue_keys import CLAIM, owner_of, take_id_of
 from ostraka.recipes.queue_moves import CLOSED, UNUSED, Ending, Mover, describe
 from ostraka.recipes.store import Store
-from ostraka.txn import Delete, Expire, Get, Operation, Txn, absent, exists, value, version
+from ostraka.txn import Compare, Delete, Expire, Get, Operation, Txn, absent, exists, value, version
 from ostraka.v1 import kv_pb2
 from ostraka.v1.kv_pb2 import UpdateRequest, UpdateResponse
 from ostraka.values import KeyValue, TxnResult
+
+
+@dataclass(eq=False, slots=True)
+class Claimant:
+    """The worker for which jobs are claimed."""
+
+    mover: Mover
+    """It has the worker's policy, and the client whose user owns the claims."""
+    combiner: Combiner
+    ttl: float
+    holder: str = ""
+    """The worker's name in listings of jobs."""
+    take_id: int = 0
+    """The id by which a retried take finds its claims, or 0."""
 
 
 class Claim:
@@ -30,9 +45,12 @@ class Claim:
     The lease is not renewed once nothing references the claim, because no code could finish the job any more.
     """
 
-    def __init__(self, mover: Mover, combiner: Combiner, job: KeyValue, owner: bytes, held: HeldLease) -> None:
-        """Create a claim. `job` is the job's row after the claim has updated it."""
+    def __init__(self, claimant: Claimant, job: KeyValue, owner: bytes, held: HeldLease) -> None:
+        """Create a claim. `job` is the job's row after the claim has updated it, and `owner` the claim's value."""
+        self.claimant = claimant
+        self._mover = mover = claimant.mover
         self.job = job
+        self.owner = owner
         self.entry = mover.keys.entry(job.key).delivered(job.version - 1)
         self.name = f"job {self.entry.id} of {mover.keys}"
         self.held = held
@@ -41,11 +59,8 @@ class Claim:
         self.ack_was_tried = False
         self.ack_error = ""
         """The description of the error with which the latest acknowledgement failed."""
-        self._mover = mover
-        self._combiner = combiner
         self._leasing = core_of(mover.client).leasing
         self._keeper = self._leasing.keeper
-        self._owner = owner
         self._ack_is_in_doubt = False
 
     @property
@@ -60,6 +75,18 @@ class Claim:
             return self.held.is_lost
         return self.is_inherited or not self.held.is_valid(self._leasing.clock.now())
 
+    @property
+    def is_suspect(self) -> bool:
+        """Whether the job was a suspect (`Policy.is_suspect`) when it was claimed."""
+        return self._mover.policy.is_suspect(self.entry.delivered(-1))
+
+    async def confirm(self) -> None:
+        """Renew a new claim if little of its TTL is known to remain. If that fails, the claim may be lost."""
+        held = self.held
+        if not held.is_valid(self._leasing.clock.now() + held.ttl * CONFIRMED_BELOW):
+            with suppress(OstrakaError):
+                await self._leasing.call(held.ttl).renew(held)
+
     def keep(self) -> None:
         """Renew the claim for as long as it is referenced. Closing the client returns the job."""
         reference, leasing = weakref.ref(self), self._leasing
@@ -73,8 +100,16 @@ class Claim:
         self.held.in_use, self.held.on_lost = lambda: reference() is not None, on_lost
         self._keeper.keep(self.held)
 
-    async def ack(self, operations: Sequence[Operation[Any]], timeout: Duration | None) -> TxnResult:
-        """Delete the job and execute `operations` atomically, if the claim still exists."""
+    async def ack(
+        self,
+        operations: Sequence[Operation[Any]],
+        timeout: Duration | None,
+        send: Callable[[], Awaitable[TxnResult]] | None = None,
+    ) -> TxnResult:
+        """Delete the job and execute `operations` atomically, if the claim still exists.
+
+        `send` replaces the transaction, unless an earlier acknowledgement is in doubt.
+        """
         self.ack_was_tried = True
         if self.is_inherited:
             raise JobLost(f"{self.name} belongs to the parent of this process")
@@ -83,7 +118,10 @@ class Claim:
         was_in_doubt, self._ack_is_in_doubt = self._ack_is_in_doubt, True
         report, self.held.on_lost = self.held.on_lost, lambda: None  # A renewal may find the lease already ended.
         try:
-            done = await self._finish(operations, [Get(self.job.key)] if was_in_doubt else [], timeout)
+            if send is not None and not was_in_doubt:
+                done = await send()
+            else:
+                done = await self._finish(operations, [Get(self.job.key)] if was_in_doubt else [], timeout)
         except AnswerLost as lost:  # The transaction was applied, but its condition may have been false.
             raise OutcomeUnknown(f"the response to the acknowledgement of {self.name} was lost: {lost.why}") from None
         except (Retryable, Permanent, TypeError, ValueError) as error:
@@ -103,42 +141,56 @@ class Claim:
         self._ack_is_in_doubt = False
         raise JobLost(f"the claim on {self.name} ended before delivery {self.entry.deliveries} was acknowledged")
 
+    def acknowledging(self, operations: Sequence[Operation[Any]] = (), *, frees_key: bool = True) -> Txn:
+        """Return the transaction that acknowledges the job. `frees_key` deletes the marker of its deduplication key."""
+        claim = self.job.key + CLAIM
+        then = [*operations, Delete(self.job.key), Delete(claim)]
+        if frees_key and self.entry.key:
+            then.append(Delete(self._mover.keys.marker(self.entry.key)))
+        return Txn([value(claim) == self.owner], then=then)
+
     async def _finish(
         self, operations: Sequence[Operation[Any]], otherwise: Sequence[Operation[Any]], timeout: Duration | None
     ) -> TxnResult:
-        client, keys, claim = self._mover.client, self._mover.keys, self.job.key + CLAIM
-        compares, then = [value(claim) == self._owner], [*operations, Delete(self.job.key), Delete(claim)]
-        if key := self.entry.key:
-            if any((each.queue, each.key) == (keys.raw_name, key) for each in queue_puts.enqueued(operations)):
-                txn = Txn(compares, then=then, otherwise=otherwise)  # The job passes its key on to its successor.
-                return await queue_puts.execute(client, txn, None, timeout, freed=keys.marker(key))
-            then.append(Delete(keys.marker(key)))
-        if operations or timeout is not None:
-            return await client.txn(compares, then=then, otherwise=otherwise, timeout=timeout)
-        return await self._combiner.execute(Txn(compares, then=then, otherwise=otherwise), self.job.key)
+        client, keys, key = self._mover.client, self._mover.keys, self.entry.key
+        successors = queue_puts.enqueued(operations) if key else ()
+        passes_key_on = any((each.queue, each.key) == (keys.raw_name, key) for each in successors)
+        txn = self.acknowledging(operations, frees_key=not passes_key_on)
+        if otherwise:
+            txn = Txn(txn.compares, then=txn.then, otherwise=otherwise)
 
-    def release(self, ending: Ending) -> asyncio.Task[Any] | None:
+        if passes_key_on:
+            return await queue_puts.execute(client, txn, None, timeout, freed=keys.marker(key))
+        if operations or timeout is not None:
+            return await client.txn(txn.compares, then=txn.then, otherwise=otherwise, timeout=timeout)
+        return await self.claimant.combiner.execute(txn, self.job.key)
+
+    def discard(self) -> None:
+        """Start to return a job that no worker has received, unless a retry of its take has found the claim."""
+        self.release(UNUSED, [_is_untouched(self.job.key)])
+
+    def release(self, ending: Ending, conditions: Sequence[Compare] = ()) -> asyncio.Task[Any] | None:
         """Stop renewing the claim, and start to return the job. Return None if there is nothing to release."""
         if self.is_finished or self.is_inherited or self._leasing.is_closed:
             return None
         self.is_finished = True
         self._keeper.drop(self.held)
         if self._mover.policy or ending.needs_move:
-            return self._leasing.begin(self._mover.put_back(self.job, ending))
-        return self._leasing.begin(_execute(self._mover.client, _releasing(self.job.key, self._owner)))
+            return self._leasing.begin(self._mover.put_back(self.job, ending, conditions))
+        return self._leasing.begin(_execute(self._mover.client, _releasing(self.job.key, self.owner), conditions))
 
 
-async def claim_first(mover: Mover, combiner: Combiner, jobs: Sequence[bytes], ttl: float) -> Claim | None:
+async def claim_first(claimant: Claimant, jobs: Sequence[bytes]) -> Claim | None:
     """Claim the first of the jobs with these keys that is still available. Return None if there is none.
 
     The claim is not renewed yet. If the outcome is unknown, the claim is deleted, or else it expires.
     """
+    mover, ttl = claimant.mover, claimant.ttl
     leasing = core_of(mover.client).leasing
-    who = leasing.who("")
-    owner = f"{leasing.draw()} {who.host}:{who.pid}".encode()
+    owner = owner_of(claimant.take_id, leasing.draw(), claimant.holder)
     sent_at = leasing.clock.now()
     try:
-        done = await combiner.execute(_claiming(jobs, owner, ttl, only_new=bool(mover.policy)), jobs[0])
+        done = await claimant.combiner.execute(_claiming(jobs, owner, ttl, only_new=bool(mover.policy)), jobs[0])
     except (Retryable, Permanent):
         raise
     except OstrakaError as error:
@@ -148,19 +200,49 @@ async def claim_first(mover: Mover, combiner: Combiner, jobs: Sequence[bytes], t
         done = done.results[0]  # type: ignore[assignment]
     if not done:
         return None
+
     delivered, claimed = cast("tuple[UpdateResponse, ...]", done.results)
     job = key_value(delivered.prev_kv)
     held = HeldLease(claimed.lease, job.key + CLAIM, ttl)
     held.renewed(sent_at, ttl)
-    if not held.is_valid(leasing.clock.now() + ttl * CONFIRMED_BELOW):
+    claim = Claim(claimant, job._replace(version=job.version + 1), owner, held)
+    await claim.confirm()
+    if not leasing.is_closed and not claim.is_lost:
+        return claim
+    if mover.policy:
         with suppress(OstrakaError):
-            await leasing.call(ttl).renew(held)
-    job = job._replace(version=job.version + 1)
-    if not leasing.is_closed and held.is_valid(leasing.clock.now()):
-        return Claim(mover, combiner, job, owner, held)
-    with suppress(OstrakaError):
-        await (mover.put_back(job, UNUSED) if mover.policy else _withdraw(mover, [job.key], owner, ttl))
+            await mover.put_back(claim.job, UNUSED, [_is_untouched(job.key)])
+    else:
+        await _withdraw(mover, [job.key], owner, ttl)
     return None
+
+
+async def claim_again(claimant: Claimant, job: bytes) -> Claim | None:
+    """Return the claim that an earlier attempt of the claimant's take has on a job, or None if there is none.
+
+    This updates the claim's key, so that the earlier attempt can no longer discard it. It also renews the claim, which
+    fails for another user.
+    """
+    client, key = claimant.mover.client, job + CLAIM
+    if (found := await client.get(key)) is None or take_id_of(found.value) != claimant.take_id:
+        return None
+
+    read, touch = Get(job), _Update(UpdateRequest(key=key))
+    try:
+        done = await client.txn([exists(job), value(key) == found.value], then=[read, touch])
+        if not done:
+            return None
+        held = HeldLease(done[touch].lease, key, claimant.ttl)
+        await core_of(client).leasing.call(core_of(client).timeout).renew(held)
+    except (OutcomeUnknown, AnswerLost) as error:
+        raise Retryable(f"a job of {claimant.mover.keys} could not be claimed again: {error.why}") from error
+    claim = Claim(claimant, cast("KeyValue", done[read]), found.value, held)
+    return None if claim.is_lost else claim
+
+
+def _is_untouched(job: bytes) -> Compare:
+    """Return the condition that `claim_again` has not found the claim on a job."""
+    return version(job + CLAIM) < 2
 
 
 def _claiming(jobs: Sequence[bytes], owner: bytes, ttl: float, *, only_new: bool) -> Txn:
@@ -185,24 +267,28 @@ def _releasing(job: bytes, owner: bytes) -> Txn:
 
 
 async def _withdraw(mover: Mover, jobs: Sequence[bytes], owner: bytes, ttl: float) -> None:
-    """Return the job that `owner` may have claimed, if possible without using up one of its attempts."""
+    """Return the job that `owner` may have claimed, as `Claim.discard` does."""
     releases = [_releasing(job, owner) for job in jobs]
+    releases = [
+        Txn([*each.compares, _is_untouched(job)], then=each.then) for job, each in zip(jobs, releases, strict=True)
+    ]
     with suppress(OstrakaError):
         if not mover.policy:
             await mover.client.txn(then=releases)
             return
-        # The write makes this follow the claim, if that is still in flight.
+        # The write makes this follow the claim, if that is still in flight. It raises the claim's version to 2.
         reads = [
             Txn(each.compares, then=[Get(job), Expire(job + CLAIM, ttl)])
             for job, each in zip(jobs, releases, strict=True)
         ]
         done = await mover.client.txn(then=reads)
         for found in filter(None, (done[each] for each in reads)):
-            await mover.put_back(cast("KeyValue", found.results[0]), UNUSED)
+            job = cast("KeyValue", found.results[0])
+            await mover.put_back(job, UNUSED, [version(job.key + CLAIM) == 2])
 
 
-async def _execute(client: Store, txn: Txn) -> TxnResult:
-    return await client.txn(txn.compares, then=txn.then, otherwise=txn.otherwise)
+async def _execute(client: Store, txn: Txn, conditions: Sequence[Compare]) -> TxnResult:
+    return await client.txn([*txn.compares, *conditions], then=txn.then)
 
 
 class _Update(Operation[UpdateResponse]):

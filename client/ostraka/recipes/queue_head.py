@@ -1,15 +1,14 @@
 """Finds the oldest available jobs of a queue.
 
-A node skips recently deleted keys one by one, so a read from the start of a busy queue is slow. Most reads therefore
-begin at the *floor*, the oldest job that the previous read found. A slow `put` can still add a job below the floor, so
-these reads return only jobs up to the *horizon*: an id that had been assigned when the latest full read began. Every
-job that must precede such a job was added before that read, and is therefore not below the floor.
+A node skips recently deleted keys one by one, so a read from the start of a busy queue is slow. Each kind of `Head`
+therefore remembers where most reads can begin.
 """
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Callable
-from typing import Final
+from typing import Final, NamedTuple
 
 from ostraka._calls.scan import Scan
 from ostraka._codec import prefix_end
@@ -23,40 +22,97 @@ SPARE_KEYS: Final = 16
 """The keys that a page has in addition to the expected ones, for the claims that other workers have added."""
 
 
-class Head:
+class Found(NamedTuple):
+    """The result of one read of the head."""
+
+    jobs: list[KeyValue]
+    """The first unclaimed jobs that are to be offered."""
+    rows: list[KeyValue]
+    """All ready and running jobs that the read has passed, and their claims."""
+    is_short: bool
+    """Whether the read has passed the last ready job."""
+
+
+class Head(ABC):
     """Reads the head of one queue. Job ids are represented by their keys, which have the same order."""
 
     def __init__(self, client: Store, keys: Keys) -> None:
         self._client = client
         self._keys = keys
-        self._floor = self._horizon = b""
-        self._assigned = b""
-        """The highest id that is known to have been assigned."""
         self._claimed = 0
         """The number of claimed jobs that the latest read passed. It sizes the next read."""
-        self._is_short = False
-        """Whether the latest read has passed the last ready job."""
         self.skips: Callable[[KeyValue], bool] | None = None
         """Selects unclaimed jobs that are not to be offered."""
         self.has_delayed: bool | None = None
         """Whether the queue has delayed jobs, or None if the latest call of `available` has not found out."""
 
+    @abstractmethod
+    async def available(self, wanted: int) -> list[KeyValue] | Position:
+        """Return up to `wanted` of the oldest unclaimed jobs, or the position at which there are none."""
+
+    @abstractmethod
     def include(self, job_id: int) -> None:
         """Make the next read find a job that has returned to its place."""
+
+    def _page_size(self, wanted: int) -> int:
+        return 2 * self._claimed + wanted + SPARE_KEYS
+
+    def _id_of(self, key: bytes) -> bytes:
+        """Return the part of a job's or a claim's key that no move changes."""
+        return key[: len(self._keys.jobs) + ID_DIGITS]
+
+    async def _read(self, scan: Scan, end: bytes, wanted: int) -> Found:
+        """Find the first unclaimed jobs with a scan that ends at the key `end`."""
+        jobs, rows, later = list[KeyValue](), list[KeyValue](), self._keys.later
+        claimed, has_delayed = 0, False
+        while len(jobs) <= wanted and not scan.ended and not has_delayed:
+            for row in await scan.page():
+                if has_delayed := row.key >= later:
+                    break
+                rows.append(row)
+                if not row.key.endswith(CLAIM):
+                    if self.skips is None or not self.skips(row):
+                        jobs.append(row)
+                elif jobs and jobs[-1].key + CLAIM == row.key:
+                    jobs.pop()
+                    claimed += 1
+
+        is_short = end > later and (scan.ended or has_delayed)
+        if is_short:
+            self.has_delayed = has_delayed
+        self._claimed = claimed
+        return Found(jobs[:wanted], rows, is_short)  # The last key of a page is cut off, because its claim may follow.
+
+
+class FloorHead(Head):
+    """The head for a client, which usually needs one round trip.
+
+    Most reads begin at the *floor*, the oldest job that the previous read found. A slow `put` can still add a job below
+    the floor, so these reads return only jobs up to the *horizon*: an id that had been assigned when the latest full
+    read began. Every job that must precede such a job was added before that read, and is therefore not below the floor.
+    """
+
+    def __init__(self, client: Store, keys: Keys) -> None:
+        super().__init__(client, keys)
+        self._floor = self._horizon = b""
+        self._assigned = b""
+        """The highest id that is known to have been assigned."""
+        self._is_short = False
+
+    def include(self, job_id: int) -> None:
         self._floor = min(self._floor, self._keys.job(job_id))
 
     async def available(self, wanted: int) -> list[KeyValue] | Position:
-        """Return up to `wanted` of the oldest unclaimed jobs, or the position at which there are none."""
         self.has_delayed = None
         if self._floor < self._horizon:
-            jobs, _ = await self._read(self._floor, prefix_end(self._horizon), wanted)
+            jobs, _ = await self._read_from(self._floor, prefix_end(self._horizon), wanted)
             if jobs:
                 return jobs
         while True:
             if not self._is_short:
                 await self._read_counter()
             horizon, self._horizon = self._assigned, b""
-            jobs, scan = await self._read(self._keys.jobs, self._keys.end, wanted)
+            jobs, scan = await self._read_from(self._keys.jobs, self._keys.end, wanted)
             assert scan.position is not None
             if not jobs:
                 return scan.position
@@ -76,23 +132,10 @@ class Head:
         if row := found[counter]:  # The bound follows every key of the job with that id.
             self._assigned = max(self._assigned, self._keys.job(int(row.value)) + b"0")
 
-    async def _read(self, start: bytes, end: bytes, wanted: int) -> tuple[list[KeyValue], Scan]:
+    async def _read_from(self, start: bytes, end: bytes, wanted: int) -> tuple[list[KeyValue], Scan]:
         """Return the first unclaimed jobs in a key range, and move the floor to the first job in it."""
-        scan = self._client.range(start, end, page_size=2 * self._claimed + wanted + SPARE_KEYS, keys_only=True)
-        jobs, floor, claimed, later, has_delayed = list[KeyValue](), b"", 0, self._keys.later, False
-        while len(jobs) <= wanted and not scan.ended and not has_delayed:
-            for row in await scan.page():
-                if has_delayed := row.key >= later:
-                    break
-                floor = floor or row.key[: len(self._keys.jobs) + ID_DIGITS]  # A move changes the rest of the key.
-                if not row.key.endswith(CLAIM):
-                    if self.skips is None or not self.skips(row):
-                        jobs.append(row)
-                elif jobs and jobs[-1].key + CLAIM == row.key:
-                    jobs.pop()
-                    claimed += 1
-        self._is_short = end > later and (scan.ended or has_delayed)
-        if self._is_short:
-            self.has_delayed = has_delayed
-        self._floor, self._claimed = floor or end, claimed
-        return jobs[:wanted], scan  # The last key of a page is cut off, because its claim may follow.
+        scan = self._client.range(start, end, page_size=self._page_size(wanted), keys_only=True)
+        found = await self._read(scan, end, wanted)
+        self._floor = self._id_of(found.rows[0].key) if found.rows else end
+        self._is_short = found.is_short
+        return found.jobs, scan

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Final, NamedTuple
 
 from ostraka._codec import Bytes, as_bytes, prefix_end
@@ -12,6 +13,7 @@ ID_DIGITS: Final = 19
 """The width to which job ids are padded, so that the order of the keys is the order of the jobs."""
 TIME_DIGITS: Final = 15
 """The width to which Unix milliseconds are padded. It suffices for every `datetime`."""
+_TAKE_ID: Final = re.compile(rb"(\d{1,20})\.")
 
 
 class Entry(NamedTuple):
@@ -38,6 +40,17 @@ class Entry(NamedTuple):
     def delivered(self, times: int) -> Entry:
         """Return the entry with further deliveries, all of which count."""
         return Entry(self.id, self.time_ms, self.deliveries + times, self.attempts + times, *self[4:])
+
+
+def owner_of(take_id: int, nonce: int, holder: str) -> bytes:
+    """Return the value of a claim. The random `nonce` distinguishes the claims of one take's attempts."""
+    return b"%d.%d %b" % (take_id, nonce, holder.encode(errors="backslashreplace"))
+
+
+def take_id_of(owner: bytes) -> int:
+    """Return the id of the take that has created a claim with this value, or 0 if it had none."""
+    found = _TAKE_ID.match(owner)
+    return int(found[1]) if found else 0
 
 
 class Keys:

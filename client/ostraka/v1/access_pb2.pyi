@@ -61,6 +61,8 @@ class _PermissionEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Permission
     """Reading the status of the cluster."""
     ADMIN: _Permission.ValueType  # 5
     """Everything, including all other permissions on all keys."""
+    PRODUCE: _Permission.ValueType  # 6
+    """Adding jobs with Queue.Put to the queues whose names are in a range. It needs feature level 12. Since 0.5."""
 
 class Permission(_Permission, metaclass=_PermissionEnumTypeWrapper): ...
 
@@ -75,11 +77,13 @@ MONITOR: Permission.ValueType  # 4
 """Reading the status of the cluster."""
 ADMIN: Permission.ValueType  # 5
 """Everything, including all other permissions on all keys."""
+PRODUCE: Permission.ValueType  # 6
+"""Adding jobs with Queue.Put to the queues whose names are in a range. It needs feature level 12. Since 0.5."""
 Global___Permission: _TypeAlias = Permission  # noqa: Y015
 
 @_typing.final
 class AccessGrant(_message.Message):
-    """A permission on the keys or lock names in [start, end). An empty `end` means unbounded. MONITOR and ADMIN have no range."""
+    """A permission on the keys or names in [start, end). An empty `end` means unbounded. MONITOR and ADMIN have no range."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

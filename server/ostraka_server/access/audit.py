@@ -15,7 +15,7 @@ from enum import Enum
 from typing import Final
 
 from ostraka.clock import Clock
-from ostraka.v1.access_pb2 import LOCK, READ, WRITE, Permission
+from ostraka.v1.access_pb2 import LOCK, PRODUCE, READ, WRITE, Permission
 from ostraka_server.access.rights import Need, recipe_of
 from ostraka_server.access.text import operation_name
 from ostraka_server.logging_setup import Field, fields
@@ -141,7 +141,7 @@ def _describe(need: Need | None) -> dict[str, Field]:
     if need is None:
         return {"permission": None}
     described: dict[str, Field] = {"permission": Permission.Name(need.permission).lower()}
-    if need.permission in (READ, WRITE, LOCK):
+    if need.permission in (READ, WRITE, LOCK, PRODUCE):
         described |= {"start": _key(need.start), "end": None if need.end is None else _key(need.end)}
     if (recipe := recipe_of(need)) is not None:
         described[recipe[0]] = _key(recipe[1])

@@ -9,7 +9,7 @@ from typing import Final
 
 from ostraka._shared.tokens import ID_BYTES
 from ostraka.v1 import access_pb2 as pb
-from ostraka.v1.access_pb2 import ACCESS_ON, ADMIN, LOCK, MONITOR, READ, WRITE, PolicyChange, Token, User
+from ostraka.v1.access_pb2 import ACCESS_ON, ADMIN, LOCK, MONITOR, PRODUCE, READ, WRITE, PolicyChange, Token, User
 from ostraka.v1.common_pb2 import ChangeAuthor
 from ostraka_server.access.policy import LOCAL_ADMIN, Policy
 from ostraka_server.access.rights import Grant
@@ -154,6 +154,11 @@ class Draft:
     def has_password_parameters(self) -> bool:
         """Whether any user that may have changed has a password hash that records its parameters."""
         return any(user and user.password.n for user in self.users.values())
+
+    @property
+    def has_producers(self) -> bool:
+        """Whether any role that may have changed has the permission `produce`."""
+        return any(_has_permission(grants, PRODUCE) for grants in self.roles.values() if grants)
 
     def _is_etcd_role(self, name: str) -> bool:
         return self.etcd_roles.get(name, self.base.etcd_roles.get(name)) is not None
@@ -379,7 +384,13 @@ def _is_as_requested(user: User, edit: PolicyChange.EditUser) -> bool:
 
 
 def _has_admin(policy: Policy, user: User) -> bool:
-    return any(Grant(ADMIN) in policy.roles[name].grants[-1:] for name in user.roles)  # ADMIN sorts last.
+    return any(_has_permission(policy.roles[name].grants, ADMIN) for name in user.roles)
+
+
+def _has_permission(grants: Sequence[Grant], permission: pb.Permission.ValueType) -> bool:
+    """Return whether any of the sorted grants has this permission."""
+    first = bisect_left(grants, (permission,))
+    return first < len(grants) and grants[first].permission == permission
 
 
 def _name(kind: str, name: str) -> str:
@@ -393,8 +404,8 @@ def _checked(message: pb.AccessGrant) -> Grant:
     if permission in (MONITOR, ADMIN):
         if start or end:
             raise ChangeError("monitor and admin apply to the whole cluster: grant and revoke them without a key range")
-    elif permission not in (READ, WRITE, LOCK):
-        raise ChangeError(f"the permission must be read, write, lock, monitor or admin; got {permission}")
+    elif permission not in (READ, WRITE, LOCK, PRODUCE):
+        raise ChangeError(f"the permission must be read, write, lock, produce, monitor or admin; got {permission}")
     elif max(len(start), len(end)) > BOUND_BYTES_MAX:
         raise ChangeError(f"the start and the end of a range must have at most {BOUND_BYTES_MAX} bytes")
     elif end and end <= start:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from ostraka.v1.access_pb2 import PRODUCE
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.access.rights import Need, recipe_of
 from ostraka_server.access.text import operation_name, show
@@ -21,8 +22,9 @@ def denied(user: str, operation: str, need: Need | None, *, is_batch: bool = Fal
             f"{problem}, which a request in this batch needs: send each request separately"
         )
     if recipe_of(need) is not None:  # The user has called the recipe, and not the command.
+        permissions = "produce" if need.permission == PRODUCE else "read, write and lock"
         return Condition.PERMISSION_DENIED.reply(
-            f"{problem}: ask an admin to grant read, write and lock on that name with `ostraka role grant`"
+            f"{problem}: ask an admin to grant {permissions} on that name with `ostraka role grant`"
         )
     request = operation if operation.startswith("/") else f"this {operation_name(operation)}"
     return Condition.PERMISSION_DENIED.reply(

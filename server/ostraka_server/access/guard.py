@@ -440,17 +440,42 @@ class ClientCaller(Caller):
         return None if allowance.take(1, size_bytes, now) else self._limited(allowance.rejection(now))
 
     def recheck(self, spec: CommandSpec[Any] | None = None, request: Message | None = None) -> Reply | None:
+        if spec is None:
+            return self.recheck_needs("request", None)
+        return self.recheck_needs(spec.name, needs_of(spec, request))
+
+    def recheck_needs(self, operation: str, needs: Iterable[Need | None] | None) -> Reply | None:
+        """Do as `recheck`, for an operation with these needs. None checks only the authentication."""
         source = self._source
         if source.rejection is not None and not self.is_local_admin:
             return source.rejection
         if source.policy.mode != ACCESS_ON:
-            return None if spec is None or source.doubt is None else self._in_doubt(needs_of(spec, request))
+            return None if needs is None or source.doubt is None else self._in_doubt(needs)
         if (identity := self._identify()) is None:
-            return self._unauthenticated("request" if spec is None else spec.name)
-        for need in () if spec is None else needs_of(spec, request):
+            return self._unauthenticated(operation)
+        for need in needs or ():
             if need is None or not identity.rights.allows(need):
-                return self._deny(identity, "request" if spec is None else spec.name, need)
+                return self._deny(identity, operation, need)
         return None
+
+    def admit_needs(self, operation: str, needs: Sequence[Need], request: Message) -> Reply | None:
+        """Authenticate, limit and authorize a request whose commands the node will execute on the caller's behalf."""
+        source = self._source
+        if (doubt := self._in_doubt(needs)) is not None:
+            return doubt
+        if source.rejection is not None and not self.is_local_admin:
+            return source.rejection
+        if not source.policy.mode:
+            return None
+        if (identity := self._identify()) is None:
+            return self._unauthenticated(operation)
+
+        allowance, now = identity.usage.bulk, self._guard.clock.now()
+        is_over_limit = identity.usage.has_rates and not allowance.take(1, request.ByteSize(), now)
+        if is_over_limit and (rejection := self._limited(allowance.rejection(now))) is not None:
+            return rejection
+        missing = next((need for need in needs if not identity.rights.allows(need)), None)
+        return None if missing is None else self._deny(identity, operation, missing)
 
     def ended(self, call: Call, reply: Reply) -> None:
         if call.is_long_poll:
@@ -460,6 +485,11 @@ class ClientCaller(Caller):
         if (identity := self._identity) is not None and identity.usage.counts_bytes:
             allowance = identity.usage.allowance_for(call.spec, call.request)
             allowance.bytes.charge(reply.ByteSize(), self._guard.clock.now())
+
+    def count_operations(self, operations: int) -> None:
+        """Count further operations of an admitted request toward the caller's limits."""
+        if (identity := self._identity) is not None:
+            identity.usage.bulk.operations.charge(operations, self._guard.clock.now())
 
     def count_response(self, response: Message) -> None:
         if (identity := self._identity) is not None and identity.usage.counts_bytes:
@@ -486,9 +516,9 @@ class ClientCaller(Caller):
             await self._guard.clock.sleep(PUSH_BACK_S)
 
     @contextmanager
-    def on_lockout(self, callback: Callable[[Reply], None]) -> Iterator[None]:
+    def on_lockout(self, callback: Callable[[Reply], None], needs: Sequence[Need] | None = None) -> Iterator[None]:
         def check() -> None:
-            if (rejection := self.recheck()) is not None:
+            if (rejection := self.recheck_needs("request", needs)) is not None:
                 self._guard.unwatch(check)
                 callback(rejection)
 

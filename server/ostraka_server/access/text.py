@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ostraka.v1.access_pb2 import ADMIN, LOCK, MONITOR, Permission
+from ostraka.v1.access_pb2 import ADMIN, LOCK, MONITOR, PRODUCE, Permission
 from ostraka_server.access.rights import Need, recipe_of
 from ostraka_server.commands.bounds import after_prefix
 
@@ -53,7 +53,7 @@ def _range(need: Need) -> str:
     if (recipe := recipe_of(need)) is not None:
         return f"the {recipe[0]} {show(recipe[1])}"
     permission, start, end = need
-    noun = "lock" if permission == LOCK else "key"
+    noun = {LOCK: "lock", PRODUCE: "queue"}.get(permission, "key")
     if end is None and start in (b"", b"\0"):
         return f"all {noun}s"
     if end == start + b"\0":

@@ -18,6 +18,7 @@ WAITING_METHODS: Final = frozenset(
         "/ostraka.v1.Lock/Acquire",
         "/ostraka.v1.Lock/Describe",
         "/ostraka.v1.Lock/List",
+        "/ostraka.v1.Queue/Take",
         "/v3electionpb.Election/Campaign",
         "/v3lockpb.Lock/Lock",
     )

@@ -1,8 +1,8 @@
 """Defines the type, name, description and source of every metric. docs/metrics.md explains how to interpret them.
 
 Names include the unit. Counters end in `_total` and start at 0 with the process. Label values are constants, node
-names, group numbers and the prefixes of quotas, never data from clients. The `grpc_server_*` metrics match those of
-Go's gRPC servers, so that existing dashboards work.
+names, group numbers, the prefixes of quotas and a bounded number of queue names. The `grpc_server_*` metrics match
+those of Go's gRPC servers, so that existing dashboards work.
 
 To add a metric, keep a plain counter or a `Histogram` in the object that it describes, add a line to that object's
 table below, and add a row to docs/metrics.md. A new table must also be passed to `Metrics.show` at the end.
@@ -43,6 +43,7 @@ from ostraka_server.logging_setup import dropped_lines
 from ostraka_server.metrics.registry import Labelled, Labels, Metric, Metrics
 from ostraka_server.peers.clock_offsets import ClockOffsets
 from ostraka_server.peers.connections import Peers
+from ostraka_server.queues.census import QueueCount
 from ostraka_server.shard.divergence import DigestCheck
 from ostraka_server.shard.group import Group
 from ostraka_server.status import problems
@@ -632,6 +633,21 @@ OF_QUOTA: tuple[Metric[Quota], ...] = (
     Metric(G, "ostraka_quota_limit_bytes", "Storage quota of the prefix.", lambda q: q.limit_bytes),
     Metric(G, "ostraka_quota_used_bytes", "Size of the prefix's keys and values.", lambda q: q.used_bytes),
 )
+OF_QUEUE: tuple[Metric[QueueCount], ...] = (
+    Metric(
+        G,
+        "ostraka_queue_jobs",
+        "Jobs of the work queue in this state.",
+        lambda q: {("ready",): q.ready, ("running",): q.running, ("delayed",): q.delayed, ("failed",): q.failed},
+        ("state",),
+    ),
+    Metric(
+        G,
+        "ostraka_queue_oldest_ready_age_seconds",
+        "Time for which the oldest job that is ready or due has waited for a worker.",
+        lambda q: q.oldest_ready_age_s,
+    ),
+)
 OF_CERTIFICATES: tuple[Metric[Certificates], ...] = (
     Metric(
         G,
@@ -756,10 +772,15 @@ def show_serving(metrics: Metrics, serving: Serving) -> None:
     metrics.show(OF_DISK, replicas.reserve)
     metrics.show_each(OF_LAST_BACKUP, (), lambda: last_backup(replicas))
     metrics.show_each(OF_QUOTA, ("prefix",), lambda: {(escaped(q.prefix),): q for q in serving.quotas.describe()})
+    metrics.show_each(OF_QUEUE, ("queue",), lambda: by_queue({} if serving.census is None else serving.census.counts))
     metrics.show(OF_TRANSACTIONS, serving.transactions)
     metrics.show_each(OF_GROUP, BY_GROUP, lambda: by_group(replicas.groups))
     metrics.show_each(OF_DIGEST_CHECK, BY_GROUP, lambda: by_group(replicas.digest_checks))
     metrics.show_each(OF_HOSTED_GROUP, BY_GROUP, lambda: by_group(replicas.hosted))
+
+
+def by_queue(sources: Mapping[bytes, S]) -> Mapping[Labels, S]:
+    return {(escaped(name),): source for name, source in sources.items()}
 
 
 def by_group(sources: Mapping[int, S]) -> Mapping[Labels, S]:

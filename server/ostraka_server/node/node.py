@@ -53,6 +53,9 @@ from ostraka_server.peers.founding import Founding
 from ostraka_server.peers.legacy import LegacyAdapter
 from ostraka_server.peers.links import Links
 from ostraka_server.peers.unary import PeerTransport
+from ostraka_server.queues.census import Census
+from ostraka_server.queues.clients import LocalClients
+from ostraka_server.queues.queues import FORWARDED_TAKE, Queues
 from ostraka_server.quotas.keeper import QuotaKeeper
 from ostraka_server.recovery.recovery import Recovery
 from ostraka_server.shard.group import Group
@@ -160,9 +163,12 @@ class Node:
         self.audit = AuditLog(clock)
         self.guard = self._guard()
         self.admin = self._dispatcher()
-        self.services = Services(self.gateway, self.admin, self.load, config.limits, clock, surroundings.random)
         self.rpcs: PeerTransport = self._peer_transport()
         """Carries the unary RPCs between this node and the others."""
+        self.queues = self._queues()
+        self.services = Services(
+            self.gateway, self.admin, self.queues, self.load, config.limits, clock, surroundings.random
+        )
 
     @property
     def etcd_prefix(self) -> bytes | None:
@@ -244,13 +250,29 @@ class Node:
     def _peer_transport(self) -> PeerTransport:
         return PeerTransport(
             self.peers,
-            self.admin.serve_peer,
+            self._serve_peer,
             self.surroundings.clients,
             addresses=self.roster.client_addresses,
             levels=self.handshake.levels,
             relays=self.links.relays,
             clock=self.surroundings.clock,
         )
+
+    async def _serve_peer(self, path: str, request: bytes, timeout_s: float) -> bytes:
+        if path == FORWARDED_TAKE:
+            return await self.queues.serve_peer(request, timeout_s)
+        return await self.admin.serve_peer(path, request, timeout_s)
+
+    def _queues(self) -> Queues:
+        name, clock = self.config.node, self.surroundings.clock
+        clients = LocalClients(name, self.gateway, self.admin.serve_peer, clock, self.surroundings.random)
+        return Queues(name, self.gateway, clients, self.rpcs, self.roster.client_addresses, clock)
+
+    def _census_for(self, replicas: Replicas) -> Census | None:
+        if not (queues_max := self.config.limits.queue_metrics_max):
+            return None
+        table, clock = replicas.local.table, self.surroundings.clock
+        return Census(self.config.node, self.gateway, table, queues_max, clock, self.clocks.unix_ms)
 
     def _assemble(self, replicas: Replicas) -> Serving:
         """Construct the components that need the cluster ID or the open replicas, and start accepting requests."""
@@ -270,6 +292,7 @@ class Node:
             board=board,
             etcd_prefix=self.etcd_setting.get,
         )
+        self.queues.open(replicas.local.table, replicas.cluster)
         return Serving(
             replicas=replicas,
             transactions=open_gateway(
@@ -288,6 +311,7 @@ class Node:
                 parts=self._reporting_parts,
             ),
             quotas=QuotaKeeper(replicas.local, control.upgrade, roster, clock, self.surroundings.random),
+            census=self._census_for(replicas),
             since=clock.now(),
         )
 
@@ -448,6 +472,8 @@ class Node:
             self.handshake.run,
             serving.reporter.run,
             serving.quotas.run,
+            self.queues.run,
+            *(() if serving.census is None else (serving.census.run,)),
             running.recovery.run,
             running.checker.run,
             self._monitor_for(serving).run,
@@ -480,6 +506,7 @@ class Node:
 
     async def _retire(self, replicas: Replicas, ports: Ports) -> None:
         """Finish the requests in flight. A removed node then lingers, so that its clients can find the other nodes."""
+        await self.queues.retire()  # Its clients close their sessions, for which the replicas must still serve.
         await replicas.retire()
         if self._removed.is_set():
             self.services.exchange.retire_streams()

@@ -8,6 +8,7 @@ from math import inf
 from ostraka_server.cluster.control_plane import ControlPlane
 from ostraka_server.coordination.txn.coordinator import Coordinator
 from ostraka_server.hosting.replicas import Replicas
+from ostraka_server.queues.census import Census
 from ostraka_server.quotas.keeper import QuotaKeeper
 from ostraka_server.status.reporter import Reporter
 
@@ -24,5 +25,7 @@ class Serving:
     control: ControlPlane
     reporter: Reporter
     quotas: QuotaKeeper
+    census: Census | None = None
+    """It is None if the metrics of queues are turned off."""
     since: float = -inf
     """When the node began to serve, by its monotonic clock."""

@@ -6,6 +6,7 @@ import asyncio
 import json
 from random import Random
 from typing import Any
+from unittest.mock import Mock
 
 import grpc
 import pytest
@@ -42,7 +43,7 @@ def add_all(server: grpc.aio.Server, *, reflection: bool = True) -> None:
     health = Health(SERVICES)
     health.serve(hosting(cluster.nodes["n1"]).table)
     load = NodeLoad(node.gateway, cluster.clock, float, lambda: None)
-    services = Services(node.gateway, node.admin, load, Limits(), cluster.clock, Random(0))
+    services = Services(node.gateway, node.admin, Mock(), load, Limits(), cluster.clock, Random(0))
     add_services(server, services, health, LoadService(load, cluster.clock), reflection=reflection)
 
 

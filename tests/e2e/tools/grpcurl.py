@@ -75,6 +75,11 @@ REQUESTS: dict[str, Response] = {
     "ostraka.v1.Reservations.Reserve": {"reservation": "7", "keys": [{"key": KEY}]},
     "ostraka.v1.Reservations.Renew": {"reservation": "7", "keys": [{"key": KEY}]},
     "ostraka.v1.Reservations.Release": {"reservation": "7", "keys": [{"key": KEY}]},
+    "ostraka.v1.Queue.Put": {"queue": KEY, "value": VALUE},
+    "ostraka.v1.Queue.Take": {"queue": KEY, "ttlMs": "60000"},
+    "ostraka.v1.Queue.Renew": {},
+    "ostraka.v1.Queue.Acknowledge": {},
+    "ostraka.v1.Queue.Release": {},
     "ostraka.v1.Session.Register": {"shard": SHARD, "client": CLIENT},
     "ostraka.v1.Session.Close": {"shard": SHARD, "client": CLIENT},
     "ostraka.v1.Exchange.Exchange": FRAME,
@@ -122,6 +127,8 @@ def _call_all(endpoint: str, voter: str, voter_endpoint: str) -> dict[str, list[
         if rpc == "ostraka.v1.Lock.Write":
             fence = {"name": KEY, "token": responses["ostraka.v1.Lock.Acquire"][0]["token"]}
             request = request | {"fences": [fence]}
+        if rpc.startswith("ostraka.v1.Queue.") and not request:
+            request = {"receipt": responses["ostraka.v1.Queue.Take"][0]["jobs"][0]["receipt"]}
         if rpc == "ostraka.v1.Cluster.TransferLeader":
             request = request | {"node": voter}
         needs_replica = rpc.startswith("ostraka.v1.Backup.ReadReplica")  # These RPCs are never forwarded.
@@ -165,6 +172,8 @@ def check_every_rpc(cluster: Cluster, endpoint: str, *, voter: str = "n2", shard
     assert responses["ostraka.v1.Lock.Verify"][0]["held"] is True
     assert responses["ostraka.v1.Lock.Write"][0]["put"]["header"]["shard"] == SHARD
     assert responses["ostraka.v1.Lock.Release"][0]["released"] is True
+    assert responses["ostraka.v1.Queue.Take"][0]["jobs"][0]["value"] == VALUE
+    assert responses["ostraka.v1.Queue.Acknowledge"][0]["acknowledged"] is True
     for shard_rpc in ("KV.Compact", "Session.Register", "Session.Close"):
         assert responses[f"ostraka.v1.{shard_rpc}"][0]["header"]["shard"] == SHARD
     _check_exchange(responses["ostraka.v1.Exchange.Exchange"])

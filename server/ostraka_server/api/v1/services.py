@@ -12,10 +12,11 @@ from google.protobuf import descriptor_pool
 from google.protobuf.message import Message
 
 from ostraka.clock import Clock
-from ostraka.v1 import exchange_pb2, kv_pb2, lease_pb2, lock_pb2, reservation_pb2, session_pb2, watch_pb2
+from ostraka.v1 import exchange_pb2, kv_pb2, lease_pb2, lock_pb2, queue_pb2, reservation_pb2, session_pb2, watch_pb2
 from ostraka.v1.kv_pb2_grpc import add_KVServicer_to_server
 from ostraka.v1.lease_pb2_grpc import add_LeaseServicer_to_server
 from ostraka.v1.lock_pb2_grpc import add_LockServicer_to_server
+from ostraka.v1.queue_pb2_grpc import add_QueueServicer_to_server
 from ostraka.v1.reservation_pb2_grpc import add_ReservationsServicer_to_server
 from ostraka.v1.session_pb2_grpc import add_SessionServicer_to_server
 from ostraka.v1.watch_pb2_grpc import add_WatchServicer_to_server
@@ -30,13 +31,15 @@ from ostraka_server.api.v1.command_services import (
     SessionService,
 )
 from ostraka_server.api.v1.exchange_service import ExchangeService
+from ostraka_server.api.v1.queue_service import QueueService
 from ostraka_server.api.v1.watch_service import WatchService
 from ostraka_server.calls.errors import RequestFailed
 from ostraka_server.config import Limits
 from ostraka_server.gateway.gateway import Gateway
+from ostraka_server.queues.queues import Queues
 from ostraka_server.status.node_load import NodeLoad
 
-_COMMAND_MODULES = kv_pb2, watch_pb2, lease_pb2, lock_pb2, reservation_pb2, session_pb2, exchange_pb2
+_COMMAND_MODULES = kv_pb2, watch_pb2, lease_pb2, lock_pb2, queue_pb2, reservation_pb2, session_pb2, exchange_pb2
 _ADMIN_METHODS = [method for method in METHODS.values() if method.audience is not None]
 
 
@@ -49,12 +52,20 @@ class Services:
     )
 
     def __init__(
-        self, gateway: Gateway, admin: Dispatcher, load: NodeLoad, limits: Limits, clock: Clock, random: Random
+        self,
+        gateway: Gateway,
+        admin: Dispatcher,
+        queues: Queues,
+        load: NodeLoad,
+        limits: Limits,
+        clock: Clock,
+        random: Random,
     ) -> None:
         self.kv = KvService(gateway, clock)
         self.watch = WatchService(gateway, limits, clock)
         self.lease = LeaseService(gateway, clock, random)
         self.lock = LockService(gateway, clock, random)
+        self.queue = QueueService(gateway, queues, clock)
         self.reservations = ReservationService(gateway, random)
         self.session = SessionService(gateway)
         self.exchange = ExchangeService(gateway, limits, clock, random, load)
@@ -66,6 +77,7 @@ class Services:
         add_WatchServicer_to_server(self.watch, server)
         add_LeaseServicer_to_server(self.lease, server)
         add_LockServicer_to_server(self.lock, server)
+        add_QueueServicer_to_server(self.queue, server)
         add_ReservationsServicer_to_server(self.reservations, server)
         add_SessionServicer_to_server(self.session, server)
         server.add_generic_rpc_handlers((self.exchange.handler(),))

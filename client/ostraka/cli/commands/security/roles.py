@@ -25,6 +25,7 @@ def role() -> None:
       read     get, range, compare and watch a range of keys
       write    put and delete a range of keys
       lock     use the locks and elections whose names are in a range
+      produce  add jobs to the queues whose names are in a range
       monitor  read the status of the cluster
       admin    everything, including all other permissions on all keys
 
@@ -46,8 +47,8 @@ def grant(
 ) -> None:
     """Add PERMISSIONS to ROLE, which is created if it does not exist.
 
-    PERMISSIONS are separated by commas. The permissions read, write and lock need KEY, KEY with --range-end, or
-    --prefix. The permissions monitor and admin apply to the whole cluster.
+    PERMISSIONS are separated by commas. The permissions read, write, lock and produce need KEY, KEY with --range-end,
+    or --prefix. The permissions monitor and admin apply to the whole cluster.
 
     \b
     Examples:

@@ -2,6 +2,7 @@
 
 import asyncio
 import gc
+import math
 from collections import Counter
 from contextlib import contextmanager, suppress
 from datetime import timedelta
@@ -11,15 +12,25 @@ import pytest
 
 from ostraka._calls.writer import Writer
 from ostraka.errors import ClientClosed, Fenced, JobLost, NotACounter, OutcomeUnknown, QueueEmpty, Retryable
+from ostraka.recipes import queue_dispatcher
 from ostraka.transport.connection import Connection
 from ostraka.txn import Increment, Put
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.values import TxnResult
 from tests.simulation.stack.simulator.cluster import run
+from tests.simulation.stack.simulator.streams import ClientWire
 
 pytestmark = pytest.mark.simulation
 
 TTL_S = 2.0
+
+
+@pytest.fixture(autouse=True, params=["node", pytest.param("client", marks=pytest.mark.long)])
+def claimed_by(request, monkeypatch):
+    """Run each test with the nodes' service, and as on a cluster of an earlier release."""
+    if request.param == "client":
+        monkeypatch.setattr(queue_dispatcher, "SERVICE_LEVEL", math.inf)
+    return request.param
 
 
 async def filled(cluster, count, **options):
@@ -44,14 +55,22 @@ async def expire(client, job):
 
 
 @contextmanager
-def counting_requests():
-    counts, send = Counter(), Connection.send
+def counting_requests(*clients):
+    """Count the commands and the calls of the Queue service that these clients send, or else that anyone sends."""
+    counts, send, unary = Counter(), Connection.send, ClientWire.unary
+    clocks = [client.process.clock for client in clients]
 
     def counted(connection, command, *arguments, **options):
-        counts[Command.FromString(command).WhichOneof("request")] += 1
+        if not clients or connection._clock in clocks:
+            counts[Command.FromString(command).WhichOneof("request")] += 1
         return send(connection, command, *arguments, **options)
 
-    with patch.object(Connection, "send", counted):
+    def counted_unary(wire, address, method, *arguments, **options):
+        if method.startswith("/ostraka.v1.Queue/") and (not clients or wire._process.clock in clocks):
+            counts[method.rpartition("/")[2]] += 1
+        return unary(wire, address, method, *arguments, **options)
+
+    with patch.object(Connection, "send", counted), patch.object(ClientWire, "unary", counted_unary):
         yield counts
 
 
@@ -299,7 +318,7 @@ def test_splits_between_jobs_and_their_claims_change_nothing():
 
 
 @pytest.mark.long
-def test_reads_skip_finished_jobs_but_a_slow_put_is_not_overtaken_by_a_later_one():
+def test_reads_skip_finished_jobs_but_a_slow_put_is_not_overtaken_by_a_later_one(claimed_by):
     async def scenario(cluster):
         client, queue = await filled(cluster, 0)
         slow = await client.increment(queue._keys.counter)
@@ -307,7 +326,7 @@ def test_reads_skip_finished_jobs_but_a_slow_put_is_not_overtaken_by_a_later_one
         with patch.object(client, "range", wraps=client.range) as reads:
             for _ in range(20):
                 await (await queue.take(0)).ack()
-        assert [call.args[0] for call in reads.call_args_list].count(queue._keys.jobs) == 1
+        assert [call.args[0] for call in reads.call_args_list].count(queue._keys.jobs) == (claimed_by == "client")
         await client.put(queue._keys.job(slow), "slow")
         await queue.put("later")
         assert [text for text in await drain(queue) if text != "early"] == ["slow", "later"]
@@ -335,7 +354,7 @@ def test_eight_workers_need_few_requests(clients, requests_per_job_max):
         await asyncio.gather(*(queue.put(str(number)) for number in range(160)))
         queues = [cluster.client().queue("work") for _ in range(clients)]
         await asyncio.gather(*(each.size() for each in queues))
-        with counting_requests() as counts:
+        with counting_requests(*(each._client for each in queues)) as counts:
             done = await asyncio.gather(*(drain(queues[worker % clients]) for worker in range(8)))
         assert sorted(int(text) for texts in done for text in texts) == list(range(160))
         assert counts.total() <= 160 * requests_per_job_max

@@ -14,7 +14,13 @@ from ostraka.recipes.queue_moves import ERROR_CHARACTERS_MAX, INTERRUPTIONS_MAX,
 from ostraka.txn import Enqueue, Increment
 from tests.simulation.stack.helpers.lease_owners import secure
 from tests.simulation.stack.simulator.cluster import run
-from tests.simulation.stack.tests.coordination.test_queue import counting_requests, drain, expire, losing_one_response
+from tests.simulation.stack.tests.coordination.test_queue import (
+    claimed_by,  # noqa: F401
+    counting_requests,
+    drain,
+    expire,
+    losing_one_response,
+)
 
 pytestmark = pytest.mark.simulation
 
@@ -239,7 +245,7 @@ def test_an_idle_worker_wakes_only_for_the_earliest_delayed_job():
     run(scenario, size=1)
 
 
-def test_delayed_jobs_add_no_requests_to_a_take_and_a_due_one_passes_the_backlog():
+def test_delayed_jobs_add_no_requests_to_a_take_and_a_due_one_passes_the_backlog(claimed_by):  # noqa: F811
     async def scenario(cluster):
         queue = cluster.client().queue("work")
         await queue.put("due", delay=1)
@@ -249,7 +255,9 @@ def test_delayed_jobs_add_no_requests_to_a_take_and_a_due_one_passes_the_backlog
         with counting_requests() as counts:
             for _ in range(5):
                 await (await queue.take(0)).ack()
-        assert counts == {"range": 5, "txn": 10}
+        assert counts == {"txn": 10} | (
+            {"range": 5} if claimed_by == "client" else {"Take": 5, "range": 10, "changes": 5}
+        )
         await cluster.sleep(1)
         assert [(await queue.take(0)).text for _ in range(2)] == ["ready", "due"]
 

@@ -22,6 +22,7 @@ from ostraka.transactions import Transaction
 from ostraka.txn import Enqueue, Increment, Operation, Put
 from tests.simulation.stack.simulator.cluster import SimulatedClient
 from tests.simulation.stack.workloads.recipes.context import Scene
+from tests.simulation.stack.workloads.recipes.queues import OWN_CLAIMS_SHARE, avoid_service
 
 NAME = "b"
 TTL_S = 0.7
@@ -91,6 +92,8 @@ class FailingJobs:
     def _queue(self, client: SimulatedClient) -> Queue:
         if client not in self._queues:
             self._queues[client] = client.queue(NAME, ttl=TTL_S, backoff=BACKOFF_S, max_deliveries=MAX_DELIVERIES)
+            if self._random.random() < OWN_CLAIMS_SHARE:
+                avoid_service(self._queues[client])
         return self._queues[client]
 
     def _new(self, key: str | None = None) -> tuple[Enqueue, _Value]:

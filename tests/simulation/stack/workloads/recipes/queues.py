@@ -4,18 +4,22 @@ Q1  No job is lost: after the faults, every job that was added is acknowledged, 
 Q2  No job is acknowledged twice.
 Q3  The deliveries of a job have different numbers, and no acknowledgement succeeds after a later delivery.
 Q4  Errors are truthful: a job that was "not added" is never delivered, and a rejected acknowledgement has no effect.
+Q9  A job is not delivered while another worker relies on a claim on it, unless the plan distorts clocks.
+
+Most clients get their jobs from a node. The others claim them themselves, as the clients of earlier releases do.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 from contextlib import suppress
 from dataclasses import dataclass, field
 from random import Random
 
 from ostraka.errors import OstrakaError, Permanent, QueueEmpty, Retryable
 from ostraka.recipes.queue import Job, Queue
-from ostraka.recipes.queue_keys import Entry, Keys
+from ostraka.recipes.queue_keys import Entry, Keys, take_id_of
 from ostraka.txn import Increment, Put
 from tests.simulation.stack.simulator.cluster import SimulatedClient
 from tests.simulation.stack.workloads.recipes.context import Scene
@@ -24,6 +28,12 @@ NAME = "a"
 TTLS_S = 0.7, 3.0
 WAITS_S = 0.0, 0.5, 3.0
 FINISHED_WITHIN_S = 90.0
+OWN_CLAIMS_SHARE = 0.25
+
+
+def avoid_service(queue: Queue) -> None:
+    """Make a queue object claim its jobs itself."""
+    queue._dispatcher._service.avoided_until = math.inf
 
 
 @dataclass
@@ -36,6 +46,9 @@ class _History:
     acknowledged: int = 0
     """The delivery whose acknowledgement was confirmed."""
     rejected: set[int] = field(default_factory=set)
+    unrecorded: set[int] = field(default_factory=set)
+    """The deliveries that may have been acknowledged without a record."""
+    latest: Job | None = None
 
 
 class Queues:
@@ -55,6 +68,8 @@ class Queues:
         if client not in self._queues:
             self._queues[client] = client.queue(NAME, ttl=random.choice(TTLS_S))
             self._queues[client]._keys.ready = self._ready_key  # type: ignore[method-assign]
+            if random.random() < OWN_CLAIMS_SHARE:
+                avoid_service(self._queues[client])
         queue = self._queues[client]
         self._steps.append(client)
         try:
@@ -99,6 +114,10 @@ class Queues:
                 client._core.leasing.keeper.drop(job._claim.held)
                 await clock.sleep(queue._ttl + random.uniform(0, 0.6))
             await clock.sleep(random.uniform(0, 0.3))
+            while random.random() < 0.4:
+                if (following := await self._ack_and_take(queue, job)) is None:
+                    return None
+                job = self._delivered(following)
             await self._ack(job)
         except OstrakaError as error:
             scene.count(f"queue {type(error).__name__}")
@@ -108,7 +127,11 @@ class Queues:
         history = self._jobs[job.json()]
         if job.deliveries in history.deliveries or 0 < history.acknowledged < job.deliveries:
             self._scene.fail("Q3", f"{job} follows {history}")
+        if (other := history.latest) is not None and self._scene.has_true_clocks and _is_relied_on(other):
+            self._scene.fail("Q9", f"{job} was delivered while the worker of {other} relies on its claim")
         history.deliveries.add(job.deliveries)
+        history.latest = job
+        self._scene.count("job from a node", bool(take_id_of(job._claim.owner)))
         self._scene.count("job redelivered", job.deliveries > 1)
         return job
 
@@ -127,6 +150,22 @@ class Queues:
             self._scene.fail("Q3", f"{job} was acknowledged after delivery {max(history.deliveries)}")
         self._scene.count("job acknowledged")
 
+    async def _ack_and_take(self, queue: Queue, job: Job) -> Job | None:
+        """Acknowledge a job as `Queue.run` does. That writes no record."""
+        history = self._jobs[job.json()]
+        history.unrecorded.add(job.deliveries)
+        async with job:
+            try:
+                following = await queue._ack_and_take(job)
+            except (Retryable, Permanent):
+                history.unrecorded.remove(job.deliveries)
+                raise
+        if history.acknowledged or job.deliveries < max(history.deliveries):
+            self._scene.fail("Q2" if history.acknowledged else "Q3", f"{job} was acknowledged after {history}")
+        history.acknowledged = job.deliveries
+        self._scene.count("job taken with an acknowledgement", following is not None)
+        return following
+
     async def _drain(self, client: SimulatedClient) -> None:
         cluster, queue = self._scene.cluster, client.queue(NAME)
         end = cluster.now + FINISHED_WITHIN_S
@@ -144,11 +183,17 @@ class Queues:
         records = {row.key.decode(): row.json() async for row in client.range(prefix=self._records)}
         for number, history in enumerate(self._jobs):
             acks, delivery = (records.get(f"{self._records}{number}/{each}", 0) for each in ("acks", "delivery"))
+            is_unrecorded = max(history.deliveries, default=0) in history.unrecorded
             problems = {
-                "Q1": not acks and (history.is_added or history.deliveries),
-                "Q2": acks > 1,
+                "Q1": not acks and (history.is_added or history.deliveries) and not is_unrecorded,
+                "Q2": acks + (history.acknowledged in history.unrecorded) > 1,
                 "Q3": acks and delivery != max(history.deliveries),
                 "Q4": delivery in history.rejected or (acks and history.is_added is False),
             }
             for rule in filter(problems.get, problems):
                 self._scene.fail(rule, f"job {number} has {acks} acknowledgements, by delivery {delivery}: {history}")
+
+
+def _is_relied_on(job: Job) -> bool:
+    claim = job._claim
+    return not (claim.is_finished or claim.ack_was_tried or claim.is_lost)

@@ -1,0 +1,134 @@
+"""The callers that are waiting for the jobs of one queue, and the task that serves them in rounds."""
+
+from __future__ import annotations
+
+import asyncio
+from abc import ABC, abstractmethod
+from collections import OrderedDict
+from collections.abc import Callable, Hashable, Iterable
+from dataclasses import dataclass, field
+from typing import Final
+
+from ostraka._client.base import core_of
+from ostraka._leases.lease import RETRY_PAUSE_S
+from ostraka.errors import Compacted, OstrakaError, Retryable
+from ostraka.recipes.queue_claims import Claim, Claimant
+from ostraka.recipes.queue_keys import Keys
+from ostraka.recipes.store import Store
+
+LAST_ATTEMPT_S: Final = 1.0
+"""The time by which a `take` may exceed its timeout, in order to find out whether the queue is empty."""
+JOBS_PER_ROUND_MAX: Final = 256
+SUSPECT_CHECK_S: Final = 0.5
+"""The time between two looks at the queue while a caller passes over suspects, because it may stop doing so."""
+
+
+@dataclass(eq=False, slots=True)
+class Taker:
+    """A request for jobs that has no result yet."""
+
+    claimant: Claimant
+    group: Hashable
+    """The takers of one group are interchangeable: any of them accepts a job that was claimed for another."""
+    skips_suspects: Callable[[], bool]
+    count: int = 1
+    """The number of jobs that the taker accepts, unless it has had to wait."""
+    on_claim: Callable[[], object] = lambda: None
+    """It is called just before jobs are claimed for the taker. A write that it starts shares their command."""
+    waits_before: int = 0
+    """How often its line had waited for a job when the taker arrived."""
+    result: asyncio.Future[list[Claim] | Exception] = field(default_factory=asyncio.Future)
+
+
+class Line(ABC):
+    """Serves the takers in the order of their arrival. Its task runs only while a taker is waiting."""
+
+    def __init__(self, client: Store, keys: Keys) -> None:
+        self._client = client
+        self._keys = keys
+        self._leasing = core_of(client).leasing
+        self._watching = core_of(client).watching
+        self._takers = OrderedDict[Taker, None]()
+        self._overdue: dict[Taker, None] = {}
+        """The takers that leave as soon as a read finds no job for them."""
+        self._task: asyncio.Task[None] | None = None
+        self._failure: Retryable | None = None
+        """The error of the latest round, if it failed."""
+
+    def __len__(self) -> int:
+        return len(self._takers)
+
+    async def wait(self, taker: Taker, seconds: float) -> list[Claim]:
+        """Return claims on the oldest available jobs, or an empty list if there is none within `seconds`."""
+        leasing = self._leasing
+        leasing.check_open()
+        leasing.caller.check_loop()
+        self._takers[taker] = None
+        if self._task is None or self._task.done():
+            self._task = self._watching.background.start(self._run())
+
+        try:
+            if seconds:
+                await leasing.caller.pause(leasing.clock.now() + seconds, taker.result)
+            if not taker.result.done():
+                self._overdue[taker] = None
+                await self._stop_waiting()
+                grace = min(LAST_ATTEMPT_S, leasing.timeout) if seconds else leasing.timeout
+                await leasing.caller.pause(leasing.clock.now() + grace, taker.result)
+        except BaseException:
+            if taker.result.done() and isinstance(claims := taker.result.result(), list):
+                self._discard(claims)
+            raise
+        finally:
+            if not taker.result.done():
+                self._remove(taker)
+                if not self._takers:
+                    await self._stop_waiting()
+
+        leasing.check_open()
+        if not taker.result.done():
+            why = f"{self._keys} did not respond in time"
+            raise self._failure.again() if self._failure else self._watching.caller.timed_out(why)
+        if isinstance(result := taker.result.result(), Exception):
+            raise result
+        return result
+
+    @abstractmethod
+    async def _round(self) -> None:
+        """Serve some takers, or wait until that may be possible."""
+
+    @abstractmethod
+    async def _stop_waiting(self) -> None:
+        """End the round if it is waiting for a job. This never suspends."""
+
+    @abstractmethod
+    def _discard(self, claims: Iterable[Claim]) -> None:
+        """Start to return jobs that no taker has received."""
+
+    def _on_empty(self) -> None:  # noqa: B027
+        """Clean up, because the last taker has left."""
+
+    def _remove(self, taker: Taker) -> None:
+        del self._takers[taker]
+        self._overdue.pop(taker, None)
+
+    def _finish(self, taker: Taker, result: list[Claim] | Exception) -> None:
+        """Give a taker its result, unless it has left."""
+        if taker in self._takers:
+            self._remove(taker)
+            taker.result.set_result(result.again() if isinstance(result, OstrakaError) else result)
+
+    async def _run(self) -> None:
+        while self._takers:
+            try:
+                self._leasing.check_open()
+                await self._round()
+            except Compacted:  # The next round reads the current state.
+                pass
+            except Retryable as error:
+                self._failure = error.again()
+                await self._leasing.caller.pause(self._leasing.clock.now() + RETRY_PAUSE_S)
+            except Exception as error:  # Even a bug must reach the callers, or they would wait forever.
+                for taker in list(self._takers):
+                    self._finish(taker, error)
+        self._on_empty()

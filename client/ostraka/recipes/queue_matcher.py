@@ -1,0 +1,214 @@
+"""Finds and claims jobs for the takers of one queue. A node runs this for all workers, or a client for itself.
+
+The takers share each read of the head of the queue and one watch, and they never compete for the same job.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable, Hashable, Iterable, Sequence
+from contextlib import suppress
+from itertools import islice
+from typing import Final, NamedTuple
+
+from ostraka._client.base import core_of
+from ostraka.errors import NotUpgraded, Permanent, Retryable
+from ostraka.position import Position
+from ostraka.recipes.queue_claims import Claim, claim_first
+from ostraka.recipes.queue_head import Head
+from ostraka.recipes.queue_keys import CLAIM
+from ostraka.recipes.queue_line import JOBS_PER_ROUND_MAX, SUSPECT_CHECK_S, Line, Taker
+from ostraka.recipes.queue_moves import Mover, Policy, Promotion
+from ostraka.recipes.queue_time import estimate_ms, read_ms
+from ostraka.values import Event, KeyValue
+from ostraka.watches import Watch
+
+CANDIDATES_MAX: Final = 8
+"""The number of jobs that one transaction tries to claim in turn. It is the cluster's limit on nesting."""
+CONTENDED_ROUNDS: Final = 16
+"""The number of rounds after a conflict in which claims have several candidates. Such claims cannot be batched."""
+DELAYED_CHECK_S: Final = 0.5
+"""The time between two checks for delayed jobs that are due, while there are ready jobs to take."""
+SLEEP_S_MAX: Final = 600.0
+"""The longest wait for a delayed job. It bounds the effect of a clock that drifts or is corrected."""
+
+
+class _Share(NamedTuple):
+    """The claims that one round makes for one taker."""
+
+    taker: Taker
+    candidates: list[list[bytes]]
+    """For each claim, the keys of the jobs that it tries in turn."""
+
+
+class Matcher(Line):
+    """A line whose rounds read the queue's keys and claim its jobs."""
+
+    def __init__(self, mover: Mover, head: Head) -> None:
+        """Create the line. `mover` promotes the delayed jobs, and its client waits for changes."""
+        super().__init__(mover.client, mover.keys)
+        self._mover = mover
+        self._head = head
+        self._watch: Watch | None = None
+        self._waits = 0
+        """How often the line has waited for a job."""
+        self._contended_rounds = 0
+        self._next_check_at = -math.inf
+        """When a round that finds ready jobs must next look for delayed ones."""
+
+    async def wait(self, taker: Taker, seconds: float) -> list[Claim]:
+        taker.waits_before = self._waits
+        return await super().wait(taker, seconds)
+
+    async def _stop_waiting(self) -> None:
+        if self._watch is not None:
+            await self._watch.close()
+
+    def _discard(self, claims: Iterable[Claim]) -> None:
+        for claim in claims:
+            claim.discard()
+
+    async def _round(self) -> None:
+        """Read the head of the queue, and then either claim jobs or wait for a change."""
+        overdue = list(self._overdue)
+        counts = map(self._count_of, islice(self._takers, JOBS_PER_ROUND_MAX))
+        wanted = min(sum(counts), JOBS_PER_ROUND_MAX) + CANDIDATES_MAX
+        first = next(iter(self._takers)).claimant.mover
+        if first.policy.backoff and not estimate_ms(core := core_of(first.client)):
+            await read_ms(core, core.timeout)  # An older cluster is rejected before a job has been claimed.
+
+        self._head.skips = self._skipped_by_all()
+        found = await self._head.available(wanted)
+        self._failure = None
+        if not isinstance(found, Position):
+            return await self._serve(found, wanted)
+
+        due = await self._promote(wanted) if self._head.has_delayed else Promotion()
+        if due.jobs:
+            return None
+        for taker in overdue:
+            self._finish(taker, [])
+        if self._takers and not self._overdue:
+            await self._wait_for_a_job(found, due)
+        return None
+
+    def _count_of(self, taker: Taker) -> int:
+        """Return how many jobs a taker gets. After a wait, some of the callers behind its count may have left."""
+        return taker.count if taker.waits_before == self._waits else 1
+
+    def _is_suspect(self, job: KeyValue, policy: Policy) -> bool:
+        return bool(policy.max_deliveries) and job.version == 1 and policy.is_suspect(self._keys.entry(job.key))
+
+    def _skipped_by_all(self) -> Callable[[KeyValue], bool] | None:
+        """Return a test for the jobs that no taker accepts, or None if there can be none."""
+        if not all(taker.skips_suspects() for taker in self._takers):
+            return None
+        policies = {taker.claimant.mover.policy for taker in self._takers}
+        return lambda job: all(self._is_suspect(job, policy) for policy in policies)
+
+    async def _serve(self, found: Sequence[KeyValue], wanted: int) -> None:
+        """Claim the jobs that a read has found. The client waits briefly for these claims when it closes."""
+        if self._head.has_delayed is False:
+            self._next_check_at = self._leasing.clock.now() + DELAYED_CHECK_S
+        elif self._leasing.clock.now() >= self._next_check_at:
+            with suppress(Retryable):  # The ready jobs can still be claimed.
+                await self._promote(wanted)
+
+        shares, recovery = self._divide(list(found))
+        self._contended_rounds = max(0, self._contended_rounds - 1)
+        tasks = [self._leasing.begin(self._claim(share)) for share in shares]
+        if recovery is not None:
+            tasks.append(self._leasing.begin(recovery[0].recover(recovery[1])))
+        if tasks:
+            await asyncio.wait(tasks)
+        for task in tasks:
+            task.result()
+
+    def _divide(self, free: list[KeyValue]) -> tuple[list[_Share], tuple[Mover, list[KeyValue]] | None]:
+        """Assign jobs to the first takers.
+
+        A taker with a policy must move the abandoned jobs first. The assignment then ends, and the second result has
+        the taker's mover and those jobs.
+        """
+        shares, with_suspect = list[_Share](), set[Hashable]()
+        has_abandoned = any(job.version > 1 for job in free)
+        spare = CANDIDATES_MAX - 1 if self._contended_rounds else 0
+        for taker in self._takers:
+            if not free:
+                break
+            mover = taker.claimant.mover
+            if has_abandoned and mover.policy and (abandoned := [job for job in free if job.version > 1]):
+                return shares, (mover, abandoned)
+
+            own, index = list[bytes](), 0
+            while len(own) < self._count_of(taker) and index < len(free):
+                if self._is_suspect(free[index], mover.policy):
+                    if taker.group in with_suspect or taker.skips_suspects():
+                        index += 1
+                        continue
+                    with_suspect.add(taker.group)
+                own.append(free.pop(index).key)
+
+            others = [job.key for job in free[:spare] if not self._is_suspect(job, mover.policy)]
+            if own:
+                shares.append(_Share(taker, [[job, *others] for job in own]))
+        return shares, None
+
+    async def _promote(self, wanted: int) -> Promotion:
+        """Make delayed jobs ready if they are due."""
+        try:
+            due = await self._mover.promote(wanted)
+        except NotUpgraded:  # Another node has reported the time before, so an upgrade is in progress.
+            due = Promotion(wait_s=DELAYED_CHECK_S)
+        finally:
+            self._next_check_at = self._leasing.clock.now() + DELAYED_CHECK_S
+        if due.jobs:
+            self._head.include(min(due.jobs))
+        if due.wait_s < DELAYED_CHECK_S:
+            self._next_check_at = self._leasing.clock.now() + due.wait_s
+        return due
+
+    async def _claim(self, share: _Share) -> None:
+        """Make the claims of one taker, and give them to the first taker of its group, which may be another one."""
+        share.taker.on_claim()
+        attempts = [claim_first(share.taker.claimant, jobs) for jobs in share.candidates]
+        outcomes = await asyncio.gather(*attempts, return_exceptions=True)
+        for jobs, outcome in zip(share.candidates, outcomes, strict=True):
+            if outcome is None or (isinstance(outcome, Claim) and outcome.job.key != jobs[0]):
+                self._contended_rounds = CONTENDED_ROUNDS
+
+        claims = sorted((each for each in outcomes if isinstance(each, Claim)), key=lambda claim: claim.job.key)
+        error = next((each for each in outcomes if isinstance(each, BaseException)), None)
+        taker = next((each for each in self._takers if each.group == share.taker.group), None)
+        if taker is None:
+            self._discard(claims)
+        elif claims:
+            self._discard(claims[taker.count :])
+            self._finish(taker, claims[: taker.count])
+        elif isinstance(error, Permanent):  # It may not apply to the other takers.
+            self._finish(taker, error)
+        if error is not None and not isinstance(error, Permanent):
+            raise error
+
+    async def _wait_for_a_job(self, position: Position, due: Promotion) -> None:
+        """Wait until a job may have become available after `position`, or until `_stop_waiting` is called."""
+        clock = self._leasing.clock
+        wait_s = due.wait_s if self._head.skips is None else min(due.wait_s, SUSPECT_CHECK_S)
+        until = clock.now() + min(wait_s, SLEEP_S_MAX) if wait_s < math.inf else None
+        self._watch = watch = self._client.watch(self._keys.jobs, self._keys.end, after=position)
+        try:
+            while events := await watch.poll_revision(until and max(0.0, until - clock.now())):
+                if _offers_a_job(events, due.next_key or self._keys.end):
+                    break
+        finally:
+            self._watch = None
+            self._waits += 1
+            await watch.close()
+
+
+def _offers_a_job(events: Sequence[Event], next_delayed: bytes) -> bool:
+    """Return whether one revision adds a job that precedes the next delayed one, or deletes a claim without its job."""
+    deleted = {event.key for event in events if event.kind == "delete"}
+    is_added = any(each.version == 1 and each.key < next_delayed and not each.key.endswith(CLAIM) for each in events)
+    return is_added or any(key.removesuffix(CLAIM) not in deleted for key in deleted)

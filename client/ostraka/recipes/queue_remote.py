@@ -1,0 +1,169 @@
+"""Takes jobs through the service `ostraka.v1.Queue`, at the node that dispatches the queue."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from typing import Final
+
+from ostraka._client.base import core_of
+from ostraka._codec import ms_of
+from ostraka._leases.validity import DRIFT
+from ostraka.clock import Interrupt, interruptible
+from ostraka.errors import OstrakaError, ServerFault
+from ostraka.recipes.queue_claims import Claim, Claimant
+from ostraka.recipes.queue_line import JOBS_PER_ROUND_MAX, SUSPECT_CHECK_S, Line
+from ostraka.recipes.queue_messages import claim_of, parse_receipt, receipt_of, retry_of
+from ostraka.recipes.queue_moves import UNUSED, all_of
+from ostraka.transport import Method
+from ostraka.v1 import queue_pb2 as pb
+
+SERVICE_LEVEL: Final = 12
+"""The feature level from which the nodes offer the service."""
+POLL_S: Final = 12.0
+"""The time for which one request waits for a job. It is below the 15 s after which many proxies end a request."""
+
+TAKE: Final = Method("/ostraka.v1.Queue/Take", pb.TakeJobsResponse)
+ACKNOWLEDGE: Final = Method("/ostraka.v1.Queue/Acknowledge", pb.AcknowledgeJobResponse)
+RELEASE: Final = Method("/ostraka.v1.Queue/Release", pb.ReleaseJobResponse)
+
+
+class RemoteTake:
+    """One take with its id. It is repeated until it has a response, or else withdrawn."""
+
+    def __init__(self, claimant: Claimant, skips_suspects: Callable[[], bool]) -> None:
+        self._claimant = claimant
+        self._skips_suspects = skips_suspects
+        self._keys = claimant.mover.keys
+        self._leasing = leasing = core_of(claimant.mover.client).leasing
+        self._id = leasing.draw()
+        self._sent_at = 0.0
+        leasing.waiting[self._id] = self._send_withdrawal  # Closing the client calls it.
+
+    async def send(self, count: int, wait_s: float) -> pb.TakeJobsResponse:
+        """Request up to `count` jobs."""
+        return await self._leasing.caller.call_leader(
+            TAKE,
+            lambda: self._request(count, wait_s),
+            self._keys.jobs,
+            write=False,  # The id makes it safe to repeat.
+            timeout=wait_s + self._leasing.timeout,
+            is_long_poll=wait_s > 0,
+        )
+
+    async def send_after_ack(self, claim: Claim) -> pb.AcknowledgeJobResponse:
+        """Acknowledge a job, and request one job without waiting."""
+        return await self._leasing.caller.call_leader(
+            ACKNOWLEDGE,
+            lambda: pb.AcknowledgeJobRequest(receipt=receipt_of(claim), next=self._request(1, 0.0)),
+            self._keys.jobs,
+            write=True,
+            timeout=self._leasing.timeout,
+        )
+
+    async def accept(self, response: pb.TakeJobsResponse) -> list[Claim]:
+        """Return the valid claims of a response, which ends the take. After an error, it has not ended."""
+        if len(response.jobs) == 1:  # This is the common case, which needs no task.
+            claims = [await self._claim_of(response.jobs[0])]
+        else:
+            claims = await all_of(map(self._claim_of, response.jobs))
+
+        self._leasing.waiting.pop(self._id, None)
+        usable = list[Claim]()
+        for claim in filter(None, claims):
+            if claim.is_lost:
+                claim.release(UNUSED)
+            else:
+                usable.append(claim)
+        return usable
+
+    def withdraw(self) -> None:
+        """Start to return the jobs that the take may have claimed, unless it has ended."""
+        if self._leasing.waiting.pop(self._id, None) is not None and not self._leasing.is_closed:
+            self._leasing.begin(self._send_withdrawal(self._id, timeout=self._leasing.timeout))
+
+    def _request(self, count: int, wait_s: float) -> pb.TakeJobsRequest:
+        self._sent_at = self._leasing.clock.now()
+        return pb.TakeJobsRequest(
+            queue=self._keys.raw_name,
+            id=self._id,
+            wait_ms=round(1000 * wait_s),
+            ttl_ms=ms_of(self._claimant.ttl),
+            retry=retry_of(self._claimant.mover.policy),
+            holder=self._claimant.holder,
+            count=count,
+            skip_suspects=self._skips_suspects(),
+        )
+
+    async def _claim_of(self, job: pb.Job) -> Claim | None:
+        try:
+            receipt, _ = parse_receipt(job.receipt)
+        except ValueError:
+            raise ServerFault(f"the node returned a job of {self._keys} with an invalid receipt") from None
+
+        value, ttl = job.value, self._claimant.ttl
+        if job.is_value_omitted:
+            if (row := await self._claimant.mover.client.get(receipt.key)) is None:
+                return None
+            value = row.value
+
+        claim = claim_of(receipt, self._claimant, value)
+        claim.held.renewed(self._sent_at + job.valid_ms / 1000 * (1 - DRIFT) - ttl, ttl)
+        await claim.confirm()
+        return claim
+
+    async def _send_withdrawal(self, take_id: int, *, timeout: float) -> bool:
+        request = pb.ReleaseJobRequest(take=self._request(0, 0.0))
+        with suppress(OstrakaError):  # The claims then expire.
+            caller = self._leasing.caller
+            await caller.call_leader(RELEASE, lambda: request, self._keys.jobs, write=False, timeout=timeout)
+            return True
+        return False
+
+
+class RemoteLine(Line):
+    """A line whose rounds ask the node for jobs. One request stands for all takers, which want one job each."""
+
+    def __init__(self, claimant: Claimant, skips_suspects: Callable[[], bool]) -> None:
+        super().__init__(claimant.mover.client, claimant.mover.keys)
+        self._claimant = claimant
+        self._skips_suspects = skips_suspects
+        self._take: RemoteTake | None = None
+        """The take that has no response yet. The next round repeats it."""
+        self._poll: Interrupt | None = None
+
+    async def _round(self) -> None:
+        overdue = list(self._overdue)
+        count = min(len(self._takers), JOBS_PER_ROUND_MAX)
+        wait_s = 0.0 if overdue else SUSPECT_CHECK_S if self._skips_suspects() else POLL_S
+        take = self._take = self._take or RemoteTake(self._claimant, self._skips_suspects)
+
+        response = None
+        async with interruptible() as interrupt:
+            self._poll = interrupt if wait_s else None
+            response = await take.send(count, wait_s)
+        if response is None:
+            return
+
+        claims = await take.accept(response)
+        self._take = self._failure = None
+        takers = [taker for taker, _ in zip(self._takers, claims, strict=False)]
+        for taker, claim in zip(takers, claims, strict=False):
+            self._finish(taker, [claim])
+        self._discard(claims[len(takers) :])
+        if not (response.jobs or response.id_was_used):
+            for taker in overdue:
+                self._finish(taker, [])
+
+    async def _stop_waiting(self) -> None:
+        if self._poll is not None:
+            self._poll.fire()
+
+    def _discard(self, claims: Iterable[Claim]) -> None:
+        for claim in claims:
+            claim.release(UNUSED)
+
+    def _on_empty(self) -> None:
+        if self._take is not None:
+            self._take.withdraw()
+            self._take = None

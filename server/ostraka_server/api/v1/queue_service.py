@@ -1,0 +1,202 @@
+"""The Queue service, which authorizes the calls of producers and workers and passes them to `queues/`."""
+
+# The generated base classes declare a context that is both blocking and asynchronous, which no real context is.
+# mypy: disable-error-code="override"
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from contextvars import copy_context
+from functools import wraps
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+from google.protobuf.message import Message
+
+from ostraka._shared.background import ignore_outcome
+from ostraka.clock import Clock, interruptible
+from ostraka.v1 import queue_pb2 as pb
+from ostraka.v1.exchange_pb2 import Command, Reply
+from ostraka.v1.lease_pb2 import RenewRequest
+from ostraka.v1.queue_pb2_grpc import QueueServicer
+from ostraka_server.access.guard import client_caller
+from ostraka_server.access.queues import to_consume, to_produce
+from ostraka_server.access.rights import Need
+from ostraka_server.api.grpc.context import Context, abort, seconds_left, timeout_s
+from ostraka_server.calls import errors
+from ostraka_server.calls.call import current_caller
+from ostraka_server.calls.errors import RequestFailed
+from ostraka_server.gateway.gateway import Gateway
+from ostraka_server.gateway.leases import Leases
+from ostraka_server.queues import messages
+from ostraka_server.queues.queues import Queues
+
+if TYPE_CHECKING:
+    from ostraka.recipes.queue_keys import Keys
+
+ACK_DELAY_S_MAX: Final = 0.05
+"""The time for which an acknowledgement waits for the claim of the next job."""
+NEXT_S_MAX: Final = 1.0
+"""The time by which the take of the next job may delay the response to an acknowledgement."""
+
+Request = TypeVar("Request")
+Response = TypeVar("Response")
+_Handler = Callable[[Any, Request, Context], Awaitable[Response]]
+
+
+def _aborting(handler: _Handler[Request, Response]) -> _Handler[Request, Response]:
+    """Make a handler end its RPC with the error of a RequestFailed."""
+
+    @wraps(handler)
+    async def handle(service: Any, request: Request, context: Context) -> Response:
+        try:
+            return await handler(service, request, context)
+        except RequestFailed as failed:
+            error = failed.reply.error
+        await abort(context, error)
+
+    return handle
+
+
+class QueueService(QueueServicer):
+    """Implements `ostraka.v1.Queue`, the gRPC service for work queues."""
+
+    def __init__(self, gateway: Gateway, queues: Queues, clock: Clock) -> None:
+        self._queues = queues
+        self._clock = clock
+        self._leases = Leases(gateway, clock)
+
+    @_aborting
+    async def Put(self, request: pb.PutJobRequest, context: Context) -> pb.PutJobResponse:
+        keys = messages.keys_of(request.queue)
+        job = messages.job_of(request)
+        if (caller := client_caller()) is not None:
+            _admit("put of a job", to_produce(request.queue, caller.rights), request)
+        self._queues.check_available(keys)
+
+        response = await self._queues.put(job)
+        response.header.MergeFrom(self._queues.header(keys))
+        return response
+
+    @_aborting
+    async def Take(self, request: pb.TakeJobsRequest, context: Context) -> pb.TakeJobsResponse:
+        return await self._take(request, context)
+
+    @_aborting
+    async def Renew(self, request: pb.RenewJobRequest, context: Context) -> pb.RenewJobResponse:
+        receipt, keys = messages.parse_receipt(request.receipt)
+        if (caller := client_caller()) is not None:  # The command is counted toward the caller's limits.
+            _raise_if(caller.recheck_needs("renewal of a job", to_consume(receipt.queue)))
+        self._queues.check_available(keys)
+
+        renew = RenewRequest(key=messages.claim_key(receipt), leases=[receipt.lease])
+        response = (await self._execute(Command(renew=renew), context)).renew
+        return pb.RenewJobResponse(header=response.header, remaining_ms=response.remaining_ms[0])
+
+    @_aborting
+    async def Acknowledge(self, request: pb.AcknowledgeJobRequest, context: Context) -> pb.AcknowledgeJobResponse:
+        receipt, keys = messages.parse_receipt(request.receipt)
+        if request.HasField("next"):
+            messages.check_take(request.next)
+        if request.next.wait_ms:
+            raise RequestFailed(errors.invalid("next.wait_ms must be 0: call Take to wait for a job"))
+        _admit("acknowledgement of a job", to_consume(receipt.queue), request)
+        self._queues.check_available(keys)
+
+        tasks, variables = list[asyncio.Task[pb.AcknowledgeJobResponse]](), copy_context()
+
+        def start() -> asyncio.Task[pb.AcknowledgeJobResponse]:
+            if not tasks:  # Another RPC's task may call this, so the context must name the caller of this one.
+                tasks.append(asyncio.create_task(self._acknowledge(request, receipt, keys, context), context=variables))
+                ignore_outcome(tasks[0])
+            return tasks[0]
+
+        following = None
+        if request.HasField("next"):
+            # The acknowledgement waits briefly for the next claim, so that both need only one round of consensus.
+            now = self._clock.now()
+            timer = self._clock.call_at(now + ACK_DELAY_S_MAX, start)
+            try:
+                async with interruptible(self._clock, now + timeout_s(context, 2 * NEXT_S_MAX) / 2):
+                    following = await self._take(request.next, context, start)
+            except RequestFailed:  # The caller must still learn the outcome of the acknowledgement.
+                pass
+            finally:
+                timer.cancel()
+
+        response = await start()
+        response.header.MergeFrom(self._queues.header(keys))
+        if following is not None:
+            response.next.CopyFrom(following)
+        return response
+
+    @_aborting
+    async def Release(self, request: pb.ReleaseJobRequest, context: Context) -> pb.ReleaseJobResponse:
+        if request.HasField("take"):
+            keys = messages.check_take(request.take)
+            if not request.take.id:
+                raise RequestFailed(errors.invalid("take.id is 0: only a take that has an id can be withdrawn"))
+            _admit("withdrawal of a take", to_consume(request.take.queue), request)
+            self._queues.check_available(keys)
+            response = await self._queues.withdraw(request.take, keys, current_caller().actor)
+        else:
+            receipt, keys = messages.parse_receipt(request.receipt)
+            ending = messages.ending_of(request)
+            _admit("release of a job", to_consume(receipt.queue), request)
+            self._queues.check_available(keys)
+            response = await self._queues.release(receipt, keys, ending)
+        response.header.MergeFrom(self._queues.header(keys))
+        return response
+
+    async def _acknowledge(
+        self, request: pb.AcknowledgeJobRequest, receipt: pb.JobReceipt, keys: Keys, context: Context
+    ) -> pb.AcknowledgeJobResponse:
+        if not request.operations:
+            return await self._queues.acknowledge(receipt, keys, current_caller().actor)
+
+        command = self._queues.acknowledging(receipt, keys)
+        command.txn.then.extend(request.operations)
+        done = (await self._execute(command, context)).txn  # It runs as the caller, whose permissions are checked.
+        responses = done.responses[-len(request.operations) :]
+        return pb.AcknowledgeJobResponse(header=done.header, acknowledged=done.succeeded, responses=responses)
+
+    async def _take(
+        self, request: pb.TakeJobsRequest, context: Context, on_claim: Callable[[], object] = lambda: None
+    ) -> pb.TakeJobsResponse:
+        keys, needs = messages.check_take(request), to_consume(request.queue)
+        _admit("take of a job", needs, request)
+        self._queues.check_available(keys)
+
+        if (caller := client_caller()) is None:
+            response = await self._queues.take(request, keys, None, seconds_left(context), on_claim)
+        else:
+            denials = list[Reply]()
+            async with interruptible() as interrupt:
+
+                def deny(denial: Reply) -> None:
+                    denials.append(denial)
+                    interrupt.fire()
+
+                with caller.on_lockout(deny, needs):
+                    response = await self._queues.take(request, keys, caller.actor, seconds_left(context), on_claim)
+            _raise_if(next(iter(denials), None))
+            caller.count_operations(len(response.jobs[1:]))
+            caller.count_response(response)
+        response.header.MergeFrom(self._queues.header(keys))
+        return response
+
+    async def _execute(self, command: Command, context: Context) -> Reply:
+        reply = await self._leases.execute(command, seconds_left(context))
+        _raise_if(reply if reply.HasField("error") else None)
+        return reply
+
+
+def _admit(operation: str, needs: Sequence[Need], request: Message) -> None:
+    """Count a request toward the caller's limits. Raises RequestFailed if it is not allowed."""
+    if (caller := client_caller()) is not None:
+        _raise_if(caller.admit_needs(operation, needs, request))
+
+
+def _raise_if(rejection: Reply | None) -> None:
+    if rejection is not None:
+        raise RequestFailed(rejection)

@@ -1,0 +1,154 @@
+"""Counts the jobs of the queues whose shard this node leads, for the metrics."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final, NamedTuple
+from urllib.parse import unquote_to_bytes
+
+from ostraka._codec import next_key, prefix_end
+from ostraka._shared.recipe_keys import QUEUES
+from ostraka.clock import Clock, next_turn
+from ostraka.recipes.queue_keys import CLAIM, Keys
+from ostraka.v1.common_pb2 import SERIALIZABLE
+from ostraka.v1.exchange_pb2 import Command, Reply
+from ostraka.v1.kv_pb2 import RangeRequest, RangeResponse
+from ostraka_server.calls.call import Call, await_reply
+from ostraka_server.calls.errors import RequestFailed
+from ostraka_server.gateway.gateway import Gateway
+from ostraka_server.gateway.routing import RoutingTable
+
+INTERVAL_S: Final = 10.0
+"""The shortest pause between two counts."""
+PAUSE_FACTOR: Final = 50
+"""The pause is this many times as long as a count, which therefore uses at most 2 % of the node's time."""
+PAUSE_S_MAX: Final = 600.0
+READ_TIMEOUT_S: Final = 60.0
+NAMES_FACTOR: Final = 10
+"""A count examines this many times as many queues as it may report, because empty queues keep their counter."""
+PAGE_KEYS: Final = 500
+"""The search for running jobs ends at the first page of this size that has none."""
+
+
+class QueueCount(NamedTuple):
+    """The number of a queue's jobs in each state, and the age of the oldest one that waits for a worker."""
+
+    ready: int = 0
+    running: int = 0
+    delayed: int = 0
+    failed: int = 0
+    oldest_ready_age_s: float = 0.0
+
+
+class Census:
+    """Counts in the background, so that a scrape costs nothing. Its reads bypass admission control and the metrics."""
+
+    def __init__(
+        self,
+        node: str,
+        gateway: Gateway,
+        table: RoutingTable,
+        queues_max: int,
+        clock: Clock,
+        unix_ms: Callable[[], int],
+    ) -> None:
+        self._node = node
+        self._gateway = gateway
+        self._table = table
+        self._queues_max = queues_max
+        self._clock = clock
+        self._unix_ms = unix_ms
+        self._counts: dict[bytes, QueueCount] = {}
+
+    @property
+    def counts(self) -> dict[bytes, QueueCount]:
+        """The latest count of each queue that this node still reports, by the queue's name."""
+        return {name: count for name, count in self._counts.items() if self._leads(Keys(name).counter)}
+
+    async def run(self) -> None:
+        """Count the jobs periodically, until cancelled."""
+        pause_s = INTERVAL_S
+        while True:
+            await self._clock.sleep(pause_s)
+            began = self._clock.now()
+            try:
+                await self.count()
+                pause_s = min(max(INTERVAL_S, PAUSE_FACTOR * (self._clock.now() - began)), PAUSE_S_MAX)
+            except RequestFailed:  # A shard is unavailable, which other metrics show.
+                self._counts, pause_s = {}, INTERVAL_S
+
+    async def count(self) -> None:
+        """Count the jobs of each queue. Queues that have jobs are preferred. Raises RequestFailed."""
+        used, empty = dict[bytes, QueueCount](), dict[bytes, QueueCount]()
+        for name in await self._names():
+            if len(used) == self._queues_max:
+                break
+            with suppress(ValueError):  # An application has written other keys under the queue's prefix.
+                count = await self._count(Keys(name))
+                (used if any(count) else empty)[name] = count
+        self._counts = dict([*used.items(), *empty.items()][: self._queues_max])
+
+    def _leads(self, key: bytes) -> bool:
+        return self._table.leader_of(self._table.layout.shard_of(key).group) == self._node
+
+    async def _names(self) -> list[bytes]:
+        """Return the first queues whose counter is in a shard that this node leads."""
+        names, last, reads_left = list[bytes](), prefix_end(QUEUES), NAMES_FACTOR * self._queues_max
+        for shard in self._table.layout.within(QUEUES, last):
+            start, end = max(shard.start, QUEUES), min(shard.end or last, last)
+            while reads_left and start < end and self._leads(start):
+                reads_left -= 1
+                if not (rows := (await self._read(start, end, limit=1)).kvs):
+                    break
+                escaped, slash, _ = rows[0].key.removeprefix(QUEUES).partition(b"/")
+                if escaped and slash and Keys(name := unquote_to_bytes(escaped)).counter >= shard.start:
+                    names.append(name)
+                start = prefix_end(QUEUES + escaped + slash) if slash else next_key(rows[0].key)
+        return names
+
+    async def _count(self, keys: Keys) -> QueueCount:
+        if not (await self._read(keys.failed, keys.end, limit=1)).kvs:
+            return QueueCount()
+
+        running, times_ms = await self._read_head(keys)
+        total, delayed, failed = [
+            (await self._read(prefix, prefix_end(prefix))).count for prefix in (keys.jobs, keys.later, keys.failed)
+        ]
+        if delayed:  # A job that is due stays delayed while no worker takes from the queue.
+            times_ms += [keys.entry(row.key).time_ms for row in (await self._read(keys.later, keys.end, limit=1)).kvs]
+
+        now_ms = self._unix_ms()
+        age_ms = now_ms - min([now_ms, *filter(None, times_ms)])
+        return QueueCount(max(0, total - 2 * running), running, delayed, failed, age_ms / 1000)
+
+    async def _read_head(self, keys: Keys) -> tuple[int, list[int]]:
+        """Return the number of running jobs, and the times of the ready jobs among and directly behind them."""
+        start, running, ready = keys.jobs, 0, dict[bytes, None]()
+        while True:
+            page, before = await self._read(start, prefix_end(keys.jobs), limit=PAGE_KEYS), running
+            for row in page.kvs:
+                if row.key.endswith(CLAIM):
+                    running += 1
+                    ready.pop(row.key.removesuffix(CLAIM), None)
+                else:
+                    ready[row.key] = None
+            if running == before or not page.more:
+                return running, [keys.entry(key).time_ms for key in ready]
+            start = next_key(page.kvs[-1].key)
+
+    async def _read(self, start: bytes, end: bytes, limit: int = 0) -> RangeResponse:
+        """Read the first keys of a range. Without a `limit`, count its keys instead."""
+        request = RangeRequest(key=start, range_end=end, strength=SERIALIZABLE, keys_only=True, limit=limit)
+        request.count_only, request.without_count = not limit, bool(limit)
+        command, now = Command(range=request), self._clock.now()
+
+        def begin(on_reply: Callable[[Reply], None]) -> Call:
+            call = Call(command.SerializeToString(), command, now + READ_TIMEOUT_S, on_reply, received_at=now)
+            self._gateway.begin(call)
+            return call
+
+        await next_turn()  # A reply from memory is immediate, so a series of reads would block the event loop.
+        if (reply := await await_reply(begin)).HasField("error"):
+            raise RequestFailed(reply)
+        return reply.range

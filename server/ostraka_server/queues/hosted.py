@@ -1,0 +1,124 @@
+"""One queue on the node that dispatches it: its line of takes, and what makes a take safe to retry."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict, defaultdict
+from collections.abc import Sequence
+from typing import Final
+
+from ostraka._client.base import core_of
+from ostraka._shared.background import ignore_outcome, shielded
+from ostraka.clock import Interrupt, interruptible
+from ostraka.errors import OstrakaError, Retryable
+from ostraka.recipes.queue_claims import Claim, Claimant, claim_again
+from ostraka.recipes.queue_keys import CLAIM, Keys, take_id_of
+from ostraka.recipes.queue_line import Taker
+from ostraka.recipes.queue_matcher import Matcher
+from ostraka.recipes.queue_moves import UNUSED, Mover, Policy, all_of
+from ostraka_server.queues.clients import LocalClient
+from ostraka_server.queues.head import CursorHead
+
+REMEMBERED_JOBS_MAX: Final = 50_000
+"""The number of jobs, in all queues, for which a node remembers the take. A retry of an older take gets a new job."""
+SEARCH_PAGE_KEYS: Final = 500
+"""The search for existing claims ends at the first page of this size that has none."""
+
+
+class RecentTakes:
+    """The keys of the jobs that the latest takes have claimed, by the queue's name and the take's id."""
+
+    def __init__(self) -> None:
+        self._jobs = OrderedDict[tuple[bytes, int], Sequence[bytes]]()
+        self._size = 0
+
+    def get(self, queue: bytes, take_id: int) -> Sequence[bytes] | None:
+        """Return the jobs of a take, which are none if it was withdrawn, or None if the take is unknown."""
+        return self._jobs.get((queue, take_id))
+
+    def put(self, queue: bytes, take_id: int, jobs: Sequence[bytes]) -> None:
+        """Record the jobs of a take, and forget the oldest takes if necessary."""
+        if (previous := self._jobs.pop((queue, take_id), None)) is not None:
+            self._size -= len(previous) or 1
+        self._jobs[queue, take_id] = jobs
+        self._size += len(jobs) or 1
+        while self._size > REMEMBERED_JOBS_MAX:
+            self._size -= len(self._jobs.popitem(last=False)[1]) or 1
+
+
+class HostedQueue:
+    """Serves the takes of one queue. It is replaced whenever another node may have dispatched the queue."""
+
+    def __init__(self, client: LocalClient, keys: Keys, recent: RecentTakes) -> None:
+        """Create the queue. `client` reads it and promotes its delayed jobs, but creates no claims."""
+        self._client = client
+        self._keys = keys
+        self._recent = recent
+        self._matcher = Matcher(Mover(client, keys, Policy()), CursorHead(client, keys))
+        self._attempts: dict[int, Interrupt] = {}
+        """The attempt that is running, for each take id."""
+        self._search: asyncio.Task[None] | None = None
+
+    async def take(self, taker: Taker, wait_s: float) -> list[Claim] | None:
+        """Return the claims of a take, or None if its id has been used up. Raises OstrakaError."""
+        claimant, clock = taker.claimant, core_of(self._client).clock
+        take_id = claimant.take_id
+        if not take_id:
+            return await self._matcher.wait(taker, wait_s)
+
+        deadline = clock.now() + wait_s
+        async with interruptible() as attempt:
+            self._end_attempt(take_id)
+            self._attempts[take_id] = attempt
+            try:
+                await self._know_claims()
+                if (jobs := self._recent.get(self._keys.raw_name, take_id)) is not None:
+                    return await self._claim_again(claimant, jobs) or None
+                if claims := await self._matcher.wait(taker, max(0.0, deadline - clock.now())):
+                    self._recent.put(self._keys.raw_name, take_id, [claim.job.key for claim in claims])
+                return claims
+            finally:
+                if self._attempts.get(take_id) is attempt:
+                    del self._attempts[take_id]
+        raise Retryable(f"the take from {self._keys} was repeated or withdrawn by a later request")
+
+    async def withdraw(self, claimant: Claimant) -> bool:
+        """End a take, and return its jobs unused. Return whether it had any."""
+        name, take_id = self._keys.raw_name, claimant.take_id
+        self._end_attempt(take_id)
+        await self._know_claims()
+        if (jobs := self._recent.get(name, take_id)) is None:
+            self._recent.put(name, take_id, ())  # An attempt may still be on its way.
+            return False
+
+        releases = [claim.release(UNUSED) for claim in await self._claim_again(claimant, jobs)]
+        return any([await shielded(each) for each in releases if each is not None])
+
+    def _end_attempt(self, take_id: int) -> None:
+        if (attempt := self._attempts.pop(take_id, None)) is not None:
+            attempt.fire()
+
+    async def _claim_again(self, claimant: Claimant, jobs: Sequence[bytes]) -> list[Claim]:
+        return list(filter(None, await all_of(claim_again(claimant, job) for job in jobs)))
+
+    async def _know_claims(self) -> None:
+        """Wait until the claims are known that existed before this object. A failed search is repeated."""
+        search = self._search
+        if search is None or (search.done() and (search.cancelled() or search.exception() is not None)):
+            search = self._search = core_of(self._client).watching.background.start(self._find_claims())
+            ignore_outcome(search)
+        try:
+            await shielded(search)
+        except OstrakaError as error:
+            raise error.again() from None
+
+    async def _find_claims(self) -> None:
+        keys, jobs = self._keys, defaultdict[int, list[bytes]](list)
+        scan = self._client.range(prefix=keys.jobs, page_size=SEARCH_PAGE_KEYS, keys_only=True)
+        while claims := [row.key for row in await scan.page() if row.key.endswith(CLAIM)]:
+            for claim in filter(None, await self._client.get_many(claims)):
+                jobs[take_id_of(claim.value)].append(claim.key.removesuffix(CLAIM))
+
+        jobs.pop(0, None)
+        for take_id, claimed in jobs.items():
+            self._recent.put(keys.raw_name, take_id, claimed)

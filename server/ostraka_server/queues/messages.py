@@ -1,0 +1,145 @@
+"""Validates the requests of `ostraka.v1.Queue`, and builds its responses and errors."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import Final, Literal
+
+from ostraka._codec import delay_of, ttl_of
+from ostraka._leases.lease import DEFAULT_TTL_S
+from ostraka._shared.unix_time import datetime_of
+from ostraka.errors import ClientClosed, Compacted, OstrakaError, Overloaded, Permanent, Retryable, TooLarge
+from ostraka.recipes import queue_messages
+from ostraka.recipes.queue_claims import Claim, Claimant
+from ostraka.recipes.queue_keys import CLAIM, Keys
+from ostraka.recipes.queue_line import JOBS_PER_ROUND_MAX
+from ostraka.recipes.queue_messages import policy_of, receipt_of
+from ostraka.recipes.queue_moves import Ending, Mover, describe
+from ostraka.txn import Enqueue
+from ostraka.v1 import queue_pb2 as pb
+from ostraka_server.calls import errors
+from ostraka_server.calls.conditions import Condition
+from ostraka_server.calls.errors import RequestFailed
+from ostraka_server.queues.clients import LocalClient
+
+NAME_BYTES_MAX: Final = 8192
+"""A bound on the names that a node keeps in memory. The limit on the size of keys is usually lower."""
+HOLDER_BYTES_MAX: Final = 300
+VALUE_BYTES_MAX: Final = 2 << 20
+"""The size of the values in a response, beyond which further ones are omitted. Most gRPC clients accept 4 MiB."""
+
+_Release = pb.ReleaseJobRequest
+_KINDS: Final[dict[int, Literal["failed", "fatal", "postponed", "interrupted"]]] = {
+    _Release.FAILED: "failed",
+    _Release.FATAL: "fatal",
+    _Release.POSTPONED: "postponed",
+    _Release.INTERRUPTED: "interrupted",
+}
+
+
+@contextmanager
+def validating() -> Iterator[None]:
+    """Convert the ValueError of an invalid request to RequestFailed."""
+    try:
+        yield
+    except ValueError as problem:
+        raise RequestFailed(errors.invalid(str(problem))) from None
+
+
+@contextmanager
+def executing() -> Iterator[None]:
+    """Convert the error of a `LocalClient` to RequestFailed."""
+    try:
+        yield
+    except OstrakaError as error:
+        is_definite = isinstance(error, Retryable | Permanent) and not isinstance(error, ClientClosed)
+        raise RequestFailed(_condition_of(error).reply(error.why, surely_not_done=is_definite)) from None
+
+
+def _condition_of(error: OstrakaError) -> Condition:
+    if isinstance(error, Overloaded):
+        return Condition.QUEUE_FULL
+    if isinstance(error, TooLarge):
+        return Condition.TOO_LARGE
+    if isinstance(error, Permanent) and error.detail.reason and not isinstance(error, Compacted):
+        return next(each for each in Condition if each.reason == error.detail.reason)
+    return Condition.NO_LEADER
+
+
+def keys_of(name: bytes) -> Keys:
+    """Return the keys of the queue with this name. Raises RequestFailed."""
+    if len(name) > NAME_BYTES_MAX:
+        raise RequestFailed(errors.too_large(f"the name of a queue has {len(name)} bytes: use a shorter name"))
+    with validating():
+        return Keys(name)
+
+
+def job_of(request: pb.PutJobRequest) -> Enqueue:
+    """Return the job that a request adds. Raises RequestFailed."""
+    at = datetime_of(request.at_unix_ms) if request.HasField("at_unix_ms") else None
+    delay = request.delay_ms / 1000 or None
+    with validating():
+        return Enqueue(request.queue, request.value, delay=delay, at=at, key=request.deduplication_key or None)
+
+
+def check_take(request: pb.TakeJobsRequest) -> Keys:
+    """Return the keys of a take's queue. Raises RequestFailed if the take is invalid."""
+    with validating():
+        policy_of(request.retry)
+        ttl_of(request.ttl_ms / 1000 or DEFAULT_TTL_S)
+        if request.count > JOBS_PER_ROUND_MAX:
+            raise ValueError(f"count must be at most {JOBS_PER_ROUND_MAX}; got {request.count}")
+        if len(request.holder.encode()) > HOLDER_BYTES_MAX or not request.holder.isprintable():
+            raise ValueError(f"holder must be printable text of at most {HOLDER_BYTES_MAX} bytes")
+    return keys_of(request.queue)
+
+
+def claimant_of(request: pb.TakeJobsRequest, keys: Keys, client: LocalClient) -> Claimant:
+    """Return the worker of a valid take."""
+    mover = Mover(client, keys, policy_of(request.retry))
+    return Claimant(mover, client.combiner, request.ttl_ms / 1000 or DEFAULT_TTL_S, request.holder, request.id)
+
+
+def parse_receipt(data: bytes) -> tuple[pb.JobReceipt, Keys]:
+    """Return a receipt and the keys of its queue. Raises RequestFailed.
+
+    A receipt is not signed. It can name only a job of its queue, which the caller could also change directly.
+    """
+    with validating():
+        return queue_messages.parse_receipt(data)
+
+
+def claim_key(receipt: pb.JobReceipt) -> bytes:
+    """Return the key of the claim that a receipt describes."""
+    return receipt.key + CLAIM
+
+
+def ending_of(request: pb.ReleaseJobRequest) -> Ending:
+    """Return how a request ends a delivery. Raises RequestFailed."""
+    with validating():
+        if (kind := _KINDS.get(request.outcome)) is None:
+            raise ValueError(f"outcome must be FAILED, FATAL, POSTPONED or INTERRUPTED; got {request.outcome}")
+        if request.HasField("delay_ms") and kind in ("fatal", "interrupted"):
+            raise ValueError("delay_ms needs the outcome FAILED or POSTPONED: omit it, or change the outcome")
+        has_delay = request.HasField("delay_ms") or kind == "postponed"
+        return Ending(kind, describe(request.error), delay_of(request.delay_ms / 1000) if has_delay else None)
+
+
+def response_of(claims: Sequence[Claim] | None, received_at: float) -> pb.TakeJobsResponse:
+    """Return the response to a take that arrived at the time `received_at`. None means that its id was used."""
+    response, size = pb.TakeJobsResponse(id_was_used=claims is None), 0
+    for claim in claims or ():
+        size += len(claim.job.value)
+        is_omitted = size > VALUE_BYTES_MAX and bool(response.jobs)
+        response.jobs.add(
+            id=claim.entry.id,
+            value=b"" if is_omitted else claim.job.value,
+            deliveries=claim.entry.deliveries,
+            attempts=claim.entry.attempts,
+            receipt=receipt_of(claim),
+            valid_ms=max(0, int(1000 * (claim.held.valid_until - received_at))),
+            is_suspect=claim.is_suspect,
+            is_value_omitted=is_omitted,
+        )
+    return response

@@ -1,0 +1,289 @@
+"""Executes the authorized requests of `ostraka.v1.Queue`, and sends each take to the node that dispatches its queue."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import AsyncIterator, Callable, Mapping
+from contextlib import asynccontextmanager
+from typing import Final
+
+from google.protobuf.message import DecodeError
+
+from ostraka._leases.lease import DEFAULT_TTL_S
+from ostraka._shared.background import shielded
+from ostraka.clock import Clock, Interrupt, interruptible
+from ostraka.recipes import queue_puts
+from ostraka.recipes.queue_claims import Claim, Claimant
+from ostraka.recipes.queue_keys import Keys
+from ostraka.recipes.queue_line import LAST_ATTEMPT_S, Taker
+from ostraka.recipes.queue_messages import claim_of, policy_of
+from ostraka.recipes.queue_moves import Ending, Mover
+from ostraka.transport import Method, Response, Transport, TransportError
+from ostraka.txn import Enqueue
+from ostraka.v1 import queue_pb2 as pb
+from ostraka.v1.common_pb2 import Reason, ResponseHeader
+from ostraka.v1.exchange_pb2 import Actor, Command, Reply
+from ostraka_server.calls import errors
+from ostraka_server.calls.errors import RequestFailed
+from ostraka_server.gateway.gateway import Gateway
+from ostraka_server.gateway.routing import RoutingTable
+from ostraka_server.levels import Level
+from ostraka_server.queues.clients import LocalClient, LocalClients
+from ostraka_server.queues.hosted import HostedQueue, RecentTakes
+from ostraka_server.queues.messages import check_take, claimant_of, executing, response_of
+from ostraka_server.wire.queue_pb2 import ForwardedTake
+
+WAIT_S_MAX: Final = 60.0
+"""The longest wait of a take. It bounds how long a frozen worker, which would waste an attempt, stays in line."""
+IDLE_S: Final = 120.0
+"""The time without a take after which a node forgets a queue. It exceeds the duration of every take."""
+IDLE_QUEUES_MAX: Final = 1000
+"""The number of queues above which a node forgets idle ones early."""
+
+FORWARDED_TAKE: Final = "/ostraka_server.wire.Queue/Take"
+"""The path of the RPC between nodes, whose request is a `ForwardedTake`."""
+_TAKE: Final = Method(FORWARDED_TAKE, pb.TakeJobsResponse)
+_WITHDRAW: Final = Method(FORWARDED_TAKE, pb.ReleaseJobResponse)
+_ABOUT_THE_NODE: Final = Reason.REASON_UNSPECIFIED, Reason.SHUTTING_DOWN, Reason.NOT_READY
+"""The reasons for which a client would avoid this node, although the error comes from another."""
+
+
+class Queues:
+    """The work queues of one node. Its methods raise RequestFailed."""
+
+    def __init__(
+        self,
+        node: str,
+        gateway: Gateway,
+        clients: LocalClients,
+        peers: Transport,
+        addresses: Mapping[str, str],
+        clock: Clock,
+    ) -> None:
+        """Create the queues. `addresses` is a live mapping of each node's client address, as `peers` needs it."""
+        self._node = node
+        self._gateway = gateway
+        self._clients = clients
+        self._peers = peers
+        self._addresses = addresses
+        self._clock = clock
+        self._table = RoutingTable()
+        self._cluster = 0
+        self._leaders: tuple[tuple[int, str | None], ...] = ()
+        self._recent = RecentTakes()
+        self._hosted = OrderedDict[bytes, _Hosted]()
+        """The queues that this node dispatches. The one that has been idle the longest comes first."""
+        self._routed: dict[Interrupt, tuple[Keys, str]] = {}
+        """The takes in progress, each with its queue and the node that dispatches it."""
+        self._rejection: Reply | None = None
+
+    def open(self, table: RoutingTable, cluster: int) -> None:
+        """Start to follow the leaders of the shards. Call this when the gateway opens."""
+        self._table = table
+        self._cluster = cluster
+        table.subscribe(self._on_descriptor)
+
+    async def run(self) -> None:
+        """Free the queues and clients that are no longer used, until cancelled."""
+        try:
+            while True:
+                await self._clock.sleep(IDLE_S)
+                for name, hosted in list(self._hosted.items()):
+                    if not hosted.takes and hosted.used_at + IDLE_S <= self._clock.now():
+                        del self._hosted[name]
+                if self._hosted:
+                    self._clients.of(None)  # The hosted queues use this client.
+                await self._clients.close_idle()
+        finally:
+            await self.retire()
+
+    async def retire(self) -> None:
+        """Send the waiting takes to other nodes, and reject further requests."""
+        self._rejection = errors.shutting_down(self._node)
+        self._hosted.clear()
+        for interrupt in self._routed:
+            interrupt.fire()
+        await self._clients.close_idle(0.0)
+
+    def check_available(self, keys: Keys) -> None:
+        """Raise the error for a request if this node does not serve, or the queue's shard has not been upgraded."""
+        if (rejection := self._rejection or self._gateway.rejection) is not None:
+            raise RequestFailed(rejection)
+        descriptor = self._table.descriptor(group := self._table.layout.shard_of(keys.jobs).group)
+        if descriptor is None or not descriptor.feature_level:
+            raise RequestFailed(errors.no_leader(group))
+        if descriptor.feature_level < Level.RELEASE_0_5:
+            raise RequestFailed(errors.needs_upgrade("the Queue service", Level.RELEASE_0_5))
+
+    def header(self, keys: Keys) -> ResponseHeader:
+        """Return a header that names the shard of a queue, and the node that dispatches it."""
+        shard = self._table.layout.shard_of(keys.jobs)
+        return ResponseHeader(cluster=self._cluster, shard=shard.shard, node=self._leader_of(keys) or self._node)
+
+    async def put(self, job: Enqueue) -> pb.PutJobResponse:
+        """Add a job."""
+        with executing():
+            job_id, is_new = await queue_puts.get_or_put(self._clients.of(None), job, None, None)
+        return pb.PutJobResponse(id=job_id, is_new=is_new)
+
+    async def take(
+        self,
+        request: pb.TakeJobsRequest,
+        keys: Keys,
+        actor: Actor | None,
+        timeout_s: float | None,
+        on_claim: Callable[[], object] = lambda: None,
+    ) -> pb.TakeJobsResponse:
+        """Execute a valid take at the node that dispatches its queue.
+
+        `on_claim` is called as for a `Taker`, or before the take is forwarded.
+        """
+        wait_s = min(request.wait_ms / 1000, WAIT_S_MAX)
+        if timeout_s is not None:
+            wait_s = min(wait_s, max(timeout_s - LAST_ATTEMPT_S, timeout_s / 2))
+        request.wait_ms = int(1000 * wait_s)
+
+        async with self._routing(keys) as leader:
+            if leader == self._node:
+                return await self._take_here(request, keys, actor, on_claim)
+            on_claim()
+            return await self._forward(_TAKE, leader, ForwardedTake(take=request, actor=actor))
+
+    async def withdraw(self, request: pb.TakeJobsRequest, keys: Keys, actor: Actor | None) -> pb.ReleaseJobResponse:
+        """Withdraw a valid take at the node that dispatches its queue."""
+        async with self._routing(keys) as leader:
+            if leader != self._node:
+                return await self._forward(_WITHDRAW, leader, ForwardedTake(take=request, actor=actor, withdraw=True))
+            with executing():
+                claimant = claimant_of(request, keys, self._clients.of(actor))
+                return pb.ReleaseJobResponse(released=await self._host(keys).queue.withdraw(claimant))
+
+    async def acknowledge(self, receipt: pb.JobReceipt, keys: Keys, actor: Actor | None) -> pb.AcknowledgeJobResponse:
+        """Acknowledge a job, in one transaction with the user's concurrent acknowledgements and claims."""
+        client = self._clients.of(actor)
+        with executing():
+            done = await client.combiner.execute(_claim_of(receipt, keys, client).acknowledging(), receipt.key)
+        return pb.AcknowledgeJobResponse(header=ResponseHeader(revision=done.revision), acknowledged=done.succeeded)
+
+    def acknowledging(self, receipt: pb.JobReceipt, keys: Keys) -> Command:
+        """Return the transaction that acknowledges a job."""
+        command = Command()
+        _claim_of(receipt, keys, self._clients.of(None)).acknowledging().put_into(command)
+        return command
+
+    async def release(self, receipt: pb.JobReceipt, keys: Keys, ending: Ending) -> pb.ReleaseJobResponse:
+        """End a delivery without an acknowledgement."""
+        client = self._clients.of(None)
+        with executing():
+            if (job := await client.get(receipt.key)) is None:
+                return pb.ReleaseJobResponse()
+            release = _claim_of(receipt, keys, client, job.value).release(ending)
+            return pb.ReleaseJobResponse(released=release is not None and bool(await shielded(release)))
+
+    async def serve_peer(self, data: bytes, timeout_s: float) -> bytes:
+        """Execute another node's `ForwardedTake`, and return the serialized response. Raises TransportError."""
+        try:
+            forwarded = ForwardedTake.FromString(data)
+            request, actor = forwarded.take, forwarded.actor if forwarded.HasField("actor") else None
+            self.check_available(keys := check_take(request))
+            if self._leader_of(keys) != self._node:  # A take is forwarded only once.
+                raise RequestFailed(self._moved(keys))
+            if forwarded.withdraw:
+                return (await self.withdraw(request, keys, actor)).SerializeToString()
+            return (await self.take(request, keys, actor, timeout_s)).SerializeToString()
+        except DecodeError:
+            raise TransportError(errors.invalid("the request is not a valid ForwardedTake message").error) from None
+        except RequestFailed as failed:
+            raise TransportError(failed.reply.error) from None
+
+    async def _take_here(
+        self, request: pb.TakeJobsRequest, keys: Keys, actor: Actor | None, on_claim: Callable[[], object]
+    ) -> pb.TakeJobsResponse:
+        received_at, hosted = self._clock.now(), self._host(keys)
+        claimant = claimant_of(request, keys, self._clients.of(actor))
+        group = claimant.mover.client, request.id or object()  # A retry inherits the claims that are in flight.
+        taker = Taker(claimant, group, lambda: request.skip_suspects, request.count or 1, on_claim)
+        hosted.takes += 1
+        try:
+            with executing():
+                claims = await hosted.queue.take(taker, request.wait_ms / 1000)
+        finally:
+            hosted.takes -= 1
+        return response_of(claims, received_at)
+
+    def _host(self, keys: Keys) -> _Hosted:
+        """Return the state of a queue that this node dispatches."""
+        if (hosted := self._hosted.pop(keys.raw_name, None)) is None:
+            hosted = _Hosted(keys, HostedQueue(self._clients.of(None), keys, self._recent))
+            if len(self._hosted) >= IDLE_QUEUES_MAX:
+                name, oldest = self._hosted.popitem(last=False)
+                if oldest.takes:
+                    self._hosted[name] = oldest
+        hosted.used_at = self._clock.now()
+        self._hosted[keys.raw_name] = hosted
+        return hosted
+
+    async def _forward(self, method: Method[Response], leader: str, take: ForwardedTake) -> Response:
+        timeout_s = (take.take.wait_ms + self._gateway.default_timeout_ms) / 1000 + LAST_ATTEMPT_S
+        try:
+            return await method.call(self._peers, self._addresses.get(leader, leader), take, timeout_s)
+        except TransportError as failed:
+            if failed.error.detail.reason not in _ABOUT_THE_NODE:
+                raise RequestFailed(Reply(error=failed.error)) from None
+            raise RequestFailed(errors.connection_lost(leader, surely_not_done=False)) from None
+
+    # Which node dispatches a queue
+
+    def _leader_of(self, keys: Keys) -> str | None:
+        return self._table.leader_of(self._table.layout.shard_of(keys.jobs).group)
+
+    def _moved(self, keys: Keys) -> Reply:
+        """Return the error for a take that has to be sent again, because its queue has another node or none."""
+        shard, leader = self._table.layout.shard_of(keys.jobs).shard, self._leader_of(keys)
+        if leader is None or leader not in self._addresses:
+            return errors.no_leader(shard)
+        return errors.not_leader(shard, leader, self._addresses[leader])
+
+    @asynccontextmanager
+    async def _routing(self, keys: Keys) -> AsyncIterator[str]:
+        """Yield the node that dispatches a queue. If that changes, the block ends with an error."""
+        if (leader := self._leader_of(keys)) is not None:
+            async with interruptible() as interrupt:
+                self._routed[interrupt] = keys, leader
+                try:
+                    yield leader
+                    return
+                finally:
+                    del self._routed[interrupt]
+        raise RequestFailed(self._rejection or self._moved(keys))
+
+    def _on_descriptor(self, group: int) -> None:
+        if not (self._hosted or self._routed):
+            self._leaders = ()
+            return
+        leaders = tuple((shard.group, self._table.leader_of(shard.group)) for shard in self._table.layout.shards)
+        if leaders == self._leaders:
+            return
+
+        self._leaders = leaders
+        for name in [name for name, hosted in self._hosted.items() if self._leader_of(hosted.keys) != self._node]:
+            del self._hosted[name]
+        for interrupt, (keys, leader) in self._routed.items():
+            if self._leader_of(keys) != leader:
+                interrupt.fire()
+
+
+class _Hosted:
+    """A queue that this node dispatches, and how recently it was used."""
+
+    def __init__(self, keys: Keys, queue: HostedQueue) -> None:
+        self.keys = keys
+        self.queue = queue
+        self.takes = 0
+        """The number of takes in progress."""
+        self.used_at = 0.0
+
+
+def _claim_of(receipt: pb.JobReceipt, keys: Keys, client: LocalClient, value: bytes = b"") -> Claim:
+    claimant = Claimant(Mover(client, keys, policy_of(receipt.retry)), client.combiner, DEFAULT_TTL_S)
+    return claim_of(receipt, claimant, value)
