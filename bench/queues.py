@@ -1,4 +1,4 @@
-"""Measures the work queue's rate, the cost of a `take` behind other jobs, and increments of one key.
+"""Measures the work queue's rate, how its costs depend on the workers and on other jobs, and increments of one key.
 
 The workers do nothing but take and acknowledge jobs that were put in advance, in a queue with a backoff and a limit on
 deliveries. The last line of the output has the value of each figure in each round.
@@ -7,33 +7,25 @@ deliveries. The last line of the output has the value of each figure in each rou
 from __future__ import annotations
 
 import asyncio
-import multiprocessing
 import statistics
 import sys
-from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
-from multiprocessing.queues import SimpleQueue
-from multiprocessing.synchronize import Barrier
 from time import perf_counter
-from typing import Any
 
 import ostraka
-from bench import clusters, comparison
+from bench import clusters, comparison, queue_workers
 from bench.comparison import OSTRAKA, RATE, Rounds
+from bench.queue_workers import POLICY, VALUE, Record
 from ostraka import aio
 from ostraka.txn import Enqueue
 
 WORKERS = 8
+MANY_WORKERS = 24
 CALLERS = 100
 TAKES = 100
 ENQUEUED_TOGETHER = 100
-VALUE = bytes(128)
-POLICY: dict[str, Any] = {"backoff": (1, 300), "max_deliveries": 10}
-START_SECONDS_MAX = 60
-
-_SPAWN = multiprocessing.get_context("spawn")
 
 
 def main() -> None:
@@ -50,12 +42,13 @@ def main() -> None:
     with clusters.temporary() as cluster:
         for _ in range(options.rounds):
             _measure_rates(cluster.endpoints, options.jobs, record)
+            _measure_workers(cluster, options.jobs, record)
             asyncio.run(_measure_increments(cluster.endpoints, options.seconds, record))
         asyncio.run(_measure_takes(cluster.endpoints, options.backlog, options.rounds, record))
     comparison.publish(options, loads)
 
 
-def _measure_rates(endpoints: str, jobs: int, record: Callable[[str, str, float], None]) -> None:
+def _measure_rates(endpoints: str, jobs: int, record: Record) -> None:
     async def fill(name: str, count: int) -> None:
         async with aio.Client(endpoints, timeout=60.0) as client:
             await _add(client, name, count)
@@ -64,12 +57,21 @@ def _measure_rates(endpoints: str, jobs: int, record: Callable[[str, str, float]
         (f"{CALLERS} tasks", partial(_with_tasks, CALLERS), jobs),
         (f"{WORKERS} tasks", partial(_with_tasks, WORKERS), jobs // 4),
         (f"{WORKERS} threads", _with_threads, jobs // 4),
-        (f"{WORKERS} processes", _with_processes, jobs // 8),
     ):
         asyncio.run(fill(label, count))
         done, elapsed = drain(endpoints, label)
         assert done == count, f"{done} of {count} jobs were acknowledged"
         record(label, "jobs/s", count / elapsed)
+
+
+def _measure_workers(cluster: clusters.Cluster, jobs: int, record: Record) -> None:
+    queue_workers.measure_processes(cluster, WORKERS, jobs // 2, record, with_run=False)
+    for processes in (WORKERS, MANY_WORKERS):
+        queue_workers.measure_processes(cluster, processes, jobs, record, with_run=True)
+    for workers in (2, MANY_WORKERS):
+        asyncio.run(queue_workers.measure_idle_workers(cluster.endpoints, workers, record))
+    asyncio.run(queue_workers.measure_round_trips(cluster.endpoints, jobs // 10, record))
+    asyncio.run(queue_workers.measure_running_jobs(cluster, jobs // 6, record))
 
 
 async def _add(client: aio.Client, name: str, count: int, delay: float | None = None) -> None:
@@ -117,34 +119,7 @@ def _with_threads(endpoints: str, name: str) -> tuple[int, float]:
         return sum(pool.map(_work, [client.queue(name, **POLICY)] * WORKERS)), perf_counter() - start
 
 
-def _with_processes(endpoints: str, name: str) -> tuple[int, float]:
-    ready, counts = _SPAWN.Barrier(WORKERS + 1), _SPAWN.SimpleQueue()
-    workers = [
-        _SPAWN.Process(target=_serve, args=(endpoints, name, ready, counts), daemon=True) for _ in range(WORKERS)
-    ]
-    for worker in workers:
-        worker.start()
-    ready.wait(START_SECONDS_MAX)
-    start = perf_counter()
-    done = sum(counts.get() for _ in workers)
-    elapsed = perf_counter() - start
-    for worker in workers:
-        worker.join()
-    return done, elapsed
-
-
-def _serve(endpoints: str, name: str, ready: Barrier, counts: SimpleQueue[int]) -> None:
-    with ostraka.Client(endpoints) as client:
-        client.get(name)  # Connect before the measurement starts.
-        ready.wait(START_SECONDS_MAX)
-        done = 0
-        try:
-            done = _work(client.queue(name, **POLICY))
-        finally:
-            counts.put(done)
-
-
-async def _measure_takes(endpoints: str, backlog: int, rounds: int, record: Callable[[str, str, float], None]) -> None:
+async def _measure_takes(endpoints: str, backlog: int, rounds: int, record: Record) -> None:
     """Measure the median latency of a `take` without and with a backlog. The takes alternate between the queues."""
     labels = {"none": "take without a backlog", "ready": "take with ready jobs", "delayed": "take with delayed jobs"}
     async with aio.Client(endpoints, timeout=60.0) as client:
@@ -163,7 +138,7 @@ async def _measure_takes(endpoints: str, backlog: int, rounds: int, record: Call
                 record(label, "p50 ms", statistics.median(latencies[name]))
 
 
-async def _measure_increments(endpoints: str, seconds: float, record: Callable[[str, str, float], None]) -> None:
+async def _measure_increments(endpoints: str, seconds: float, record: Record) -> None:
     async with aio.Client(endpoints) as client:
         sample = await comparison.closed_loop(lambda _: client.increment("counter"), CALLERS, seconds)
         record("increments of one key", "calls/s", sample[RATE])

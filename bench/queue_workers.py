@@ -1,0 +1,172 @@
+"""Measures how the cost of a job depends on the number of workers, for `bench.queues`."""
+
+from __future__ import annotations
+
+import asyncio
+import multiprocessing
+from collections import Counter
+from collections.abc import Callable
+from contextlib import AsyncExitStack, suppress
+from multiprocessing.queues import SimpleQueue
+from multiprocessing.synchronize import Barrier
+from time import perf_counter, process_time
+from typing import Any, NamedTuple
+
+import ostraka
+from bench.clusters import Cluster
+from ostraka import aio
+from ostraka.transport import MEMBERS, SHARDS
+from ostraka.transport.frames_pb2 import ExchangeRequest
+from ostraka.transport.grpc import GrpcStream, GrpcTransport
+
+POLICY: dict[str, Any] = {"backoff": (1, 300), "max_deliveries": 10}
+VALUE = bytes(128)
+START_SECONDS_MAX = 120
+IDLE_JOBS, IDLE_PAUSE_S = 25, 0.2
+"""The jobs that arrive one at a time for idle workers, and the time between two of them."""
+RUNNING = 500
+
+Record = Callable[[str, str, float], None]
+"""Takes the name of a load, the name of a figure, and its value in one round."""
+
+_SPAWN = multiprocessing.get_context("spawn")
+
+
+class _Counting(GrpcTransport):
+    """Counts a client's commands and RPCs. The queries for the nodes and their leaders are counted separately."""
+
+    def __init__(self, counts: Counter[str]) -> None:
+        super().__init__()
+        self._counts = counts
+
+    async def open(self, address: str, *, token: str | None = None) -> GrpcStream:
+        stream = await super().open(address, token=token)
+        send = stream.send
+
+        async def counted(frame: bytes) -> None:
+            self._counts["requests"] += len(ExchangeRequest.FromString(frame).calls)
+            await send(frame)
+
+        stream.send = counted  # type: ignore[method-assign]
+        return stream
+
+    async def unary(
+        self, address: str, method: str, request: bytes, timeout: float, *, token: str | None = None
+    ) -> bytes:
+        self._counts["queries" if method in (MEMBERS.path, SHARDS.path) else "requests"] += 1
+        return await super().unary(address, method, request, timeout, token=token)
+
+
+class _Outcome(NamedTuple):
+    """What one worker process has done."""
+
+    jobs: int
+    deliveries: int
+    longest_wait_s: float
+    cpu_s: float
+
+
+async def fill(endpoints: str, name: str, jobs: int) -> None:
+    """Add jobs to a queue."""
+    async with aio.Client(endpoints, timeout=60.0) as client:
+        await client.queue(name).put_many([VALUE] * jobs)
+
+
+async def measure_idle_workers(endpoints: str, workers: int, record: Record) -> None:
+    """Count the requests that idle workers, which have a client each, send for one job."""
+    label, counts, finished = f"{workers} idle workers", Counter[str](), asyncio.Semaphore(0)
+
+    async def work(queue: aio.Queue) -> None:
+        while True:
+            await (await queue.take()).ack()
+            finished.release()
+
+    async with AsyncExitStack() as stack:
+        producer = (await stack.enter_async_context(aio.Client(endpoints))).queue(label)
+        for _ in range(workers):
+            client = await stack.enter_async_context(aio.Client(endpoints, _transport=_Counting(counts)))
+            stack.callback(asyncio.create_task(work(client.queue(label, **POLICY))).cancel)
+        for jobs in (workers, IDLE_JOBS):  # The first jobs let the workers connect and open their sessions.
+            counts.clear()
+            began = perf_counter()
+            for _ in range(jobs):
+                await producer.put(VALUE)
+                await finished.acquire()
+                await asyncio.sleep(IDLE_PAUSE_S)
+        record(label, "requests per job", counts["requests"] / IDLE_JOBS)
+        record(label, "health queries per worker and s", counts["queries"] / workers / (perf_counter() - began))
+
+
+async def measure_round_trips(endpoints: str, jobs: int, record: Record) -> None:
+    """Count the requests of one busy worker. It sends one at a time, so each is a round trip."""
+    label, counts = "one busy worker", Counter[str]()
+    await fill(endpoints, label, jobs)
+    async with aio.Client(endpoints, _transport=_Counting(counts)) as client:
+        await client.queue(label, **POLICY).run(lambda job: None, burst=True, stop_on_sigterm=False)
+    record(label, "round trips per job", counts["requests"] / jobs)
+
+
+async def measure_running_jobs(cluster: Cluster, jobs: int, record: Record) -> None:
+    """Measure the CPU time of the nodes and one worker for each job, without and with other running jobs."""
+    for running in (0, RUNNING):
+        label = f"{running} other jobs running"
+        await fill(cluster.endpoints, label, running + jobs)
+        async with aio.Client(cluster.endpoints, timeout=60.0) as other, aio.Client(cluster.endpoints) as client:
+            holder = other.queue(label, ttl=3600, **POLICY)
+            held = await asyncio.gather(*(holder.take() for _ in range(running)))
+            began = cluster.cpu_s() + process_time()
+            await client.queue(label, **POLICY).run(lambda job: None, burst=True, stop_on_sigterm=False)
+            record(label, "CPU ms per job", 1000 * (cluster.cpu_s() + process_time() - began) / jobs)
+            await asyncio.gather(*(job.ack() for job in held))
+
+
+def measure_processes(cluster: Cluster, processes: int, jobs: int, record: Record, *, with_run: bool) -> None:
+    """Empty a queue with worker processes, which call either `run`, or `take` in a loop."""
+    label = f"{processes} processes" + ("" if with_run else " that call take")
+    asyncio.run(fill(cluster.endpoints, label, jobs))
+    ready, results = _SPAWN.Barrier(processes + 1), _SPAWN.SimpleQueue()
+    arguments = cluster.endpoints, label, with_run, ready, results
+    workers = [_SPAWN.Process(target=_serve, args=arguments, daemon=True) for _ in range(processes)]
+    for worker in workers:
+        worker.start()
+
+    ready.wait(START_SECONDS_MAX)
+    began, cpu_s = perf_counter(), -cluster.cpu_s()
+    outcomes: list[_Outcome] = [results.get() for _ in workers]
+    elapsed = perf_counter() - began
+    cpu_s += cluster.cpu_s() + sum(each.cpu_s for each in outcomes)
+    ready.wait(START_SECONDS_MAX)  # A process that exits would take CPU time from the others.
+    for worker in workers:
+        worker.join()
+
+    assert sum(each.jobs for each in outcomes) == jobs, f"the workers of {jobs} jobs have reported {outcomes}"
+    record(label, "jobs/s", jobs / elapsed)
+    if with_run:
+        record(label, "CPU ms per job", 1000 * cpu_s / jobs)
+        record(label, "claims per job", sum(each.deliveries for each in outcomes) / jobs)
+        record(label, "longest wait for a job, ms", 1000 * max(each.longest_wait_s for each in outcomes))
+
+
+def _serve(endpoints: str, name: str, with_run: bool, ready: Barrier, results: SimpleQueue[_Outcome]) -> None:
+    times, deliveries = list[float](), list[int]()
+
+    def handle(job: ostraka.Job) -> None:
+        times.append(perf_counter())
+        deliveries.append(job.deliveries)
+
+    with ostraka.Client(endpoints) as client:
+        queue = client.queue(name, **POLICY)
+        client.get(name)  # Connect before the measurement starts.
+        ready.wait(START_SECONDS_MAX)
+        began, cpu_began = perf_counter(), process_time()
+        try:
+            if with_run:
+                queue.run(handle, burst=True)
+            with suppress(ostraka.QueueEmpty):
+                while not with_run:
+                    with queue.take(timeout=0) as job:
+                        handle(job)
+        finally:
+            longest = max(map(float.__sub__, times, [began, *times]), default=perf_counter() - began)
+            results.put(_Outcome(len(times), sum(deliveries), longest, process_time() - cpu_began))
+        ready.wait(START_SECONDS_MAX)
