@@ -309,7 +309,7 @@ function verdict(isOutdated) {
       : placement.suspended && `Automatic placement is suspended: ${placement.suspended}`,
   ].filter(Boolean);
   if (problems.length) return ["bad", [...problems, ...change]];
-  return ["good", [`Healthy: ${nodes.length} of ${nodes.length} nodes are serving, and every shard has a leader.`, ...change]];
+  return [warnings.length ? "warning" : "good", [`Healthy: ${nodes.length} of ${nodes.length} nodes are serving, and every shard has a leader.`, ...change]];
 }
 
 // Lets a long list of shards wrap after its commas instead of inside a number.
@@ -326,7 +326,7 @@ function showSummary() {
   list(byId("summary"), sentences, (text) => text, () => make("p"), sayWrapped);
   if (!latest) return;
   const { cluster, node } = latest.cluster;
-  document.title = `${{ good: "", waiting: "? ", bad: "! " }[state]}${cluster} - Ostraka`;
+  document.title = `${{ good: "", warning: "! ", waiting: "? ", bad: "! " }[state]}${cluster} - Ostraka`;
   document.body.classList.toggle("outdated", isOutdated);
   const outdated = `Outdated: the data below was reported by ${node} ${duration(msSince(latest.requestedAt))} ago.`;
   say(byId("source"), isOutdated ? outdated : `Reported by ${node}, refreshed every ${EVERY_MS / 1000} seconds.`);
