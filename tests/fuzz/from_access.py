@@ -17,7 +17,7 @@ from ostraka_server.access.freshness import Stamp
 from ostraka_server.access.pages import HEAD_KEY, PAGES, StoredPolicy, page_key
 from ostraka_server.access.policy import Policy
 from ostraka_server.access.rate_limits import may_be_upkeep
-from ostraka_server.admin.access import summary
+from ostraka_server.access.sentences import of_policy_changes
 from ostraka_server.admin.methods import AUDIENCES
 from ostraka_server.api.grpc.credentials import credentials_of
 from ostraka_server.calls.errors import RequestFailed
@@ -119,7 +119,7 @@ def _committed(base: StoredPolicy, draft: Draft) -> StoredPolicy:
 
 def _change(base: StoredPolicy, data: bytes) -> None:
     request, draft = ChangePolicyRequest.FromString(data), Draft(base.policy, NOW_MS)
-    assert summary(request.changes).isprintable()
+    assert of_policy_changes(request.changes).isprintable()
     draft.apply(request.changes)
     _committed(base, draft)
 

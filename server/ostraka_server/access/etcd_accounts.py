@@ -196,11 +196,3 @@ _ACTIONS: Final[Mapping[Request.Action.ValueType, Callable[[Request, Draft], Non
     Request.ENABLE: _enable,
     Request.DISABLE: _disable,
 }
-
-
-def summary(change: Request) -> str:
-    """Describe a change for the audit log and the event log, without its password."""
-    grant = change.grant
-    named = ("user", change.user), ("role", change.role), ("key", grant.key), ("range_end", grant.range_end)
-    words = ["etcd", Request.Action.Name(change.action).lower(), "read" * grant.reads + "write" * grant.writes]
-    return " ".join([*filter(None, words), *(f"{name} {show(value)}" for name, value in named if value)])

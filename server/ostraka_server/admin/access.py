@@ -5,8 +5,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
@@ -17,7 +15,7 @@ from ostraka.v1 import access_pb2 as pb
 from ostraka.v1.cluster_pb2 import EnableEtcdRequest
 from ostraka.v1.common_pb2 import ChangeAuthor
 from ostraka.v1.restore_pb2 import RestoreSettingsRequest, RestoreSettingsResponse
-from ostraka_server.access import denials
+from ostraka_server.access import denials, sentences
 from ostraka_server.access.editor import ETCD_ACCOUNTS, PolicyEditor
 from ostraka_server.access.explain import explain
 from ostraka_server.access.guard import client_caller
@@ -35,9 +33,6 @@ from ostraka_server.levels import Level
 from ostraka_server.wire.policy_pb2 import ChangeAccountsRequest
 
 EXPLAIN_OTHER = "Explain for another user"
-
-LOGGED_CHANGES_MAX = 10
-"""The number of a request's changes that the audit log describes. It only counts the others."""
 
 
 def who_am_i(rpc: Rpc[pb.WhoAmIRequest]) -> pb.WhoAmIResponse:
@@ -81,7 +76,7 @@ def route_change(rpc: Rpc[pb.ChangePolicyRequest]) -> int:
     _set_author(rpc.request)
     # The record comes first, because the change may remove its author, and is committed even if the RPC ends early.
     if (caller := client_caller()) is not None:
-        rpc.node.audit.admin(caller.name, caller.peer, "ChangePolicy", summary(rpc.request.changes))
+        rpc.node.audit.admin(caller.name, caller.peer, "ChangePolicy", sentences.of_policy_changes(rpc.request.changes))
     editor.check_level("access control")
     return SYSTEM_GROUP
 
@@ -165,31 +160,3 @@ def _describe(policy: Policy) -> pb.GetPolicyResponse:
     for name in sorted(policy.roles):
         response.roles.add(name=name, grants=[each.to_message() for each in policy.roles[name].grants])
     return response
-
-
-def summary(changes: Sequence[pb.PolicyChange]) -> str:
-    """Describe changes for the audit log and the event log, without the hashes of tokens."""
-    others = Counter(change.WhichOneof("change") for change in changes[LOGGED_CHANGES_MAX:])
-    return "; ".join([*map(_one_change, changes[:LOGGED_CHANGES_MAX]), *(f"{n} more {k}" for k, n in others.items())])
-
-
-def _one_change(change: pb.PolicyChange) -> str:
-    match kind := change.WhichOneof("change"):
-        case "set_mode":
-            return f"{kind} {pb.AccessMode.Name(change.set_mode) if change.set_mode in pb.AccessMode.values() else '?'}"
-        case "edit_user":
-            edit = change.edit_user
-            lists = ("add_roles", "remove_roles", "add_certificates", "remove_certificates")
-            parts = (f" {name} {show(each)}" for name in lists for each in getattr(edit, name)[:LOGGED_CHANGES_MAX])
-            return f"{kind} {show(edit.name)}{''.join(parts)}"
-        case "grant" | "revoke":
-            role = getattr(change, kind)
-            known = (each for each in role.grants[:LOGGED_CHANGES_MAX] if each.permission in pb.Permission.values())
-            grants = ", ".join(show(Need(each.permission, each.start, each.end or None)) for each in known)
-            return f"{kind} {show(role.name)} {grants}"
-        case "remove_user" | "remove_role":
-            return f"{kind} {show(getattr(change, kind))}"
-        case "add_token":
-            return f"{kind} {show(change.add_token.user)} id {change.add_token.hash[:ID_BYTES].hex()}"
-        case _:
-            return f"{kind} id {change.remove_token[:ID_BYTES].hex()}"

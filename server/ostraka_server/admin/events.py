@@ -15,10 +15,9 @@ from ostraka.v1.events_pb2 import ClusterEvent, EventsRequest, EventsResponse
 from ostraka.v1.quota_pb2 import RemoveQuotaRequest, SetQuotaRequest
 from ostraka.v1.recovery_pb2 import RecoverRequest
 from ostraka.v1.restore_pb2 import RestoreSettingsRequest
-from ostraka_server.access import etcd_accounts
+from ostraka_server.access import sentences
 from ostraka_server.access.guard import client_caller
 from ostraka_server.access.text import show
-from ostraka_server.admin import access
 from ostraka_server.admin.rpc import Rpc
 from ostraka_server.calls.conditions import Condition
 from ostraka_server.calls.errors import RequestFailed
@@ -81,9 +80,9 @@ def identity(request: Message, response: Any) -> dict[str, str]:
 def _describe(request: Message) -> ClusterEvent | None:
     match request:
         case ChangePolicyRequest(changes=changes):
-            return Kind.ACCESS_CHANGED.event(f"Change of access: {access.summary(changes)}.")
+            return Kind.ACCESS_CHANGED.event(sentences.of_policy_changes(changes))
         case ChangeAccountsRequest():
-            return Kind.ACCESS_CHANGED.event(f"Change of access: {etcd_accounts.summary(request)}.")
+            return Kind.ACCESS_CHANGED.event(sentences.of_etcd_change(request))
         case RecordBackupRequest():
             return Kind.BACKUP_COMPLETED.event("A backup was completed.")
         case pb.SplitRequest(key=key, shard=shard):

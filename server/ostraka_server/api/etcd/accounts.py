@@ -14,9 +14,10 @@ from ostraka._shared.waiting import until
 from ostraka.errors import Status
 from ostraka.v1.access_pb2 import ACCESS_ON, Password
 from ostraka.v1.exchange_pb2 import Reply
-from ostraka_server.access.etcd_accounts import ALL_KEYS, CHANGE_ACCOUNTS, AccountError, etcd_role, etcd_user, summary
+from ostraka_server.access.etcd_accounts import ALL_KEYS, CHANGE_ACCOUNTS, AccountError, etcd_role, etcd_user
 from ostraka_server.access.guard import ClientCaller, Guard, client_caller
 from ostraka_server.access.policy import ETCD_ROOT
+from ostraka_server.access.sentences import of_etcd_change
 from ostraka_server.admin.dispatcher import Dispatcher
 from ostraka_server.api.etcd.errors import EtcdError, Known, from_reply, needs_admin
 from ostraka_server.api.etcd.keyspace import Keyspace, Rpc
@@ -154,7 +155,7 @@ class AccountService:
         """Make a change, and wait until it is enforced, also by this node. It is not idempotent."""
         keyspace, source, caller = self._keyspace, self._guard.source, _caller()
         change.prefix, deadline = keyspace.prefix, keyspace.deadline(rpc)
-        self._guard.audit.admin(caller.name, caller.peer, "ChangePolicy", summary(change))
+        self._guard.audit.admin(caller.name, caller.peer, "ChangePolicy", of_etcd_change(change))
         result = await keyspace.retry(partial(self._send, change), rpc, idempotent=False)
         if result.problem:
             raise _known(result.problem)

@@ -150,7 +150,7 @@ def test_the_audit_log_names_the_author_of_a_change_however_its_request_ends(
     run(scenario)
     records = [json.loads(JsonFormatter().format(each)) for each in caplog.records if each.name == "ostraka.audit"]
     assert [(each["user"], each["operation"]) for each in records] == [("shop", "ChangePolicy")]
-    assert 'remove_user "shop"' in records[0]["detail"]
+    assert 'remove the user "shop"' in records[0]["detail"]
 
 
 def test_the_service_describes_the_policy_and_explains_requests() -> None:

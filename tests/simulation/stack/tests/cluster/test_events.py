@@ -406,7 +406,7 @@ def test_the_log_explains_a_night_of_faults(tmp_path: Path) -> None:
 
 
 NIGHT = (
-    "access_changed: Change of access: set_mode ACCESS_ON.",
+    'access_changed: Request to set the mode of access control to "on".',
     'split_requested: Request to split at the key "m". (root)',
     'shard_split: Shard 2 was split from shard 1 at the key "m".',
     "node_down: n2 is down: ",

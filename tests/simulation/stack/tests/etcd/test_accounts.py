@@ -300,7 +300,7 @@ def test_passwords_and_their_hashes_are_never_shown(caplog: pytest.LogCaptureFix
         ]
         assert all(isinstance(each, Error) for each in results)
         shown = str([*results, *map(vars, caplog.records)])
-        assert "etcd add_user" in shown and "the name or password is wrong" in shown
+        assert "API to create the user" in shown and "the name or password is wrong" in shown
         assert all(text not in shown for text in ("secret", root.token, stored.hash.hex(), repr(stored.hash)[2:-1]))
 
     with caplog.at_level(logging.DEBUG):
