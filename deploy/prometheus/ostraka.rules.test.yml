@@ -395,6 +395,20 @@ tests:
           - {labels: '{alertname="OstrakaQuotaNearlyReached", prefix="a/"}', value: 1}
           - {labels: '{alertname="OstrakaQuotaExceeded", prefix="b/"}', value: 1}
 
+  - name: the workers of one queue stop, while its shard changes its leader
+    interval: 1m
+    input_series:
+      - {series: 'up{job="ostraka", instance="n1"}', values: "1x30"}
+      - {series: 'ostraka_queue_oldest_ready_age_seconds{job="ostraka", instance="n1", queue="mail"}', values: "0+60x13 stale"}
+      - {series: 'ostraka_queue_oldest_ready_age_seconds{job="ostraka", instance="n2", queue="mail"}', values: "_x14 840+60x16"}
+      - {series: 'ostraka_queue_oldest_ready_age_seconds{job="ostraka", instance="n1", queue="busy"}', values: "30x30"}
+    promql_expr_test:
+      - {eval_time: 14m, expr: 'count by (alertname) (ALERTS{alertstate="firing"})'}
+      - expr: 'count by (alertname, queue) (ALERTS{alertstate="firing"})'
+        eval_time: 18m
+        exp_samples:
+          - {labels: '{alertname="OstrakaQueueBacklog", queue="mail"}', value: 1}
+
   - name: a replica without its store, and one that lags
     interval: 15s
     input_series:

@@ -387,6 +387,16 @@ groups:
           description: "Writes that add data to it are rejected. Delete keys, or raise the quota with `ostraka quota set`."
           runbook: "docs/runbook.md#ostrakaquotaexceeded"
 
+      - alert: OstrakaQueueBacklog
+        expr: max by (job, queue) (ostraka_queue_oldest_ready_age_seconds) > 600
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A job of the queue {{ $labels.queue }} has waited {{ $value | humanizeDuration }} for a worker"
+          description: "The workers have stopped, or are too few. `ostraka queue list` shows the ready and running jobs."
+          runbook: "docs/runbook.md#ostrakaqueuebacklog"
+
       - alert: OstrakaClockOffset
         expr: ostraka_problem{kind="clock_offset"} == 1
         for: 5m
