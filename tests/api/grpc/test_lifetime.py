@@ -78,9 +78,18 @@ async def test_a_server_that_stops_drains_its_connections_in_two_steps(engine: s
         await stopping
 
 
-@pytest.mark.parametrize("limits", [Limits(connection_age_ms=1), Limits(connection_idle_ms=1)], ids=["old", "idle"])
+@pytest.mark.parametrize(
+    ("engine", "limits"),
+    [
+        pytest.param("builtin", Limits(connection_age_ms=1), id="builtin-old"),
+        pytest.param("builtin", Limits(connection_idle_ms=1), id="builtin-idle"),
+        pytest.param("grpcio", Limits(connection_age_ms=1), id="grpcio-old", marks=pytest.mark.long),
+    ],
+    indirect=["engine"],
+)
 @on_new_loop
 async def test_a_slow_handshake_is_not_cut_short_by_the_other_timers(limits: Limits) -> None:
+    """grpcio does count the handshake as idle time, and may then close the connection without a GOAWAY."""
     async with echo_server(limits) as echo, connect(echo.address, handshake=False) as slow:
         async with connect(echo.address, handshake=False) as later:
             later.send(h2.PREFACE, h2.settings({}))
