@@ -76,8 +76,8 @@ async def held_cut(client: Client, since: Position | None = None, *, required: b
     """Take a cut, and keep it from being compacted automatically until the end of an `async with` block.
 
     The hold is renewed in the background, so the block must not stall the event loop for more than a few seconds. It
-    survives leader changes, moves and splits. It does not prevent a manual compaction, and it loses its effect after 6
-    hours at the same cut.
+    survives leader changes, moves and splits. It does not prevent a manual compaction, or one that keeps a disk from
+    becoming full. It loses its effect after 6 hours at the same cut.
 
     Args:
         since: An earlier cut, from which the history is held instead until `Hold.advance` is called.
