@@ -214,6 +214,11 @@ class ClientCaller(Caller):
         return _NO_RIGHTS if (identity := self._identify()) is None else identity.rights
 
     @property
+    def is_checked(self) -> bool:
+        """Whether permissions matter now. If not, nothing has to read the caller's credentials."""
+        return bool(self._source.policy.mode) or self._source.doubt is not None
+
+    @property
     def is_admin(self) -> bool:
         return self.rights.is_admin
 

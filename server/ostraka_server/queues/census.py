@@ -84,7 +84,7 @@ class Census:
         for name in await self._names():
             if len(used) == self._queues_max:
                 break
-            with suppress(ValueError):  # An application has written other keys under the queue's prefix.
+            with suppress(ValueError, OverflowError):  # An application has written other keys under the queue's prefix.
                 count = await self._count(Keys(name))
                 (used if any(count) else empty)[name] = count
         self._counts = dict([*used.items(), *empty.items()][: self._queues_max])

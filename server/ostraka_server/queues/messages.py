@@ -55,6 +55,9 @@ def executing() -> Iterator[None]:
     except OstrakaError as error:
         is_definite = isinstance(error, Retryable | Permanent) and not isinstance(error, ClientClosed)
         raise RequestFailed(_condition_of(error).reply(error.why, surely_not_done=is_definite)) from None
+    except (ValueError, OverflowError) as error:
+        why = f"the queue has a key that is not a valid job ({error!s:.100}): delete that key under _recipes/queue/"
+        raise RequestFailed(Condition.INVALID.reply(why, surely_not_done=False)) from None
 
 
 def _condition_of(error: OstrakaError) -> Condition:

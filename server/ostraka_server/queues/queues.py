@@ -206,10 +206,9 @@ class Queues:
         hosted.takes += 1
         try:
             with executing():
-                claims = await hosted.queue.take(taker, request.wait_ms / 1000)
+                return response_of(await hosted.queue.take(taker, request.wait_ms / 1000), received_at)
         finally:
             hosted.takes -= 1
-        return response_of(claims, received_at)
 
     def _host(self, keys: Keys) -> _Hosted:
         """Return the state of a queue that this node dispatches."""
@@ -270,7 +269,7 @@ class Queues:
             del self._hosted[name]
         for interrupt, (keys, leader) in self._routed.items():
             if self._leader_of(keys) != leader:
-                interrupt.fire()
+                self._gateway.stream_intake.run(interrupt.fire)  # Thousands of takes may be waiting.
 
 
 class _Hosted:

@@ -70,8 +70,9 @@ class QueueService(QueueServicer):
     async def Put(self, request: pb.PutJobRequest, context: Context) -> pb.PutJobResponse:
         keys = messages.keys_of(request.queue)
         job = messages.job_of(request)
-        if (caller := client_caller()) is not None:
-            _admit("put of a job", to_produce(request.queue, caller.rights), request)
+        caller = client_caller()
+        needs = to_produce(request.queue, caller.rights) if caller is not None and caller.is_checked else ()
+        _admit("put of a job", needs, request)
         self._queues.check_available(keys)
 
         response = await self._queues.put(job)

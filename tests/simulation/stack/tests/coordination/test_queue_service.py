@@ -503,6 +503,20 @@ def test_invalid_requests_are_rejected():
     run(scenario, size=1)
 
 
+@pytest.mark.parametrize("end", [b"not a job", b"%019d/-%b.0.0.0.0//-%018d" % (1, b"9" * 400, 1)], ids=["text", "huge"])
+def test_a_foreign_key_among_the_jobs_harms_only_its_queue(end):
+    async def scenario(cluster):
+        client, _, stub = await prepared(cluster)
+        await client.put(KEYS.jobs + end, "")
+        await client.queue("other").put("job")
+        await cluster.nodes[0].process.start(cluster.nodes[0].up.node.serving.census.count())
+        with pytest.raises(InvalidRequest, match="not a valid job"):
+            await stub.take()
+        assert (list(counts_of(cluster)[0]), await drain(client.queue("other"))) == ([b"other"], ["job"])
+
+    run(scenario, size=1)
+
+
 # Access control
 
 
