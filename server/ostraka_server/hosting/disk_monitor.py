@@ -116,5 +116,5 @@ class DiskMonitor:
 
 
 def _is_blocked(group: Group) -> bool:
-    """Return whether a replica cannot apply entries until its store has been written."""
-    return group.is_stalled or group.applier.lags
+    """Return whether a replica cannot apply or propose writes until its store has been written."""
+    return group.is_stalled or group.applier.lags or group.applier.is_near_limit

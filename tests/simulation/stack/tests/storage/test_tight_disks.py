@@ -1,8 +1,11 @@
 """Disks that have free space above their reserve, but not enough for every copy of a store."""
 
+from unittest.mock import patch
+
 import pytest
 
 from ostraka_server.config import KiB, Log
+from ostraka_server.hosting.split_preparation import SplitPreparation
 from tests.simulation.stack.simulator.cluster import run
 
 pytestmark = [pytest.mark.simulation, pytest.mark.long]
@@ -20,13 +23,16 @@ def test_a_node_without_space_for_the_copy_of_a_split_leads_no_shard_until_it_ha
         replicas, plenty = tight.up.replicas, tight.disk.free_bytes
         tight.disk.free_bytes = replicas.reserve.needed_bytes + 200 * KiB
         await cluster.sleep(1)
-        await client.split("k1")
-        await cluster.sleep(10)
-        assert replicas.reserve.refusal is None
+        with patch.object(SplitPreparation, "voters_without_room", return_value=[]):  # The disk fills after the check.
+            await client.split("k1")
+        await cluster.sleep(1)
         assert tight.up.serving.control.balancer.declines_shards
+        await cluster.sleep(9)
+        assert replicas.reserve.refusal is None
         assert not any(group.leads for group in replicas.groups.values())
         tight.disk.free_bytes = plenty
-        await cluster.until(lambda: not tight.up.serving.control.balancer.declines_shards, 5)
+        await cluster.until(lambda: tight.up.node.status.ready, 5)
+        assert not tight.up.serving.control.balancer.declines_shards
 
     run(scenario, log=SHORT_LOG)
 
