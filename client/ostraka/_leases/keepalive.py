@@ -129,10 +129,15 @@ class LeaseKeeper:
     def is_kept_elsewhere(self, held: HeldLease) -> bool:
         """Return whether another event loop renews or watches a lease, so that only that loop may change its record."""
         other = held.keeper
-        if other is self or not isinstance(other, LeaseKeeper) or not other._caller.is_active:
+        if not isinstance(other, LeaseKeeper) or not self.is_elsewhere(other):
             return False
-        is_tracked = other._is_kept(held) or held in other._watched
-        return is_tracked and other._caller.loop is not (self._caller.loop or asyncio._get_running_loop())
+        return other._is_kept(held) or held in other._watched
+
+    def is_elsewhere(self, other: LeaseKeeper) -> bool:
+        """Return whether `other` belongs to another event loop, which has not ended."""
+        if other is self or not other._caller.is_active:
+            return False
+        return other._caller.loop is not (self._caller.loop or asyncio._get_running_loop())
 
     def check_not_elsewhere(self, held: HeldLease, name: str) -> None:
         """Raise RuntimeError if `is_kept_elsewhere` is true of the lock or lease that `name` describes."""

@@ -6,6 +6,7 @@ import json
 from types import TracebackType
 from typing import Any, Self
 
+from ostraka._client.base import core_of
 from ostraka._codec import Duration, delay_of
 from ostraka._leases.lease import logging_failure
 from ostraka._shared.background import shielded
@@ -82,6 +83,7 @@ class Job:
         return bool(self._revocation) or self._claim.is_lost
 
     async def __aenter__(self) -> Self:
+        self._check_loop()
         return self
 
     async def __aexit__(
@@ -111,6 +113,7 @@ class Job:
         process.check_fork()
         if self._revocation:
             raise JobLost(f"{self._claim.name} can no longer be acknowledged, because {self._revocation}")
+        self._check_loop()
         return await self._claim.ack(operations, timeout)
 
     async def release(self, *, delay: Duration | None = None, error: BaseException | str | None = None) -> None:
@@ -157,9 +160,26 @@ class Job:
         """
         await self._end(Ending.postponed(delay))
 
+    def _check_loop(self) -> None:
+        """Raise RuntimeError if the job is unfinished, and belongs to another event loop that has not ended.
+
+        Finishing a job changes the renewals and the merged acknowledgements of that loop, which are not thread-safe.
+        """
+        process.check_fork()
+        claim = self._claim
+        if claim.is_finished or claim.is_inherited:
+            return
+
+        if core_of(claim._mover.client).leasing.keeper.is_elsewhere(claim._keeper):
+            raise RuntimeError(
+                f"{claim.name} was taken on another event loop, which has not ended: make this call on that loop, "
+                "for example with asyncio.run_coroutine_threadsafe"
+            )
+
     async def _end(self, ending: Ending) -> None:
         """Release the job at the request of the program, unless the job was taken away from it."""
         if not self._revocation:
+            self._check_loop()
             await self._release(ending)
 
     async def _release(self, ending: Ending = UNUSED) -> None:
@@ -172,6 +192,8 @@ class Job:
         claim = self._claim
         if claim.is_finished or claim.is_inherited or self._revocation:
             return
+
+        self._check_loop()
         if error is not None or claim.ack_was_tried:
             with logging_failure(unless=False, what=claim.name):
                 await self._release(Ending.of(claim.ack_error if error is None else error))

@@ -6,6 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from ostraka.testing import Cluster
+from tests.client.test_event_loops import running_loop
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
@@ -67,6 +68,36 @@ def test_a_later_loop_acknowledges_a_job(client):
     job = asyncio.run(queue.take(timeout=HANG_S))
     asyncio.run(job.ack())
     assert asyncio.run(queue.size()) == 0
+
+
+def test_a_later_loop_releases_a_job(client):
+    queue = client.queue("released later", ttl=600)
+    asyncio.run(queue.put("job"))
+    job = asyncio.run(queue.take(timeout=HANG_S))
+    asyncio.run(job.release())
+    assert asyncio.run(queue.stats()).ready == 1
+
+
+@pytest.mark.parametrize("is_typed", [False, True])
+def test_only_the_loop_that_renews_a_job_finishes_it(client, is_typed):
+    queue = (client.typed(str) if is_typed else client).queue(f"elsewhere/{is_typed}", ttl=600)
+    asyncio.run(queue.put("job"))
+
+    with running_loop() as there:
+        job = there(take(queue))
+        calls = (job.ack, job.release, lambda: job.fail("no"), lambda: job.postpone(1))
+        for call in (*calls, job.__aenter__, lambda: job.__aexit__(None, None, None)):
+            with pytest.raises(RuntimeError, match=r"job 1 .* was taken on another event loop"):
+                asyncio.run(call())
+
+        # The rejected calls do not count as failed acknowledgements, after which the block would release the job.
+        there(job.__aexit__(None, None, None))
+        asyncio.run(job.release())
+    assert asyncio.run(queue.size()) == 0
+
+
+async def take(queue):
+    return await queue.take(timeout=HANG_S)
 
 
 def test_other_loops_attach_keys_to_a_lease_and_share_a_cache(client):
