@@ -4,8 +4,12 @@ from __future__ import annotations
 
 import dataclasses
 from collections import deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Set
+from datetime import date, time, timedelta
+from decimal import Decimal
+from enum import Enum
 from typing import Any, Final, Generic, TypeVar
+from uuid import UUID
 
 from pydantic import BaseModel, PydanticUserError, TypeAdapter, ValidationError
 from pydantic.version import version_short
@@ -18,6 +22,9 @@ Value = TypeVar("Value")
 
 BYTE_ORDER_MARK: Final = "\N{BYTE ORDER MARK}".encode()
 PROBLEMS_SHOWN_MAX: Final = 3
+SCALARS: Final = (str, int, float, Decimal, date, time, timedelta, UUID, Enum)
+"""The types whose instances are unequal only if their contents differ, apart from NaN."""
+DRIFT: Final = "it would change again with every read and write: make the type's validators and serializers idempotent"
 
 
 class JsonCodec(Generic[Value]):
@@ -39,10 +46,7 @@ class JsonCodec(Generic[Value]):
 
     def encode(self, value: Value) -> bytes:
         """Return a value as JSON that `decode` can read. Raises TypeError or ValueError."""
-        try:
-            data = self._adapter.dump_json(value, by_alias=self._writes_aliases, round_trip=True, warnings="error")
-        except PydanticSerializationError as error:
-            raise TypeError(" ".join(str(error).split())) from None
+        data = self._dump(value)
 
         try:
             copy = self.decode(data)
@@ -55,7 +59,7 @@ class JsonCodec(Generic[Value]):
             hint = " (JSON has no NaN or infinity, so pydantic writes them as null)" if may_be_nan else ""
             raise ValueError(f"it could not be read back: {error}{hint}") from None
 
-        if not _are_equal(value, copy) and (loss := next(_losses(value, copy, ()), None)):
+        if not _are_equal(value, copy) and (loss := next(_losses(value, copy, ()), None) or self._drift(copy)):
             raise ValueError(loss)
         return data
 
@@ -68,6 +72,20 @@ class JsonCodec(Generic[Value]):
             if (more := len(problems) - PROBLEMS_SHOWN_MAX) > 0:
                 problems[PROBLEMS_SHOWN_MAX:] = [f"and {more:,} more"]
             raise ValueError("; ".join(problems)) from None
+
+    def _dump(self, value: Value) -> bytes:
+        try:
+            return self._adapter.dump_json(value, by_alias=self._writes_aliases, round_trip=True, warnings="error")
+        except PydanticSerializationError as error:
+            raise TypeError(" ".join(str(error).split())) from None
+
+    def _drift(self, copy: Value) -> str | None:
+        """Describe how a value that has been read back would change if it were written and read again."""
+        try:
+            second = self.decode(self._dump(copy))
+        except (TypeError, ValueError) as error:
+            return f"{error}; {DRIFT}"
+        return next(_losses(copy, second, (), is_normalized=True), None)
 
 
 def _has_one_way_alias(schema: object) -> bool:
@@ -90,22 +108,25 @@ def _are_equal(value: object, copy: object) -> bool:
         return False
 
 
-def _losses(value: Any, copy: Any, path: tuple[object, ...]) -> Iterator[str]:
+def _losses(value: Any, copy: Any, path: tuple[object, ...], *, is_normalized: bool = False) -> Iterator[str]:
     """Describe what JSON has lost of `value`, which was read back as `copy`.
 
     Validators may normalize a value, so different content of the same type is no loss, except in secrets and bytes.
+    If `value` has already been normalized, different content is a loss too.
     """
     if _are_equal(value, copy):
         return
 
-    if isinstance(value, list | tuple | deque) and isinstance(copy, list | tuple | deque):
+    if is_normalized and _has_other_content(value, copy):
+        yield _located(path, DRIFT)
+    elif isinstance(value, list | tuple | deque) and isinstance(copy, list | tuple | deque):
         for number, (item, item_copy) in enumerate(zip(value, copy, strict=False)):
-            yield from _losses(item, item_copy, (*path, number))
+            yield from _losses(item, item_copy, (*path, number), is_normalized=is_normalized)
     elif isinstance(value, Mapping) and isinstance(copy, Mapping):
         if value.keys() != copy.keys() and set(map(type, value)) - set(map(type, copy)):
             yield _located(path, "its keys would be read back differently: declare them, as in dict[int, str]")
         for key in value.keys() & copy.keys():
-            yield from _losses(value[key], copy[key], (*path, key))
+            yield from _losses(value[key], copy[key], (*path, key), is_normalized=is_normalized)
     elif isinstance(value, float) and copy is None:
         yield _located(path, f"JSON cannot represent {value}: use None, or pydantic's ser_json_inf_nan='strings'")
     elif _class_of(value) is not _class_of(copy):
@@ -117,7 +138,23 @@ def _losses(value: Any, copy: Any, path: tuple[object, ...]) -> Iterator[str]:
         yield _located(path, "the bytes would be read back differently: set both ser_json_bytes and val_json_bytes")
     else:
         for name in _stored_fields(value):
-            yield from _losses(getattr(value, name, None), getattr(copy, name, None), (*path, name))
+            field, field_copy = getattr(value, name, None), getattr(copy, name, None)
+            yield from _losses(field, field_copy, (*path, name), is_normalized=is_normalized)
+
+
+def _has_other_content(value: object, copy: object) -> bool:
+    """Return whether two unequal values differ in themselves, and not only in their parts or their identities."""
+    if isinstance(value, list | tuple | deque) and isinstance(copy, list | tuple | deque):
+        return len(value) != len(copy)
+    if isinstance(value, Mapping) and isinstance(copy, Mapping):
+        return _has_other_content(value.keys(), copy.keys())
+    if isinstance(value, Set) and isinstance(copy, Set):
+        return len(value) != len(copy) or any(_is_comparable(each) and each not in copy for each in value)
+    return _is_comparable(value)
+
+
+def _is_comparable(value: object) -> bool:
+    return isinstance(value, SCALARS) and _are_equal(value, value)
 
 
 def _class_of(value: object) -> type:

@@ -143,12 +143,35 @@ def test_a_value_that_would_not_be_read_back_is_rejected(kind, value, error, mes
         typed(kind).encode(value)
 
 
+@pytest.mark.parametrize(
+    ("kind", "validator", "value"),
+    [
+        (int, lambda cents: cents * 100, 1),
+        (Decimal, lambda price: price * 2, Decimal(1)),
+        (str, lambda password: f"hash({password})", "hunter2"),
+        (datetime, lambda at: at + timedelta(hours=1), datetime(2030, 1, 1)),
+        (list[str], lambda tags: [*tags, "new"], []),
+        (set[int], lambda numbers: {each + 1 for each in numbers}, {1}),
+        (dict[str, int], lambda fields: {f"x-{key}": each for key, each in fields.items()}, {"a": 1}),
+        (int, lambda cents: pydantic.TypeAdapter(Annotated[int, Field(lt=10)]).validate_python(cents) * 100, 1),
+    ],
+)
+def test_a_value_that_every_read_would_change_is_rejected(kind, validator, value):
+    view = typed(dict[str, Annotated[kind, pydantic.AfterValidator(validator)]])
+    with pytest.raises(ValueError, match=r"field: .*idempotent") as raised:
+        view.encode({"field": value})
+    assert "hunter2" not in str(raised.value)
+
+
 def test_differences_that_lose_nothing_are_accepted():
     repeated_hour = datetime(2030, 10, 27, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Berlin"))
     assert typed(datetime).encode(repeated_hour) == b'"2030-10-27T02:30:00+01:00"'
     assert typed(Any).encode({"a": (1, 2)}) == b'{"a":[1,2]}'
     assert typed(Annotated[str, pydantic.StringConstraints(to_lower=True)]).encode("A") == b'"A"'
     assert math.isnan(read(typed(Measurement), typed(Measurement).encode(Measurement(value=math.nan))).value)
+
+    lower = Annotated[str, pydantic.StringConstraints(to_lower=True)]
+    assert typed(dict[lower, set[lower]]).encode({"A": {"B"}}) == b'{"A":["B"]}'
 
     box = Box(content=1, note="not stored")
     box._hits = 3
