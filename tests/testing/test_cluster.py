@@ -18,6 +18,8 @@ import ostraka
 from ostraka._devcluster import ports
 from ostraka._shared import extras
 from ostraka.testing import Cluster, ClusterError
+from ostraka.testing._baseline import Baseline, Stored
+from ostraka.testing._cleanup import restore
 
 pytestmark = pytest.mark.e2e
 
@@ -129,6 +131,22 @@ def test_a_reset_undoes_everything_that_a_test_has_left(cluster):
     client = cluster.client(timeout=60)
     assert [node.state for node in cluster.nodes] == ["running"] * 3
     assert (list(client.range(prefix="")), client.leases(), client.lock("job").locked()) == ([], [], False)
+
+
+@pytest.mark.long
+def test_a_reset_restores_the_keys_of_fixtures_in_batches(cluster, monkeypatch):
+    keys = {b"%d" % number: Stored(b"seeded", 600.0 if number % 2 else None) for number in range(10)}
+    client = cluster.client(timeout=60)
+    unchanged = client.put("0", "seeded").revision
+    client.put("2", "changed")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(ostraka.Client, "put", lambda *_, **__: pytest.fail("each put waits for a round of consensus"))
+        restore(client, Baseline(keys))
+
+    rows = {row.key: (row.value, client.ttl(row.key) <= 600) for row in client.range(prefix="")}
+    assert rows == {key: (stored.value, bool(stored.ttl)) for key, stored in keys.items()}
+    assert client.get("0").mod_revision == unchanged
 
 
 def test_a_reset_frees_a_lock_that_has_waiters(cluster):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from itertools import groupby
 
 from ostraka.errors import TooLarge
@@ -48,9 +49,13 @@ def remove_some(client: Client, baseline: Baseline) -> bool:
 
 def restore(client: Client, baseline: Baseline) -> None:
     """Write the keys of the baseline that are missing or changed. A key with a TTL gets its full TTL."""
+    by_ttl = defaultdict[float | None, dict[bytes, bytes]](dict)
     for (key, stored), row in zip(baseline.keys.items(), client.get_many(list(baseline.keys)), strict=True):
         if stored is not None and (row is None or row.value != stored.value):
-            client.put(key, stored.value, ttl=stored.ttl)
+            by_ttl[stored.ttl][key] = stored.value
+
+    for ttl, items in by_ttl.items():
+        client.put_many(items, ttl=ttl)
 
 
 def _is_kept(lease: LeaseInfo, baseline: Baseline) -> bool:
