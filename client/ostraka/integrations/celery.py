@@ -336,7 +336,8 @@ def _released_if_stuck(lock: Lock) -> Iterator[None]:
     """Release the lock if the block outlasts its timeout. It would otherwise be renewed while a broker call hangs."""
 
     def release() -> None:
-        _logger.warning("beat: Sending a task takes more than %g s, so another process takes over.", lock.timeout)
+        what = "beat: Sending a task takes more than %g s, or this process was paused, so another process takes over."
+        _logger.warning(what, lock.timeout)
         with suppress(OstrakaError):
             lock.release()
 
