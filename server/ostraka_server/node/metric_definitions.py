@@ -523,7 +523,7 @@ OF_EXCHANGE: tuple[Metric[ExchangeService], ...] = (
     Metric(
         G,
         "ostraka_exchange_unsent_bytes",
-        "Size of the responses that clients have not read yet.",
+        "Size of the unread responses on Exchange streams.",
         lambda e: e.unsent_bytes,
     ),
     Metric(
