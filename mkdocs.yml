@@ -112,6 +112,7 @@ nav:
           - operations.md
           - verify.md
           - events.md
+          - top.md
           - nodes.md
           - scaling.md
           - quotas.md

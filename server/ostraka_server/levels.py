@@ -98,6 +98,9 @@ class Level(IntEnum):
     PASSWORD_PARAMETERS = 12
     """Password hashes that record their parameters, which allows a higher cost."""
 
+    REQUEST_EVENTS = 12
+    """Events that name the keys and addresses of clients, which older nodes would not hide from monitors."""
+
 
 SUPPORTED: Final = frozenset(Level)
 HIGHEST: Final = max(Level)

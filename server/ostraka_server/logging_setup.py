@@ -1,7 +1,7 @@
 """Structured logging to standard error. Each event is one line with a message and fields, as JSON or as readable text.
 
-Logs contain names, addresses, numbers and reasons. They never contain a value or a secret. Only the audit log
-(`access/audit.py`) contains keys, as the bounds of ranges.
+Logs contain names, addresses, numbers and reasons. They never contain a value or a secret. Only the loggers
+`ostraka.audit` and `ostraka.requests` (the log of slow requests) write keys.
 """
 
 from __future__ import annotations

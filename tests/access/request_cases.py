@@ -36,6 +36,7 @@ from ostraka.v1.exchange_pb2 import (
     TxnsRequest,
 )
 from ostraka.v1.reservation_pb2 import ReservationRequest, ReserveRequest
+from ostraka.v1.top_pb2 import TopRequest
 from ostraka.v1.watch_pb2 import ChangesRequest, WatchRequest
 from ostraka_server.commands.table import request_in
 from tests.access.request_fields import FIELDS, NEUTRAL
@@ -199,6 +200,7 @@ CASES = (
     Case(cluster.StatusRequest(), MONITOR),
     Case(cluster.NodesRequest(), MONITOR),
     Case(EventsRequest(), MONITOR),
+    Case(TopRequest(), MONITOR),
     Case(kv.CompactRequest(shard=1, revision=1), ADMIN),
     Case(lock.TokenFloorRequest(name=KEY), ADMIN),
     Case(PinRequest(key=KEY), ADMIN),

@@ -154,6 +154,7 @@ _OSTRAKA_RESTRICTED: Mapping[str, str] = {
     "AddNodeRequest": "node dry_run forwarded",
     "ReplaceNodeRequest": "old_node new_node dry_run forwarded",
     "EventsRequest": "after",
+    "TopRequest": "order limit user address prefix depth local",
     "RemoveNodesRequest": "nodes cancel dry_run forwarded",
     "DrainNodeRequest": "node duration_ms cancel dry_run forwarded",
     "MoveReplicaRequest": "shard from_node to_node dry_run forwarded",

@@ -14,6 +14,7 @@ from ostraka_server.access.credentials import REREAD_S, Credentials
 from ostraka_server.access.guard import NODE
 from ostraka_server.access.policy import Policy
 from ostraka_server.calls import errors
+from ostraka_server.calls.call import Call
 from tests.access.guarded_node import GuardedNode, put, token_of, watch
 from tests.rigs.clocks import VirtualClock, virtual_time
 
@@ -103,7 +104,7 @@ async def test_each_rpc_needs_its_audience_and_an_unlisted_one_is_denied(clock: 
 
 
 @virtual_time
-async def test_mode_off_reads_no_credentials_until_the_mode_is_turned_on(clock: VirtualClock) -> None:
+async def test_mode_off_checks_no_credentials_until_the_mode_is_turned_on(clock: VirtualClock) -> None:
     node, reads = GuardedNode(clock), list[str]()
     node.set_mode(ACCESS_OFF)
 
@@ -112,7 +113,10 @@ async def test_mode_off_reads_no_credentials_until_the_mode_is_turned_on(clock: 
         return Credentials([BEARER], is_private=True)
 
     caller = node.guard.caller(read)
-    assert (caller.open(SPLIT), node.reason(caller, put(b"b/1")), reads) == (None, 0, [])
+    assert (caller.open(SPLIT), caller.admit(Call(b"", put(b"b/1"), 0.0, lambda _: None)), reads) == (None, None, [])
+    # The sample of requests reads them once, for the address, and identifies no user.
+    assert [node.reason(caller, put(b"b/1")) for _ in range(2)] == [0, 0]
+    assert (reads, caller.origin(0)) == ([BEARER], ("", ""))
     node.set_mode(ACCESS_ON)
     assert [node.reason(caller, put(key)) for key in (b"a/1", b"b/1")] == [0, PERMISSION_DENIED]
 

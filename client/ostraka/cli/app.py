@@ -57,6 +57,7 @@ TOPICS = {
         "status": "operations.status:status",
         "health": "operations.status:health",
         "events": "operations.events:events",
+        "top": "operations.top:top",
         "check": "operations.check:check",
         "verify": "operations.verify:verify",
         "members": "operations.cluster:members",

@@ -43,6 +43,7 @@ from ostraka.v1.events_pb2 import EventsResponse
 from ostraka.v1.exchange_pb2 import Error
 from ostraka.v1.quota_pb2 import ListQuotasResponse, RemoveQuotaResponse, SetQuotaResponse
 from ostraka.v1.restore_pb2 import RestoreSettingsResponse
+from ostraka.v1.top_pb2 import TopResponse
 
 DETAIL_KEY: Final = "ostraka-error-bin"
 """The key in a failed call's trailing metadata whose value is a serialized `ErrorDetail`."""
@@ -144,6 +145,7 @@ SPLIT: Final = Method("/ostraka.v1.Cluster/Split", SplitResponse)
 FINISH_UPGRADE: Final = Method("/ostraka.v1.Cluster/FinishUpgrade", FinishUpgradeResponse)
 NODES: Final = Method("/ostraka.v1.Cluster/Nodes", NodesResponse)
 EVENTS: Final = Method("/ostraka.v1.Cluster/Events", EventsResponse)
+TOP: Final = Method("/ostraka.v1.Cluster/Top", TopResponse)
 ADD_NODE: Final = Method("/ostraka.v1.Cluster/AddNode", ChangeResponse)
 REPLACE_NODE: Final = Method("/ostraka.v1.Cluster/ReplaceNode", ChangeResponse)
 REMOVE_NODES: Final = Method("/ostraka.v1.Cluster/RemoveNodes", ChangeResponse)

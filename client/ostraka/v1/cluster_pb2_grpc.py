@@ -5,6 +5,7 @@ import warnings
 
 from ostraka.v1 import cluster_pb2 as ostraka_dot_v1_dot_cluster__pb2
 from ostraka.v1 import events_pb2 as ostraka_dot_v1_dot_events__pb2
+from ostraka.v1 import top_pb2 as ostraka_dot_v1_dot_top__pb2
 
 GRPC_GENERATED_VERSION = '1.76.0'
 GRPC_VERSION = grpc.__version__
@@ -80,6 +81,11 @@ class ClusterStub(object):
                 '/ostraka.v1.Cluster/Events',
                 request_serializer=ostraka_dot_v1_dot_events__pb2.EventsRequest.SerializeToString,
                 response_deserializer=ostraka_dot_v1_dot_events__pb2.EventsResponse.FromString,
+                _registered_method=True)
+        self.Top = channel.unary_unary(
+                '/ostraka.v1.Cluster/Top',
+                request_serializer=ostraka_dot_v1_dot_top__pb2.TopRequest.SerializeToString,
+                response_deserializer=ostraka_dot_v1_dot_top__pb2.TopResponse.FromString,
                 _registered_method=True)
         self.AddNode = channel.unary_unary(
                 '/ostraka.v1.Cluster/AddNode',
@@ -196,6 +202,14 @@ class ClusterServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Top(self, request, context):
+        """Ranks the users, addresses, prefixes and keys by their recent load on all nodes. It needs no quorum. With access
+        control, only an admin gets the rows of other users. Available since 0.5.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def AddNode(self, request, context):
         """The remaining RPCs need feature level 10. Each records a change and returns, and the cluster then carries it out.
         Follow it with Nodes. Repeating a request changes nothing.
@@ -304,6 +318,11 @@ def add_ClusterServicer_to_server(servicer, server):
                     servicer.Events,
                     request_deserializer=ostraka_dot_v1_dot_events__pb2.EventsRequest.FromString,
                     response_serializer=ostraka_dot_v1_dot_events__pb2.EventsResponse.SerializeToString,
+            ),
+            'Top': grpc.unary_unary_rpc_method_handler(
+                    servicer.Top,
+                    request_deserializer=ostraka_dot_v1_dot_top__pb2.TopRequest.FromString,
+                    response_serializer=ostraka_dot_v1_dot_top__pb2.TopResponse.SerializeToString,
             ),
             'AddNode': grpc.unary_unary_rpc_method_handler(
                     servicer.AddNode,
@@ -590,6 +609,33 @@ class Cluster(object):
             '/ostraka.v1.Cluster/Events',
             ostraka_dot_v1_dot_events__pb2.EventsRequest.SerializeToString,
             ostraka_dot_v1_dot_events__pb2.EventsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Top(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/ostraka.v1.Cluster/Top',
+            ostraka_dot_v1_dot_top__pb2.TopRequest.SerializeToString,
+            ostraka_dot_v1_dot_top__pb2.TopResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -7,6 +7,7 @@ from collections import abc as _abc
 from grpc import aio as _aio
 from ostraka.v1 import cluster_pb2 as _cluster_pb2
 from ostraka.v1 import events_pb2 as _events_pb2
+from ostraka.v1 import top_pb2 as _top_pb2
 import abc as _abc_1
 import grpc as _grpc
 import sys
@@ -62,6 +63,10 @@ class ClusterStub:
     """
     Events: _grpc.UnaryUnaryMultiCallable[_events_pb2.EventsRequest, _events_pb2.EventsResponse]
     """Returns a page of the cluster's event log, from the node's own replica. It needs no quorum. Available since 0.4."""
+    Top: _grpc.UnaryUnaryMultiCallable[_top_pb2.TopRequest, _top_pb2.TopResponse]
+    """Ranks the users, addresses, prefixes and keys by their recent load on all nodes. It needs no quorum. With access
+    control, only an admin gets the rows of other users. Available since 0.5.
+    """
     AddNode: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.AddNodeRequest, _cluster_pb2.ChangeResponse]
     """The remaining RPCs need feature level 10. Each records a change and returns, and the cluster then carries it out.
     Follow it with Nodes. Repeating a request changes nothing.
@@ -119,6 +124,10 @@ class ClusterAsyncStub(ClusterStub):
     """
     Events: _aio.UnaryUnaryMultiCallable[_events_pb2.EventsRequest, _events_pb2.EventsResponse]  # type: ignore[assignment]
     """Returns a page of the cluster's event log, from the node's own replica. It needs no quorum. Available since 0.4."""
+    Top: _aio.UnaryUnaryMultiCallable[_top_pb2.TopRequest, _top_pb2.TopResponse]  # type: ignore[assignment]
+    """Ranks the users, addresses, prefixes and keys by their recent load on all nodes. It needs no quorum. With access
+    control, only an admin gets the rows of other users. Available since 0.5.
+    """
     AddNode: _aio.UnaryUnaryMultiCallable[_cluster_pb2.AddNodeRequest, _cluster_pb2.ChangeResponse]  # type: ignore[assignment]
     """The remaining RPCs need feature level 10. Each records a change and returns, and the cluster then carries it out.
     Follow it with Nodes. Repeating a request changes nothing.
@@ -227,6 +236,16 @@ class ClusterServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_events_pb2.EventsResponse, _abc.Awaitable[_events_pb2.EventsResponse]]:
         """Returns a page of the cluster's event log, from the node's own replica. It needs no quorum. Available since 0.4."""
+
+    @_abc_1.abstractmethod
+    def Top(
+        self,
+        request: _top_pb2.TopRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_top_pb2.TopResponse, _abc.Awaitable[_top_pb2.TopResponse]]:
+        """Ranks the users, addresses, prefixes and keys by their recent load on all nodes. It needs no quorum. With access
+        control, only an admin gets the rows of other users. Available since 0.5.
+        """
 
     @_abc_1.abstractmethod
     def AddNode(

@@ -1,9 +1,10 @@
-"""The audit log, which records denials, failed authentications and admin operations in the logger `ostraka.audit`.
+"""The audit log, which records denials, failed authentications, admin operations and writes to chosen prefixes.
 
-Each source of records has its own quota per minute, so a flood from one source neither fills the disk nor displaces
-the records of another. When the minute ends, one record per source reports how many of its records were dropped.
+Its logger is `ostraka.audit`. Except for writes, each source of records has its own quota per minute, so a flood from
+one source neither fills the disk nor displaces the records of another. When the minute ends, one record per source
+reports how many of its records were dropped.
 
-No method accepts a value or a token. Keys appear only as the bounds of a range, and all text is shortened.
+No record contains a value or a token, and all text is shortened.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from ostraka.clock import Clock
 from ostraka.v1.access_pb2 import LOCK, PRODUCE, READ, WRITE, Permission
 from ostraka_server.access.rights import Need, recipe_of
 from ostraka_server.access.text import operation_name
+from ostraka_server.activity.records import Record, Write
 from ostraka_server.logging_setup import Field, fields
 
 WINDOW_S: Final = 60.0
@@ -106,6 +108,17 @@ class AuditLog:
                 operation=operation_name(operation),
                 detail=detail or None,
             )
+
+    def write(self, record: Record, write: Write) -> None:
+        """Record a write to one of `access.audit_prefixes`. No quota applies, because the operator has chosen them."""
+        values: dict[str, Field] = {"user": record.user or None, "peer": record.address, "operation": write.action}
+        if write.is_single:
+            values["key"] = _key(write.start)
+        elif write.action != "revoke":
+            values |= {"start": _key(write.start), "end": None if write.end is None else _key(write.end)}
+        if write.deleted is not None:
+            values["deleted"] = write.deleted
+        _write(logging.INFO, "write", **values, outcome="applied" if record.is_certain else "unknown")
 
     def report_dropped(self) -> None:
         """Log how many records each source has lost, and start a new window. Also call this when the node stops."""

@@ -172,6 +172,7 @@ class ClientCaller(Caller):
         "_is_etcd",
         "_is_limited",
         "_is_local_admin",
+        "_last_name",
         "_owner",
         "_policy",
         "_source",
@@ -191,6 +192,8 @@ class ClientCaller(Caller):
         """The time from which the caller must be identified again, or 0."""
         self._why = self._owner = ""
         """Why the caller is not identified, and the user whose expired token it has."""
+        self._last_name = ""
+        """The user that the caller was last identified as, even if its token has been revoked since."""
         self._is_local_admin = self._is_limited = False
         self._is_etcd = False
         """Whether the RPC belongs to etcd's API. `open` sets it before the caller is first identified."""
@@ -273,6 +276,11 @@ class ClientCaller(Caller):
     def actor(self) -> Actor | None:
         return identity.actor if self._source.policy.mode and (identity := self._identify()) is not None else None
 
+    def origin(self, index: int) -> tuple[str, str]:
+        if self._source.policy.mode:
+            self._identify()
+        return self._last_name, self.peer
+
     def with_token(self, token: str) -> ClientCaller:
         """Return the caller that this client would be if it had sent `token` on the same connection."""
         own = self._read_credentials()
@@ -292,6 +300,8 @@ class ClientCaller(Caller):
         self._policy, self._expires_ms, self._is_local_admin, self._owner = policy, 0, False, ""
         before, identity = self._identity, self._authenticate(self._read_credentials(), policy)
         self._identity = identity
+        if identity is not None:
+            self._last_name = identity.name
         for each, sign in ((before, -1), (identity, 1)) if self._streams or self._watches else ():
             if each is not None:
                 each.usage.streams += sign * self._streams

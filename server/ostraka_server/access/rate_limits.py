@@ -181,6 +181,11 @@ def may_be_upkeep(command: bytes) -> bool:
     return kind in _UPKEEP or kind == BATCH.name
 
 
+def limit_in(rejection: Reply) -> str:
+    """Return the limit that an error of this module names, such as "10 operations per second"."""
+    return rejection.error.message.rpartition("its limit of ")[2].partition(" on this node")[0]
+
+
 def _over_limit(user: str, limit: str, remedy: str, wait_ms: int = Condition.RATE_LIMITED.retry_after_ms) -> Reply:
     reply = Condition.RATE_LIMITED.reply(
         f"user {show(user)} has reached its limit of {limit} on this node: {remedy}, or ask an admin to raise the limit"

@@ -38,7 +38,7 @@ def show(value: str | bytes | Need) -> str:
     """Return a name or a key in quotes, or a permission with its range, such as `write on the prefix "orders/"`."""
     if isinstance(value, Need):
         permission = Permission.Name(value.permission).lower()
-        return permission if value.permission in (MONITOR, ADMIN) else f"{permission} on {_range(value)}"
+        return permission if value.permission in (MONITOR, ADMIN) else f"{permission} on {show_range(value)}"
     text = value[:SHOWN_MAX] if isinstance(value, str) else value[:SHOWN_MAX].decode("latin-1")
     escaped = text.encode("unicode_escape").decode("ascii").replace('"', '\\"')
     return f'"{escaped}"' + ("..." if len(value) > SHOWN_MAX else "")
@@ -49,7 +49,8 @@ def operation_name(operation: str) -> str:
     return OPERATIONS.get(operation, operation)
 
 
-def _range(need: Need) -> str:
+def show_range(need: Need) -> str:
+    """Return the range of a permission, such as `the prefix "orders/"`."""
     if (recipe := recipe_of(need)) is not None:
         return f"the {recipe[0]} {show(recipe[1])}"
     permission, start, end = need

@@ -93,6 +93,7 @@ _ROWS: Final = (
     _row("Cluster/Shards", _USERS, status.shards),
     _row("Cluster/Nodes", _MONITORS, status.nodes),
     _row("Cluster/Events", _MONITORS, events.list_events),
+    _row("Cluster/Top", _MONITORS, status.top),
     _row("Cluster/EtcdStatus", _USERS, status.etcd_status),
     _row(
         "Cluster/TransferLeader",

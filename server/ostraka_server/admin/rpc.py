@@ -24,6 +24,7 @@ from ostraka_server.peers.founding import Founding
 from ostraka_server.recovery.recovery import Recovery
 from ostraka_server.status.node_status import NodeStatus
 from ostraka_server.status.serving import Serving
+from ostraka_server.status.top import ClusterTop
 
 Request = TypeVar("Request")
 
@@ -38,6 +39,7 @@ class Running:
     editor: PolicyEditor
     etcd: EtcdPin
     events: Recorder
+    top: ClusterTop
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,6 +7,7 @@ itself, and Members and Shards, which SDKs need to find the other nodes.
 from __future__ import annotations
 
 from ostraka.v1 import cluster_pb2 as pb
+from ostraka.v1.top_pb2 import TopRequest, TopResponse
 from ostraka_server.access.guard import client_caller
 from ostraka_server.admin.rpc import Rpc
 from ostraka_server.calls import errors
@@ -47,6 +48,12 @@ def nodes(rpc: Rpc[pb.NodesRequest]) -> pb.NodesResponse:
         why = f"node {rpc.node.status.name} has only just started: try again, or use another node"
         raise RequestFailed(Condition.LOADING.reply(why))
     return rpc.node.status.nodes()
+
+
+async def top(rpc: Rpc[TopRequest]) -> TopResponse:
+    """Rank the recent load of the cluster, as far as the caller may see it."""
+    rpc.check_member()
+    return await rpc.running.top.report(rpc.request, client_caller())
 
 
 def etcd_status(rpc: Rpc[pb.EtcdStatusRequest]) -> pb.EtcdStatusResponse:

@@ -20,10 +20,13 @@ from ostraka.v1.exchange_pb2 import Actor, Command, Reply
 from ostraka.v1.kv_pb2 import GetRequest, RangeRequest, TxnRequest
 from ostraka.v1.transaction_pb2 import Part
 from ostraka_server.calls import errors
+from ostraka_server.calls.phases import Phase, Trail
 from ostraka_server.commands.bounds import Bounds
 from ostraka_server.commands.members import remove_members
 from ostraka_server.commands.spec import CommandSpec
 from ostraka_server.commands.table import BATCH, COMMIT, FENCED, PUTS, STAGE, TXN, Request, request_in
+
+_FIRST_PHASE: Final[Phase] = Phase.QUEUE
 
 
 class Queue(Protocol):
@@ -55,6 +58,7 @@ class Call:
         "_requests",
         "caller",
         "can_redirect",
+        "client",
         "command",
         "deadline",
         "forwarded",
@@ -67,11 +71,13 @@ class Call:
         "is_shared",
         "needs_leader",
         "parsed",
+        "phase",
         "queue",
         "received_at",
         "request",
         "size",
         "spec",
+        "trail",
         "waits_until",
     )
 
@@ -123,6 +129,11 @@ class Call:
         """The deadline queue in which the call currently waits."""
         self.caller: Caller | None = None
         """The client, if it must be checked again before the reply or must be notified of the reply."""
+        self.client: Caller = NODE
+        """The sender of the call, to whom the views of `activity/` attribute it."""
+        self.phase = _FIRST_PHASE
+        """What the call waits for, or has waited for last."""
+        self.trail: Trail = None
         self._on_reply = on_reply
         self._ended = ended
         self._requests: Sequence[Request] | None = None
@@ -221,6 +232,10 @@ class Caller:
         """The user to record in commands that use leases, or None if there is none."""
         return None
 
+    def origin(self, index: int) -> tuple[str, str]:
+        """Return the user and the address that have sent one operation of a call. Each is "" if it is unknown."""
+        return "", ""
+
     def admit(self, call: Call) -> Reply | None:
         """Check a valid call and count it toward the caller's limits. Return the error that rejects it, or None.
 
@@ -263,6 +278,19 @@ class Caller:
     def on_lockout(self, callback: Callable[[Reply], None]) -> AbstractContextManager[None]:
         """Return a context within which `callback` is called once with the error if `recheck()` begins to fail."""
         return nullcontext()
+
+
+class OnBehalfOf(Caller):
+    """This node, when it sends requests that it has already checked against their clients."""
+
+    __slots__ = ("_clients",)
+
+    def __init__(self, clients: Sequence[Caller]) -> None:
+        """Create the caller of a command that has one operation for each of `clients`."""
+        self._clients = clients
+
+    def origin(self, index: int) -> tuple[str, str]:
+        return self._clients[index].origin(0)
 
 
 NODE: Final = Caller()

@@ -15,6 +15,7 @@ from typing import Generic, TypeVar
 
 from ostraka.clock import Clock, Timer
 from ostraka_server.calls.call import Call
+from ostraka_server.calls.phases import Phase
 
 RESOLUTION_S = 0.025
 """The minimum time between two scans of a queue for calls that have timed out."""
@@ -38,6 +39,8 @@ class DeadlineQueue(Generic[V]):
         clock: Clock,
         on_timeout: Callable[[Call], object] | None = None,
         on_drop: Callable[[Call, V], object] | None = None,
+        *,
+        phase: Phase = Phase.QUEUE,
     ) -> None:
         """Create an empty queue.
 
@@ -46,10 +49,13 @@ class DeadlineQueue(Generic[V]):
 
         `on_drop` is called if a call leaves without its owner removing it: the call timed out, was cancelled, got its
         reply elsewhere or moved to another queue. Owners that index their calls use it to update the index.
+
+        `phase` is what the calls wait for. It lasts until a call is added to another queue or gets its reply.
         """
         self._clock = clock
         self._on_timeout = on_timeout or (lambda call: call.expire(clock.now()))
         self._on_drop = on_drop
+        self._phase = phase
         self._calls: dict[Call, tuple[float, V]] = {}
         self._timer: Timer | None = None
         self._earliest = inf
@@ -83,6 +89,9 @@ class DeadlineQueue(Generic[V]):
             call.queue.drop(call)
         if until is None:
             until = call.deadline
+        if call.phase is not self._phase:
+            call.trail = call.phase, self._clock.now(), call.trail
+            call.phase = self._phase
         call.queue = self
         self._calls[call] = until, value
         if until < self._earliest:

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Literal
 
-from ostraka_server.config.parsers import parse_file, parse_name_patterns
+from ostraka_server.config.parsers import parse_file, parse_keys, parse_name_patterns
 from ostraka_server.config.settings import About
 
 KiB = 1024
@@ -480,6 +480,14 @@ class Logging:
         Literal["console", "json"],
         About("Log format: console for human-readable lines, or json for one JSON object per line."),
     ] = "console"
+    slow_request_ms: Annotated[
+        int,
+        About(
+            "Log the requests that take at least this long, at the level info and at a limited rate. 0 disables that.",
+            low=0,
+            high=3_600_000,
+        ),
+    ] = 500
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -493,6 +501,15 @@ class Access:
             "node rereads the file when it changes."
         ),
     ] = None
+    audit_prefixes: Annotated[
+        tuple[bytes, ...],
+        About(
+            "Key prefixes whose writes this node records in its audit log, without their values. Write PREFIX,... "
+            "or, in the file, a list. Use the same prefixes on all nodes.",
+            parse=parse_keys,
+            default="none",
+        ),
+    ] = ()
     stale_ms_max: Annotated[
         int,
         About(

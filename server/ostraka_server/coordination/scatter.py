@@ -22,6 +22,7 @@ from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
 from ostraka_server.calls.conditions import Condition, is_overloaded
 from ostraka_server.calls.deadlines import DeadlineQueue
+from ostraka_server.calls.phases import Phase
 from ostraka_server.calls.stamping import actor_of
 from ostraka_server.commands.spec import CommandSpec
 from ostraka_server.gateway.routing import Shard
@@ -81,6 +82,7 @@ class CallTasks:
             clock,
             on_timeout=lambda call: call.respond(errors.deadline(surely_not_done=not may_be_applied(call))),
             on_drop=lambda _, task: task.cancel(),
+            phase=Phase.CROSS_SHARD,
         )
 
     def start(self, call: Call, work: Callable[[], Awaitable[Reply | None]]) -> None:

@@ -7,6 +7,7 @@ its sync waits for the next iteration. Batches therefore grow under load, and no
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from math import inf
@@ -35,6 +36,11 @@ DECIDED_BYTES_MAX = 1 << 20
 
 SLOW_DISK_S = 3.0
 """If a sync or a truncation takes longer, the node stops sending heartbeats, so that other nodes take over."""
+
+LONG_DISK_WAIT_S = 0.05
+"""The log of slow requests blames the disk for waits from this length on. A busy node nearly always has a short one."""
+
+LONG_DISK_WAITS_MAX = 256
 
 UNBATCHED_GROUPS = 2
 """Heartbeats are batched only on a node with more groups than this. More groups require a split, and every release
@@ -98,6 +104,7 @@ class Driver:
         """The time budget for applying entries. All groups share it, and each iteration of the driver renews it."""
         self.iteration_seconds = seconds()
         self.rejected_messages = 0
+        self._long_disk_waits = deque[tuple[float, float]](maxlen=LONG_DISK_WAITS_MAX)
         self.sync_seconds = seconds()
         self.sync_entries = quadrupling(1, 4096)
         self.sync_bytes = quadrupling(64, 16 << 20)
@@ -140,6 +147,12 @@ class Driver:
             applier = self._groups[group].applier
             applier.base = max(base, applier.base)
         self._schedule.request_iteration()
+
+    def long_disk_waits(self) -> list[tuple[float, float]]:
+        """Return the start and the end of the latest long waits for the disk, including one that has not ended."""
+        now = self._clock.now()
+        is_waiting = now - self.disk_busy_since >= LONG_DISK_WAIT_S
+        return [*self._long_disk_waits, *[(self.disk_busy_since, now)] * is_waiting]
 
     async def truncate_and_wait(self, group: int, base: int) -> None:
         """Remove a group's entries through `base` from the log, and return once the truncation is durable."""
@@ -328,6 +341,8 @@ class Driver:
                     await next_turn()
                     continue
             await schedule.sleep(schedule.next_consensus_deadline if now < silent_from else inf)
+        if (now := self._clock.now()) - self.disk_busy_since >= LONG_DISK_WAIT_S:
+            self._long_disk_waits.append((self.disk_busy_since, now))
         self.disk_busy_since = inf
 
     def _step_consensus(self, now: float) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from enum import StrEnum, auto
 from typing import Final
 
@@ -45,6 +45,9 @@ class Kind(StrEnum):
     SPLIT_REQUESTED = auto()
     TRANSFER_REQUESTED = auto()
     ACCESS_CHANGED = auto()
+    KEYS_DELETED = auto()
+    DELETE_INTERRUPTED = auto()
+    USER_THROTTLED = auto()
     BACKUP_COMPLETED = auto()
     RESTORE_COMPLETED = auto()
 
@@ -63,9 +66,17 @@ class Kind(StrEnum):
         return ClusterEvent(kind=self, severity=severity, message=message, nodes=names, shards=sorted(set(shards)))
 
 
+PRIVATE: Final[Mapping[str, str]] = {
+    Kind.ACCESS_CHANGED: "A change of the access policy was requested. Only admins can see the details.",
+    Kind.KEYS_DELETED: "A client deleted many keys. Only admins can see the details.",
+    Kind.DELETE_INTERRUPTED: "A request to delete a range of keys was interrupted. Only admins can see the details.",
+    Kind.USER_THROTTLED: "A user is being throttled. Only admins can see the details.",
+}
+"""The kinds whose messages only admins may read, with the message that other users get."""
+
+
 def redact(events: Iterable[ClusterEvent]) -> None:
-    """Remove the names of users, and the details of the access policy."""
+    """Remove the names of users, the details of the access policy, and the keys and addresses of clients."""
     for event in events:
         event.user = ""
-        if event.kind == Kind.ACCESS_CHANGED:
-            event.message = "A change of the access policy was requested. Only admins can see the details."
+        event.message = PRIVATE.get(event.kind, event.message)

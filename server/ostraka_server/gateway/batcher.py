@@ -14,7 +14,8 @@ the same for callers that send one request per RPC.
 5. A batch never waits for a leader or for a cross-shard transaction; it is rejected instead. After a rejection, which
    may concern only one of the requests, each request is sent separately, outside the queue. Any other error applies to
    all of them.
-6. Each request is checked against its own caller before it joins a batch. The batch is then the node's own request.
+6. Each request is checked against its own caller before it joins a batch. The batch is then the node's own request,
+   which it sends on behalf of those callers.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ from ostraka.clock import Clock, Timer
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.kv_pb2 import GetRequest, GetResponse, PutRequest, PutResponse, TxnRequest, TxnResponse
 from ostraka_server.calls import errors
-from ostraka_server.calls.call import NODE, Call, Caller, current_caller
+from ostraka_server.calls.call import Call, Caller, OnBehalfOf, current_caller
 from ostraka_server.calls.conditions import should_retry_separately
 from ostraka_server.commands.table import SPECS
 from ostraka_server.commands.txn_validation import keys_if_simple, uses_leases
@@ -85,14 +86,15 @@ class Batcher:
             return await self._send_alone(kind, request, deadline, caller)
         if (rejection := caller.admit_request(SPECS[kind.name], request)) is not None:
             gateway.tally.count(kind.name, rejection := gateway.rejection or rejection)
+            gateway.observer.reject(caller, Command(**{kind.name: request}).SerializeToString(), rejection)
             return rejection
         name = kind.name, gateway.shard_of(key)
         queue = self._queues.get(name) or self._queues.setdefault(name, _Queue(kind, gateway, clock))
-        if (result := await queue.submit(request, deadline)) is None:
+        if (result := await queue.submit(request, deadline, caller)) is None:
             if clock.now() >= deadline:
                 gateway.tally.count(kind.name, reply := errors.deadline(surely_not_done=True))
                 return reply
-            result = await self._send_alone(kind, request, deadline, NODE)
+            result = await self._send_alone(kind, request, deadline, OnBehalfOf((caller,)))
         caller.count_response(result)
         return result
 
@@ -114,6 +116,7 @@ class _Kind(NamedTuple):
 class _Caller:
     request: Any
     deadline: float
+    client: Caller
     result: asyncio.Future[Any]
     """The response, a Reply with an error, or None if the request has to be sent separately."""
     on_cancel: Callable[[], None] | None = None
@@ -133,10 +136,10 @@ class _Queue:
         self._timer: Timer | None = None
         self._send_by = inf
 
-    async def submit(self, request: Any, deadline: float) -> Any:
+    async def submit(self, request: Any, deadline: float, client: Caller) -> Any:
         """Add a request to the next batch, and return its `_Caller.result`."""
         loop, now = asyncio.get_running_loop(), self._clock.now()
-        caller = _Caller(request, deadline, loop.create_future())
+        caller = _Caller(request, deadline, client, loop.create_future())
         self._waiting.append(caller)
         if len(self._waiting) == BATCH_REQUESTS_MAX:
             self._flush()
@@ -180,10 +183,12 @@ class _Queue:
 
     def _send(self, callers: Sequence[_Caller], deadline: float) -> None:
         command = self._kind.combine([each.request for each in callers]).SerializeToString()
+        clients = OnBehalfOf([each.client for each in callers])
         if (rejection := self._gateway.precheck(len(callers), len(command))) is not None:
+            self._gateway.observer.reject(clients, command, rejection)
             return _complete(callers, [rejection] * len(callers))
         timeout = timeout_ms(deadline - self._clock.now())
-        call = self._gateway.submit(command, timeout, partial(self._on_reply, callers), shared=True, caller=NODE)
+        call = self._gateway.submit(command, timeout, partial(self._on_reply, callers), shared=True, caller=clients)
         if call is not None and not call.is_done:
             self._latest, on_cancel = call, partial(self._withdraw_if_unwanted, call, callers)
             for each in callers:

@@ -18,10 +18,13 @@ from google.protobuf.message import DecodeError
 from ostraka.clock import Clock
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.transaction_pb2 import Attempt, OutcomeResponse
+from ostraka_server.activity.observer import Observer
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import NODE, Call, Caller, current_caller
+from ostraka_server.calls.conditions import should_retry_separately
 from ostraka_server.calls.deadlines import DeadlineQueue
 from ostraka_server.calls.intake import Intake
+from ostraka_server.calls.phases import Phase
 from ostraka_server.calls.request_levels import has_unknown_fields
 from ostraka_server.commands.prefix_limits import validate
 from ostraka_server.commands.spec import CrossShard, Routing
@@ -105,6 +108,7 @@ class Gateway:
         self.serves_test_kit = False
         """Whether the test kit has started this node, and may therefore shorten leases."""
         self.tally = Tally()
+        self.observer = Observer(clock)
         self.watches_rejected = 0
         self.random = random
         """The source of jitter for the retries of the gateway's users."""
@@ -215,10 +219,13 @@ class Gateway:
         if caller is None:
             caller = current_caller()
         if (rejection := self.precheck(1, len(command))) is not None:
+            self.observer.reject(caller, command, rejection)
             on_reply(rejection)
             return None
         if (call := self._parse(command, timeout_ms, on_reply, forwarded=forwarded, admitted=True)) is None:
+            self.observer.reject(caller, command, errors.invalid("the command is malformed"))
             return None
+        call.client = caller
         call.is_relayed, call.can_redirect = relayed, prefers_other_node and not call.spec.any_replica
         call.is_shared |= shared
         if call.is_local_read or (prefers_other_node and call.spec.any_replica):
@@ -234,6 +241,8 @@ class Gateway:
             if call.caller is not None:
                 call.caller.ended(call, rejection)
             self.tally.end(call, rejection)
+            if not (call.is_shared and should_retry_separately(rejection)):
+                self.observer.reject(caller, command, rejection)
             on_reply(rejection)
             return None
         self._dispatch(call, target)
@@ -328,7 +337,9 @@ class Gateway:
             self._admission.release(*counted, call.size)
             if not self._admitted:
                 self._idle.set()
-        self.tally.end(call, reply, self._clock.now() - call.received_at)
+        now = self._clock.now()
+        self.tally.end(call, reply, now - call.received_at)
+        self.observer.end(call, reply, now)
 
     # Routing
 
@@ -441,7 +452,9 @@ class Gateway:
             call.respond(errors.batch_would_wait())
         else:
             if group not in self._parked:
-                self._parked[group] = DeadlineQueue(self._clock, self._resume, lambda c, _: self._count_parked(c, -1))
+                self._parked[group] = DeadlineQueue(
+                    self._clock, self._resume, lambda c, _: self._count_parked(c, -1), phase=Phase.CONSENSUS
+                )
             self._parked[group].add(call, None, min(until, call.waits_until))
             self._count_parked(call, 1)
             self._schedule_retry()

@@ -23,6 +23,7 @@ from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call, await_reply
 from ostraka_server.calls.conditions import can_retry_elsewhere, named_leader
 from ostraka_server.calls.deadlines import DeadlineQueue
+from ostraka_server.calls.phases import Phase
 from ostraka_server.gateway.local import LocalReplicas, Submit
 from ostraka_server.gateway.routing import SHARDS
 from ostraka_server.shard.group import Group
@@ -119,7 +120,7 @@ class ShardClient:
         self._relays = relays
         self._addresses = addresses
         self._clock = clock
-        self._in_flight: DeadlineQueue[_InFlight] = DeadlineQueue(clock, on_drop=self._cancel)
+        self._in_flight: DeadlineQueue[_InFlight] = DeadlineQueue(clock, on_drop=self._cancel, phase=Phase.FORWARDED)
         self._routes: defaultdict[_Route, _Traffic] = defaultdict(_Traffic)
         self._disconnected: set[str] = set()
         """The nodes to which the last call could not be sent, because there was no connection."""

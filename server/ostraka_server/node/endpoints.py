@@ -91,13 +91,7 @@ class MachinePorts:
             monitor.checks.append(partial(of_certificate, config.node, certificates, node.surroundings.wall))
             metric_definitions.show_certificates(self._metrics, certificates)
         self._overview = Overview(node.status, node.rpcs, clock)
-        problems = partial(node_problems, node.gateway, node.status.problems)
-        handlers: dict[str, Handler | Restricted] = {**pages(self._metrics.exposition, problems)}
-        if config.status_page:
-            handlers |= status_page(
-                self._overview.document, node.guard, lambda: node.status.header.cluster != 0, lambda: node.events
-            )
-        self._http = PageServer(handlers, clock)
+        self._http = PageServer(self._pages(), clock)
         self._aging: StreamAging | None = None
         self._etcd: EtcdPorts | None = None
         if config.listen_etcd is not None or config.listen_etcd_http is not None:
@@ -106,6 +100,17 @@ class MachinePorts:
             self._etcd = etcd_ports.EtcdPorts(
                 node, self._health, self._rpcs, certificates, self._files.quota, self._unsent
             )
+
+    def _pages(self) -> dict[str, Handler | Restricted]:
+        node = self._node
+        problems = partial(node_problems, node.gateway, node.status.problems)
+        handlers: dict[str, Handler | Restricted] = {**pages(self._metrics.exposition, problems)}
+        if node.config.status_page:
+            document = self._overview.document
+            handlers |= status_page(
+                document, node.guard, lambda: node.status.header.cluster != 0, lambda: node.events, node.top
+            )
+        return handlers
 
     def _times_full(self) -> int:
         etcd = None if self._etcd is None else self._etcd.grpc

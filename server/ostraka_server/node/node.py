@@ -10,6 +10,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Mapping
 from functools import partial
+from math import inf
 from typing import Protocol
 
 from ostraka._shared.background import Background
@@ -35,11 +36,13 @@ from ostraka_server.coordination.merges import MERGES
 from ostraka_server.coordination.scatter import ScatterGather
 from ostraka_server.coordination.txn.coordinator import Coordinator
 from ostraka_server.events.recorder import Recorder
+from ostraka_server.events.requests import RequestEvents
 from ostraka_server.gateway.gateway import Backend, Gateway
 from ostraka_server.gateway.local import LocalReplicas
 from ostraka_server.gateway.routing import SYSTEM_GROUP
 from ostraka_server.gateway.shard_client import Relays, Remote, ShardClient
 from ostraka_server.hosting.replicas import Replicas
+from ostraka_server.levels import Level
 from ostraka_server.logging_setup import LogLimiter, fields
 from ostraka_server.membership.directory import State
 from ostraka_server.membership.notices import NoticeBoard
@@ -74,6 +77,7 @@ from ostraka_server.status.problems import (
 )
 from ostraka_server.status.reporter import Reporter, ReportingPart
 from ostraka_server.status.serving import Serving
+from ostraka_server.status.top import ClusterTop
 
 WAITING_LOG_DELAY_S, WAITING_LOG_INTERVAL_S = 2.0, 30.0
 """When a node that is not ready first logs which nodes it is waiting for, and how often it repeats that."""
@@ -165,6 +169,7 @@ class Node:
         self.admin = self._dispatcher()
         self.rpcs: PeerTransport = self._peer_transport()
         """Carries the unary RPCs between this node and the others."""
+        self.top = ClusterTop(self.gateway.observer, self.status, self.rpcs, clock)
         self.queues = self._queues()
         self.services = Services(
             self.gateway, self.admin, self.queues, self.load, config.limits, clock, surroundings.random
@@ -386,6 +391,16 @@ class Node:
             wall=self.clocks,
         )
 
+    def _observe_requests(self, replicas: Replicas, events: Recorder) -> None:
+        """Connect the log of slow requests, the audit log and the event log to the requests of clients."""
+        config, observer, system = self.config, self.gateway.observer, replicas.groups[SYSTEM_GROUP]
+        observer.slow_s = config.logging.slow_request_ms / 1000 or inf
+        observer.slow_log.disk_waits = replicas.driver.long_disk_waits
+        observer.audit(config.access.audit_prefixes, self.audit.write)
+        observer.incidents = RequestEvents(
+            config.node, events.record, lambda: system.machine.level >= Level.REQUEST_EVENTS, self.surroundings.clock
+        )
+
     def stop(self) -> None:
         """Begin a graceful shutdown. `run` returns when it is complete."""
         self._stop.set()
@@ -414,6 +429,7 @@ class Node:
         finally:
             await background.cancel()
             await ports.close()
+            await self.top.close()
             await self.remote.close()
             await self.surroundings.clients.close()
             await self.peers.close()
@@ -461,7 +477,9 @@ class Node:
             editor=self._editor_for(serving),
             etcd=self._etcd_pin_for(serving),
             events=self._recorder_for(serving),
+            top=self.top,
         )
+        self._observe_requests(replicas, running.events)
         self._register(replicas.expired_clients)
         self._register(serving.quotas)
         self._register(running.checker)

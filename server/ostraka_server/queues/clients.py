@@ -76,6 +76,9 @@ class _User(Caller):
     def __init__(self, actor: Actor | None) -> None:
         self._actor = actor
 
+    def origin(self, index: int) -> tuple[str, str]:
+        return "" if self._actor is None else self._actor.user, ""
+
     def admit(self, call: Call) -> None:
         stamp(call, self._actor)
 

@@ -22,6 +22,7 @@ from ostraka.v1.exchange_pb2 import Command
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
 from ostraka_server.calls.deadlines import DeadlineQueue
+from ostraka_server.calls.phases import Phase
 from ostraka_server.commands.table import ACQUIRE, CLOSE, CREATE_LEASE, GRANT, PROCLAIM, REGISTER, RELEASE, RENEW
 from ostraka_server.disk.store import DamagedStore
 from ostraka_server.epochs import Voters, encode_seal
@@ -75,10 +76,12 @@ class PendingWrites:
         self._replaced_sizes = replaced
         self._entry_bytes_max = entry_bytes_max
         self._queued = DeadlineQueue[None](clock)
-        self._deferred = DeadlineQueue[None](clock)
+        self._deferred = DeadlineQueue[None](clock, phase=Phase.DISK)
         self._must_wait: Callable[[Call], bool] | None = None
         self._due = inf
-        self._in_flight = DeadlineQueue[None](clock, lambda call: call.respond(errors.deadline(surely_not_done=False)))
+        self._in_flight = DeadlineQueue[None](
+            clock, lambda call: call.respond(errors.deadline(surely_not_done=False)), phase=Phase.CONSENSUS
+        )
         self._proposed: defaultdict[int, list[_Proposed]] = defaultdict(list)
 
     @property

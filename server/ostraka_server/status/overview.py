@@ -31,6 +31,7 @@ from ostraka.v1.cluster_pb2 import (
     StatusRequest,
     StatusResponse,
 )
+from ostraka_server.activity.records import printable
 from ostraka_server.cluster.backups import last_backup_s
 from ostraka_server.gateway.routing import SYSTEM_GROUP
 from ostraka_server.status.locks import contended_locks, most_contended
@@ -183,12 +184,6 @@ class Overview:
                 for lock in most_contended(locks)
             ],
         }
-
-
-def printable(data: bytes) -> str:
-    """Return `data` as one line of text, escaping unprintable characters and invalid UTF-8."""
-    text = data.decode(errors="backslashreplace")
-    return "".join(each if each.isprintable() else each.encode("unicode_escape").decode() for each in text)
 
 
 def mode_name(mode: AccessMode.ValueType) -> str:

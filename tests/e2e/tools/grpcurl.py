@@ -91,6 +91,7 @@ REQUESTS: dict[str, Response] = {
     "ostraka.v1.Cluster.Init": {},
     "ostraka.v1.Cluster.Nodes": {},
     "ostraka.v1.Cluster.Events": {},
+    "ostraka.v1.Cluster.Top": {},
     "ostraka.v1.Cluster.EtcdStatus": {},
     "ostraka.v1.Recovery.Inspect": {},
     "ostraka.v1.Quotas.SetQuota": {"prefix": encoded("unused/"), "limit_bytes": 1024},

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from heapq import nlargest
@@ -9,17 +10,21 @@ from http import HTTPStatus
 from importlib.resources import files
 from typing import Final
 
+from ostraka._shared.top import top_document
 from ostraka.errors import Status
 from ostraka.transport import STATUS
 from ostraka.v1.events_pb2 import ClusterEvent
+from ostraka.v1.top_pb2 import TopRequest
 from ostraka_server.access.guard import ClientCaller, Credentials, Guard
+from ostraka_server.activity.records import printable
 from ostraka_server.api.http.page_server import Handler, Restricted
 from ostraka_server.api.http.pages import json_page
 from ostraka_server.api.http.server import Page
 from ostraka_server.events.kinds import redact
 from ostraka_server.events.log import NoStore
 from ostraka_server.events.recorder import Recorder
-from ostraka_server.status.overview import mode_name, printable
+from ostraka_server.status.overview import mode_name
+from ostraka_server.status.top import ClusterTop
 
 _FILES: Final = {
     "/": ("status.html", "text/html; charset=utf-8"),
@@ -30,6 +35,8 @@ _FILES: Final = {
 
 EVENTS_PER_KIND, EVENTS_MAX = 5, 50
 """How many of the latest events the page shows. The first limit keeps frequent kinds from hiding the others."""
+
+TOP_ROWS: Final = 5
 
 _STATUSES: Final[Mapping[int, HTTPStatus]] = {
     Status.UNAUTHENTICATED: HTTPStatus.UNAUTHORIZED,
@@ -43,6 +50,7 @@ def status_page(
     guard: Guard,
     is_formed: Callable[[], bool],
     recorder: Callable[[], Recorder | None] = lambda: None,
+    top: ClusterTop | None = None,
 ) -> Mapping[str, Handler | Restricted]:
     """Return the handlers of the status page by path. `document` returns the content of /status.json.
 
@@ -61,7 +69,8 @@ def status_page(
         mode = guard.source.policy.mode
         user = printable(caller.name.encode()) if mode else ""
         access = {"mode": mode_name(mode), "user": user or None}
-        return json_page(HTTPStatus.OK, await document() | {"access": access, "events": _events(recorder(), caller)})
+        overview, load = await asyncio.gather(document(), _load(top, caller))
+        return json_page(HTTPStatus.OK, overview | load | {"access": access, "events": _events(recorder(), caller)})
 
     static = files(__package__) / "static"
     pages: dict[str, Handler | Restricted] = {
@@ -69,6 +78,10 @@ def status_page(
     }
     pages["/status.json"] = Restricted(status_json)
     return pages
+
+
+async def _load(top: ClusterTop | None, caller: ClientCaller) -> dict[str, object]:
+    return {} if top is None else {"top": top_document(await top.report(TopRequest(limit=TOP_ROWS), caller))}
 
 
 def _events(recorder: Recorder | None, caller: ClientCaller) -> list[dict[str, object]]:

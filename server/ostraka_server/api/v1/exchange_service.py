@@ -266,6 +266,7 @@ class _Stream:
             if self._caller.may_be_exempt(call.command):
                 self._submit(call)
             else:
+                self._gateway.observer.reject(self._caller, call.command, rejection)
                 self._enqueue(Reply(id=call.id).SerializeToString() + body)
                 count += 1
         self._gateway.tally.count("unread", rejection, count)
@@ -285,6 +286,7 @@ class _Stream:
             return False
         body = Reply(error=rejection.error).SerializeToString()  # The replies differ only in their id.
         for call in calls:
+            self._gateway.observer.reject(self._caller, call.command, rejection)
             self._enqueue(Reply(id=call.id).SerializeToString() + body)
         self._cancel(frame.cancel)
         return True
@@ -396,9 +398,9 @@ class _Stream:
             self._reject(call_id, errors.invalid(why))
             return False
         if len(self._calls) - self._watches >= (limit := self._limits.calls_per_stream_max):
-            self._reject(
-                call_id, errors.overloaded(f"this stream's quota of concurrent calls, calls_per_stream_max ({limit}),")
-            )
+            rejection = errors.overloaded(f"this stream's quota of concurrent calls, calls_per_stream_max ({limit}),")
+            self._gateway.observer.reject(self._caller, call.command, rejection)
+            self._reject(call_id, rejection)
             return False
         command, timeout_ms, forwarded, elsewhere = call.command, call.timeout_ms, call.forwarded, call.elsewhere
         submitted = self._gateway.submit(

@@ -26,6 +26,7 @@ from ostraka.v1.kv_pb2 import RangeRequest
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
 from ostraka_server.calls.deadlines import DeadlineQueue
+from ostraka_server.calls.phases import Phase
 from ostraka_server.calls.responses import ReplyBuilder, state_of
 from ostraka_server.commands.results import Rejected
 from ostraka_server.commands.table import GET, RANGE, RESTORE_STATE, TXN
@@ -176,9 +177,9 @@ class LocalReads:
         self._take_blocked = take_blocked
         self._stats = stats
         self._sample = sample
-        self._new = DeadlineQueue[Scan](clock)
-        self._running = DeadlineQueue[Scan](clock)
-        self._waiting = DeadlineQueue[Scan](clock)
+        self._new = DeadlineQueue[Scan](clock, phase=Phase.SCAN)
+        self._running = DeadlineQueue[Scan](clock, phase=Phase.SCAN)
+        self._waiting = DeadlineQueue[Scan](clock, phase=Phase.SCAN)
 
     def __len__(self) -> int:
         return len(self._new) + len(self._running) + len(self._waiting)

@@ -23,6 +23,7 @@ from ostraka.clock import Clock
 from ostraka.v1.common_pb2 import SERIALIZABLE
 from ostraka_server.calls.call import Call
 from ostraka_server.calls.deadlines import DeadlineQueue
+from ostraka_server.calls.phases import Phase
 from ostraka_server.machine import Machine
 from ostraka_server.paxos import Ready, Replica
 from ostraka_server.values import Ballot, ReplicaId
@@ -177,7 +178,7 @@ class PendingReads:
     """The reads that wait for a read index to be confirmed and applied. Each has the number of its request."""
 
     def __init__(self, clock: Clock, first_number: int = 1) -> None:
-        self._calls = DeadlineQueue[int](clock)
+        self._calls = DeadlineQueue[int](clock, phase=Phase.CONSENSUS)
         self._next_number = first_number
         self._requested_at: dict[int, float] = {}
         self._confirmed: dict[int, _Confirmed] = {}

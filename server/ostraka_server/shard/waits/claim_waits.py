@@ -30,6 +30,7 @@ from ostraka.v1.transaction_pb2 import Attempt
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
 from ostraka_server.calls.deadlines import DeadlineQueue
+from ostraka_server.calls.phases import Phase
 from ostraka_server.commands.table import COMMIT, RESOLVE, STAGE
 from ostraka_server.machine import Machine
 from ostraka_server.machine.claims import Claim, Claims, claims_of_share
@@ -71,7 +72,7 @@ class ClaimWaits:
         self._clock = clock
         self._on_blocked = on_blocked
         self._wake = wake
-        self._waiting = DeadlineQueue[_Wanted](clock, self._on_timeout, self._on_drop)
+        self._waiting = DeadlineQueue[_Wanted](clock, self._on_timeout, self._on_drop, phase=Phase.CLAIM)
         self._wanted = Claims()
         """The claims (intents) on everything that the waiting calls would access."""
         self._aborted: dict[bytes, None] = {}

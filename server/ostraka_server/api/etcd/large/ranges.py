@@ -23,7 +23,7 @@ from ostraka_server.api.etcd.large.parts import Parted
 from ostraka_server.api.etcd.large.sorter import Ranked, Sorter
 from ostraka_server.api.etcd.runs import in_parts
 from ostraka_server.api.etcd.translation import add_kvs
-from ostraka_server.calls.call import NODE, current_caller
+from ostraka_server.calls.call import OnBehalfOf, current_caller
 from ostraka_server.commands.table import RANGE
 from ostraka_server.wire import etcd_pb2 as etcd
 
@@ -162,7 +162,7 @@ class LargeResponse:
         caller = current_caller()
         if (rejection := caller.recheck(RANGE, request)) is not None:
             raise from_reply(rejection)
-        page = (await self._keyspace.execute(Command(range=request), self._rpc, caller=NODE)).range
+        page = (await self._keyspace.execute(Command(range=request), self._rpc, caller=OnBehalfOf((caller,)))).range
         caller.count_response(page)
         return page
 

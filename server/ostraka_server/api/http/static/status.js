@@ -231,12 +231,32 @@ function showEvents({ events = [] }) {
   byId("events").closest("section").hidden = events.length === 0;
 }
 
+// Renders the tables of `ostraka top`. Those of users and hosts are left out if they would distinguish nothing.
+function showTop({ top }) {
+  byId("top").hidden = !top?.total.requests_per_s;
+  if (!top) return;
+  const rate = (value) => [(value < 10 ? fine : whole).format(value), "number"];
+  const table = (name, unnamed, detail, isUseful = true) => rows(`top-${name}`, isUseful ? top[name] : [], (row) => row.name, (row) => [
+    [row.name || unnamed, "name"], [`${whole.format((100 * row.load_per_s) / (top.total.load_per_s || 1))} %`, "number"],
+    ...[row.requests_per_s, row.bytes_per_s / 1024, row.errors_per_s, row.throttled_per_s, row.conflicts_per_s].map(rate), [row[detail], "name"],
+  ]);
+  table("users", "(anonymous)", "top_key", top.users.some((row) => row.name));
+  table("hosts", "(unknown)", "top_key", top.hosts.length > 1);
+  table("addresses", "(unknown)", "top_key");
+  table("prefixes", "(none)", "top_address");
+  table("keys", "(empty)", "top_address");
+  const own = top.restricted ? " Only an admin sees the requests of other users." : "";
+  const missing = top.missing_nodes.length ? ` This omits the requests to ${top.missing_nodes.join(", ")}.` : "";
+  say(byId("top-note"), `Estimated from a sample of the last ${duration(top.window_ms)}. "ostraka top" shows more.${own}${missing}`);
+}
+
 function show(cluster) {
   say(byId("cluster"), cluster.cluster);
   list(byId("nodes"), cluster.nodes, (node) => node.node, newNode, showNode);
   list(byId("totals"), totals(cluster), ([name]) => name, () => make("li", "", make("span"), make("strong"), make("small")), showTotal);
   showChanges(cluster);
   showEvents(cluster);
+  showTop(cluster);
   const number = (value) => [value === null ? "" : whole.format(value), "number"];
   rows("shards", cluster.shards, (shard) => shard.shard, (shard) => [
     [String(shard.shard), ""], [shard.start || "(start of key space)", "name"], [shard.leader || "none", shard.leader ? "" : "bad leaderless"],

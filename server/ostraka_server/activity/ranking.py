@@ -1,0 +1,139 @@
+"""Builds the tables of `ostraka top` from a node's samples, and adds up the tables of several nodes."""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Sequence
+from heapq import nlargest
+from typing import Final, NamedTuple
+
+from ostraka._shared.top import TABLES
+from ostraka.v1.top_pb2 import TopRates, TopRequest, TopResponse, TopRow
+from ostraka_server.activity.records import Outcome, printable
+from ostraka_server.activity.sampler import WINDOW_S, Sample
+
+ROWS_DEFAULT, ROWS_MAX = 10, 100
+DEPTH_MAX: Final = 16
+
+REQUEST_BYTES: Final = 1024
+"""The number of bytes that add as much to the load as one request."""
+
+RATES: Final = tuple(field.name for field in TopRates.DESCRIPTOR.fields)
+"""The names of the rates, in the order of `TopRequest.Order`."""
+
+
+class _Entry(NamedTuple):
+    """A sample with its names in each table, and its contribution to each of `RATES`."""
+
+    users: Sequence[bytes]
+    hosts: Sequence[bytes]
+    addresses: Sequence[bytes]
+    prefixes: Sequence[bytes]
+    keys: Sequence[bytes]
+    rates: tuple[float, ...]
+
+
+def rank(samples: Iterable[Sample], request: TopRequest) -> TopResponse:
+    """Return the tables of one node. The filters of the request do not apply to the total."""
+    segments = re.compile(rb"(?:[/:]*[^/:]+[/:]){0,%d}" % min(request.depth or 1, DEPTH_MAX))
+    user = request.user if request.HasField("user") else None
+    address, prefix = request.address, request.prefix
+
+    def prefix_of(key: bytes) -> bytes:
+        found = segments.match(key, len(prefix))
+        return key[: found.end()] if found else prefix
+
+    everything, entries = [], []
+    for each in samples:
+        everything.append(rates := _rates_of(each))
+        host = each.address.rpartition(":")[0]
+        keys = [key for key in each.keys if key.startswith(prefix)]
+        if user in (None, each.user) and address in ("", host, each.address) and (keys or not prefix):
+            client = [each.user.encode()], [host.encode()], [each.address.encode()]
+            entries.append(_Entry(*client, list(dict.fromkeys(map(prefix_of, keys))), keys, rates))
+
+    response = TopResponse(window_ms=round(1000 * WINDOW_S), total=_sum(everything))
+    for column, table in enumerate(TABLES):
+        getattr(response, table).extend(_rows(entries, column, request))
+    return response
+
+
+def merge(responses: Sequence[TopResponse], request: TopRequest) -> TopResponse:
+    """Add up the tables of several nodes. A row keeps the details from the node on which it has the most load."""
+    merged = TopResponse(window_ms=round(1000 * WINDOW_S), total=_sum(_values(each.total) for each in responses))
+    order = _order(request)
+    for table in TABLES:
+        by_name = defaultdict[str, list[TopRow]](list)
+        for row in (row for response in responses for row in getattr(response, table)):
+            by_name[row.name].append(row)
+
+        rows = []
+        for parts in by_name.values():
+            rows.append(row := TopRow())
+            row.CopyFrom(max(parts, key=lambda each: each.rates.load))
+            row.rates.CopyFrom(_sum(_values(each.rates) for each in parts))
+        getattr(merged, table).extend(nlargest(row_limit(request), rows, key=lambda row: order(_values(row.rates))))
+    return merged
+
+
+def row_limit(request: TopRequest) -> int:
+    """Return the number of rows of each table."""
+    return min(request.limit or ROWS_DEFAULT, ROWS_MAX)
+
+
+def _rates_of(sample: Sample) -> tuple[float, ...]:
+    requests = sample.weight / WINDOW_S
+    size, outcome = requests * sample.size_bytes, sample.outcome
+    return (
+        requests + size / REQUEST_BYTES,
+        requests,
+        size,
+        requests * (outcome is Outcome.ERROR),
+        requests * (outcome is Outcome.THROTTLED),
+        requests * (outcome is Outcome.CONFLICT),
+    )
+
+
+def _values(rates: TopRates) -> tuple[float, ...]:
+    return tuple(getattr(rates, name) for name in RATES)
+
+
+def _sum(rates: Iterable[tuple[float, ...]]) -> TopRates:
+    return TopRates(**dict(zip(RATES, map(sum, zip(*rates, strict=True)), strict=False)))
+
+
+def _order(request: TopRequest) -> Callable[[Sequence[float]], tuple[float, float]]:
+    """Return the sort key for the values of `RATES`. The load breaks ties."""
+    index = request.order if 0 <= request.order < len(RATES) else 0
+    return lambda rates: (rates[index], rates[0])
+
+
+def _rows(entries: Sequence[_Entry], column: int, request: TopRequest) -> list[TopRow]:
+    groups = defaultdict[bytes, list[_Entry]](list)
+    for entry in entries:
+        for name in entry[:-1][column]:
+            groups[name].append(entry)
+
+    def totals(name: bytes) -> Sequence[float]:
+        group = groups[name]
+        return group[0].rates if len(group) == 1 else list(map(sum, zip(*(each.rates for each in group), strict=True)))
+
+    order, rows = _order(request), []
+    for name in nlargest(row_limit(request), groups, key=lambda name: order(totals(name))):
+        group = groups[name]
+        row = TopRow(name=printable(name), rates=_sum(each.rates for each in group))
+        row.user = _heaviest((each.users, each) for each in group)
+        row.address = _heaviest((each.addresses, each) for each in group)
+        row.prefix = _heaviest((each.prefixes, each) for each in group)
+        row.key = _heaviest((each.keys, each) for each in group)
+        rows.append(row)
+    return rows
+
+
+def _heaviest(named: Iterable[tuple[Sequence[bytes], _Entry]]) -> str:
+    loads = defaultdict[bytes, float](float)
+    for names, entry in named:
+        for name in names:
+            loads[name] += entry.rates[0]
+    return printable(max(loads, key=loads.__getitem__, default=b""))

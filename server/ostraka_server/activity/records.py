@@ -1,0 +1,179 @@
+"""The record of one operation of a client, from which all views are built."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from enum import StrEnum, auto
+from itertools import islice
+from typing import Any, Final, NamedTuple
+
+from ostraka.errors import Status
+from ostraka.v1.exchange_pb2 import Reply
+from ostraka.v1.kv_pb2 import GetRequest, OperationResponse, PutRequest, TxnResponse
+from ostraka_server.calls.call import Call
+from ostraka_server.calls.conditions import is_claimed, is_reserved
+from ostraka_server.commands.bounds import key_bounds
+from ostraka_server.commands.spans import LEASES
+from ostraka_server.commands.spec import CommandSpec
+from ostraka_server.commands.table import BATCH, CROSS_SHARD_TXNS, GET, GETS, PUT, PUTS, TXN, TXNS, request_in
+
+KEYS_MAX: Final = 16
+"""The number of an operation's keys that the sample and the log of slow requests look at."""
+
+KEY_BYTES_MAX: Final = 256
+"""The length at which they cut off a key."""
+
+
+class Outcome(StrEnum):
+    """How an operation has ended."""
+
+    OK = auto()
+    CONFLICT = auto()
+    """A compare was false, or another transaction had claimed or reserved a key."""
+    THROTTLED = auto()
+    """A limit of the user has rejected it."""
+    ERROR = auto()
+
+
+class Write(NamedTuple):
+    """A change of the keys in [start, end). An `end` of None is unbounded."""
+
+    action: str
+    """One of "put", "update", "delete" and "revoke". The keys of a revoked lease are unknown, so it spans all keys."""
+    start: bytes
+    end: bytes | None
+    deleted: int | None = None
+    """The number of keys that were deleted, if that is known."""
+
+    @property
+    def is_single(self) -> bool:
+        return self.end == self.start + b"\0"
+
+
+class Record(NamedTuple):
+    """One finished operation. It refers to the request and the reply, so a view must not keep it."""
+
+    user: str
+    """Empty if the client is not identified."""
+    address: str
+    spec: CommandSpec[Any]
+    request: Any
+    reply: Reply
+    size_bytes: float
+    """The size of the request and the reply. The operations of a batch have equal shares."""
+    seconds: float
+
+    @property
+    def keys(self) -> tuple[bytes, ...]:
+        """The first distinct keys and lock names, shortened. A range is represented by its start."""
+        spans = islice(self.spec.spans(self.request), KEYS_MAX)
+        return tuple({span.start[:KEY_BYTES_MAX]: None for span in spans if span.namespace is not LEASES})
+
+    @property
+    def outcome(self) -> Outcome:
+        reply = self.reply
+        if not reply.HasField("error"):
+            return Outcome.CONFLICT if reply.HasField("txn") and not reply.txn.succeeded else Outcome.OK
+        if reply.error.detail.is_user_limit:
+            return Outcome.THROTTLED
+        if is_claimed(reply) or is_reserved(reply):
+            return Outcome.CONFLICT
+        has_stopped_waiting = reply.error.code in (Status.DEADLINE_EXCEEDED, Status.CANCELLED)
+        return Outcome.OK if has_stopped_waiting and self.spec.long_poll(self.request) else Outcome.ERROR
+
+    @property
+    def is_certain(self) -> bool:
+        """Whether `writes` are known to have been applied."""
+        return not self.reply.HasField("error")
+
+    @property
+    def writes(self) -> Iterable[Write]:
+        """The changes that the operation has made. If its outcome is unknown, those that it may have made."""
+        if self.reply.error.detail.surely_not_done:
+            return ()
+        return _writes(self.spec.name, self.request, self.reply if self.is_certain else None)
+
+
+def records_of(call: Call, reply: Reply, seconds: float, indexes: Iterable[int] | None = None) -> Iterator[Record]:
+    """Describe the operations of a call, by default all. Those that the client will send again are left out."""
+    size_bytes = (len(call.command) + reply.ByteSize()) / max(1, call.size)
+    skipped = frozenset(reply.txns.skipped)
+    for index in range(call.size) if indexes is None else indexes:
+        if index not in skipped:
+            user, address = call.client.origin(index)
+            spec, request, result = _operation(call, reply, index)
+            yield Record(user, address, spec, request, result, size_bytes, seconds)
+
+
+def deleted_keys(reply: Reply) -> int:
+    """Return the number of keys that a command has deleted, without describing it."""
+    match reply.WhichOneof("result"):
+        case "delete":
+            return reply.delete.deleted
+        case "revoke":
+            return reply.revoke.deleted
+        case "txn":
+            return _deleted_by(reply.txn)
+        case "batch":
+            return sum([each.delete.deleted + each.revoke.deleted for each in reply.batch.replies])
+        case "txns":
+            return sum(map(_deleted_by, reply.txns.responses))
+    return 0
+
+
+def printable(data: bytes) -> str:
+    """Return `data` as one line of text, escaping unprintable characters and invalid UTF-8."""
+    text = data.decode(errors="backslashreplace")
+    return "".join(each if each.isprintable() else each.encode("unicode_escape").decode() for each in text)
+
+
+def _deleted_by(response: TxnResponse) -> int:
+    count = 0
+    for each in response.responses:
+        count += _deleted_by(each.txn) if each.HasField("txn") else each.delete.deleted
+    return count
+
+
+def _operation(call: Call, reply: Reply, index: int) -> tuple[CommandSpec[Any], Any, Reply]:
+    """Return the kind, the request and the reply of one operation of a call."""
+    spec, command = call.spec, call.parsed
+    if spec is PUTS:
+        return PUT, PutRequest(key=command.puts.keys[index]), reply
+    if spec is GETS:
+        return GET, GetRequest(key=command.gets.keys[index]), reply
+    if spec is TXNS or spec is CROSS_SHARD_TXNS:
+        request, responses = getattr(command, spec.name).txns[index], reply.txns.responses
+        return TXN, request, Reply(txn=responses[index]) if index < len(responses) else reply
+    if spec is BATCH:
+        replies = reply.batch.replies
+        return *request_in(command.batch.commands[index]), replies[index] if index < len(replies) else reply
+    return spec, call.request, reply
+
+
+def _writes(name: str | None, request: Any, result: Reply | OperationResponse | None) -> Iterator[Write]:
+    """Yield the writes of the request in the field `name` of a command or an operation. None is an unknown result."""
+    match name:
+        case "put" | "update":
+            yield Write(name, request.key, request.key + b"\0")
+        case "leased_put":
+            yield from _writes("put", request.put, result)
+        case "delete":
+            deleted = None if result is None else result.delete.deleted
+            if deleted != 0:
+                yield Write(name, *key_bounds(request.key, request.range_end), deleted)
+        case "revoke" if isinstance(result, Reply) and result.revoke.deleted:
+            yield Write(name, b"", None, result.revoke.deleted)
+        case "fenced":
+            yield from _writes_inside(request, result)
+        case "txn" if result is None:
+            for operation in (*request.then, *request.otherwise):
+                yield from _writes_inside(operation, None)
+        case "txn" if result is not None:
+            branch = request.then if result.txn.succeeded else request.otherwise
+            for operation, response in zip(branch, result.txn.responses, strict=False):
+                yield from _writes_inside(operation, response)
+
+
+def _writes_inside(holder: Any, result: Reply | OperationResponse | None) -> Iterator[Write]:
+    name = holder.WhichOneof("request")
+    return _writes(name, name and getattr(holder, name), result)

@@ -1,0 +1,110 @@
+"""Keeps a weighted random sample of the operations of the last `WINDOW_S` seconds."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Sequence
+from math import ceil, expm1, inf
+from random import Random
+from typing import Final, NamedTuple
+
+from ostraka_server.activity.records import Outcome, Record
+
+WINDOW_S: Final = 10.0
+
+PERIOD_S: Final = 5.0
+"""The time after which the sampling interval is adapted to the load."""
+
+EXACT_SAMPLES: Final = 16
+"""The first operations of each period are all recorded, so that a nearly idle node reports exact rates."""
+
+PERIOD_SAMPLES: Final = 500
+"""The intended number of samples in a period. Whenever a period has this many more, the interval is doubled."""
+
+INTERVAL_MIN, BATCH_INTERVAL_MIN = 16.0, 100.0
+"""The lowest average cost between two samples, which limits the share of the CPU time that sampling takes.
+
+It grows with the average cost of a call up to the second value, because an operation in a batch is much cheaper.
+"""
+
+CALL_SAMPLES_MAX: Final = 64
+SAMPLES_MAX: Final = 8192
+
+
+class Sample(NamedTuple):
+    """One recorded operation, which stands for `weight` operations."""
+
+    at: float
+    weight: float
+    user: str
+    address: str
+    keys: tuple[bytes, ...]
+    size_bytes: float
+    outcome: Outcome
+
+
+class Sampler:
+    """Chooses calls with a probability that grows with their cost, which is about their number of operations.
+
+    The caller subtracts the cost of each call from `gap`. It calls `choose` only if that leaves nothing, or if the time
+    has reached `period_ends`. This saves a function call for nearly all requests.
+    """
+
+    def __init__(self) -> None:
+        self.gap = 0.0
+        self.period_ends = -inf
+        self._samples = deque[Sample](maxlen=SAMPLES_MAX)
+        self._random = Random(0)
+        self._interval = INTERVAL_MIN
+        self._chosen = 0
+        self._cost = 0.0
+        self._calls = 0.0
+        """The estimated cost and number of all calls of this period."""
+
+    def choose(self, operations: int, cost: int, now: float) -> tuple[Sequence[int], float]:
+        """Return the indexes of the operations of a call that must be added, and the weight of each."""
+        if now >= self.period_ends:
+            self._begin_period(now)
+
+        if self._chosen < EXACT_SAMPLES:
+            probability = 1.0
+            count = min(operations, CALL_SAMPLES_MAX)
+        else:
+            probability = -expm1(-cost / self._interval)
+            count = min(operations, CALL_SAMPLES_MAX, ceil(cost / self._interval))
+
+        if (self._chosen + count) // PERIOD_SAMPLES > self._chosen // PERIOD_SAMPLES:
+            self._interval *= 2
+        self._chosen += count
+        self._cost += cost / probability
+        self._calls += 1 / probability
+        self.gap = 0.0 if self._chosen < EXACT_SAMPLES else self._interval * self._random.expovariate(1.0)
+
+        indexes = range(count) if count == operations else self._random.sample(range(operations), count)
+        return indexes, operations / count / probability
+
+    def add(self, record: Record, weight: float, now: float) -> None:
+        """Keep an operation that `choose` has selected."""
+        sample = Sample(now, weight, record.user, record.address, record.keys, record.size_bytes, record.outcome)
+        self._samples.append(sample)
+
+    def recent(self, now: float) -> Sequence[Sample]:
+        """Return the samples of the window that ends now."""
+        self._expire(now)
+        return self._samples
+
+    def _begin_period(self, now: float) -> None:
+        self._interval = INTERVAL_MIN
+        if now < self.period_ends + PERIOD_S:
+            lowest = min(INTERVAL_MIN * self._cost / self._calls, BATCH_INTERVAL_MIN)
+            self._interval = max(lowest, self._cost / PERIOD_SAMPLES)
+
+        self.period_ends = now + PERIOD_S
+        self._chosen = 0
+        self._cost = 0.0
+        self._calls = 0.0
+        self._expire(now)
+
+    def _expire(self, now: float) -> None:
+        while self._samples and self._samples[0].at <= now - WINDOW_S:
+            self._samples.popleft()

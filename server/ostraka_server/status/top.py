@@ -1,0 +1,92 @@
+"""Collects the tables of `ostraka top` and of the status page from all nodes."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+
+from ostraka._shared.background import Background
+from ostraka._shared.top import TABLES
+from ostraka.clock import Clock
+from ostraka.transport import TOP, Transport, TransportError
+from ostraka.transport.identity import OneCluster
+from ostraka.v1.cluster_pb2 import Member
+from ostraka.v1.top_pb2 import TopRequest, TopResponse
+from ostraka_server.access.guard import ClientCaller
+from ostraka_server.activity import ranking
+from ostraka_server.activity.observer import Observer
+from ostraka_server.status.node_status import NodeStatus
+
+POLL_TIMEOUT_S: Final = 1.0
+
+POLL_SHARED_S: Final = 1.0
+"""Equal requests that arrive within this time share one poll, which bounds the load that viewers can cause."""
+
+SPARE_ROWS: Final = 20
+"""Each node returns this many additional rows, because a row may rank higher in the sum than on any one node."""
+
+
+class ClusterTop:
+    """The recent load of the cluster, as far as a viewer may see it."""
+
+    def __init__(self, observer: Observer, status: NodeStatus, clients: Transport, clock: Clock) -> None:
+        self._observer = observer
+        self._status = status
+        self._clients = clients
+        self._clock = clock
+        self._polls: dict[bytes, tuple[float, asyncio.Task[TopResponse]]] = {}
+        self._background = Background()
+
+    async def report(self, request: TopRequest, viewer: ClientCaller | None) -> TopResponse:
+        """Return the tables. A viewer of None is another node, which has restricted the request for its own viewer."""
+        allowed = TopRequest()
+        allowed.CopyFrom(request)
+        is_restricted = viewer is not None and not viewer.may_see_users
+        own = viewer.name if viewer is not None and is_restricted else ""
+        if is_restricted:
+            allowed.user = own
+
+        response = TopResponse()
+        response.CopyFrom(self._rank(allowed) if request.local else await asyncio.shield(self._shared_poll(allowed)))
+        response.restricted = is_restricted
+        if is_restricted and (not own or (request.HasField("user") and request.user != own)):
+            for table in TABLES:
+                response.ClearField(table)
+        return response
+
+    async def close(self) -> None:
+        """Cancel the polls that are in flight."""
+        await self._background.cancel()
+
+    def _rank(self, request: TopRequest) -> TopResponse:
+        return ranking.rank(self._observer.samples, request)
+
+    def _shared_poll(self, request: TopRequest) -> asyncio.Task[TopResponse]:
+        now, name = self._clock.now(), request.SerializeToString()
+        self._polls = {key: poll for key, poll in self._polls.items() if now < poll[0] + POLL_SHARED_S}
+        if name not in self._polls:
+            self._polls[name] = now, self._background.start(self._poll(request))
+        return self._polls[name][1]
+
+    async def _poll(self, request: TopRequest) -> TopResponse:
+        local = TopRequest()
+        local.CopyFrom(request)
+        local.local = True
+        local.limit = ranking.row_limit(request) + SPARE_ROWS
+
+        status = self._status
+        others = [] if status.is_removed else [each for each in status.members if each.node != status.name]
+        responses = await asyncio.gather(*(self._fetch(each, local) for each in others))
+        merged = ranking.merge([self._rank(local), *(each for each in responses if each is not None)], request)
+        merged.missing_nodes.extend(each.node for each, found in zip(others, responses, strict=True) if found is None)
+        return merged
+
+    async def _fetch(self, member: Member, request: TopRequest) -> TopResponse | None:
+        if not member.reachable:
+            return None
+        transport = OneCluster(self._clients, self._status.header.cluster)
+        try:
+            response = await TOP.call(transport, member.client_address, request, POLL_TIMEOUT_S)
+        except TransportError:
+            return None
+        return None if response.restricted else response  # Its client port has treated this node as anonymous.
