@@ -238,7 +238,7 @@ class Queue(declarations.QueueMethods, Wrapper[aio.Queue]):
             ids = queue.put_many(["ada@example.com", "grace@example.com"])
         """
         jobs = queue_puts.jobs_of(bytes(self), values, keys, delay, at)  # The iterables may block or call the client.
-        return self._portal.complete(queue_puts.put_many(self._inner._client, jobs, fence, timeout))
+        return self._portal.complete(self._inner._put_many(jobs, fence, timeout))
 
     @documented_like(aio.Queue.stop)
     def stop(self) -> None:

@@ -196,6 +196,11 @@ class Queue:
             ids = await queue.put_many(["ada@example.com", "grace@example.com"])
         """
         jobs = queue_puts.jobs_of(self._keys.raw_name, values, keys, delay, at)
+        return await self._put_many(jobs, fence, timeout)
+
+    async def _put_many(
+        self, jobs: list[Enqueue], fence: Fence | Iterable[Fence] | None, timeout: Duration | None
+    ) -> list[int]:
         directly = partial(queue_puts.put_many, self._client, jobs, fence, timeout)
         return await self._producer.add(jobs, fence, timeout, directly, lambda added: [each.id for each in added])
 

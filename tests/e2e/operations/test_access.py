@@ -182,6 +182,20 @@ def test_a_certificate_with_a_nodes_name_has_no_privilege_on_the_client_port(
         client.get("bank/a")
 
 
+def test_a_producer_can_use_every_put_of_the_blocking_client(secured: Secured) -> None:
+    with secured.client("admin") as admin:
+        admin.access.grant("web", "produce", prefix="jobs/")
+        admin.access.add_user("web", roles="web")
+
+        with secured.client("nobody", new_token(secured, "web")) as web:
+            assert web.queue("jobs/mail").put_many(["1", "2"], keys=["a", "b"]) == [1, 2]
+            assert web.typed(int).queue("jobs/mail").put_many([3, 4]) == [3, 4]
+            assert web.queue("jobs/mail").put("5") == 5
+            assert web.queue("jobs/mail").get_or_put("6", key="a") == (1, False)
+
+        assert [job.text for job in admin.queue("jobs/mail").jobs()] == ["1", "2", "3", "4", "5"]
+
+
 def test_grpcurl_works_with_a_token(secured: Secured) -> None:
     token = new_token(secured, "shop")
     own, other = {"key": "c2hvcC9i", "value": "aGk="}, {"key": "YmFuay9h"}  # shop/b and bank/a
