@@ -34,6 +34,8 @@ FAILURE_PAUSE_S: Final = 1.0
 STUCK_HANDLERS_MAX: Final = 100
 """The number of handlers, in addition to `concurrency`, that may still run after their time limit."""
 INTERRUPTED: Final = Ending("interrupted", "the worker was stopped before the job had finished")
+AFTER_FINISHING: Final = "%s was already acknowledged or released, but then: %s"
+"""The log message for a problem that can no longer affect the job."""
 
 AnyQueue = TypeVar("AnyQueue")
 Result = TypeVar("Result")
@@ -126,6 +128,20 @@ def start_task(handler: Handler, job: Job) -> asyncio.Task[BaseException | None]
 
     task = asyncio.create_task(handle(), name=f"ostraka-job-{job.id}")
     return task
+
+
+def _report_late(job: Job, problem: str) -> bool:
+    """Log why a handler is abandoned, if it has finished its job or may have. Return whether that is the case."""
+    claim = job._claim
+    if claim.is_finished:
+        _logger.warning(AFTER_FINISHING, claim.name, problem)
+        return True
+    if claim.ack_was_tried:
+        _logger.warning(
+            "%s may run again, because its acknowledgement was not confirmed in time: %s", claim.name, problem
+        )
+        return True
+    return False
 
 
 class Worker:
@@ -269,7 +285,9 @@ class Worker:
             if handling.done():
                 self._conclude(source, job, handling, began).add_done_callback(self._return_unused)
             else:
-                _logger.warning("%s is released, because the worker was stopped before it finished", job._claim.name)
+                if not _report_late(job, "the worker was stopped before the handler returned"):
+                    name = job._claim.name
+                    _logger.warning("%s is released, because the worker was stopped before it finished", name)
                 self._finish(self._take_away(job, handling, INTERRUPTED))
             raise
 
@@ -295,7 +313,9 @@ class Worker:
     async def _time_out(self, job: Job, handling: asyncio.Future[Any]) -> None:
         """Release a job whose handler has exceeded the time limit."""
         problem = f"the handler exceeded its time limit of {self._settings.time_limit_s:g} s"
-        _logger.error("%s has failed in attempt %d: %s", job._claim.name, job.attempts, problem)
+        if not _report_late(job, problem):
+            _logger.error("%s has failed in attempt %d: %s", job._claim.name, job.attempts, problem)
+
         await asyncio.wait((self._finish(self._take_away(job, handling, Ending("failed", problem))),))
         if len(self._stuck) > self._settings.concurrency + STUCK_HANDLERS_MAX:
             raise StuckHandlers(
@@ -323,7 +343,10 @@ class Worker:
 
         # Without an exception, the handler has caught an error of its own acknowledgement.
         problem = claim.ack_error if error is None else describe(error)
-        _logger.error("%s has failed in attempt %d: %s", claim.name, job.attempts, problem, exc_info=error)
+        if claim.is_finished:
+            _logger.error(AFTER_FINISHING, claim.name, problem, exc_info=error)
+        else:
+            _logger.error("%s has failed in attempt %d: %s", claim.name, job.attempts, problem, exc_info=error)
         return self._finish(self._release(job, Ending("failed", problem)))
 
     def _finish(self, work: Coroutine[Any, Any, Result]) -> asyncio.Task[Result]:
@@ -361,7 +384,8 @@ class Worker:
 
     async def _take_away(self, job: Job, handling: asyncio.Future[Any], ending: Ending) -> None:
         """Release a job whose handler has not ended. A task is cancelled first, and a thread keeps running."""
-        job._revocation = ending.error  # This comes first, so that the handler's cleanup cannot finish the job.
+        if not job._claim.is_finished:
+            job._revocation = ending.error  # This comes first, so that the handler's cleanup cannot finish the job.
         self._stuck.add(handling)
         handling.add_done_callback(self._stuck.discard)
         ignore_outcome(handling)

@@ -187,6 +187,54 @@ def test_the_time_limit_cancels_a_handler_and_uses_an_attempt_even_inside_the_bl
     run(scenario)
 
 
+@pytest.mark.parametrize("is_postponed", [False, True])
+@pytest.mark.parametrize(
+    ("event", "problem"),
+    [
+        ("time limit", "the handler exceeded its time limit of 2 s"),
+        ("shutdown", "the worker was stopped before the handler returned"),
+        ("exception", "KeyError: 'address'"),
+    ],
+)
+def test_a_job_that_its_handler_has_finished_is_not_reported_as_failed(event, problem, is_postponed, caplog):
+    async def scenario(cluster):
+        async def handler(job):
+            jobs.append(job)
+            await (job.postpone(HOUR_S) if is_postponed else job.ack())
+            if event == "exception":
+                raise KeyError("address")
+            if event == "shutdown":
+                queue.stop()
+            await cluster.sleep(100)
+
+        queue, jobs = await filled(cluster.client(), "a"), []
+        await queue.run(handler, time_limit=2, shutdown_timeout=1, burst=True)
+        assert await summary(queue) == ([("a", "delayed", 0)] if is_postponed else [])
+        assert warnings(caplog) == [f"job 1 of queue 'work' was already acknowledged or released, but then: {problem}"]
+        assert not jobs[0].lost
+
+    run(scenario, size=1)
+
+
+def test_a_job_whose_acknowledgement_is_in_flight_at_the_time_limit_is_not_reported_as_failed(caplog):
+    async def scenario(cluster):
+        async def handler(job):
+            cluster.nodes[0].kill()
+            await job.ack()
+
+        queue = await filled(cluster.client(timeout=10), "a")
+        running = asyncio.create_task(queue.run(handler, time_limit=2))
+        await cluster.sleep(3)
+        assert [each for each in warnings(caplog) if "time limit" in each] == [
+            "job 1 of queue 'work' may run again, because its acknowledgement was not confirmed in time: "
+            "the handler exceeded its time limit of 2 s"
+        ]
+        queue.stop()
+        await running
+
+    run(scenario, size=1)
+
+
 def test_handlers_that_ignore_the_time_limit_lose_their_jobs_and_finally_end_the_worker(monkeypatch):
     monkeypatch.setattr(worker, "STUCK_HANDLERS_MAX", 1)
 
