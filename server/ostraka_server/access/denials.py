@@ -21,8 +21,9 @@ def denied(user: str, operation: str, need: Need | None, *, is_batch: bool = Fal
         return Condition.BATCH_DENIED.reply(
             f"{problem}, which a request in this batch needs: send each request separately"
         )
-    if recipe_of(need) is not None:  # The user has called the recipe, and not the command.
-        permissions = "produce" if need.permission == PRODUCE else "read, write and lock"
+    if (recipe := recipe_of(need)) is not None:  # The user has called the recipe, and not the command.
+        to_use = "read and write" if recipe[0] == "queue" else "read, write and lock"
+        permissions = "produce" if need.permission == PRODUCE else to_use
         return Condition.PERMISSION_DENIED.reply(
             f"{problem}: ask an admin to grant {permissions} on that name with `ostraka role grant`"
         )

@@ -258,6 +258,8 @@ def test_denials_name_the_resource_in_the_users_terms():
         shop = cluster.client(token=token)
         with pytest.raises(PermissionDenied, match='on the queue "pay/jobs": '):
             await shop.queue("pay/jobs").put("job")
+        with pytest.raises(PermissionDenied, match="grant read and write on that name"):
+            await shop.queue("pay/jobs").size()
         with pytest.raises(PermissionDenied, match='lock on the lock "pay/door"'):
             await shop.lock("pay/door").acquire()
         with pytest.raises(PermissionDenied, match=r"prefix b'pay/'.*which this watch needs"):
