@@ -332,7 +332,7 @@ def test_the_time_limit_and_sigterm_work_under_gevent(python):
 def test_the_first_example_of_the_manual_is_a_permanent_worker(python, client):  # noqa: F811
     example = (ROOT / "docs" / "queues.md").read_text().split("```")[1].removeprefix("py\n")
     assert len(example.splitlines()) < 10
-    with python("-c", example.replace("Client()", "Client.from_env()")) as process:
+    with python("-c", example) as process:
         for address in ("ada@example.com", "grace@example.com"):
             client.queue("emails").put(address)
             assert process.stdout.readline() == f"sending to {address}\n"
