@@ -258,3 +258,21 @@ def test_a_role_with_only_the_prefix_suffices_and_a_missing_permission_is_an_err
         assert not await cluster.client().leases()
 
     run(scenario)
+
+
+@pytest.mark.parametrize("seconds", [3.0, 14.0], ids=["the run ends first", "the outage ends first"])
+def test_an_outage_of_all_nodes_is_a_pause_of_every_guarantee(seconds):
+    async def scenario(cluster):
+        verifying = Run(cluster, seconds)
+        await cluster.sleep(2.0)
+        for node in cluster.nodes:
+            node.kill()
+        await cluster.sleep(6.0)
+        for node in cluster.nodes:
+            node.start()
+        await verifying
+
+        pauses = verifying.verifier.timeline.pauses
+        assert {name for name, pause_s in pauses.items() if 5.5 < pause_s < 12} == set(GUARANTEES), pauses
+
+    run(scenario)

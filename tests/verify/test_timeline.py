@@ -52,3 +52,15 @@ def test_checking_and_suspension_are_not_pauses_of_the_cluster(clock):
         clock.time += 30
     assert timeline.pauses == {"locks": 0.25}
     assert [event.text for event in timeline.events] == ["The verifier did not run for 30.0 s."]
+
+
+def test_a_success_just_before_an_outage_does_not_hide_the_requests_in_flight(clock):
+    timeline = Timeline(clock)
+    with suppress(NoLeader), timeline.request("locks"):
+        with timeline.request("locks"):
+            clock.time += 0.25
+        clock.time += 0.75
+        raise NoLeader("no leader")
+    with timeline.request("locks"):
+        clock.time += 0.5
+    assert timeline.pauses == {"locks": 1.25}

@@ -64,6 +64,7 @@ class Timeline:
         self._clock = clock
         self._started = clock.now()
         self._waiting_since: dict[tuple[str, int], float] = {}
+        self._in_flight = Counter[tuple[str, int]]()
         self._seen_at = self._excluded_s = 0.0
 
     def elapsed_s(self) -> float:
@@ -94,24 +95,47 @@ class Timeline:
         """Record a pause."""
         self.pauses[guarantee] = max(seconds, self.pauses.get(guarantee, 0.0))
 
+    def end_pauses(self) -> None:
+        """End the pauses that no successful request has ended, because the callers have stopped."""
+        for (guarantee, _), since_s in self._waiting_since.items():
+            self.pause(guarantee, self.running_s() - since_s)
+        self._waiting_since.clear()
+
+    @contextmanager
+    def waiting(self, guarantee: str, shard: int = 0) -> Iterator[None]:
+        """Count the time until this block, or another one for the same guarantee and shard, succeeds as a pause."""
+        key = guarantee, shard
+        self._waiting_since.setdefault(key, self.running_s())
+        self._in_flight[key] += 1
+        try:
+            yield
+        finally:
+            now_s = self.running_s()
+            self._in_flight[key] -= 1
+            self.pause(guarantee, now_s - self._waiting_since.get(key, now_s))
+
+        if self._in_flight[key]:  # The next pause has begun for the requests that are still waiting.
+            self._waiting_since[key] = now_s
+        else:
+            self._waiting_since.pop(key, None)
+
     @contextmanager
     def request(self, guarantee: str, shard: int = 0) -> Iterator[None]:
         """Measure the request that the block makes."""
         began_s = self.running_s()
-        self._waiting_since.setdefault((guarantee, shard), began_s)
         try:
-            yield
+            with self.waiting(guarantee, shard):
+                yield
         except OstrakaError as error:
             name = next(kind.__name__ for kind in type(error).__mro__ if not kind.__name__.startswith("_"))
             self.errors[name] = self.errors.get(name, (0, ""))[0] + 1, str(error)
             self.failed[guarantee] += 1
             self._current().errors += 1
-            self.pause(guarantee, self.running_s() - self._waiting_since.get((guarantee, shard), math.inf))
             raise
-        now_s = self.running_s()
+
+        latency_s = max(self.running_s() - began_s, 1e-5)
         self.succeeded[guarantee] += 1
-        self._current().latencies[round(_STEPS_PER_DOUBLING * math.log2(max(now_s - began_s, 1e-5)))] += 1
-        self.pause(guarantee, now_s - self._waiting_since.pop((guarantee, shard), began_s))
+        self._current().latencies[round(_STEPS_PER_DOUBLING * math.log2(latency_s))] += 1
 
     def _current(self) -> Interval:
         while (index := int(self.elapsed_s() / self.interval_s)) >= INTERVALS_MAX:

@@ -137,6 +137,7 @@ class Verifier:
                     pause_s = requests * len(callers) / self._options.rate
                     helpers.append(tasks.create_task(self._call(step, process, pause_s)))
                 await self._check_rounds()
+                self.timeline.end_pauses()
                 for task in helpers:
                     task.cancel()
         except ExceptionGroup as errors:
@@ -264,6 +265,8 @@ class Verifier:
     async def _check(self, round: OpenRound) -> None:
         await until(self._clock, lambda: not round.steps_in_flight, poll_s=POLL_S)
         await self._insist(partial(self._workloads.read_back, round))
+        if self.is_stopping:  # The callers have stopped, so only this shows when the cluster has returned.
+            self.timeline.end_pauses()
         await self._wait_for_watch(round)
         recorded = round.recorded()
         await self._insist(self._renew)  # This proves that no key of the round has expired before it was observed.

@@ -75,18 +75,25 @@ class Workloads:
     async def register(self, round: OpenRound, process: int) -> None:
         """Put or delete a register, and read it immediately, usually from another node."""
         key, area = self._rng.choice(list(round.registers.items()))
-        with self._timeline.request("durability", area.shard):
-            if self._rng.random() < 0.9:
-                value = b"%d" % next(self._unique)
-                with _recording(round.history.put(process, key, value)) as call:
-                    call.ok(revision=(await self._client.put(key, value, lease=area.lease)).revision)
-                round.acknowledged_s[value] = self._timeline.running_s()
-            else:
-                with _recording(round.history.delete(process, key)) as call:
-                    result = await self._client.delete(key)
-                    call.ok(existed=result.deleted > 0, revision=result.revision if result.deleted else None)
-        with self._timeline.request("linearizability", area.shard):
-            await self._get(round, process, key, is_stale=self._stale_reads)
+        timeline, shard = self._timeline, area.shard
+
+        # A write that is blocked also holds up the read after it, and the events of the watch.
+        with timeline.waiting("linearizability", shard):
+            with timeline.waiting("watch", shard), timeline.request("durability", shard):
+                await self._write(round, process, key, area.lease)
+            with timeline.request("linearizability", shard):
+                await self._get(round, process, key, is_stale=self._stale_reads)
+
+    async def _write(self, round: OpenRound, process: int, key: bytes, lease: Lease) -> None:
+        if self._rng.random() < 0.9:
+            value = b"%d" % next(self._unique)
+            with _recording(round.history.put(process, key, value)) as call:
+                call.ok(revision=(await self._client.put(key, value, lease=lease)).revision)
+            round.acknowledged_s[value] = self._timeline.running_s()
+        else:
+            with _recording(round.history.delete(process, key)) as call:
+                result = await self._client.delete(key)
+                call.ok(existed=result.deleted > 0, revision=result.revision if result.deleted else None)
 
     async def _get(self, round: OpenRound, process: int, key: bytes, *, is_stale: bool = False) -> None:
         with _recording(round.history.get(process, key)) as call:
