@@ -8,15 +8,18 @@ import json
 import re
 import subprocess
 import sys
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import cast
 
 import pytest
 
 from ostraka.aio import Client
+from ostraka.cli.app import run
 from ostraka.cli.commands.load import ATTEMPTS, PENDING_BYTES_MAX, load_records
 from ostraka.cli.formats.records import encode_record
 from ostraka.errors import InvalidRequest, NoLeader, OutcomeUnknown
+from ostraka.testing import Cluster
 from tests.cli.fakes import FakeClient, Runner
 from tests.rigs.clocks import SkippingClock
 
@@ -265,3 +268,30 @@ def test_a_load_reports_an_outage_once_and_then_its_end(capfd: pytest.CaptureFix
         "Waiting for the cluster: no leader: election. Retrying.",
         "The cluster is available again.",
     ]
+
+
+@pytest.mark.long
+@pytest.mark.long
+def test_a_dump_of_the_past_undoes_a_delete(capfd, tmp_path: Path) -> None:
+    def shell(*arguments: object) -> int:
+        return run([f"--endpoints={cluster.endpoints}", "--timeout=60", *map(str, arguments)])
+
+    file = tmp_path / "orders.jsonl"
+    with Cluster(1, split_at=["orders/2"]) as cluster:
+        client = cluster.client(timeout=60)
+        client.put_many({"orders/1": "paid", "orders/2": "open", "users/ada": "Ada"})
+        before = datetime.now(UTC) + timedelta(milliseconds=5)
+        while datetime.now(UTC) < before + timedelta(milliseconds=5):  # The history has times in milliseconds.
+            client.ping()
+        client.delete(prefix="orders/")
+        client.put("orders/3", "new")
+
+        assert shell("dump", "--prefix", "orders/", "--at", before.isoformat(), file) == 0
+        assert capfd.readouterr().err.endswith("2 records\n")
+        assert shell("load", file) == 0
+        assert [each.text for each in client.range()] == ["paid", "open", "new", "Ada"]
+
+        dumped = file.read_bytes()
+        client.compact(client.position())
+        assert shell("dump", "--at", before.isoformat(), file) == 4
+        assert file.read_bytes() == dumped

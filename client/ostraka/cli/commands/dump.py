@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import stat
 import sys
+from datetime import datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO
 
@@ -16,7 +17,7 @@ from ostraka.cli.output.console import escape_json, warn
 from ostraka.cli.output.files import is_stream, opened
 from ostraka.cli.output.phrases import counted
 from ostraka.cli.output.progress import progress
-from ostraka.cli.parameters import PathType, optional_bytes
+from ostraka.cli.parameters import PathType, at_option, optional_bytes
 from ostraka.cli.session import Session, pass_session
 
 if TYPE_CHECKING:
@@ -29,8 +30,9 @@ CHUNK_BYTES = 256 << 10
 @click.command()
 @click.argument("file", type=PathType(dir_okay=False, path_type=Path, allow_dash=True), default="-")
 @click.option("--prefix", help="Export only the keys with this prefix.")
+@at_option
 @pass_session
-def dump(session: Session, file: Path, prefix: str | None) -> None:
+def dump(session: Session, file: Path, prefix: str | None, at: datetime | None) -> None:
     """Export keys and values to FILE.
 
     Records are written in key order, to standard output if FILE is omitted. Each line is a JSON object such as
@@ -41,6 +43,9 @@ def dump(session: Session, file: Path, prefix: str | None) -> None:
     that snapshot for up to 6 hours. The dump fails with exit code 4 if the snapshot is compacted, for example by
     `ostraka compact`. Before the upgrade to 0.3, that also happens if it takes longer than the nodes retain history.
     The same applies to a user without the permission admin.
+
+    With --at, the keys are read from the cluster's history, which covers one hour by default. Loading that dump undoes
+    a mistaken delete. A cross-shard transaction that committed at about that time may be only partly included.
 
     A regular file is replaced only when the dump is complete, and keeps its permissions. Symbolic links are followed. A
     pipe or device is written to directly.
@@ -56,19 +61,22 @@ def dump(session: Session, file: Path, prefix: str | None) -> None:
       ostraka dump backup.jsonl
       ostraka dump | gzip > backup.jsonl.gz
       ostraka dump --prefix user/ users.jsonl
+      ostraka dump --prefix orders/ --at 10m orders.jsonl
     """
     from ostraka.backup.hold import held_cut
 
     key_prefix = optional_bytes(prefix)
 
     async def dumping(client: Client, out: BinaryIO) -> tuple[int, int | None]:
+        past = None if at is None else await client.position(at=at)
+
         # Counting the keys takes time and is needed only for the progress bar.
-        total = await client.count(prefix=key_prefix) if sys.stderr.isatty() else None
+        total = await client.count(prefix=key_prefix, revision=past) if sys.stderr.isatty() else None
         encode = _terminal_record if out.isatty() else encode_record
         records, chunk = 0, bytearray()
         with progress("dump", total, "records") as advance:
-            async with held_cut(client, required=False) as hold:
-                async for kv in client.range(prefix=key_prefix, revision=hold.cut):
+            async with held_cut(client, past, required=False) as hold:
+                async for kv in client.range(prefix=key_prefix, revision=hold.cut if past is None else past):
                     chunk += encode(kv.key, kv.value)
                     records += 1
                     advance(1)
