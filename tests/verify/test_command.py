@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import json
 import signal
-from itertools import count
+from importlib.metadata import version
+from itertools import count, cycle
 from pathlib import Path
 from random import Random
 
@@ -21,7 +22,7 @@ from ostraka.cli.commands.operations import verify
 from ostraka.cli.exits import Exit
 from ostraka.cli.process.signals import Received, Signals
 from ostraka.errors import NoLeader, Overloaded, PermissionDenied, Unauthenticated
-from ostraka.v1.cluster_pb2 import Shard
+from ostraka.v1.cluster_pb2 import Shard, StatusResponse
 from tests.cli.in_memory import in_memory
 
 
@@ -42,6 +43,19 @@ def test_a_run_in_one_shard_passes_and_says_what_it_could_not_check(shell):
     assert "Passed: every guarantee that could be checked held." in Path("r.html").read_text()
     assert shell("range --prefix o").out == b""
     assert shell("verify --check h.jsonl").code == Exit.OK
+
+
+def test_every_output_names_the_cluster_and_its_versions(shell, monkeypatch):
+    versions = cycle(["0.4.0", "0.5.0"])
+
+    async def status(endpoint, timeout):
+        return StatusResponse(cluster_name="shop", version=next(versions))
+
+    monkeypatch.setattr(shell.client, "status", status)
+    sentence = f"Cluster shop (ID {0:016x}), version 0.4.0 and 0.5.0, verified by ostraka {version('ostraka')}."
+    assert sentence in shell("verify --duration 0.01 --report r.html").out.decode()
+    assert sentence in Path("r.html").read_text()
+    assert json.loads(shell("verify --duration 0.01 --json").out)["cluster"]["name"] == "shop"
 
 
 def test_a_short_run_is_inconclusive(shell):

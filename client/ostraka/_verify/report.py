@@ -34,6 +34,7 @@ def page(summary: Summary, timeline: Timeline, events: Iterable[Event], started_
         f"<title>ostraka verify: {summary.result}</title>",
         f"<style>{files('ostraka._verify').joinpath('report.css').read_text('utf-8')}</style>",
         f"<h1>ostraka verify <small>{started:%Y-%m-%d %H:%M:%S} UTC, {duration(round(span_s))}</small></h1>",
+        *_paragraphs([summary.subject.sentence()] if summary.subject else ()),
         f'<div id="verdict" class="{summary.result}"><strong>{escape(summary.headline)}</strong>',
         *_paragraphs(summary.doubts),
         "</div>",

@@ -26,6 +26,22 @@ class Line(NamedTuple):
         return self.title, self.result, checked, "" if self.longest_pause_s is None else f"{self.longest_pause_s:.2f} s"
 
 
+class Subject(NamedTuple):
+    """The cluster that a run has verified. Only a user with the permission monitor learns its name and versions."""
+
+    id: str
+    name: str
+    versions: Sequence[str]
+    """The versions of the nodes at the start and at the end of the run."""
+    verifier_version: str
+
+    def sentence(self) -> str:
+        """Describe the cluster and the versions."""
+        cluster = f"{self.name} (ID {self.id})" if self.name else f"with ID {self.id}"
+        versions = " and ".join(self.versions) or "unknown"
+        return f"Cluster {cluster}, version {versions}, verified by ostraka {self.verifier_version}."
+
+
 class Summary(NamedTuple):
     """Everything that is reported at the end of a run. `violations` is keyed by the titles of the guarantees."""
 
@@ -35,6 +51,7 @@ class Summary(NamedTuple):
     doubts: Sequence[str]
     violations: Mapping[str, Violation]
     notes: Sequence[str]
+    subject: Subject | None = None
 
     def document(self) -> dict[str, object]:
         """Return the summary for JSON."""
@@ -49,10 +66,13 @@ class Summary(NamedTuple):
             "doubts": self.doubts,
             "violations": violations,
             "notes": self.notes,
+            "cluster": None if self.subject is None else self.subject._asdict(),
         }
 
 
-def summarize(findings: Findings, pauses: Mapping[str, float], notes: Sequence[str]) -> Summary:
+def summarize(
+    findings: Findings, pauses: Mapping[str, float], notes: Sequence[str], subject: Subject | None = None
+) -> Summary:
     """Return the summary of a run, or of a saved history, which has no pauses."""
     lines = [
         Line(name, findings.title(name), findings.result(name), findings.checked[name], pauses.get(name))
@@ -71,7 +91,7 @@ def summarize(findings: Findings, pauses: Mapping[str, float], notes: Sequence[s
         if name not in findings.violations:
             titles.setdefault(why, []).extend([findings.title(name)] if name in GUARANTEES else [])
     doubts = [f"{', '.join(each)}: {why}" if 0 < len(each) < len(GUARANTEES) else why for why, each in titles.items()]
-    return Summary(result, headline, lines, doubts, violations, notes)
+    return Summary(result, headline, lines, doubts, violations, notes, subject)
 
 
 def times_of(row: Row) -> tuple[str, str]:

@@ -93,6 +93,7 @@ class Verifier:
         self.findings, self.timeline = Findings(), Timeline(self._clock)
         self.shards = 0
         """The number of shards that the cluster had at the start."""
+        self.cluster_id = 0
         self.has_cleaned_up = True
         self._lock = options.prefix + b"lock"
         self._workloads = Workloads(client, self.timeline, rng, self._lock, stale_reads=options.stale_reads)
@@ -154,8 +155,10 @@ class Verifier:
     async def _prepare(self) -> Watch:
         """Grant the leases, try each permission and the quotas, and start the watch and the first round."""
         client = self._client
-        self.shards = len(shards := (await client.shards()).shards)
-        for shard, own in prefixes_in(shards, self._options.prefix, self.name.encode()).items():
+        layout = await client.shards()
+        self.shards = len(layout.shards)
+        self.cluster_id = layout.header.cluster
+        for shard, own in prefixes_in(layout.shards, self._options.prefix, self.name.encode()).items():
             self._areas.append(area := Area(shard, own, client.lease(LEASE_TTL_S, near=own)))
             await area.lease.grant(renew=False)
             await client.put(own, b"probe", lease=area.lease)

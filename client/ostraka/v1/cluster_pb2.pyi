@@ -103,6 +103,7 @@ class StatusResponse(_message.Message):
     PROBLEMS_FIELD_NUMBER: _builtins.int
     CERTIFICATE_EXPIRES_MS_FIELD_NUMBER: _builtins.int
     CONTENDED_KEYS_FIELD_NUMBER: _builtins.int
+    CLUSTER_NAME_FIELD_NUMBER: _builtins.int
     version: _builtins.str
     """The version of the node's software."""
     uptime_ms: _builtins.int
@@ -118,6 +119,8 @@ class StatusResponse(_message.Message):
     """True if the node uses TLS without the setting `tls.node_names`, so that any certificate of its CA counts as a node."""
     certificate_expires_ms: _builtins.int
     """When the node's certificate expires, in milliseconds since the Unix epoch, or 0 without TLS. Available since 0.4."""
+    cluster_name: _builtins.str
+    """The setting `cluster`. Available since 0.5."""
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     @_builtins.property
@@ -161,10 +164,11 @@ class StatusResponse(_message.Message):
         problems: _abc.Iterable[Global___Problem] | None = ...,
         certificate_expires_ms: _builtins.int = ...,
         contended_keys: _abc.Iterable[Global___ContendedKey] | None = ...,
+        cluster_name: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate_expires_ms", b"certificate_expires_ms", "contended_keys", b"contended_keys", "declines_shards", b"declines_shards", "feature_level", b"feature_level", "header", b"header", "locks", b"locks", "problems", b"problems", "ready", b"ready", "replicas", b"replicas", "samples", b"samples", "transactions", b"transactions", "trusts_any_name", b"trusts_any_name", "uptime_ms", b"uptime_ms", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate_expires_ms", b"certificate_expires_ms", "cluster_name", b"cluster_name", "contended_keys", b"contended_keys", "declines_shards", b"declines_shards", "feature_level", b"feature_level", "header", b"header", "locks", b"locks", "problems", b"problems", "ready", b"ready", "replicas", b"replicas", "samples", b"samples", "transactions", b"transactions", "trusts_any_name", b"trusts_any_name", "uptime_ms", b"uptime_ms", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -212,8 +216,7 @@ class Problem(_message.Message):
     WARNING_FIELD_NUMBER: _builtins.int
     MESSAGE_FIELD_NUMBER: _builtins.int
     kind: _builtins.str
-    """"disk_full", "disk_hung", "clock_offset", "majority_in_one_zone", "certificate_expiring", "limit_reached",
-    "quota_exceeded", "shards_running_out" or "split_threshold_low".
+    """For example "disk_full" or "certificate_expiring". The label `kind` of the metric `ostraka_problem` has all values.
     Later releases may add kinds.
     """
     warning: _builtins.bool

@@ -289,6 +289,7 @@ class NodeStatus:
         now = self._clock.now()
         response = pb.StatusResponse(
             header=self.header,
+            cluster_name=self.cluster_name,
             version=self.version,
             uptime_ms=int((now - self._started_at) * 1000),
             ready=self.ready,

@@ -30,13 +30,16 @@ from ostraka.cli.session import Failure, Session, pass_session
 
 if TYPE_CHECKING:
     from ostraka._verify.history import Circumstances, Round
-    from ostraka._verify.summary import Summary
+    from ostraka._verify.summary import Subject, Summary
     from ostraka._verify.timeline import Event
     from ostraka._verify.verifier import Options, Verifier
     from ostraka.aio import Client
     from ostraka.testing import Cluster
+    from ostraka.v1.cluster_pb2 import StatusResponse
 
 EXITS = {"passed": Exit.OK, "violated": Exit.VIOLATED, "inconclusive": Exit.INCONCLUSIVE}
+STATUS_TIMEOUT_S = 2.0
+"""How long a node that is down can delay the result."""
 _OUTPUT = PathType(dir_okay=False, path_type=Path)
 
 
@@ -140,12 +143,15 @@ class _Run:
         self.signals.receiver = lambda received: self._interrupt(verifier, received)
         faults = cluster and Faults(cluster, client, verifier)
         with status_display(core_of(client).clock) as show, ExitStack() as undo:
+            at_start = asyncio.create_task(_statuses(client))
+            undo.callback(at_start.cancel)
             if faults:
                 undo.callback(asyncio.create_task(faults.run()).cancel)
             await verifier.run(lambda: show(verifier.timeline.elapsed_s() / self._options.duration_s, _state(verifier)))
+            subject = _subject(verifier.cluster_id, [*await at_start, *await _statuses(client)])
         notes = [*([faults.description()] if faults else ()), *self._notes(verifier), *self._save_history(verifier)]
         events = await _cluster_events(client, started_ms, notes) if report else []
-        self.summary = summarize(verifier.findings, verifier.timeline.pauses, notes)
+        self.summary = summarize(verifier.findings, verifier.timeline.pauses, notes, subject)
         if report:
             html = page(self.summary, verifier.timeline, [*verifier.timeline.events, *events], started_ms)
             report.write(html.encode(errors="backslashreplace"))
@@ -211,6 +217,30 @@ def _state(verifier: Verifier) -> str:
     return ". ".join([counts, *recent])
 
 
+async def _statuses(client: Client) -> list[StatusResponse]:
+    """Return the status of each node that reports it to this user."""
+    from ostraka.cli.node_status import request_each
+    from ostraka.errors import OstrakaError
+
+    try:
+        members = await client.members(timeout=STATUS_TIMEOUT_S)
+        nodes = await request_each(client, members.members, STATUS_TIMEOUT_S)
+    except OstrakaError:
+        return []
+    return [each.response for each in nodes if not isinstance(each.response, OstrakaError)]
+
+
+def _subject(cluster_id: int, statuses: Iterable[StatusResponse]) -> Subject:
+    from importlib.metadata import version
+
+    from ostraka._verify.summary import Subject
+    from ostraka.cli.node_status import release_of
+
+    own = [each for each in statuses if each.header.cluster == cluster_id]
+    name = max((each.cluster_name for each in own), default="")
+    return Subject(f"{cluster_id:016x}", name, sorted(set(map(release_of, own))), version("ostraka"))
+
+
 async def _cluster_events(client: Client, started_ms: int, notes: list[str]) -> list[Event]:
     """Return the cluster's latest events since the start, or add a note on why there are none."""
     from ostraka._verify.timeline import EVENTS_MAX, Event
@@ -250,7 +280,8 @@ def _report(summary: Summary) -> Report:
     columns = [column.upper() for column in COLUMNS]
     has_pauses = any(line.longest_pause_s is not None for line in summary.lines)
     yield from (Table(columns, [line.cells() for line in summary.lines], hidden=() if has_pauses else columns[-1:]), "")
-    yield from _wrapped([summary.headline, *summary.doubts, *summary.notes])
+    subject = [summary.subject.sentence()] if summary.subject else []
+    yield from _wrapped([summary.headline, *summary.doubts, *subject, *summary.notes])
 
 
 def _wrapped(paragraphs: Iterable[str]) -> Iterator[str]:
