@@ -54,6 +54,9 @@ _REMEDIES = {
 }
 """The remedy for each state of a node. The description of a node that is not ready includes its own."""
 
+_REMEDIES_WITHOUT_QUORUM = _REMEDIES | {"down": "Start it."}
+"""A node cannot be replaced without a quorum. The problem of the group that has no leader names the alternative."""
+
 
 class Health(StrEnum):
     """The overall state of a cluster. The values appear in JSON output."""
@@ -145,10 +148,12 @@ class Survey:
 
     def _node_problems(self) -> Iterator[str]:
         empty = {name for name, node in by_name(self.report).items() if not node.votes}
+        leaders = self.leaders()
+        remedies = _REMEDIES if leaders and all(leaders.values()) else _REMEDIES_WITHOUT_QUORUM
         for node, state, finding in self._findings():
             if finding:
                 sentences = f"{node} {finding}.", "It has no replicas, so no quorum depends on it." * (node in empty)
-                yield " ".join(filter(None, (*sentences, _REMEDIES.get(state))))
+                yield " ".join(filter(None, (*sentences, remedies.get(state))))
 
     def _reported(self, *, warning: bool) -> list[str]:
         """Return the problems or the warnings that the nodes report. Several nodes may report the same one."""

@@ -245,6 +245,15 @@ def test_three_nodes_are_not_healthy_until_all_of_them_vote(ostraka: Runner, rep
     )
 
 
+def test_a_replacement_is_not_advised_without_a_quorum(ostraka: Runner, client: FakeClient) -> None:
+    del client.statuses["n3:1"]
+    assert b"`ostraka node replace`" in ostraka("health").out
+    forget_leader(client, 0)
+    out = ostraka("health").out
+    assert b"node replace" not in out
+    assert b"Start it." in out and b"`ostraka recover`" in out
+
+
 def test_a_shard_that_no_responding_node_stores_is_not_overlooked(ostraka: Runner, client: FakeClient, report) -> None:
     shard = report.shards.add(shard=3)
     assert ostraka("health").out.splitlines()[-1] == (

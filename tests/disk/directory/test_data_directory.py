@@ -99,7 +99,7 @@ def test_members_directory_without_its_identity_is_rejected(tmp_path: Path) -> N
     formatted(tmp_path)
     (tmp_path / "log").mkdir()
     (tmp_path / "identity.json").unlink()
-    with pytest.raises(DirectoryRefused, match=r"restore identity\.json"):
+    with pytest.raises(DirectoryRefused, match=r"no identity\.json.*`ostraka node replace NAME`.*`ostraka recover`"):
         opened(tmp_path)
 
 
@@ -123,6 +123,7 @@ def test_damaged_identity_is_rejected_and_names_the_file(tmp_path: Path, damage:
     with pytest.raises(DirectoryRefused, match="damaged") as caught:
         opened(tmp_path)
     assert str(file) in str(caught.value)
+    assert "`ostraka node replace NAME`" in str(caught.value)
 
 
 def test_every_flipped_byte_of_the_identity_is_detected_or_harmless(tmp_path: Path) -> None:

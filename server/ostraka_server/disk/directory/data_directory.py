@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from ostraka_server import file_system
+from ostraka_server.disk.advice import REPLACE_NODE
 from ostraka_server.paxos.formation import Announcement, Identity, Stage
 
 if TYPE_CHECKING:
@@ -34,6 +35,8 @@ VOLUME_ENTRIES = frozenset((
     "@eaDir", "#recycle", "#snapshot", "~snapshot", "@Recycle", "@Recently-Snapshot",  # network storage
 ))  # fmt: skip
 """Entries that a new volume may contain, in addition to hidden ones such as .snapshot and .zfs."""
+
+_NOT_IN_BACKUPS = f"A backup does not contain this file. Leave the directory unchanged, {REPLACE_NODE}"
 
 
 class DirectoryRefused(Exception):
@@ -78,6 +81,39 @@ class DataDirectory:
     def close(self) -> None:
         """Release the lock on the directory."""
         os.close(self._lock)
+
+
+def inspect(path: Path, *, cluster: str, node: str) -> Announcement | None:
+    """Check the directory as `DataDirectory.open` does, without changing or locking it. A node may be using it.
+
+    Returns None if the directory would be initialized. Raises DirectoryRefused.
+    """
+    try:
+        existing = next(each for each in (path, *path.absolute().parents) if os.path.lexists(each))
+        if not existing.is_dir():
+            raise DirectoryRefused(f"{existing} is not a directory: correct the data_dir setting")
+        _require_access(existing)
+        if existing != path:
+            return None
+
+        if not (path / "identity.json").exists():
+            _reject_leftovers(path)
+            return None
+
+        for each in (*(path / name for name in _entries(path)), *path.glob("log/*")):
+            if each.name not in VOLUME_ENTRIES:
+                _require_access(each)
+        return _load(path / "identity.json", cluster, node)
+    except OSError as error:
+        raise DirectoryRefused(f"cannot read {error.filename}: {error.strerror}") from error
+
+
+def _require_access(path: Path) -> None:
+    needed = os.R_OK | os.W_OK | (os.X_OK if path.is_dir() else 0)
+    if not os.access(path, needed) and path.exists():  # A running node may have deleted the file meanwhile.
+        raise DirectoryRefused(
+            f"this user cannot read and write {path}: run the node as its owner, change the owner, or mount it writable"
+        )
 
 
 def write_atomically(path: Path, text: str) -> None:
@@ -125,7 +161,7 @@ def _reject_leftovers(path: Path) -> None:
     if others:
         raise DirectoryRefused(
             f"{path} contains {', '.join(others[:3])} but no identity.json, so it is either damaged or not a node's "
-            "data directory. Set data_dir to an empty directory, or restore identity.json"
+            f"data directory. Correct data_dir if it is wrong. If the file is lost, {REPLACE_NODE}"
         )
 
 
@@ -145,14 +181,14 @@ def _load(file: Path, cluster: str, node: str) -> Announcement:
         checksum = content.pop("checksum")
         format_number = content["format"]
     except (ValueError, KeyError, AttributeError, TypeError, RecursionError) as error:
-        raise DirectoryRefused(f"{file} is damaged ({error}): restore it from a backup") from error
+        raise DirectoryRefused(f"{file} is damaged ({error}). {_NOT_IN_BACKUPS}") from error
     if format_number != FORMAT:
         raise DirectoryRefused(
             f"{file} has format {format_number}, but this release of Ostraka reads only format {FORMAT}: "
             "install the release that wrote it"
         )
     if checksum != _checksum(content):
-        raise DirectoryRefused(f"{file} is damaged (its checksum does not match): restore it from a backup")
+        raise DirectoryRefused(f"{file} is damaged (its checksum does not match). {_NOT_IN_BACKUPS}")
     if (content["cluster"], content["node"]) != (cluster, node):
         raise DirectoryRefused(
             f"{file.parent} belongs to node {content['node']!r} of cluster {content['cluster']!r}, not to node "

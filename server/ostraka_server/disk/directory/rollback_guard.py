@@ -15,6 +15,7 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
 
+from ostraka_server.disk.advice import REPLACE_NODE
 from ostraka_server.disk.directory.data_directory import DirectoryRefused, write_atomically
 from ostraka_server.paxos.formation import PeerRejected
 from ostraka_server.wire.replica_pb2 import Hello, Seen
@@ -104,8 +105,7 @@ def _highest(seen: Mapping[str, int], node: str) -> int:
 def _old_copy(directory: Path, why: str) -> DirectoryRefused:
     return DirectoryRefused(
         f"{directory} is an old copy: {why}. The node has lost its later votes, so it must not rejoin the cluster. "
-        "Replace the entire directory with the newest one. If that is lost, start the node with an empty data "
-        "directory and --join, and run `ostraka node replace NAME`"
+        f"Replace the entire directory with the newest one. If that is lost, {REPLACE_NODE}"
     )
 
 

@@ -10,6 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 
+from ostraka_server.disk.advice import REPLACE_NODE
 from ostraka_server.disk.log.batch import Pending, batch_bytes, seal
 from ostraka_server.disk.log.errors import LogFailed, LogRefused
 from ostraka_server.disk.log.files import Directory
@@ -41,10 +42,9 @@ RELOCATION_DIVISOR = 8
 
 _NO_STATE = GroupState()
 
-_GONE = (
+LOG_MISSING = (
     "the acceptor log is missing. It records this node's votes, so the node must not rejoin the cluster without it. "
-    "Move the directory `log` back into the node's data directory. If it is lost, start the node with an empty "
-    "data directory and --join, and run `ostraka node replace NAME`"
+    f"Move the directory `log` back into the node's data directory. If it is lost, {REPLACE_NODE}"
 )
 
 
@@ -110,7 +110,7 @@ class AcceptorLog:
         try:
             numbers = segment_numbers(directory.list())
             if not numbers and must_exist:
-                raise LogRefused(_GONE)
+                raise LogRefused(LOG_MISSING)
             if numbers:
                 found = recover(directory, owner, numbers, config.blank_ahead_bytes)
                 _remove_unfinished(directory)

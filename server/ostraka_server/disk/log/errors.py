@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Literal, NamedTuple
 
+from ostraka_server.disk.advice import REPLACE_NODE
 from ostraka_server.values import NO_BALLOT, Ballot
 
 DamageKind = Literal["entry", "footer", "batch", "mark", "header", "segment"]
@@ -54,9 +55,7 @@ class LogCorrupt(LogError):
         more = f" and {len(self.damaged) - 4} more" if len(self.damaged) > 4 else ""
         super().__init__(
             f"the acceptor log is damaged and cannot be repaired: {named}{more}. Leave this data directory unchanged, "
-            "and do not start the node from an older copy of it. The other replicas still hold the data: while a "
-            "majority of the nodes is running, start this node with a new, empty data directory and --join, and run "
-            "`ostraka node replace NAME`."
+            f"and do not start the node from an older copy of it. Instead, {REPLACE_NODE}."
         )
 
 
