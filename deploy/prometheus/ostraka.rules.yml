@@ -172,7 +172,9 @@ groups:
           runbook: "docs/runbook.md#ostrakaleaderunstable"
 
       - alert: OstrakaDiskLow
-        expr: ostraka_disk_free_bytes < 2 * ostraka_disk_reserve_bytes
+        expr: >-
+          ostraka_disk_free_bytes and ignoring (kind) ostraka_problem{kind="disk_low"} == 1
+          or ostraka_disk_free_bytes < 2 * ostraka_disk_reserve_bytes
         for: 1m
         labels:
           severity: warning
@@ -206,6 +208,7 @@ groups:
         expr: >-
           predict_linear(instance:ostraka_disk_free_bytes:max1h[6h], 24 * 3600) < ostraka_disk_reserve_bytes
           and instance:ostraka_disk_free_bytes:max1h < instance:ostraka_disk_free_bytes:max1h offset 2h
+          or max without (kind) (ostraka_problem{kind="disk_filling"}) == 1
         for: 30m
         labels:
           severity: warning
@@ -465,6 +468,58 @@ groups:
           description: "After that, neither clients nor other nodes can connect to the node. Renew the certificate; no restart is needed."
           runbook: "docs/runbook.md#ostrakacertificateexpiring"
 
+      - alert: OstrakaCaExpiring
+        expr: ostraka_problem{kind="ca_expiring"} == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A CA that {{ $labels.instance }} depends on is near its expiry"
+          description: "Every certificate that it has signed then becomes invalid. `ostraka health` names the CA and the time."
+          runbook: "docs/runbook.md#ostrakacaexpiring"
+
+      - alert: OstrakaClientCertificateExpiring
+        expr: ostraka_problem{kind="client_certificate_expiring"} == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A client of {{ $labels.instance }} has a certificate that is near its expiry"
+          description: "After that, the client cannot connect. The node's log names it."
+          runbook: "docs/runbook.md#ostrakaclientcertificateexpiring"
+
+      - alert: OstrakaMemoryLow
+        expr: ostraka_problem{kind="memory_low"} == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} has less than 1 GiB of memory"
+          description: "The node may be killed under load. Raise its memory limit, and restart it."
+          runbook: "docs/runbook.md#ostrakamemorylow"
+
+      # The delay leaves time for a rolling upgrade.
+      - alert: OstrakaReleasesDiffer
+        expr: max by (job) (ostraka_problem{kind="releases_differ"}) == 1
+        for: 2h
+        labels:
+          severity: warning
+        annotations:
+          summary: "The nodes of {{ $labels.job }} have run different releases for 2 hours"
+          description: "An upgrade has stopped halfway. `ostraka upgrade` shows the release of each node."
+          runbook: "docs/runbook.md#ostrakareleasesdiffer"
+
+      # The delay exceeds the default of upgrade.finish_after_ms.
+      - alert: OstrakaUpgradeUnfinished
+        expr: max by (job) (ostraka_problem{kind="upgrade_unfinished"}) == 1
+        for: 26h
+        labels:
+          severity: warning
+        annotations:
+          summary: "The upgrade of {{ $labels.job }} has not been finished"
+          description: "The features of the new release are not available. Run `ostraka upgrade --finish`."
+          runbook: "docs/runbook.md#ostrakaupgradeunfinished"
+
       # The threshold allows for one backup a day, as in deploy/systemd and deploy/kubernetes, that takes up to two hours.
       - alert: OstrakaBackupOld
         expr: abs(time() - (max by (job) (ostraka_last_backup_timestamp_seconds) > 0)) > 26 * 3600
@@ -515,7 +570,10 @@ groups:
           runbook: "docs/runbook.md#ostrakaaccessdenials"
 
       - alert: OstrakaTokenExpiring
-        expr: min by (job) (ostraka_access_token_expiry_timestamp_seconds) - time() < 7 * 24 * 3600
+        expr: >-
+          min by (job) (ostraka_access_token_expiry_timestamp_seconds) - time()
+          and on (job) ostraka_problem{kind="token_expiring"} == 1
+          or min by (job) (ostraka_access_token_expiry_timestamp_seconds) - time() < 7 * 24 * 3600
         for: 1h
         labels:
           severity: warning

@@ -15,6 +15,7 @@ import os
 import signal
 import sys
 from dataclasses import replace
+from functools import partial
 
 from ostraka.clock import SystemWallClock
 from ostraka.parsing.paths import literal_reason, path
@@ -30,10 +31,11 @@ from ostraka_server.levels import UnknownLevel
 from ostraka_server.log_handler import NonBlockingHandler
 from ostraka_server.logging_setup import fields
 from ostraka_server.node.endpoints import MachinePorts
-from ostraka_server.node.memory import available_bytes
+from ostraka_server.node.memory import available_bytes, usable_bytes
 from ostraka_server.node.node import Node
 from ostraka_server.node.surroundings import this_machine
 from ostraka_server.paxos.formation import FormationError
+from ostraka_server.status.forecasts import of_cas_and_clients, of_memory
 from ostraka_server.tls.certificates import Certificates, shared_ca_problem
 
 SETUP_ERRORS = (CertificateError, DirectoryRefused, FormationError, LogError, PortTaken, StoreError, UnknownLevel)
@@ -121,6 +123,10 @@ async def _run(config: Config, serves_test_kit: bool) -> None:
     certificates = Certificates(config.tls) if config.tls.cert else None
     node = Node(config, this_machine(config, certificates))
     node.gateway.serves_test_kit = serves_test_kit
+    checks = node.status.monitor.checks
+    checks.append(partial(of_memory, config.node, usable_bytes(config.limits.memory_bytes)))
+    if certificates is not None:
+        checks.append(partial(of_cas_and_clients, config.node, certificates, node.surroundings.wall))
     _tune_garbage_collector()
     loop = asyncio.get_running_loop()
     for signal_number in (signal.SIGTERM, signal.SIGINT):

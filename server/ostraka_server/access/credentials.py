@@ -71,7 +71,8 @@ class AdminToken:
         self._clock = clock
         self._read_at = -inf
         self._hash = b""
-        self._problem = ""
+        self.problem = ""
+        """Why the file was ignored when it was last read, or an empty string."""
 
     def matches(self, token_hash: bytes) -> bool:
         """Return whether the file holds the token with this hash."""
@@ -99,6 +100,6 @@ class AdminToken:
                 self._hash = tokens.hash_of(token)
             else:
                 problem = "it does not hold a token: write the output of `openssl rand -hex 32` to it"
-        if problem and problem != self._problem:
+        if problem and problem != self.problem:
             log.warning("ignoring access.admin_token_file", extra=fields(path=str(path), why=problem))
-        self._problem = problem
+        self.problem = problem

@@ -108,6 +108,22 @@ class Upgrade:
         return max(known.level for known in self._known)
 
     @property
+    def behind(self) -> Mapping[str, int]:
+        """The nodes that are known not to support the highest feature level (`goal`), with their own levels."""
+        goal = self.goal
+        return {node: each.level for node, each in zip(self._nodes, self._known, strict=True) if 0 < each.level < goal}
+
+    @property
+    def is_decided(self) -> bool:
+        """Whether all groups have the highest feature level (`goal`), or are raised to it without further action."""
+        return max([self._decided_level, *(group.machine.level for group in self._groups.values())]) >= self.goal
+
+    @property
+    def is_automatic(self) -> bool:
+        """Whether this node finishes an upgrade after `upgrade.finish_after_ms`."""
+        return self._finish_after_s < inf
+
+    @property
     def missing(self) -> Sequence[str]:
         """The nodes that prevent the upgrade to the highest feature level (`goal`), each with the reason."""
         return self.missing_without(())

@@ -16,6 +16,12 @@ def available_bytes(root: Path = Path("/")) -> int:
     return min((os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"), *_group_limits(root)))
 
 
+def usable_bytes(configured: int) -> int:
+    """Return the available memory, or the setting `limits.memory_bytes` if it is lower and not 0."""
+    available = available_bytes()
+    return min(configured or available, available)
+
+
 def _group_limits(root: Path) -> Iterator[int]:
     try:
         memberships = (root / "proc/self/cgroup").read_text().splitlines()

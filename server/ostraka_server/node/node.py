@@ -63,6 +63,7 @@ from ostraka_server.quotas.keeper import QuotaKeeper
 from ostraka_server.recovery.recovery import Recovery
 from ostraka_server.shard.group import Group
 from ostraka_server.status.call_samples import CallSamples
+from ostraka_server.status.forecasts import DiskTrend, TokenExpiry, of_upgrade
 from ostraka_server.status.node_load import NodeLoad
 from ostraka_server.status.node_status import NodeStatus
 from ostraka_server.status.problems import (
@@ -330,6 +331,9 @@ class Node:
             partial(of_quotas, serving.quotas),
             partial(of_shards, replicas.local.table),
             partial(of_split_settings, name, self.config.split),
+            partial(of_upgrade, serving.control.upgrade),
+            DiskTrend(name, replicas.reserve, self.surroundings.clock),
+            TokenExpiry(self.access, self.clocks),
         )
         monitor.watch_limit("streams_max", "streams", lambda: self.services.exchange.streams_rejected)
         monitor.watch_limit("watches_max", "watches", lambda: self.gateway.watches_rejected)

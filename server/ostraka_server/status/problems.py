@@ -27,14 +27,12 @@ from ostraka_server.peers.clock_offsets import ClockOffsets
 from ostraka_server.quotas.gate import Exceeded
 from ostraka_server.quotas.keeper import QuotaKeeper
 from ostraka_server.tls.certificates import Certificates
+from ostraka_server.tls.expiry import Validity
 
 CHECK_INTERVAL_S = 1.0
 
 LIMIT_REPORTED_S = 60.0
 """How long a limit is reported after its last rejection."""
-
-EXPIRY_WARNING_S, EXPIRY_WARNING_SHARE = 7 * 86_400, 0.25
-"""A certificate is near its expiry once less than this time and less than this share of its lifetime remain."""
 
 QUOTAS_NAMED_MAX = 10
 
@@ -69,17 +67,34 @@ class Kind(StrEnum):
     CLOCK_OFFSET = auto()
     MAJORITY_IN_ONE_ZONE = auto()
     CERTIFICATE_EXPIRING = auto()
+    CA_EXPIRING = auto()
+    CLIENT_CERTIFICATE_EXPIRING = auto()
+    TOKEN_EXPIRING = auto()
+    DISK_LOW = auto()
+    DISK_FILLING = auto()
+    MEMORY_LOW = auto()
+    RELEASES_DIFFER = auto()
+    UPGRADE_UNFINISHED = auto()
     LIMIT_REACHED = auto()
     QUOTA_EXCEEDED = auto()
     SHARDS_RUNNING_OUT = auto()
     SPLIT_THRESHOLD_LOW = auto()
 
     def problem(self, message: str, summary: str, instance: bytes | str = "") -> Finding:
-        """Build a problem of this kind. Only those of the disk make the cluster degraded."""
+        """Build a problem of this kind. Only a full or hung disk makes the cluster degraded."""
         return Finding(self, message, summary, instance, warning=self not in (Kind.DISK_FULL, Kind.DISK_HUNG))
 
 
-OF_THE_CLUSTER = frozenset({Kind.MAJORITY_IN_ONE_ZONE, Kind.QUOTA_EXCEEDED, Kind.SHARDS_RUNNING_OUT})
+OF_THE_CLUSTER = frozenset(
+    {
+        Kind.MAJORITY_IN_ONE_ZONE,
+        Kind.QUOTA_EXCEEDED,
+        Kind.SHARDS_RUNNING_OUT,
+        Kind.TOKEN_EXPIRING,
+        Kind.RELEASES_DIFFER,
+        Kind.UPGRADE_UNFINISHED,
+    }
+)
 """The kinds that every node reports alike. The event log records them once, not for each node."""
 
 
@@ -242,10 +257,10 @@ def of_exceeded(exceeded: Sequence[Exceeded], named: int) -> Iterator[Finding]:
 
 def of_certificate(node: str, certificates: Certificates, wall: WallClock) -> Iterator[Finding]:
     """Yield a problem if a node's certificate has expired or soon will."""
-    left_s = certificates.expiry() - wall.unix_ms() / 1000
-    if left_s < min(EXPIRY_WARNING_S, EXPIRY_WARNING_SHARE * (certificates.expiry() - certificates.start())):
-        when = f"expires in {duration(int(left_s))}" if left_s > 0 else "has expired"
+    now = wall.unix_ms() / 1000
+    if (own := Validity(certificates.start(), certificates.expiry())).is_ending(now):
         yield Kind.CERTIFICATE_EXPIRING.problem(
-            f"The certificate of {node} {when}. Replace the files in tls.cert and tls.key; no restart is needed.",
+            f"The certificate of {node} {own.phrase(now)}. Replace the files in tls.cert and tls.key; no restart is "
+            "needed.",
             f"the certificate of {node} was near or past its expiry",
         )

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import ssl
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -12,11 +13,22 @@ from typing import Any
 from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
 
+from ostraka.clock import SystemWallClock
 from ostraka.tls import CertificateError, MadeOfFiles, Tls, show, trust
 from ostraka_server.config import Config
 from ostraka_server.config import Tls as Settings
 from ostraka_server.config.parsers import is_loopback
-from ostraka_server.tls.node_names import Check, NameCheck, descends, enforce, forbid_resumption, has_signed, parse
+from ostraka_server.tls.expiry import CA_WARNING_S, ClientCertificates, Validity, authorities_in, path_to, validity
+from ostraka_server.tls.node_names import (
+    Check,
+    NameCheck,
+    chain_in,
+    descends,
+    enforce,
+    forbid_resumption,
+    has_signed,
+    parse,
+)
 
 
 class Certificates:
@@ -38,10 +50,19 @@ class Certificates:
         check_http = NameCheck(names, settings.http_ca) if names and settings.http_ca else None
         self.check_client = NameCheck(names, settings.client_ca) if names and settings.client_ca else None
         """The check of a client's certificate in addition to `client_authorities`, if there is one."""
+        files = {"tls.client_ca": settings.client_ca, "tls.http_ca": settings.http_ca}
+        for_clients = {name: file for name, file in files.items() if file is not None}
+        is_ca_shared = bool(names and shared_ca_problem(replace(settings, node_names=())))
+        self.clients = ClientCertificates(
+            list(for_clients.values()), SystemWallClock(), check_node if is_ca_shared else None
+        )
+        """The clients whose certificates are near their expiry."""
         self.replicas = _contexts(ssl.PROTOCOL_TLS_SERVER, cert, key, (ca,), check_node)
         self.to_replicas = _contexts(ssl.PROTOCOL_TLS_CLIENT, cert, key, (ca,), check_node)
-        self.http = _contexts(ssl.PROTOCOL_TLS_SERVER, cert, key, http_authorities, check_http)
+        self.http = _contexts(ssl.PROTOCOL_TLS_SERVER, cert, key, http_authorities, check_http, self.clients)
         self._period = MadeOfFiles([cert, key, ca], partial(_period, cert, key, ca))
+        watched = [cert, key, ca, *for_clients.values()]
+        self._authorities = MadeOfFiles(watched, partial(_authorities, cert, key, ca, for_clients))
         if check_node is not None and (problem := check_node(self.as_client.read().cert)):
             raise CertificateError(
                 f"the other nodes would reject {cert}, because {problem}: add one of its names to that setting on all "
@@ -52,7 +73,9 @@ class Certificates:
         """Return the contexts for a port that is not served by gRPC and accepts the same clients as the client port."""
         cert, key = self.as_client.cert, self.as_client.key
         assert cert is not None and key is not None
-        return _contexts(ssl.PROTOCOL_TLS_SERVER, Path(cert), Path(key), self.client_authorities, self.check_client)
+        return _contexts(
+            ssl.PROTOCOL_TLS_SERVER, Path(cert), Path(key), self.client_authorities, self.check_client, self.clients
+        )
 
     def for_grpc(self, *, http1: bool = False) -> MadeOfFiles[ssl.SSLContext]:
         """Return the contexts for a gRPC port. It applies `check_client` to each request, to report the reason.
@@ -63,7 +86,9 @@ class Certificates:
         assert cert is not None and key is not None
 
         def make() -> ssl.SSLContext:
-            context = _context(ssl.PROTOCOL_TLS_SERVER, Path(cert), Path(key), self.client_authorities, None)
+            context = _context(
+                ssl.PROTOCOL_TLS_SERVER, Path(cert), Path(key), self.client_authorities, None, self.clients
+            )
             context.set_alpn_protocols(["h2", "http/1.1"] if http1 else ["h2"])
             context.options |= ssl.OP_NO_RENEGOTIATION
             forbid_resumption(context)
@@ -78,6 +103,17 @@ class Certificates:
     def start(self) -> float:
         """Return when the first-expiring certificate in the node's chain became valid, in seconds since 1970."""
         return self._period.get()[0]
+
+    def authorities(self) -> Mapping[str, Validity]:
+        """Return, by the setting that names its file, each CA whose expiry would end all connections of one kind."""
+        return self._authorities.get()
+
+    def check_each_rpc(self, chain: bytes) -> str:
+        """Do what `check_client` does, and observe the certificate. This is for grpcio, which hides its handshakes."""
+        problem = "" if self.check_client is None else self.check_client(chain)
+        if not problem:
+            self.clients.observe(chain)
+        return problem
 
 
 def replica_port_problem(config: Config) -> str:
@@ -118,12 +154,24 @@ def shared_ca_problem(settings: Settings) -> str:
 
 
 def _contexts(
-    side: int, cert: Path, key: Path, authorities: Sequence[Path], check: Check | None
+    side: int,
+    cert: Path,
+    key: Path,
+    authorities: Sequence[Path],
+    check: Check | None,
+    clients: ClientCertificates | None = None,
 ) -> MadeOfFiles[ssl.SSLContext]:
-    return MadeOfFiles([cert, key, *authorities], partial(_context, side, cert, key, authorities, check))
+    return MadeOfFiles([cert, key, *authorities], partial(_context, side, cert, key, authorities, check, clients))
 
 
-def _context(side: int, cert: Path, key: Path, authorities: Sequence[Path], check: Check | None) -> ssl.SSLContext:
+def _context(
+    side: int,
+    cert: Path,
+    key: Path,
+    authorities: Sequence[Path],
+    check: Check | None,
+    clients: ClientCertificates | None,
+) -> ssl.SSLContext:
     context = ssl.SSLContext(side)
     context.check_hostname = False  # Peers are verified by node name instead; see `names_in`.
     context.minimum_version = ssl.TLSVersion.TLSv1_2
@@ -133,7 +181,36 @@ def _context(side: int, cert: Path, key: Path, authorities: Sequence[Path], chec
         context.verify_mode = ssl.CERT_REQUIRED
     if check is not None:
         enforce(context, check)
+    if clients is not None and authorities:
+        _observe(context, clients)
     return context
+
+
+def _observe(context: ssl.SSLContext, clients: ClientCertificates) -> None:
+    """Pass the peer's certificate to `clients` after each successful handshake of `context`."""
+
+    class Observed(context.sslobject_class):  # type: ignore[name-defined, misc]
+        def do_handshake(self) -> None:
+            super().do_handshake()
+            clients.observe(chain_in(self))
+
+    context.sslobject_class = Observed
+
+
+def _authorities(cert: Path, key: Path, ca: Path, for_clients: Mapping[str, Path]) -> dict[str, Validity]:
+    """Return the root CA of the node's certificate, and the CA that lasts longest in each file for clients.
+
+    The other CAs in these files may be retired. `ClientCertificates` finds those that a client still depends on.
+    """
+    chain, trusted = parse(Tls(ca, cert, key).read().cert, cert), authorities_in(ca)
+    roots = [each for each in trusted if each.issuer == each.subject]
+    candidates = {"tls.ca": path_to(roots, [*chain, *trusted])[-1:]}
+    candidates |= {name: authorities_in(file) for name, file in for_clients.items()}
+    return {
+        name: validity(max(cas, key=lambda each: each.not_valid_after_utc), CA_WARNING_S)
+        for name, cas in candidates.items()
+        if cas
+    }
 
 
 def _period(cert: Path, key: Path, ca: Path) -> tuple[float, float]:

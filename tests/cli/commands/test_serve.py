@@ -56,4 +56,4 @@ def test_an_invalid_setting_is_a_usage_error(ostraka: Runner, ran: list[Config])
 
 def test_every_setting_has_an_option() -> None:
     options = {option for parameter in serve.params for option in parameter.opts}
-    assert options == {"--config"} | {setting.flag for setting in Config.describe()}
+    assert options == {"--config", "--check"} | {setting.flag for setting in Config.describe()}

@@ -62,7 +62,8 @@ def test_a_full_cluster_keeps_its_locks_and_recovers_by_deleting_and_compacting(
                 await admin.compact(await admin.position())
 
                 async def has_space():
-                    return not any([(await admin.status(each)).problems for each in cluster.endpoints])
+                    statuses = [await admin.status(each) for each in cluster.endpoints]
+                    return all(problem.warning for status in statuses for problem in status.problems)
 
                 await until(has_space, "the disks have space again", 60)
                 await admin.put("data/0", bytes(MiB), fence=lock)

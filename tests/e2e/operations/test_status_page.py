@@ -257,7 +257,7 @@ def test_a_warning_is_shown_next_to_a_healthy_verdict(scripted):
     scripted.execute_script("refresh()")
     respond(scripted, warnings=["The clock of n1 is wrong."])
     summary = scripted.find_element(By.ID, "summary")
-    assert summary.get_attribute("data-state") == "good"
+    assert summary.get_attribute("data-state") == "warning"
     assert "Warning: The clock of n1 is wrong." in summary.text
 
 

@@ -9,6 +9,7 @@ import click
 
 from ostraka._shared.extras import unable_to_run_nodes
 from ostraka.cli.exits import Exit
+from ostraka.cli.output.console import printable, warn
 from ostraka.cli.parameters import PathType
 from ostraka.cli.session import Failure
 from ostraka_server.config import Config, ConfigError
@@ -22,7 +23,7 @@ def _option(setting: Setting) -> click.Option:
     return click.Option([setting.flag], metavar=kind, help=f"{setting.about.meaning} {notes}")
 
 
-def _serve(config: Path | None, **flags: str | None) -> int:
+def _serve(config: Path | None, check: bool, **flags: str | None) -> int:
     if problem := unable_to_run_nodes():
         raise Failure(problem, Exit.NOT_INSTALLED)
     texts = {setting.key: flags[setting.key.replace(".", "_")] for setting in Config.describe()}
@@ -31,9 +32,30 @@ def _serve(config: Path | None, **flags: str | None) -> int:
         node = Config.from_sources(config, os.environ, overrides)
     except ConfigError as error:
         raise click.UsageError(str(error)) from error
+    if check:
+        return _check(node)
     from ostraka_server.__main__ import run
 
     return run(node)
+
+
+def _check(config: Config) -> int:
+    import logging
+
+    from ostraka_server.__main__ import REFUSED
+    from ostraka_server.node import preflight
+
+    logging.getLogger("ostraka").addHandler(logging.NullHandler())  # The result repeats what the checks would log.
+    errors, warnings = preflight.check(config)
+    for warning in warnings:
+        warn(warning)
+    for error in errors:
+        click.echo(f"ostraka: {printable(error)}", err=True)
+    if errors:
+        return REFUSED
+
+    click.echo(f"The configuration of node {config.node} of cluster {config.cluster} is valid.")
+    return Exit.OK
 
 
 serve = click.Command(
@@ -46,6 +68,7 @@ serve = click.Command(
             envvar="OSTRAKA_CONFIG",
             help="Configuration file in TOML format. [env: OSTRAKA_CONFIG]",
         ),
+        click.Option(["--check"], is_flag=True, help="Validate the configuration and its files, and do not start."),
         *(_option(setting) for setting in Config.describe()),
     ],
     help="""Run one node of a cluster.
@@ -57,9 +80,14 @@ serve = click.Command(
     OSTRAKA_DATA_DIR. In the file, an option such as --paxos-heartbeat-ms is the key heartbeat_ms in the section
     [paxos].
 
+    With --check, the command validates the settings, the certificates, the data directory and the listen addresses, and
+    exits. It changes nothing and opens no port, so the node may be running. Run it as the node's user. The exit code is
+    0 if there are at most warnings, 2 for an invalid setting, and 4 for any other error.
+
     \b
     Examples:
       ostraka serve --config /etc/ostraka/node.toml
+      ostraka serve --config /etc/ostraka/node.toml --check
       OSTRAKA_LOGGING_LEVEL=debug ostraka serve --config node.toml --listen-http 127.0.0.1:0
       ostraka serve --cluster solo --node n1 --data-dir ./n1 \\
         --members n1=127.0.0.1:7501/127.0.0.1:7401

@@ -22,6 +22,7 @@ from ostraka_server.api.grpc.policy import Policy, native_policy
 from ostraka_server.calls.unsent import UnsentResponses
 from ostraka_server.config import Address, Limits
 from ostraka_server.tls.certificates import Certificates
+from ostraka_server.tls.node_names import Check
 
 
 class Server(Protocol):
@@ -74,7 +75,9 @@ def new_server(
     `unsent` is the memory for unread responses, if the server shares it with others.
     """
     stats, clock = RpcStats() if stats is None else stats, BootClock()
-    check_client = None if certificates is None else certificates.check_client
+    check_client: Check | None = None if certificates is None else certificates.check_client
+    if certificates is not None and certificates.client_authorities and (engine or DEFAULT_ENGINE) == "grpcio":
+        check_client = certificates.check_each_rpc
     unsent = unsent or UnsentResponses(limits.unsent_bytes_max, clock)
     interceptor = Interceptor(
         limits.requests_allowed, clock, stats, load, guard, conventions, check_client, LongRpcs(limits), unsent

@@ -9,6 +9,7 @@ from ostraka.cli.survey import survey
 from ostraka.errors import Overloaded
 from ostraka_server.status.overview import Overview
 from ostraka_server.status.problems import LIMIT_REPORTED_S
+from tests.simulation.stack.helpers import upgrades
 from tests.simulation.stack.simulator.cluster import LIMITS, run
 
 pytestmark = pytest.mark.simulation
@@ -61,3 +62,31 @@ def test_a_limit_is_reported_for_a_minute_after_its_last_rejection():
         assert await warnings(cluster) == []
 
     run(scenario, size=1, limits=replace(LIMITS, watches_max=1))
+
+
+def test_an_upgrade_is_reported_until_it_is_finished():
+    async def scenario(cluster):
+        assert await warnings(cluster) == []
+        for host in cluster.nodes[:2]:
+            await upgrades.replace(cluster, host)
+        (warning,) = await warnings(cluster)
+        assert "is unfinished" in warning and ": n3 still runs release 0.1." in warning
+
+        await upgrades.replace(cluster, cluster.nodes[2])
+        (warning,) = await warnings(cluster)
+        assert "Run `ostraka upgrade --finish`" in warning
+
+        await cluster.client().finish_upgrade()
+        assert await warnings(cluster) == []
+
+    upgrades.from_older_releases(scenario)
+
+
+def test_a_disk_that_is_nearly_full_is_reported():
+    async def scenario(cluster):
+        host = cluster.nodes[1]
+        host.disk.free_bytes = host.up.replicas.reserve.needed_bytes * 7 // 4
+        (warning,) = await warnings(cluster)
+        assert warning.startswith("The disk of n2 is nearly full")
+
+    run(scenario)

@@ -1,0 +1,119 @@
+"""Checks a node's files and addresses for `ostraka serve --check`, without changing them or listening on a port."""
+
+from __future__ import annotations
+
+import ssl
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from functools import partial
+from typing import NamedTuple
+
+from ostraka.clock import BootClock, SystemWallClock
+from ostraka.tls import CertificateError
+from ostraka_server.access.credentials import AdminToken
+from ostraka_server.api import AddressMissing
+from ostraka_server.api.grpc.server import check_address
+from ostraka_server.config import Config
+from ostraka_server.disk.directory import data_directory
+from ostraka_server.disk.directory.data_directory import DirectoryRefused
+from ostraka_server.disk.directory.disk_reserve import free_bytes
+from ostraka_server.disk.log.acceptor import LOG_MISSING
+from ostraka_server.disk.log.format import segment_numbers
+from ostraka_server.disk.store import StoreError, check_sqlite
+from ostraka_server.node.endpoints import LISTEN_SETTINGS
+from ostraka_server.node.memory import usable_bytes
+from ostraka_server.paxos.formation import Stage
+from ostraka_server.status.forecasts import of_cas_and_clients, of_memory
+from ostraka_server.status.problems import of_certificate, of_split_settings
+from ostraka_server.tls.certificates import Certificates, names_in, shared_ca_problem
+from ostraka_server.tls.listening import reason
+
+
+class Result(NamedTuple):
+    """The findings of the check. A node with errors cannot start, or cannot connect to the other nodes."""
+
+    errors: list[str]
+    warnings: list[str]
+
+
+def check(config: Config) -> Result:
+    """Run every check, so that one run reports all errors. Each check yields its warnings, and raises its error."""
+    checks: list[Callable[[Config], Iterator[str]]] = [_directory, _certificates, _host, _admin_token]
+    checks += (partial(_address, setting) for setting in LISTEN_SETTINGS)
+
+    result = Result([], [])
+    for each in checks:
+        try:
+            result.warnings.extend(each(config))
+        except (AddressMissing, CertificateError, DirectoryRefused, StoreError) as error:
+            result.errors.append(str(error))
+    return result
+
+
+def _directory(config: Config) -> Iterator[str]:
+    path = config.data_dir.absolute()
+    found = data_directory.inspect(path, cluster=config.cluster, node=config.node)
+    if found is None:
+        yield f"{path} holds no data, so the node would start as a new one"
+    elif found.stage is Stage.STARTED and not segment_numbers([each.name for each in path.glob("log/*")]):
+        raise DirectoryRefused(f"{path}: {LOG_MISSING}")
+
+    free = free_bytes(next(each for each in (path, *path.parents) if each.exists()))
+    if free < config.limits.disk_reserve_bytes + config.log.segment_bytes:
+        yield f"the disk of {path} has only {free >> 20:,} MiB free, so the node would reject new data: enlarge it"
+
+
+def _certificates(config: Config) -> Iterator[str]:
+    for address in config.open_to_others:
+        yield f"anyone who can reach {address} can read and change all data: set tls.cert to enable TLS"
+    if config.tls.cert is None:
+        return
+
+    certificates = Certificates(config.tls)
+    for find in of_certificate, of_cas_and_clients:
+        yield from (each.message for each in find(config.node, certificates, SystemWallClock()))
+    if problem := shared_ca_problem(config.tls):
+        yield problem
+
+    rejected = f"the other nodes would reject {config.tls.cert}"
+    try:
+        names = _connect_to_itself(certificates)
+    except ssl.SSLError as error:
+        why = error.verify_message if isinstance(error, ssl.SSLCertVerificationError) else reason(error)
+        raise CertificateError(
+            f"{rejected} ({why}): install a current certificate for both servers and clients from a CA in tls.ca"
+        ) from error
+    if config.node not in names:
+        raise CertificateError(
+            f"{rejected}, because it is for {', '.join(sorted(names)) or 'no name'}: install a certificate that "
+            f"includes the name {config.node}"
+        )
+
+
+def _connect_to_itself(certificates: Certificates) -> frozenset[str]:
+    """Complete the handshake of a replica connection in memory, and return the node's names. Raises SSLError."""
+    there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
+    dialing = certificates.to_replicas.get().wrap_bio(back, there)
+    accepting = certificates.replicas.get().wrap_bio(there, back, server_side=True)
+    for side in 3 * (dialing, accepting):
+        with suppress(ssl.SSLWantReadError):
+            side.do_handshake()
+    return names_in(accepting.getpeercert() or {})
+
+
+def _host(config: Config) -> Iterator[str]:
+    yield from (each.message for each in of_memory(config.node, usable_bytes(config.limits.memory_bytes)))
+    yield from (each.message for each in of_split_settings(config.node, config.split))
+    check_sqlite()
+
+
+def _admin_token(config: Config) -> Iterator[str]:
+    token = AdminToken(config.access.admin_token_file, BootClock())
+    if not token.exists and token.problem:
+        yield f"access.admin_token_file {config.access.admin_token_file} would be ignored: {token.problem}"
+
+
+def _address(setting: str, config: Config) -> Iterator[str]:
+    if (address := getattr(config, setting)) is not None:
+        check_address(address, setting)
+    yield from ()

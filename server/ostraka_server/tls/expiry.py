@@ -1,0 +1,134 @@
+"""Finds the CAs and the client certificates whose expiry will end a node's connections. See DESIGN.md."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import lru_cache, partial
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from cryptography import x509
+
+from ostraka._shared.phrases import duration
+from ostraka.clock import WallClock
+from ostraka.tls import CertificateError, MadeOfFiles, Tls
+from ostraka_server.logging_setup import fields
+from ostraka_server.tls.node_names import VERDICTS_MAX, Check, has_signed, parse
+
+WARNING_S: Final = 7 * 86_400
+CA_WARNING_S: Final = 30 * 86_400
+"""Replacing a CA takes longer than renewing a certificate, because every client has to trust the new one first."""
+WARNING_SHARE: Final = 0.25
+
+REMEMBERED_S: Final = 26 * 3600
+"""How long a client's certificate is reported after its last use. This covers a job that connects once a day."""
+REMEMBERED_MAX: Final = 1024
+
+log = logging.getLogger("ostraka.tls")
+
+
+class Validity(NamedTuple):
+    """The period in which a certificate or a token is valid, in seconds since 1970."""
+
+    start: float
+    end: float
+    subject: str = ""
+    warning_s: float = WARNING_S
+
+    def is_ending(self, now: float) -> bool:
+        """Return whether less than `warning_s` and less than `WARNING_SHARE` of the period remain."""
+        return self.end - now < min(self.warning_s, WARNING_SHARE * (self.end - self.start))
+
+    def phrase(self, now: float) -> str:
+        """Return "has expired", or a phrase such as "expires in 5 d"."""
+        return f"expires in {duration(int(self.end - now))}" if self.end > now else "has expired"
+
+
+def validity(certificate: x509.Certificate, warning_s: float = WARNING_S) -> Validity:
+    """Return the validity of a certificate."""
+    start, end = certificate.not_valid_before_utc, certificate.not_valid_after_utc
+    return Validity(start.timestamp(), end.timestamp(), certificate.subject.rfc4514_string(), warning_s)
+
+
+def authorities_in(file: Path) -> list[x509.Certificate]:
+    """Return the CAs in a file, or none if only OpenSSL can parse it. Raises CertificateError if it is unreadable."""
+    pem = Tls(file).read().ca
+    with suppress(CertificateError):
+        return parse(pem, file)
+    return []
+
+
+def path_to(trusted: Sequence[x509.Certificate], chain: Sequence[x509.Certificate]) -> list[x509.Certificate]:
+    """Return the certificates from the first one in `chain` to a trusted CA, or none if there is no such path.
+
+    Of several copies of a CA, the one that lasts longest counts.
+    """
+    path, unused = [chain[0]], [*trusted, *chain[1:]]
+    while path[-1] not in trusted:
+        issuers = [each for each in unused if has_signed(each, path[-1])]
+        if not issuers:
+            return []
+        path.append(max(issuers, key=lambda each: (each in trusted, each.not_valid_after_utc)))
+        unused = [each for each in unused if each not in issuers]
+    return path
+
+
+class ClientCertificates:
+    """Remembers the clients that have recently presented a certificate that was near its expiry.
+
+    A certificate is judged only when it is presented, so one that is renewed in time is never reported.
+    """
+
+    def __init__(self, files: Sequence[Path], wall: WallClock, check_node: Check | None = None) -> None:
+        """Follow the clients of the CAs in `files`. Peers that `check_node` accepts are nodes, and are ignored."""
+        self._wall = wall
+        self._check_node = check_node
+        self._paths = MadeOfFiles(files, lambda: lru_cache(VERDICTS_MAX)(partial(self._path, _all_in(files))))
+        self._ending: dict[str, tuple[Validity, float]] = {}
+        """By the client's subject: the certificate that ends first, and the time until which it is reported."""
+
+    def observe(self, chain: bytes) -> None:
+        """Record the certificate of a client that TLS has verified. `chain` is as for `Check`."""
+        if not (path := self._paths.get()(chain)):
+            return
+
+        now, subject = self._wall.unix_ms() / 1000, path[0].subject
+        first = _first_ending(path, now)
+        if first is None:
+            self._ending.pop(subject, None)
+            return
+
+        if subject not in self._ending:
+            self._forget(now)
+            if len(self._ending) >= REMEMBERED_MAX:
+                return
+            details = fields(client=subject, certificate=first.subject, seconds_left=int(first.end - now))
+            log.warning("client certificate expiring", extra=details)
+        self._ending[subject] = first, min(first.end, now + REMEMBERED_S)
+
+    def ending(self) -> list[Validity]:
+        """Return the certificate that ends first for each client that is about to be rejected."""
+        self._forget(self._wall.unix_ms() / 1000)
+        return [first for first, _ in self._ending.values()]
+
+    def _forget(self, now: float) -> None:
+        self._ending = {subject: each for subject, each in self._ending.items() if now < each[1]}
+
+    def _path(self, trusted: Sequence[x509.Certificate], chain: bytes) -> list[Validity]:
+        if self._check_node is not None and not self._check_node(chain):
+            return []
+        try:
+            path = path_to(trusted, x509.load_pem_x509_certificates(chain))
+            return [validity(each, CA_WARNING_S if index else WARNING_S) for index, each in enumerate(path)]
+        except (ValueError, x509.InvalidVersion):  # OpenSSL accepts some certificates that `cryptography` rejects.
+            return []
+
+
+def _all_in(files: Sequence[Path]) -> list[x509.Certificate]:
+    return [each for file in files for each in authorities_in(file)]
+
+
+def _first_ending(path: Sequence[Validity], now: float) -> Validity | None:
+    return min((each for each in path if each.is_ending(now)), key=lambda each: each.end, default=None)

@@ -1,0 +1,105 @@
+"""`ostraka serve --check` finds what would stop a node, and changes nothing."""
+
+from __future__ import annotations
+
+import os
+import socket
+from contextlib import closing
+from dataclasses import replace
+from random import Random
+
+import pytest
+
+from ostraka_server.disk.directory.data_directory import DataDirectory
+from ostraka_server.paxos.formation import Stage
+from tests.tls.organization import Organization
+
+
+@pytest.fixture
+def check(ostraka, tmp_path):
+    def check(*options):
+        node = f"--cluster shop --node n1 --members n1=127.0.0.1:7501/127.0.0.1:7401 --data-dir {tmp_path}/data/n1"
+        code, out, err = ostraka("serve", "--check", *node.split(), *map(str, options))
+        assert out == (b"" if code else b"The configuration of node n1 of cluster shop is valid.\n")
+        return code, err.decode()
+
+    return check
+
+
+def opened(tmp_path, node="n1"):
+    return closing(DataDirectory.open(tmp_path / "data/n1", cluster="shop", node=node, groups=(0,), random=Random(1)))
+
+
+def tls(organization, name="n1", ca="root"):
+    return "--tls-cert", organization.crt(name), "--tls-key", organization.key(name), "--tls-ca", organization.crt(ca)
+
+
+def test_a_new_node_passes_and_nothing_is_created(check, tmp_path):
+    code, err = check()
+    assert code == 0 and "holds no data" in err
+    assert not (tmp_path / "data").exists()
+
+
+def test_the_directory_and_the_port_of_a_running_node_pass(check, tmp_path):
+    with opened(tmp_path), socket.create_server(("127.0.0.1", 0)) as taken:
+        assert check("--listen-http", f"127.0.0.1:{taken.getsockname()[1]}", *tls(Organization(tmp_path))) == (0, "")
+
+
+def test_an_invalid_setting_is_a_usage_error(check):
+    assert check("--paxos-heartbeat-ms", "0")[0] == 2
+
+
+def test_one_run_reports_the_errors_of_the_directory_and_of_the_certificates(check, tmp_path):
+    with opened(tmp_path, "n2"):
+        code, err = check(*tls(Organization(tmp_path), "missing"))
+    assert code == 4
+    assert "belongs to node 'n2'" in err and "missing.crt" in err
+
+
+@pytest.mark.parametrize(
+    ("file", "expected"), [("data", "is not a directory"), ("data/n1/cat.jpg", "no identity.json")]
+)
+def test_a_path_that_is_no_data_directory_is_an_error(check, tmp_path, file, expected):
+    (tmp_path / file).parent.mkdir(parents=True, exist_ok=True)
+    (tmp_path / file).touch()
+    code, err = check()
+    assert code == 4 and expected in err
+
+
+def test_a_missing_log_is_an_error(check, tmp_path):
+    with opened(tmp_path) as directory:
+        directory.record(replace(directory.announcement, stage=Stage.STARTED))
+    code, err = check()
+    assert code == 4 and "the acceptor log is missing" in err
+
+
+def test_a_file_of_another_user_is_an_error(check, tmp_path, monkeypatch):
+    monkeypatch.setattr(os, "access", lambda path, mode: not str(path).endswith("LOCK"))  # Root may write any file.
+    with opened(tmp_path):
+        code, err = check()
+    assert code == 4 and f"cannot read and write {tmp_path}/data/n1/LOCK" in err
+
+
+@pytest.mark.parametrize(
+    ("name", "ca", "days", "expected"),
+    [
+        ("n2", "root", 30, "includes the name n1"),
+        ("n1", "people", 30, "unable to get local issuer certificate"),
+        ("n1", "root", -0.5, "certificate has expired"),
+    ],
+)
+def test_a_certificate_that_other_nodes_would_reject_is_an_error(check, tmp_path, name, ca, days, expected):
+    organization = Organization(tmp_path)
+    organization.issue(name, "nodes", name, days=days)
+    code, err = check(*tls(organization, name, ca))
+    assert code == 4 and "the other nodes would reject" in err and expected in err
+
+
+def test_warnings_do_not_fail_the_check(check, tmp_path):
+    organization = Organization(tmp_path)
+    organization.issue("n1", "nodes", "n1", days=0.1)
+    code, err = check(
+        *tls(organization), "--limits-memory-bytes", "256MiB", "--access-admin-token-file", tmp_path / "token"
+    )
+    assert code == 0
+    assert all(each in err for each in ("n1 expires in 2 h", "256 MiB of memory", "token would be ignored"))
