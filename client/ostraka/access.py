@@ -34,9 +34,10 @@ PERMISSIONS: Final = {
     "lock": pb.LOCK,
     "produce": pb.PRODUCE,
     "monitor": pb.MONITOR,
+    "backup": pb.BACKUP,
     "admin": pb.ADMIN,
 }
-ON_CLUSTER: Final = frozenset((pb.MONITOR, pb.ADMIN))
+ON_CLUSTER: Final = frozenset((pb.MONITOR, pb.BACKUP, pb.ADMIN))
 """The permissions that have no key range."""
 TTL_MAX_S: Final = 100 * 366 * 86_400
 
@@ -219,8 +220,9 @@ class Access:
 
         Args:
             role: The name of the role.
-            permissions: One or several of "read", "write", "lock" and "produce", which need keys, or of "monitor" and
-                "admin". "produce" only adds jobs to the queues whose names are in the range. It is new in 0.5.
+            permissions: One or several of "read", "write", "lock" and "produce", which need keys, or of "monitor",
+                "backup" and "admin". "produce" only adds jobs to the queues whose names are in the range. It and
+                "backup" are new in 0.5.
             key: A single key or lock name, or the start of a range if `end` is given.
             end: The exclusive end of the range. An empty `end` means unbounded.
             prefix: All keys and lock names that start with this. An empty prefix means all of them.

@@ -47,7 +47,7 @@ access:
   # "on", "audit" or "off". In YAML, "on" and "off" need the quotes.
   mode: "on"
   # The applications. Each gets a user, and a certificate in the Secret NAME-USER. The users admin and backup always exist.
-  # The permissions read, write and lock need a prefix, where "" selects all keys. monitor and admin take none.
+  # The permissions read, write and lock need a prefix, where "" selects all keys. monitor, backup and admin take none.
   users:
     - name: client
       grants:

@@ -129,7 +129,7 @@ spec:
               - secret: {name: ostraka-backup, items: [{key: tls.crt, path: tls.crt}, {key: tls.key, path: tls.key}]}
               - secret: {name: ostraka-node, items: [{key: ca.crt, path: ca.crt}]} # Excludes the nodes' private key.
 ---
-# These pods are admins, and can read all data. They accept no connections, and connect only to the nodes and to DNS.
+# These pods can read all data. They accept no connections, and connect only to the nodes and to DNS.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata: {name: ostraka-backup, labels: {app.kubernetes.io/name: ostraka-backup}}

@@ -68,6 +68,7 @@ def locking(start: bytes, end: bytes | None = None) -> frozenset[Grant]:
 
 
 NOTHING, MONITOR, ADMIN = frozenset[Grant](), frozenset((Grant(access.MONITOR),)), frozenset((Grant(access.ADMIN),))
+BACKUP = frozenset((Grant(access.BACKUP),))
 
 SPLIT_KEY = b"m"
 """The first key of the second shard. The range from `KEY` to `FAR` spans both shards."""
@@ -124,9 +125,11 @@ _ADMIN_REQUESTS = (
     cluster.TransferLeaderRequest, cluster.SplitRequest, cluster.FinishUpgradeRequest, cluster.AddNodeRequest,
     cluster.ReplaceNodeRequest, cluster.RemoveNodesRequest, cluster.DrainNodeRequest, cluster.MoveReplicaRequest,
     cluster.ConfigurePlacementRequest, recovery.RecoverRequest, recovery.InspectRequest, recovery.ReadLogRequest,
-    check.HashRangeRequest, check.CompareRangeRequest, backup.DescribeClusterRequest, backup.RecordBackupRequest,
-    backup.ReadReplicaRequest, backup.ReadReplicaLeasesRequest, restore.RestoreSettingsRequest,
-    cluster.EnableEtcdRequest, cluster.InitRequest,
+    check.CompareRangeRequest, restore.RestoreSettingsRequest, cluster.EnableEtcdRequest, cluster.InitRequest,
+)  # fmt: skip
+_BACKUP_REQUESTS = (
+    check.HashRangeRequest, backup.DescribeClusterRequest, backup.RecordBackupRequest, backup.ReadReplicaRequest,
+    backup.ReadReplicaLeasesRequest,
 )  # fmt: skip
 
 CASES = (
@@ -208,9 +211,9 @@ CASES = (
     Case(quota.SetQuotaRequest(prefix=KEY), ADMIN),
     Case(quota.RemoveQuotaRequest(prefix=KEY), ADMIN),
     Case(quota.ListQuotasRequest(), MONITOR),
-    Case(backup.HoldRequest(key=KEY), ADMIN),
-    Case(backup.DescribeShardRequest(key=KEY), ADMIN),
-    Case(backup.ExportLeasesRequest(key=KEY), ADMIN),
+    Case(backup.HoldRequest(key=KEY), BACKUP),
+    Case(backup.DescribeShardRequest(key=KEY), BACKUP),
+    Case(backup.ExportLeasesRequest(key=KEY), BACKUP),
     Case(restore.RestoreStateRequest(key=KEY), ADMIN),
     Case(restore.RestoreBeginRequest(key=KEY, run=1, backup="backup"), ADMIN),
     Case(restore.RestoreImportRequest(key=KEY, run=1), ADMIN),
@@ -218,6 +221,7 @@ CASES = (
     Case(restore.RestoreCancelRequest(key=KEY, run=1), ADMIN),
     Case(restore.RestoreResetRequest(key=KEY, run=1, backup="backup"), ADMIN),
     *(Case(kind(), ADMIN) for kind in _ADMIN_REQUESTS),
+    *(Case(kind(), BACKUP) for kind in _BACKUP_REQUESTS),
 )
 
 

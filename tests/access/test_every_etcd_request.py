@@ -19,7 +19,7 @@ from ostraka_server.api.etcd.auth import AUTHENTICATE, authorization_of
 from ostraka_server.api.etcd.errors import Known
 from ostraka_server.api.etcd.methods import _ALTERNATIVES
 from ostraka_server.wire import etcd_pb2 as etcd
-from tests.access.request_cases import ADMIN, NOTHING, Grant, Probe, read, write
+from tests.access.request_cases import ADMIN, BACKUP, NOTHING, Grant, Probe, read, write
 from tests.access.test_every_request import lacking
 from tests.simulation.stack.helpers.access_setup import ROOT, as_user, change, new_user, token_of, turn_on
 from tests.simulation.stack.helpers.etcd_rpcs import ANONYMOUS, enable, etcd_call, is_error
@@ -69,7 +69,7 @@ PROBES = [
     probe("Maintenance/Alarm", etcd.AlarmRequest(action="ACTIVATE", alarm="NOSPACE"), ADMIN),
     probe("Maintenance/Alarm", etcd.AlarmRequest(action="DEACTIVATE", alarm="NOSPACE"), ADMIN),
     probe("Maintenance/Defragment", etcd.Empty(), ADMIN),
-    probe("Maintenance/Snapshot", etcd.Empty(), ADMIN),
+    probe("Maintenance/Snapshot", etcd.Empty(), BACKUP),
     probe("Maintenance/Hash", etcd.Empty(), ADMIN),
     probe("Maintenance/HashKV", etcd.HashKVRequest(), ADMIN),
     probe("Maintenance/MoveLeader", etcd.MoveLeaderRequest(targetID=1), ADMIN),

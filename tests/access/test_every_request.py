@@ -122,7 +122,9 @@ def lacking(needs: frozenset[Grant]) -> Iterator[frozenset[Grant]]:
     """Yield sets of grants that have everything except `admin` and one key at either boundary of one need."""
     for permission, start, end in sorted(needs):
         others = EVERYTHING_BUT_ADMIN - {Grant(permission)}
-        if permission in (access.MONITOR, access.ADMIN):
+        if permission in (access.WRITE, access.LOCK, access.ADMIN):
+            others |= cases.BACKUP
+        if permission in (access.MONITOR, access.BACKUP, access.ADMIN):
             yield others
             continue
         if start == cases.QUEUE:  # A worker may also produce.
@@ -220,7 +222,7 @@ def check(probes: Iterable[Probe], *, size: int, allowed: Callable[[Probe], bool
         await cluster.sleep(1.0)
         after = prober.revisions()
         for probe in filter(allowed, probes):
-            await prober.expect_allowed(probe, must_be_valid=valid and probe.needs != cases.ADMIN)
+            await prober.expect_allowed(probe, must_be_valid=valid and probe.needs not in (cases.ADMIN, cases.BACKUP))
         assert not prober.faults, "\n".join(prober.faults)
         assert after == before
 

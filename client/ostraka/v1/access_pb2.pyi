@@ -63,6 +63,8 @@ class _PermissionEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Permission
     """Everything, including all other permissions on all keys."""
     PRODUCE: _Permission.ValueType  # 6
     """Adding jobs with Queue.Put to the queues whose names are in a range. It needs feature level 12. Since 0.5."""
+    BACKUP: _Permission.ValueType  # 7
+    """Taking backups. It includes READ on all keys, and MONITOR. It needs feature level 12. Since 0.5."""
 
 class Permission(_Permission, metaclass=_PermissionEnumTypeWrapper): ...
 
@@ -79,11 +81,15 @@ ADMIN: Permission.ValueType  # 5
 """Everything, including all other permissions on all keys."""
 PRODUCE: Permission.ValueType  # 6
 """Adding jobs with Queue.Put to the queues whose names are in a range. It needs feature level 12. Since 0.5."""
+BACKUP: Permission.ValueType  # 7
+"""Taking backups. It includes READ on all keys, and MONITOR. It needs feature level 12. Since 0.5."""
 Global___Permission: _TypeAlias = Permission  # noqa: Y015
 
 @_typing.final
 class AccessGrant(_message.Message):
-    """A permission on the keys or names in [start, end). An empty `end` means unbounded. MONITOR and ADMIN have no range."""
+    """A permission on the keys or names in [start, end). An empty `end` means unbounded. MONITOR, BACKUP and ADMIN have
+    no range.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -5,18 +5,31 @@ from __future__ import annotations
 from typing import Any
 
 from ostraka import Client
+from ostraka.errors import NotUpgraded
 from ostraka.v1 import access_pb2 as pb
 
 ROLE_PREFIX = "chart-"
 """Each user of the chart has a role of its own with this prefix. Other users and roles are left alone."""
 
-ADMINS = [{"name": name, "grants": [{"permissions": ["admin"]}]} for name in ("admin", "backup")]
-
 
 def apply_access(client: Client, mode: str, users: list[dict[str, Any]]) -> None:
     """Apply the value `access`. The grants change atomically, so a permission that stays is never missing."""
+    try:
+        _apply_users(client, [_user("admin", "admin"), _user("backup", "backup"), *users])
+    except NotUpgraded:  # The permission backup needs a finished upgrade to 0.5. The next run narrows the role.
+        _apply_users(client, [_user("admin", "admin"), _user("backup", "admin"), *users])
+
+    # The cluster accepts the mode "on" only from an existing admin.
+    client.access.set_mode(mode)
+
+
+def _user(name: str, permission: str) -> dict[str, Any]:
+    return {"name": name, "grants": [{"permissions": [permission]}]}
+
+
+def _apply_users(client: Client, users: list[dict[str, Any]]) -> None:
     policy = client.access.policy()
-    wanted = {user["name"]: _role(user) for user in (*ADMINS, *users)}
+    wanted = {user["name"]: _role(user) for user in users}
     roles = {role.name: role for role in policy.roles if role.name.startswith(ROLE_PREFIX)}
 
     changes = []
@@ -29,9 +42,6 @@ def apply_access(client: Client, mode: str, users: list[dict[str, Any]]) -> None
         edit = pb.PolicyChange.EditUser(name=name, add_roles=[role.name], add_certificates=[name])
         changes += [pb.PolicyChange(grant=role), pb.PolicyChange(edit_user=edit)]
     client.access.change(*changes)
-
-    # The cluster accepts the mode "on" only from an existing admin.
-    client.access.set_mode(mode)
 
 
 def _role(user: dict[str, Any]) -> pb.Role:

@@ -132,7 +132,7 @@ spec:
 {{- end }}
 {{- if .Values.networkPolicy.enabled }}
 ---
-# These pods are admins, and can read all data. They accept no connections, and connect only to the nodes{{ if $backup.s3.bucket }}, to S3{{ end }} and to DNS.
+# These pods can read all data. They accept no connections, and connect only to the nodes{{ if $backup.s3.bucket }}, to S3{{ end }} and to DNS.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 {{ include "ostraka.metadata" (list . "-backup" "-backup") }}

@@ -9,7 +9,19 @@ from typing import Final
 
 from ostraka._shared.tokens import ID_BYTES
 from ostraka.v1 import access_pb2 as pb
-from ostraka.v1.access_pb2 import ACCESS_ON, ADMIN, LOCK, MONITOR, PRODUCE, READ, WRITE, PolicyChange, Token, User
+from ostraka.v1.access_pb2 import (
+    ACCESS_ON,
+    ADMIN,
+    BACKUP,
+    LOCK,
+    MONITOR,
+    PRODUCE,
+    READ,
+    WRITE,
+    PolicyChange,
+    Token,
+    User,
+)
 from ostraka.v1.common_pb2 import ChangeAuthor
 from ostraka_server.access.policy import LOCAL_ADMIN, Policy
 from ostraka_server.access.rights import Grant
@@ -155,10 +167,9 @@ class Draft:
         """Whether any user that may have changed has a password hash that records its parameters."""
         return any(user and user.password.n for user in self.users.values())
 
-    @property
-    def has_producers(self) -> bool:
-        """Whether any role that may have changed has the permission `produce`."""
-        return any(_has_permission(grants, PRODUCE) for grants in self.roles.values() if grants)
+    def has_permission(self, permission: pb.Permission.ValueType) -> bool:
+        """Return whether any role that may have changed has this permission."""
+        return any(_has_permission(grants, permission) for grants in self.roles.values() if grants)
 
     def _is_etcd_role(self, name: str) -> bool:
         return self.etcd_roles.get(name, self.base.etcd_roles.get(name)) is not None
@@ -401,11 +412,15 @@ def _name(kind: str, name: str) -> str:
 
 def _checked(message: pb.AccessGrant) -> Grant:
     permission, start, end = grant = Grant(message.permission, message.start, message.end)
-    if permission in (MONITOR, ADMIN):
+    if permission in (MONITOR, BACKUP, ADMIN):
         if start or end:
-            raise ChangeError("monitor and admin apply to the whole cluster: grant and revoke them without a key range")
+            raise ChangeError(
+                "backup, monitor and admin apply to the whole cluster: grant and revoke them without a key range"
+            )
     elif permission not in (READ, WRITE, LOCK, PRODUCE):
-        raise ChangeError(f"the permission must be read, write, lock, produce, monitor or admin; got {permission}")
+        raise ChangeError(
+            f"the permission must be read, write, lock, produce, backup, monitor or admin; got {permission}"
+        )
     elif max(len(start), len(end)) > BOUND_BYTES_MAX:
         raise ChangeError(f"the start and the end of a range must have at most {BOUND_BYTES_MAX} bytes")
     elif end and end <= start:

@@ -237,8 +237,9 @@ class PolicyEditor:
         self._check_mode(stored.policy.mode, new.policy.mode)
         if draft.has_etcd_accounts:  # They may come from a backup.
             self.check_level(ETCD_ACCOUNTS, Level.ETCD_ACCOUNTS)
-        if draft.has_producers:
-            self.check_level("the permission produce", Level.RELEASE_0_5)
+        for permission in pb.PRODUCE, pb.BACKUP:
+            if draft.has_permission(permission):
+                self.check_level(f"the permission {pb.Permission.Name(permission).lower()}", Level.RELEASE_0_5)
         if draft.has_password_parameters:
             self.check_level("a password hash with a higher cost", Level.PASSWORD_PARAMETERS)
         if new is not stored or others:

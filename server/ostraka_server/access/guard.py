@@ -13,7 +13,7 @@ from typing import Any, Final
 from google.protobuf.message import Message
 
 from ostraka.clock import Clock, Timer, WallClock
-from ostraka.v1.access_pb2 import ACCESS_ON, ADMIN, AccessGrant, User
+from ostraka.v1.access_pb2 import ACCESS_ON, ADMIN, BACKUP, AccessGrant, User
 from ostraka.v1.exchange_pb2 import Actor, Reply
 from ostraka_server.access import denials
 from ostraka_server.access.audit import AuditLog
@@ -48,7 +48,7 @@ _RECOVERY: Final = frozenset({"/ostraka.v1.Recovery/Recover", "/ostraka.v1.Recov
 """The RPCs for admins that stay open on a node that may have missed the change to mode `on`. They return no data."""
 
 _AUDIT_THEMSELVES: Final = "/ostraka.v1.Access/ChangePolicy", "/etcdserverpb.Auth/"
-_PRIVILEGED: Final = Audience.ADMINS, Audience.ETCD_ROOTS
+_PRIVILEGED: Final = Audience.BACKUPS, Audience.ADMINS, Audience.ETCD_ROOTS
 _EXPIRED: Final = (
     "the token has expired: create one with `ostraka token create`. If no admin has a valid token, use the emergency "
     "token in a node's access.admin_token_file"
@@ -375,7 +375,7 @@ class ClientCaller(Caller):
         """Return the error that rejects the RPC with this path, or None if the caller may start it."""
         source, audience = self._source, self._guard.audiences.get(method)
         mode, staleness = source.policy.mode, source.rejection
-        if audience in _PRIVILEGED and method not in _RECOVERY and (doubt := self._in_doubt([Need(ADMIN)])):
+        if audience in _PRIVILEGED and method not in _RECOVERY and (doubt := self._in_doubt([NEEDS[audience]])):
             return doubt
         if audience is Audience.ANYONE or (not mode and staleness is None):
             return None
@@ -563,7 +563,7 @@ class ClientCaller(Caller):
             # etcd's API compacts only the shard of its prefix.
             if need is None or not (identity.rights.allows(need) or (spec is COMPACT and self.is_etcd_root)):
                 return self._deny(identity, spec.name, need, is_batch=operations > 1)
-            needs_admin |= need.permission == ADMIN
+            needs_admin |= need.permission in (BACKUP, ADMIN)
         if needs_admin:
             bounds = spec.bounds(request)
             self._guard.audit.admin(identity.name, self.peer, spec.name, f"at {show(bounds.start)}" if bounds else "")

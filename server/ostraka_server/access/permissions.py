@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from enum import Enum, auto
 from typing import Any
 
-from ostraka.v1.access_pb2 import ADMIN, LOCK, MONITOR, READ, WRITE
+from ostraka.v1.access_pb2 import ADMIN, BACKUP, LOCK, MONITOR, READ, WRITE
 from ostraka.v1.exchange_pb2 import BatchRequest
 from ostraka.v1.kv_pb2 import RangeRequest, TxnRequest
 from ostraka.v1.lock_pb2 import ReleaseRequest
@@ -31,6 +31,7 @@ class Audience(Enum):
     PER_COMMAND = auto()
     """Any authenticated user may call it, and each command that it submits is checked."""
     MONITORS = auto()
+    BACKUPS = auto()
     ADMINS = auto()
     ETCD_ROOTS = auto()
     """Admins and the users with etcd's role `root` may call it. It affects nothing outside etcd's prefix."""
@@ -38,6 +39,7 @@ class Audience(Enum):
 
 NEEDS: Mapping[Audience, Need] = {
     Audience.MONITORS: Need(MONITOR),
+    Audience.BACKUPS: Need(BACKUP),
     Audience.ADMINS: Need(ADMIN),
     Audience.ETCD_ROOTS: Need(ADMIN),
 }
@@ -68,7 +70,7 @@ _SERVICES: Mapping[str, Mapping[Audience, str]] = {
     "etcdserverpb.Maintenance": {
         Audience.USERS: "Status Alarm Downgrade",
         Audience.ETCD_ROOTS: "Defragment Hash HashKV MoveLeader",
-        Audience.ADMINS: "Snapshot",
+        Audience.BACKUPS: "Snapshot",
     },
     "etcdserverpb.Auth": {
         Audience.ANYONE: "Authenticate",
@@ -148,6 +150,10 @@ def _admin(spec: CommandSpec[Any], request: Any) -> Iterable[Need]:
     return (Need(ADMIN),)
 
 
+def _backup(spec: CommandSpec[Any], request: Any) -> Iterable[Need]:
+    return (Need(BACKUP),)
+
+
 def _nodes_only(spec: CommandSpec[Any], request: Any) -> Iterable[None]:
     return (None,)
 
@@ -160,7 +166,8 @@ _RULES: Mapping[Rule, str] = {
     _release: "release",
     _reserve: "reserve",
     _batch: "batch",
-    _admin: "age_leases compact pin token_floor hold describe_shard export_leases "
+    _backup: "hold describe_shard export_leases",
+    _admin: "age_leases compact pin token_floor "
     "restore_state restore_begin restore_import restore_finish restore_cancel restore_reset",
     _nodes_only: "stage commit resolve outcome forget",
 }

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 from urllib.parse import unquote_to_bytes
 
-from ostraka.v1.access_pb2 import ADMIN, AccessGrant, Permission
+from ostraka.v1.access_pb2 import ADMIN, BACKUP, MONITOR, READ, AccessGrant, Permission
 
 _RECIPE = re.compile(rb"_recipes/(queue|semaphore|rwlock|barrier)/((?:[^%/]|%25|%2F)+)/")
 """The prefix under which the SDK keeps the keys of one recipe, with its kind and its escaped name."""
@@ -17,7 +17,7 @@ _RECIPE = re.compile(rb"_recipes/(queue|semaphore|rwlock|barrier)/((?:[^%/]|%25|
 class Need(NamedTuple):
     """A permission that a request needs on the range [start, end). An `end` of None means unbounded.
 
-    The permissions on the cluster, `monitor` and `admin`, have the default range.
+    The permissions on the cluster, `monitor`, `backup` and `admin`, have the default range.
     """
 
     permission: Permission.ValueType
@@ -75,6 +75,8 @@ class Rights:
         ranges: dict[Permission.ValueType, list[tuple[bytes, bytes | None]]] = {}
         for grant in grants:
             ranges.setdefault(grant.permission, []).append((grant.start, grant.end or None))
+        if BACKUP in ranges:  # A backup reads every key, and finds the replicas that confirm it.
+            ranges |= {READ: [(b"", None)], MONITOR: [(b"", None)]}
         self._ranges = {permission: Ranges(each) for permission, each in sorted(ranges.items())}
         self.is_admin = ADMIN in ranges
 

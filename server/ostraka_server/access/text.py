@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ostraka.v1.access_pb2 import ADMIN, LOCK, MONITOR, PRODUCE, Permission
+from ostraka.v1.access_pb2 import ADMIN, BACKUP, LOCK, MONITOR, PRODUCE, Permission
 from ostraka_server.access.rights import Need, recipe_of
 from ostraka_server.commands.bounds import after_prefix
 
@@ -38,7 +38,7 @@ def show(value: str | bytes | Need) -> str:
     """Return a name or a key in quotes, or a permission with its range, such as `write on the prefix "orders/"`."""
     if isinstance(value, Need):
         permission = Permission.Name(value.permission).lower()
-        return permission if value.permission in (MONITOR, ADMIN) else f"{permission} on {show_range(value)}"
+        return permission if value.permission in (MONITOR, BACKUP, ADMIN) else f"{permission} on {show_range(value)}"
     text = value[:SHOWN_MAX] if isinstance(value, str) else value[:SHOWN_MAX].decode("latin-1")
     escaped = text.encode("unicode_escape").decode("ascii").replace('"', '\\"')
     return f'"{escaped}"' + ("..." if len(value) > SHOWN_MAX else "")

@@ -85,6 +85,7 @@ def _row(
 
 
 _USERS, _MONITORS, _ADMINS = Audience.USERS, Audience.MONITORS, Audience.ADMINS
+_BACKUPS = Audience.BACKUPS
 
 _ROWS: Final = (
     _row("Cluster/Init", _ADMINS, lambda rpc: rpc.node.founding.init(rpc.timeout_s)),
@@ -134,7 +135,7 @@ _ROWS: Final = (
     _row("Recovery/ReadLog", _ADMINS, lambda rpc: rpc.running.recovery.read_log(rpc.request)),
     _row(
         "Check/HashRange",
-        _ADMINS,
+        _BACKUPS,
         lambda rpc: rpc.running.checker.nodes.hash(rpc.request, rpc.timeout_s),
         timeout_s=CHECK_TIMEOUT_S,
     ),
@@ -146,16 +147,16 @@ _ROWS: Final = (
     ),
     _row(
         "Backup/Describe",
-        _ADMINS,
+        _BACKUPS,
         lambda rpc: rpc.running.backups.describe(rpc.request, rpc.timeout_s),
         at=_system_leader,
     ),
     _row(
-        "Backup/Record", _ADMINS, lambda rpc: rpc.running.backups.record(rpc.request, rpc.timeout_s), at=_system_leader
+        "Backup/Record", _BACKUPS, lambda rpc: rpc.running.backups.record(rpc.request, rpc.timeout_s), at=_system_leader
     ),
-    _row("Backup/DescribeNode", _ADMINS, lambda rpc: rpc.running.backups.describe_node(rpc.request)),
-    _row("Backup/ReadReplica", _ADMINS, lambda rpc: rpc.running.backups.read_replica(rpc.request)),
-    _row("Backup/ReadReplicaLeases", _ADMINS, lambda rpc: rpc.running.backups.read_replica_leases(rpc.request)),
+    _row("Backup/DescribeNode", _BACKUPS, lambda rpc: rpc.running.backups.describe_node(rpc.request)),
+    _row("Backup/ReadReplica", _BACKUPS, lambda rpc: rpc.running.backups.read_replica(rpc.request)),
+    _row("Backup/ReadReplicaLeases", _BACKUPS, lambda rpc: rpc.running.backups.read_replica_leases(rpc.request)),
     _row("Restore/WriteSettings", _ADMINS, access.write_settings, at=access.route_settings),
     _row("Access/WhoAmI", _USERS, access.who_am_i),
     _row("Access/Explain", _USERS, access.explain_request),

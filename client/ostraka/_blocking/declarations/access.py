@@ -120,8 +120,9 @@ class AccessMethods:
 
             Args:
                 role: The name of the role.
-                permissions: One or several of "read", "write", "lock" and "produce", which need keys, or of "monitor" and
-                    "admin". "produce" only adds jobs to the queues whose names are in the range. It is new in 0.5.
+                permissions: One or several of "read", "write", "lock" and "produce", which need keys, or of "monitor",
+                    "backup" and "admin". "produce" only adds jobs to the queues whose names are in the range. It and
+                    "backup" are new in 0.5.
                 key: A single key or lock name, or the start of a range if `end` is given.
                 end: The exclusive end of the range. An empty `end` means unbounded.
                 prefix: All keys and lock names that start with this. An empty prefix means all of them.

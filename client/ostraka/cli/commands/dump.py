@@ -42,7 +42,7 @@ def dump(session: Session, file: Path, prefix: str | None, at: datetime | None) 
     The dump is a consistent snapshot of one point in time, even if other clients write while it runs. The nodes keep
     that snapshot for up to 6 hours. The dump fails with exit code 4 if the snapshot is compacted, for example by
     `ostraka compact`. Before the upgrade to 0.3, that also happens if it takes longer than the nodes retain history.
-    The same applies to a user without the permission admin.
+    The same applies to a user without the permission backup or admin.
 
     With --at, the keys are read from the cluster's history, which covers one hour by default. Loading that dump undoes
     a mistaken delete. A cross-shard transaction that committed at about that time may be only partly included.

@@ -44,7 +44,7 @@ def permission_of(grant: pb.AccessGrant) -> str:
 def scope_of(grant: pb.AccessGrant) -> str:
     """Describe the keys of a grant, such as "prefix 'orders/'"."""
     start, end = grant.start, grant.end
-    if grant.permission in (pb.MONITOR, pb.ADMIN):
+    if grant.permission in (pb.MONITOR, pb.BACKUP, pb.ADMIN):
         return "the cluster"
     if not (start or end):
         return "all keys"

@@ -27,6 +27,7 @@ def role() -> None:
       lock     use the locks and elections whose names are in a range
       produce  add jobs to the queues whose names are in a range
       monitor  read the status of the cluster
+      backup   take backups, which includes read on all keys and monitor
       admin    everything, including all other permissions on all keys
 
     \b
@@ -48,7 +49,7 @@ def grant(
     """Add PERMISSIONS to ROLE, which is created if it does not exist.
 
     PERMISSIONS are separated by commas. The permissions read, write, lock and produce need KEY, KEY with --range-end,
-    or --prefix. The permissions monitor and admin apply to the whole cluster.
+    or --prefix. The permissions monitor, backup and admin apply to the whole cluster.
 
     \b
     Examples:
