@@ -19,6 +19,9 @@ from ostraka.v1 import cluster_pb2, kv_pb2, session_pb2
 from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Command, ExchangeRequest, ExchangeResponse, Reply
 from ostraka.v1.load_pb2 import LoadReportRequest
+from ostraka.v1.top_pb2 import TopRequest
+from ostraka_server.activity import ranking
+from ostraka_server.activity.observer import Observer
 from ostraka_server.api.grpc.interceptor import Malformed, lenient
 from ostraka_server.api.grpc.metered_stream import serve_metered
 from ostraka_server.api.grpc.orca import INTERVAL_MAX_S, LoadService
@@ -26,6 +29,8 @@ from ostraka_server.api.grpc.reflection import parse_request
 from ostraka_server.api.http.page_server import PageServer
 from ostraka_server.api.http.server import Page
 from ostraka_server.api.v1.exchange_service import ExchangeService, _renews
+from ostraka_server.calls.call import Caller
+from ostraka_server.calls.errors import overloaded
 from ostraka_server.calls.unsent import UnsentResponses
 from ostraka_server.config import Limits
 from ostraka_server.gateway.gateway import PARKED_RETRY_S
@@ -60,6 +65,7 @@ def decoders(traffic: Traffic) -> list[Decoder]:
             traffic.samples("calls"), shape=ExchangeRequest,
         ),
         Decoder("delayed command", ("api.v1.exchange_service:_renews",), _renews, commands, shape=Command),
+        Decoder("rejected command", ("activity.observer:Observer.reject",), _rejected, commands, shape=Command),
         *(_unary(kind) for kind in _unary_requests()),
         Decoder(
             "reflection request", ("api.grpc.reflection:parse_request",), parse_request,
@@ -213,3 +219,10 @@ def _http(head: bytes) -> None:
 
 def _page() -> Page:
     return Page(HTTPStatus.OK, "text/plain", b"page")
+
+
+def _rejected(data: bytes) -> None:
+    """Sample and rank a command that nothing has validated."""
+    observer = Observer(ManualClock())
+    observer.reject(Caller(), data, overloaded("the node"))
+    assert all(row.name.isprintable() for row in ranking.rank(observer.samples, TopRequest()).keys)
