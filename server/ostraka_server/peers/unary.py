@@ -83,6 +83,13 @@ class PeerTransport:
                 raise NotLinked(address) from None
             raise
 
+    async def call_node(self, node: str, method: str, request: bytes, timeout: float) -> bytes:
+        """Call an RPC that only nodes may call, and that the client port therefore lacks. Raises TransportError."""
+        if (hop := self._next_hop(node)) is None:
+            why = f"node {self._peers.handler.node} has no replica connection to node {node}: try another node"
+            raise TransportError(Condition.CONNECTION_LOST.reply(why).error)
+        return await self._send(hop, Unary(node=node, method=method, request=request), timeout)
+
     async def close(self) -> None:
         await self._client_ports.close()
 

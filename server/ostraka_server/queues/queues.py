@@ -18,7 +18,7 @@ from ostraka.recipes.queue_keys import Keys
 from ostraka.recipes.queue_line import LAST_ATTEMPT_S, Taker
 from ostraka.recipes.queue_messages import claim_of, policy_of
 from ostraka.recipes.queue_moves import Ending, Mover
-from ostraka.transport import Method, Response, Transport, TransportError
+from ostraka.transport import Method, Response, TransportError
 from ostraka.txn import Enqueue
 from ostraka.v1 import queue_pb2 as pb
 from ostraka.v1.common_pb2 import Reason, ResponseHeader
@@ -28,6 +28,7 @@ from ostraka_server.calls.errors import RequestFailed
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.gateway.routing import RoutingTable
 from ostraka_server.levels import Level
+from ostraka_server.peers.unary import PeerTransport
 from ostraka_server.queues.clients import LocalClient, LocalClients
 from ostraka_server.queues.hosted import HostedQueue, RecentTakes
 from ostraka_server.queues.messages import check_take, claimant_of, executing, response_of
@@ -56,11 +57,11 @@ class Queues:
         node: str,
         gateway: Gateway,
         clients: LocalClients,
-        peers: Transport,
+        peers: PeerTransport,
         addresses: Mapping[str, str],
         clock: Clock,
     ) -> None:
-        """Create the queues. `addresses` is a live mapping of each node's client address, as `peers` needs it."""
+        """Create the queues. `addresses` is a live mapping of each node's client address."""
         self._node = node
         self._gateway = gateway
         self._clients = clients
@@ -225,7 +226,7 @@ class Queues:
     async def _forward(self, method: Method[Response], leader: str, take: ForwardedTake) -> Response:
         timeout_s = (take.take.wait_ms + self._gateway.default_timeout_ms) / 1000 + LAST_ATTEMPT_S
         try:
-            return await method.call(self._peers, self._addresses.get(leader, leader), take, timeout_s)
+            return method.parse(await self._peers.call_node(leader, method.path, take.SerializeToString(), timeout_s))
         except TransportError as failed:
             if failed.error.detail.reason not in _ABOUT_THE_NODE:
                 raise RequestFailed(Reply(error=failed.error)) from None

@@ -428,6 +428,17 @@ def test_a_node_that_is_cut_off_does_not_call_a_queue_empty():
     run(scenario)
 
 
+def test_a_take_is_not_forwarded_to_a_client_port():
+    async def scenario(cluster):
+        _, _, stub = await prepared(cluster, "job")
+        unlinked = patch.object(cluster.followers[0].up.node.rpcs, "_next_hop", lambda node: None)
+        with unlinked, pytest.raises(NoLeader, match="no replica connection"):
+            await stub.take()
+        assert (await stub.job()).deliveries == 1
+
+    run(scenario)
+
+
 def test_the_sdk_claims_its_jobs_itself_if_a_proxy_hides_the_service():
     async def scenario(cluster):
         client, queue, _ = await prepared(cluster, "first", "second")
