@@ -87,6 +87,16 @@ class Node:
 
 
 @virtual_time
+async def test_new_cluster_reaches_its_level_although_a_founder_has_failed(clock: VirtualClock) -> None:
+    node = Node(clock, NEW, NEW)
+    node.levels.form()
+    node.connections.heard = {"n2"}
+    node.script.lead()
+    assert await node.level() == HIGHEST
+    await node.stop()
+
+
+@virtual_time
 async def test_new_cluster_starts_at_the_level_that_all_its_nodes_support(clock: VirtualClock) -> None:
     node = Node(clock, NEW, NEW)
     node.levels.form()

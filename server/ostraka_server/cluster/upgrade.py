@@ -2,7 +2,8 @@
 
 1. A leader raises its group to the highest level that all admitted nodes support, and only while all of them are
    connected. A node that an operator has excluded with `--without` does not count while it is not connected. No node
-   counts for a level that another group already has, because rule 3 has then taken effect.
+   counts for a level that another group already has, because rule 3 has then taken effect. Nor does a node that is
+   down count for the level with which it has formed the cluster.
 2. It does so immediately if the cluster was formed by nodes that supported the level, if an operator has run
    `ostraka upgrade --finish`, or if another group already has the level. Otherwise it waits until all nodes have
    supported it for `upgrade.finish_after_ms`.
@@ -215,12 +216,15 @@ class Upgrade:
 
         Until `upgrade.finish_after_ms` has passed, it goes no higher than the level on which the cluster has decided.
         """
+        if group.machine.level >= HIGHEST:
+            return
+
         level = min(known.level for known in self._known)
         if self._clock.now() < self._due_at:
             level = min(level, self._decided_level)
-
-        if level < self._levels.cluster or not all(map(self._is_connected, self._nodes)):
-            level = self._levels.cluster
+        if not all(map(self._is_connected, self._nodes)):
+            level = min(level, self._levels.formed_with)
+        level = max(level, self._levels.cluster)
 
         if level > group.machine.level and group.replica.serving and group.proposer.raise_level(level):
             log.info("raising the feature level", extra=fields(group=group.id, to=level))
