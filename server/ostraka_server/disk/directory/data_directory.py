@@ -161,7 +161,7 @@ def _reject_leftovers(path: Path) -> None:
     if others:
         raise DirectoryRefused(
             f"{path} contains {', '.join(others[:3])} but no identity.json, so it is either damaged or not a node's "
-            f"data directory. Correct data_dir if it is wrong. If the file is lost, {REPLACE_NODE}"
+            f"data directory. Set data_dir to an empty directory. If this node has lost the file, {REPLACE_NODE}"
         )
 
 
