@@ -16,7 +16,7 @@ NO_GAIN_S: Final = 60.0
 
 @dataclass(slots=True)
 class _Progress:
-    """What a replica has achieved since it was last current."""
+    """The progress of a replica since it was last current."""
 
     snapshots_before: int
     gained_at: float

@@ -1,6 +1,6 @@
 """Ends a client's reservations in all shards when one of them has expired (V8 in `DESIGN.md`).
 
-A request that waits needs no renewals, so a shard cannot tell that its client is frozen until it has granted the keys.
+A request that waits needs no renewals, so a shard cannot detect that its client is frozen until it has granted the keys.
 Without this module, every shard in which that client waits would pause for a second, one after another.
 """
 
@@ -13,7 +13,7 @@ from ostraka_server.membership.directory import NodeRecord
 from ostraka_server.wire.replica_pb2 import Report
 
 REPORTED_CLIENTS_MAX: Final = 10_000
-"""The number of clients in one report. The reservations of further clients expire by themselves."""
+"""The number of clients in one report. The reservations of further clients expire separately."""
 
 
 class ExpiredClients:
@@ -33,7 +33,7 @@ class ExpiredClients:
             self._send_report()
 
     def add_to(self, report: Report, /) -> None:
-        """Name each client in one report. If that is lost, the client's other reservations expire by themselves."""
+        """Name each client in one report. If that is lost, the client's other reservations expire separately."""
         report.expired_clients.extend(self._unreported)
         self._unreported.clear()
 

@@ -1,6 +1,6 @@
 """Renews leases while the leader cannot apply entries, for example during a large delete.
 
-A client gives up its lock if a renewal gets no response in time, even if the shard has not expired the lease. The
+A client abandons its lock if a renewal gets no response in time, even if the shard has not expired the lease. The
 leader therefore proposes renewals behind the entries that it has not applied, and responds once they are decided.
 
 Rule 1. A renewal is proposed early only if its result is certain. It then needs no session and has no options, and each
