@@ -119,6 +119,7 @@ class ClusterNode:
             clock=self.clock,
         )
         hosted = Fake(flusher=Fake(store=Fake(rows=0)), store_bytes=0, load=Fake(writes_per_s=0, reads_per_s=0))
+        hosted.history_bytes = 0
         hosted.unconverted_keys, hosted.reclaimer = 0, Fake(conversion_waits_for="", has_foreign_keys=False)
         checks = {number: DigestCheck(group) for number, group in self.groups.items()}
         return Fake(

@@ -71,6 +71,20 @@ def running_loop():
             thread.join()
 
 
+def collect_garbage():
+    """Run a full collection. `gc.collect` does nothing while the servers' thread is in the middle of one."""
+    thread, has_run = threading.get_ident(), []
+
+    def record(phase, info):
+        if threading.get_ident() == thread and info["generation"] == 2:
+            has_run.append(phase)
+
+    gc.callbacks.append(record)
+    while not has_run:
+        gc.collect()
+    gc.callbacks.remove(record)
+
+
 async def awaited(awaitable):
     return await awaitable
 
@@ -95,7 +109,7 @@ def test_successive_loops_share_one_session_and_leave_nothing_behind(cluster, cl
     assert sum(each.HasField("register") for each in cluster.nodes[0].greetings) == 1
 
     asyncio.run(client.close())
-    gc.collect()
+    collect_garbage()
     assert (open_sockets(), cluster.sessions, len(loops), caplog.messages) == (0, {}, 0, [])
 
 
@@ -104,7 +118,7 @@ def test_a_loop_that_is_never_closed_is_collected_with_its_connections(client, o
     for _ in range(3):
         asyncio.new_event_loop().run_until_complete(client.put("key", "value"))
     asyncio.run(client.get("key"))
-    gc.collect()
+    collect_garbage()
     assert open_sockets() == 0
 
 
@@ -112,7 +126,7 @@ def test_a_stopped_loop_keeps_its_connection_and_its_watch(client):
     with asyncio.Runner() as first:
         watch = first.run(awaited(client.watch("key")))
         run_on_a_new_thread(client.put("key", "value"))
-        gc.collect()
+        collect_garbage()
         assert first.run(watch.poll(WAIT_S)).value == b"value"
 
 

@@ -191,7 +191,8 @@ def test_a_request_is_rejected_as_not_upgraded_exactly_below_its_level(level):
             rejected |= lacking if reason == NOT_UPGRADED else set()
         else:
             assert reason != NOT_UPGRADED, command
-    assert rejected == {name for name, feature in GUARDED.items() if feature.level > level}
+    in_commands = {name for path in paths(Command.DESCRIPTOR) for name in names(path[-1])}
+    assert rejected == {name for name, feature in GUARDED.items() if feature.level > level and name in in_commands}
 
 
 # -- What a replica applies

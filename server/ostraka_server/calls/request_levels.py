@@ -52,7 +52,9 @@ GUARDED: Final[Mapping[str, Feature]] = {
     "ostraka.v1.TxnRequest.reservation": _COMMANDS[RESERVE],
     "ostraka.v1.TxnsRequest.reserved": _COMMANDS[RESERVE],
     "ostraka.v1.Attempt.reservation": _COMMANDS[RESERVE],
-    "ostraka.v1.Permission.PRODUCE": Feature(Level.RELEASE_0_5, "the permission produce"),  # See `access/editor.py`.
+    # No shard executes a request with a permission. `access/editor.py` checks these two.
+    "ostraka.v1.Permission.PRODUCE": Feature(Level.RELEASE_0_5, "the permission produce"),
+    "ostraka.v1.Permission.BACKUP": Feature(Level.RELEASE_0_5, "the permission backup"),
     "ostraka.v1.Compare.held": _COMMANDS[ACQUIRE],
     "ostraka.v1.Compare.signed_lease": Feature(Level.ETCD, "a comparison of signed lease ids"),
     "ostraka.v1.SortOrder.DESCENDING_TIES_ASCENDING": Feature(Level.ETCD, "a descending order with ascending ties"),

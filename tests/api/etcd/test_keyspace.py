@@ -83,7 +83,8 @@ async def test_no_unknown_outcome_is_retried_or_gets_an_error_that_clients_retry
 @virtual_time
 async def test_every_condition_of_an_unavailable_node_stays_unavailable(clock: VirtualClock) -> None:
     services = Services(clock)
-    for condition in (each for each in Condition if each.code in (Status.UNAVAILABLE, Status.DEADLINE_EXCEEDED)):
+    of_commands = (each for each in Condition if each is not Condition.STREAM_STALLED)  # That one ends a stream.
+    for condition in (each for each in of_commands if each.code in (Status.UNAVAILABLE, Status.DEADLINE_EXCEEDED)):
         services.rejections = [condition.reply("why")] * 1000
         assert (await error_of(services.delete(b"k"))).code == Status.UNAVAILABLE, condition
 
