@@ -1,7 +1,7 @@
 """Ends a client's reservations in all shards when one of them has expired (V8 in `DESIGN.md`).
 
-A request that waits needs no renewals, so a shard cannot detect that its client is frozen until it has granted the keys.
-Without this module, every shard in which that client waits would pause for a second, one after another.
+A request that waits needs no renewals, so a shard cannot detect that its client is frozen until it has granted the
+keys. Without this module, every shard in which that client waits would pause for a second, one after another.
 """
 
 from __future__ import annotations
