@@ -65,6 +65,15 @@ async def test_transfer_to_a_silent_target_times_out_at_the_deadline(clock: Virt
 
 
 @virtual_time
+async def test_transfer_fails_if_the_replica_is_deleted_meanwhile(clock: VirtualClock) -> None:
+    script = leading()
+    moving = asyncio.create_task(transfer(script.group, 3, clock, 2.0))
+    await turns()
+    script.group.close()
+    assert await moving is not None
+
+
+@virtual_time
 async def test_handing_over_tries_the_others_in_turn(clock: VirtualClock) -> None:
     script = leading()
     tried: list[int] = []

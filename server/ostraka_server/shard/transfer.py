@@ -76,7 +76,8 @@ async def _until_leader(group: Group, target: ReplicaId, clock: Clock, deadline:
                 return False
         return True
     finally:
-        group.listeners.remove(changed.set)
+        if not group.is_closed:  # Closing a group removes all of its listeners.
+            group.listeners.remove(changed.set)
 
 
 async def hand_over(group: Group, clock: Clock) -> None:
