@@ -20,11 +20,13 @@ from tests.api.serving import serving
 from tests.rigs.engines import both_engines
 
 ENDLESS = "/t.T/Endless"
+SMALL_WINDOW = [("grpc.http2.bdp_probe", 0), ("grpc.http2.lookahead_bytes", 1 << 16)]
 
 
 @both_engines
+@pytest.mark.parametrize("size", [100_000, 4_000_000], ids=["small", "first response exceeds the window"])
 @on_new_loop
-async def test_a_stalled_stream_ends_with_unavailable(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_stalled_stream_ends_with_unavailable(monkeypatch: pytest.MonkeyPatch, size: int) -> None:
     monkeypatch.setattr(unsent, "STALLED_S", 0.1)
     monkeypatch.setattr(unsent, "WRITE_TIMEOUT_MS", 100)
     monkeypatch.setattr(metered_stream, "READ_BYTES_PER_S_MIN", inf)
@@ -33,7 +35,7 @@ async def test_a_stalled_stream_ends_with_unavailable(monkeypatch: pytest.Monkey
     async def endless(request: bytes, context: object) -> AsyncIterator[bytes]:
         try:
             while True:
-                yield bytes(100_000)
+                yield bytes(size)
         finally:
             has_ended.set()
 
@@ -43,12 +45,12 @@ async def test_a_stalled_stream_ends_with_unavailable(monkeypatch: pytest.Monkey
 
     async with (
         serving(add, stats) as address,
-        grpc.aio.insecure_channel(address, [("grpc.http2.bdp_probe", 0)]) as channel,
+        grpc.aio.insecure_channel(address, SMALL_WINDOW) as channel,
     ):
         call = channel.unary_stream(ENDLESS)(b"")
         await has_ended.wait()
         with pytest.raises(grpc.aio.AioRpcError, match="WRITE_TIMEOUT_MS") as caught:
-            assert {len(each) async for each in call} <= {100_000}
+            assert {len(each) async for each in call} <= {size}
 
     assert caught.value.code() is grpc.StatusCode.UNAVAILABLE
     assert not ErrorDetail.FromString(caught.value.trailing_metadata()[DETAIL_KEY]).surely_not_done

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import aclosing
 from functools import partial
 from typing import Any, Final
@@ -32,7 +32,7 @@ class MeteredStreams(grpc.GenericRpcHandler):
             return handler
 
         inner: Any = handler.unary_stream or handler.stream_stream
-        serve = partial(serve_metered, self._interceptor.unsent, handler_call_details.method, inner)
+        serve = partial(_serve_with_grpcio, self._interceptor.unsent, handler_call_details.method, inner)
         if handler.request_streaming:
             return grpc.stream_stream_rpc_method_handler(
                 serve, handler.request_deserializer, handler.response_serializer
@@ -40,11 +40,27 @@ class MeteredStreams(grpc.GenericRpcHandler):
         return grpc.unary_stream_rpc_method_handler(serve, handler.request_deserializer, handler.response_serializer)
 
 
-async def serve_metered(
-    unsent: UnsentResponses, method: str, handler: Callable[[Any, Any], Any], request: Any, context: Context
+async def _serve_with_grpcio(
+    unsent: UnsentResponses, method: str, handler: Callable[[Any, Any], Any], request: Any, context: Any
 ) -> None:
-    """Run the handler of a stream, which may be an async generator, with a `Metered` context."""
-    stream = _MeteredStream(unsent, method, context)
+    # grpcio would send the headers with the first response. If that write stalled and was cancelled, grpcio would try
+    # to send them again with the error, and the RPC would never end.
+    await serve_metered(unsent, method, handler, request, context, partial(context.send_initial_metadata, ()))
+
+
+async def serve_metered(
+    unsent: UnsentResponses,
+    method: str,
+    handler: Callable[[Any, Any], Any],
+    request: Any,
+    context: Context,
+    send_headers: Callable[[], Awaitable[None]] | None = None,
+) -> None:
+    """Run the handler of a stream, which may be an async generator, with a `Metered` context.
+
+    `send_headers` is called before the first response is written.
+    """
+    stream = _MeteredStream(unsent, method, context, send_headers)
     try:
         if inspect.isasyncgen(result := handler(request, stream)):
             async with aclosing(result):
@@ -65,10 +81,13 @@ async def serve_metered(
 class _MeteredStream(Metered):
     """A context whose writes are counted in a backlog. Its other methods are those of the wrapped context."""
 
-    def __init__(self, unsent: UnsentResponses, method: str, context: Context) -> None:
+    def __init__(
+        self, unsent: UnsentResponses, method: str, context: Context, send_headers: Callable[[], Awaitable[None]] | None
+    ) -> None:
         self.error: Error | None = None
         """The error with which the stream was ended because it had stalled."""
         self._context = context
+        self._send_headers = send_headers
         self._task = asyncio.current_task()
         self._backlog = Backlog(unsent, context.peer(), method, end=self._end)
 
@@ -85,6 +104,10 @@ class _MeteredStream(Metered):
         return self._context.code() if self.error is None else status_code(self.error.code)
 
     async def write(self, message: Any) -> None:
+        if (send_headers := self._send_headers) is not None:
+            self._send_headers = None
+            await send_headers()
+
         size = size_of(message)
         self._backlog.begin(size, allowance_s=size / READ_BYTES_PER_S_MIN)
         try:
