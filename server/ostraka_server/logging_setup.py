@@ -113,4 +113,6 @@ def _fields(record: logging.LogRecord) -> Mapping[str, object]:
 def _word(value: object) -> str:
     """Format a field's value. Anything but a single printable word is quoted, so that each event stays on one line."""
     text = "-" if value is None else str(value)
-    return text if text.isprintable() and text and not set(text) & set(' "=') else json.dumps(text)
+    if not text.isprintable():
+        return json.dumps(text)
+    return text if text and not set(text) & set(' "=') else json.dumps(text, ensure_ascii=False)

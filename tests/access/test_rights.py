@@ -60,12 +60,15 @@ def test_a_grant_on_a_name_covers_only_the_recipes_of_that_name(start: bytes, en
     assert not rights.allows(Need(WRITE, start, end))
 
 
-def test_any_name_or_key_is_shown_as_bounded_printable_ascii() -> None:
+def test_any_name_or_key_is_shown_as_bounded_printable_text() -> None:
+    assert show("größe/鍵") == show("größe/鍵".encode()) == '"größe/鍵"'
+    assert show("鍵".encode() * SHOWN_MAX) == f'"{"鍵" * (SHOWN_MAX // 3)}"...'
+    assert show(b"\xc3") == r'"\xc3"'
     assert show('a"\\\n\x1b\x7f\u202e') == r'"a\"\\\n\x1b\x7f\u202e"'
     assert show(b"\0\xff") == r'"\x00\xff"'
     assert show("x" * 10_000) == f'"{"x" * SHOWN_MAX}"...'
     for text in (show(chr(code)) for code in (*range(0x300), 0x2028, 0xD800, 0x10FFFF)):
-        assert text.isascii() and text.isprintable()
+        assert text.isprintable()
 
 
 def test_a_range_is_shown_in_its_simplest_form() -> None:

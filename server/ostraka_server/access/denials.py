@@ -27,7 +27,8 @@ def denied(user: str, operation: str, need: Need | None, *, is_batch: bool = Fal
         return Condition.PERMISSION_DENIED.reply(
             f"{problem}: ask an admin to grant {permissions} on that name with `ostraka role grant`"
         )
-    request = operation if operation.startswith("/") else f"this {operation_name(operation)}"
+    name = operation_name(operation)
+    request = name if name.startswith("/") else "this request" if "_" in name else f"this {name}"
     return Condition.PERMISSION_DENIED.reply(
         f"{problem}, which {request} needs: ask an admin to grant it with `ostraka role grant`"
     )

@@ -1,6 +1,8 @@
-"""Renders names, keys and permissions for messages and logs, as one line of printable ASCII of a bounded length."""
+"""Renders names, keys and permissions for messages and logs, as one line of printable text of a bounded length."""
 
 from __future__ import annotations
+
+import codecs
 
 from ostraka.v1.access_pb2 import ADMIN, BACKUP, LOCK, MONITOR, PRODUCE, Permission
 from ostraka_server.access.rights import Need, recipe_of
@@ -11,6 +13,7 @@ SHOWN_MAX = 128
 
 OPERATIONS = {
     "acquire": "lock request",
+    "age_leases": "advance of the lease clock",
     "changes": "watch",
     "create_lease": "grant",
     "cross_shard_txns": "transaction",
@@ -39,9 +42,23 @@ def show(value: str | bytes | Need) -> str:
     if isinstance(value, Need):
         permission = Permission.Name(value.permission).lower()
         return permission if value.permission in (MONITOR, BACKUP, ADMIN) else f"{permission} on {show_range(value)}"
-    text = value[:SHOWN_MAX] if isinstance(value, str) else value[:SHOWN_MAX].decode("latin-1")
-    escaped = text.encode("unicode_escape").decode("ascii").replace('"', '\\"')
-    return f'"{escaped}"' + ("..." if len(value) > SHOWN_MAX else "")
+
+    is_cut = len(value) > SHOWN_MAX
+    if isinstance(value, str):
+        text = value[:SHOWN_MAX]
+    else:  # The decoder holds back the bytes of a character that was cut in two.
+        text = codecs.getincrementaldecoder("utf-8")("surrogateescape").decode(value[:SHOWN_MAX], final=not is_cut)
+    return f'"{"".join(map(_escape, text))}"' + ("..." if is_cut else "")
+
+
+def _escape(character: str) -> str:
+    if character in '"\\':
+        return f"\\{character}"
+    if character.isprintable():
+        return character
+    if "\udc80" <= character <= "\udcff":  # This stands for a byte that is not valid UTF-8.
+        return f"\\x{ord(character) & 0xFF:02x}"
+    return character.encode("unicode_escape").decode("ascii")
 
 
 def operation_name(operation: str) -> str:
