@@ -71,7 +71,7 @@ class Replica:
         self._epoch = Epoch(replica, configuration, durable.promised)
         self.acceptor = Acceptor(durable)
         self.catchup = CatchUp(config.heartbeat_s, config.election_timeout_s)
-        self.lag = Lag(config, lambda: self.decided_through, self.decided_through)
+        self.lag = Lag(config, self._last_decided, self.decided_through)
         """A host that applies entries some time after they are decided replaces `lag.applied_through`."""
         self._campaign: Campaign | None = None
         self.leadership: Leadership | None = None
@@ -153,6 +153,9 @@ class Replica:
     def decided_through(self) -> int:
         """The last slot of the decided prefix: all slots up to it are known to be decided."""
         return self.acceptor.decided_through
+
+    def _last_decided(self) -> int:
+        return self.decided_through
 
     @property
     def last_slot(self) -> int:
