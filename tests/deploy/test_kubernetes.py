@@ -85,6 +85,8 @@ def test_pods_are_scraped_and_backed_up_with_access_control_on(image: Image, tmp
             assert "hello" in shell.output("sh", "-c", "ostraka backup query /backups/*.db 'select * from kv_text'")
             assert shell.output("ostraka", "get", "greeting") == "hello\n"
 
+            assert "lacks the permission admin" in shell.run("ostraka", "user", "remove", "admin").stderr
+            containers[0].output("ostraka", "role", "grant", "backups", "admin")
             shell.output("ostraka", "user", "remove", "admin")
             assert containers[0].run("ostraka", "user", "list").returncode != 0
             ((secret, key),) = re.findall(r"create secret generic (\S+) --from-file (\S+)=", README)

@@ -87,7 +87,7 @@ def test_servers_form_a_cluster_and_make_no_forbidden_system_call(tmp_path: Path
             assert "backup" in nodes[0].container.output(*emergency, "--endpoints=db1", "user", "list")
             assert "denied" not in nodes[0].container.output(*emergency, "--endpoints=db1", "status")
             _back_up(server, tmp_path / "backup", hosts[1])
-            _follow(server, tmp_path / "follow", hosts[1])
+            _follow(server, tmp_path / "follow", hosts[1], client)
     assert systemd.forbidden_calls(trace.read_text()) == []
 
 
@@ -159,7 +159,7 @@ def _back_up(server: Server, directory: Path, host: Host) -> None:
     assert systemd.forbidden_calls((directory / "trace").read_text()) == []
 
 
-def _follow(server: Server, directory: Path, host: Host) -> None:
+def _follow(server: Server, directory: Path, host: Host, client: Container) -> None:
     """Start the continuous backup twice. It must create the file, continue it, and leave a damaged file alone."""
     machine, command = _backup_host(server, systemd.FOLLOW, directory, host)
     machine = replace(machine, environment={**machine.environment, "BACKUP_INTERVAL": "1s"})
@@ -172,7 +172,7 @@ def _follow(server: Server, directory: Path, host: Host) -> None:
     for values in (("initial", "updated"), ("restarted",)):
         with machine.running(*command) as process:
             for value in values:
-                machine.output("ostraka", "put", "followed", value)
+                client.output("ostraka", "put", "shop/followed", value)
                 asyncio.run(until(partial(has_saved, value), f"the backup has the value {value}"))
             process.terminate()
             assert process.wait() == 0

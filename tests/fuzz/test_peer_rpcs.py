@@ -13,7 +13,6 @@ from google.protobuf.message_factory import GetMessageClass
 
 from ostraka.errors import Status
 from ostraka.v1.exchange_pb2 import Error
-from ostraka_server.access.credentials import Credentials
 from ostraka_server.access.etcd_accounts import CHANGE_ACCOUNTS
 from ostraka_server.admin.methods import METHODS
 from ostraka_server.api.v1.services import Services
@@ -26,6 +25,7 @@ from tests.peers.test_unary import responder, send
 from tests.simulation.stack.helpers.rpcs import Rpc
 from tests.simulation.stack.simulator.cluster import Cluster, run
 from tests.simulation.stack.simulator.host import Host
+from tests.simulation.stack.simulator.streams import Credentials
 
 pytestmark = [pytest.mark.fuzz, pytest.mark.long]
 

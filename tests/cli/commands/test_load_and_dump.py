@@ -271,7 +271,6 @@ def test_a_load_reports_an_outage_once_and_then_its_end(capfd: pytest.CaptureFix
 
 
 @pytest.mark.long
-@pytest.mark.long
 def test_a_dump_of_the_past_undoes_a_delete(capfd, tmp_path: Path) -> None:
     def shell(*arguments: object) -> int:
         return run([f"--endpoints={cluster.endpoints}", "--timeout=60", *map(str, arguments)])
@@ -281,7 +280,8 @@ def test_a_dump_of_the_past_undoes_a_delete(capfd, tmp_path: Path) -> None:
         client = cluster.client(timeout=60)
         client.put_many({"orders/1": "paid", "orders/2": "open", "users/ada": "Ada"})
         before = datetime.now(UTC) + timedelta(milliseconds=5)
-        while datetime.now(UTC) < before + timedelta(milliseconds=5):  # The history has times in milliseconds.
+        next_second = before.replace(microsecond=0) + timedelta(seconds=1, milliseconds=5)
+        while datetime.now(UTC) < next_second:  # The history maps one time in each second to a revision.
             client.ping()
         client.delete(prefix="orders/")
         client.put("orders/3", "new")

@@ -74,6 +74,7 @@ def test_every_query_finds_data(tmp_path: Path) -> None:
             await client.access.add_user("shop")
             await client.access.create_token("shop", ttl=3600)
             await client.set_quota("a/", 1 << 30)
+            await client.queue("mail").put("waiting")
             await create_backup(client, tmp_path / "backup.db")
             await server.until_ready()
             async with asyncio.TaskGroup() as group:

@@ -57,6 +57,8 @@ NOT_EXECUTED = ("text", "mermaid", "promql", "sql", "nginx", "haproxy")
 SQL queries, test_haproxy.py runs HAProxy, and tests/upgrade/test_transport.py runs nginx with a similar
 configuration."""
 SECONDS_MAX = 120
+INSTALL_SECONDS_MAX = 480
+"""An example that installs packages also waits for the package registry."""
 INSTALLS = "pip install"
 """A block that contains this text runs outside the private network, because it downloads packages."""
 KILLS_A_NODE = "getting-started.md"
@@ -197,7 +199,7 @@ def _run(example: Example, checkout: Path, within: list[str]) -> None:
         input=example.code,
         capture_output=True,
         text=True,
-        timeout=SECONDS_MAX,
+        timeout=INSTALL_SECONDS_MAX if INSTALLS in example.code else SECONDS_MAX,
     )
     report = f"{example.code}\n{result.stdout}{result.stderr}"
     assert result.returncode == 0, report

@@ -156,16 +156,17 @@ async def _stall(member: Member) -> None:
         (member.node.etcd_address, "/etcdserverpb.Watch/Watch", etcd_watch.SerializeToString(), STALLED_STREAMS),
     )
 
-    # The calls are kept with their channel, because grpcio cancels a call that nothing references.
-    stalled: deque[tuple[grpc.aio.Channel, list[object]]] = deque()
+    # The calls are kept with their channel, because grpcio cancels a call that nothing references. The channels
+    # are blocking ones, because closing an asyncio channel can leave an unread call open, and grpcio then never exits.
+    stalled: deque[tuple[grpc.Channel, list[object]]] = deque()
     try:
         while True:
             for address, method, request, streams in targets:
-                channel = grpc.aio.insecure_channel(address, options=SMALL_WINDOWS)
+                channel = grpc.insecure_channel(address, options=SMALL_WINDOWS)
                 stalled.append((channel, [channel.stream_stream(method)(iter([request])) for _ in range(streams)]))
             while len(stalled) > STALLED_ROUNDS * len(targets):
-                await stalled.popleft()[0].close()
+                stalled.popleft()[0].close()
             await asyncio.sleep(STALL_INTERVAL_S)
     finally:
         for channel, _ in stalled:
-            await channel.close()
+            channel.close()

@@ -10,6 +10,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from time import perf_counter
 
@@ -113,7 +115,31 @@ class _Stream:
         return request.SerializeToString()
 
     async def run(self, begin: float, seconds: float) -> None:
+        async with self._reading():
+            await self._send_on_schedule(begin, seconds)
+            await self._await_responses()
+
+    async def burst(self, commands: int) -> None:
+        assert commands <= FRAMES
+        self._outcome.offered += commands * self._offer.frame_calls
+        self._due = dict.fromkeys(range(commands), perf_counter())
+        self._pending.update(self._due)
+        async with self._reading():
+            await self._call.write(b"".join(self._frames[:commands]))  # Concatenated protobuf messages are merged.
+            await self._await_responses()
+
+    @asynccontextmanager
+    async def _reading(self) -> AsyncIterator[None]:
+        """Read responses during the block, and then end the call, because grpcio cannot shut down while it is open."""
         reading = asyncio.create_task(self._read())
+        try:
+            yield
+        finally:
+            reading.cancel()
+            self._call.cancel()
+            await asyncio.wait([reading])
+
+    async def _send_on_schedule(self, begin: float, seconds: float) -> None:
         frames, sent = int(seconds / self._offer.frame_interval_s), 0
         offset = self._offer.frame_interval_s * self._number / self._offer.streams
         for number in range(frames):
@@ -129,20 +155,6 @@ class _Stream:
             self._pending.add(sent % FRAMES)
             await self._call.write(self._frames[sent % FRAMES])
             sent += 1
-        await self._await_responses()
-        reading.cancel()
-        self._call.cancel()
-
-    async def burst(self, commands: int) -> None:
-        assert commands <= FRAMES
-        reading = asyncio.create_task(self._read())
-        self._outcome.offered += commands * self._offer.frame_calls
-        self._due = dict.fromkeys(range(commands), perf_counter())
-        self._pending.update(self._due)
-        await self._call.write(b"".join(self._frames[:commands]))  # Concatenated protobuf messages are merged.
-        await self._await_responses()
-        reading.cancel()
-        self._call.cancel()
 
     async def _await_responses(self) -> None:
         async with asyncio.timeout(RESPONSES_SECONDS_MAX):
