@@ -141,6 +141,8 @@ nav:
           - metrics.md
           - backup-format.md
           - gRPC API: proto/ostraka/v1/README.md
+      - differences-from-etcd.md
+      - older-releases.md
       - CHANGELOG.md
   - Contribute:
       - CONTRIBUTING.md
