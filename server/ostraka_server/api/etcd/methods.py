@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final, NoReturn
 
 from google.protobuf.message import Message
@@ -20,6 +20,7 @@ from ostraka_server.api.etcd.elections import ElectionService
 from ostraka_server.api.etcd.errors import EtcdError
 from ostraka_server.api.etcd.keyspace import Keyspace, Rpc
 from ostraka_server.api.etcd.kv import KvService
+from ostraka_server.api.etcd.leader_check import LeaderCheck
 from ostraka_server.api.etcd.leases import LeaseService
 from ostraka_server.api.etcd.locks import LockService
 from ostraka_server.api.etcd.maintenance import MaintenanceService
@@ -41,7 +42,7 @@ class Method:
     """The paths in the JSON API, after `/v3/`."""
     request_type: type[Message]
     run: Callable[[Any, Rpc], Any]
-    """Takes the request, or an async iterator of requests. It is an async generator if the responses stream."""
+    """Takes the request, or an async iterator of requests. It returns an async generator if the responses stream."""
     streams_requests: bool = False
     streams_responses: bool = False
     is_supported: bool = True
@@ -71,7 +72,8 @@ def method_table(
     watch = WatchService(keyspace, settings.progress_notify_ms / 1000)
     waiters = Waiters(keyspace, kv, leases)
     locks, elections = LockService(kv, waiters), ElectionService(keyspace, kv, waiters)
-    return [
+    leader_check = LeaderCheck(keyspace)
+    methods = [
         _row("KV/Range", "kv/range", etcd.RangeRequest, kv.range),
         _row("KV/Put", "kv/put", etcd.PutRequest, kv.put),
         _row("KV/DeleteRange", "kv/deleterange", etcd.DeleteRangeRequest, kv.delete_range),
@@ -107,6 +109,13 @@ def method_table(
         ),
         *_auth_methods(auth, accounts),
         *_unsupported(),
+    ]
+    # A watch stream checks for the leader itself, because it first sends the responses that it has queued.
+    return [
+        replace(each, run=leader_check.guarded(each.run))
+        if each.streams_responses and each.run != watch.watch
+        else each
+        for each in methods
     ]
 
 

@@ -36,7 +36,8 @@ class GoRpc(Rpc):
     """An RPC with the metadata that kube-apiserver's client sends. It starts when the first request is sent."""
 
     def __init__(self, host: Host, name: str) -> None:
-        super().__init__(host, f"/etcdserverpb.{name}", ANONYMOUS, 2.0 if name.startswith("KV/") else None)
+        path = f"/{name}" if "." in name else f"/etcdserverpb.{name}"
+        super().__init__(host, path, ANONYMOUS, 2.0 if name.startswith("KV/") else None)
 
     def invocation_metadata(self) -> tuple[tuple[str, str], ...]:
         return ("client-api-version", "3.6"), ("hasleader", "true")
@@ -179,6 +180,32 @@ def test_a_keep_alive_stream_reports_no_leader_only_after_an_election_would_have
             assert error.code == Status.UNAVAILABLE and cluster.now < began + LEADERLESS_S + 0.1
             await cluster.sleep(0.5)
         assert cluster.now >= began + LEADERLESS_S
+
+    run(scenario, etcd=True)
+
+
+@pytest.mark.parametrize("name", ["keep-alive", "observe"])
+def test_an_idle_stream_that_requires_a_leader_outlasts_an_election_but_not_the_quorum(name: str) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        _, shard = await enable(cluster)
+        host, other, leader = sorted(cluster.nodes, key=lambda each: each.leads_group(shard))
+        lease = (await etcd_call(host, "Lease/LeaseGrant", etcd.LeaseGrantRequest(TTL=600))).ID
+        await etcd_call(host, "KV/Put", etcd.PutRequest(key=b"chair/1"))
+        if name == "observe":
+            stream = GoRpc(host, "v3electionpb.Election/Observe").send(etcd.LeaderRequest(name=b"chair"))
+        else:
+            stream = GoRpc(host, "Lease/LeaseKeepAlive").send(etcd.LeaseId(ID=lease))
+        assert not isinstance(await stream.receive(), Error)
+        end = asyncio.ensure_future(stream.receive())
+
+        leader.kill()
+        await cluster.sleep(2 * LEADERLESS_S)
+        assert not end.done()
+
+        other.kill()
+        await cluster.until(lambda: not host.up.gateway.backend.shards.has_route(shard), 10.0)
+        await cluster.until(end.done, LEADERLESS_S + 1.1)
+        assert is_error(end.result(), Known.NO_LEADER)
 
     run(scenario, etcd=True)
 

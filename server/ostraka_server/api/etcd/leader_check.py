@@ -1,0 +1,96 @@
+"""Ends the streams that require a leader (the metadata `hasleader`) when this node has lost it, even if they idle."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Callable, Iterator
+from contextlib import aclosing, contextmanager
+from functools import partial
+from math import inf
+from typing import Any, Final, TypeAlias
+
+from ostraka.clock import Timer
+from ostraka_server.api.etcd.changes import LEADERLESS_S, outage_error
+from ostraka_server.api.etcd.errors import EtcdError
+from ostraka_server.api.etcd.keyspace import Keyspace, Rpc
+
+CHECK_INTERVAL_S: Final = 1.0
+
+_Fail: TypeAlias = Callable[[EtcdError], None]
+_Run: TypeAlias = Callable[[Any, Rpc], AsyncGenerator[Any]]
+
+
+class LeaderCheck:
+    """Watches over the streams of one node. They share one timer, so an idle stream costs no CPU time."""
+
+    def __init__(self, keyspace: Keyspace) -> None:
+        self._keyspace = keyspace
+        self._added_at: dict[_Fail, float] = {}
+        self._led_at = -inf
+        self._timer: Timer | None = None
+
+    @contextmanager
+    def guarding(self, rpc: Rpc, fail: _Fail) -> Iterator[None]:
+        """Call `fail` once if the RPC requires a leader, and the node has none for `LEADERLESS_S` within the block."""
+        if rpc.requires_leader:
+            self._added_at[fail] = self._keyspace.clock.now()
+            if self._timer is None:
+                self._check()
+        try:
+            yield
+        finally:
+            self._added_at.pop(fail, None)
+
+    def guarded(self, run: _Run) -> _Run:
+        """Return a streaming method that is `run`, but is interrupted by the error wherever it waits."""
+        return lambda request, rpc: self._interruptible(run, request, rpc) if rpc.requires_leader else run(request, rpc)
+
+    async def _interruptible(self, run: _Run, request: Any, rpc: Rpc) -> AsyncGenerator[Any]:
+        interruption = _Interruption()
+        with self.guarding(rpc, interruption.fail):
+            async with aclosing(run(request, rpc)) as responses:
+                while True:
+                    with interruption.allowed():
+                        response = await anext(responses, None)
+                    if response is None:
+                        return
+                    yield response
+
+    def _check(self) -> None:
+        keyspace, now = self._keyspace, self._keyspace.clock.now()
+        if keyspace.has_leader:
+            self._led_at = now
+        elif now >= self._led_at + LEADERLESS_S:
+            for fail in [each for each, added_at in self._added_at.items() if now >= added_at + LEADERLESS_S]:
+                del self._added_at[fail]
+                keyspace.gateway.stream_intake.run(partial(fail, outage_error(keyspace)))
+        self._timer = keyspace.clock.call_at(now + CHECK_INTERVAL_S, self._check) if self._added_at else None
+
+
+class _Interruption:
+    """Raises an error in a stream's task while its service waits, but never while its port sends a response."""
+
+    def __init__(self) -> None:
+        self._errors: list[EtcdError] = []
+        self._waiting: asyncio.Task[Any] | None = None
+
+    def fail(self, error: EtcdError) -> None:
+        self._errors.append(error)
+        if self._waiting is not None:
+            self._waiting.cancel()
+
+    @contextmanager
+    def allowed(self) -> Iterator[None]:
+        if self._errors:
+            raise self._errors.pop()  # Its traceback refers to this object.
+
+        self._waiting = asyncio.current_task()
+        assert self._waiting is not None
+        try:
+            yield
+        except asyncio.CancelledError:
+            if self._errors and not self._waiting.uncancel():  # Otherwise the RPC itself has been cancelled too.
+                raise self._errors.pop() from None
+            raise
+        finally:
+            self._waiting = None
