@@ -101,6 +101,10 @@ class Keyspace:
         self.random = random
         self.memory = ResponseMemory(limits.response_bytes_max, limits.memory_bytes, clock)
         self.member_id = member_id(node)
+        self.reported_revision = 0
+        """The highest revision in a response of this node. It covers every write that the node has acknowledged."""
+        self.unreachable_revision = 0
+        """The `reported_revision` for which a serializable read has last waited in vain (`serializable.py`)."""
         self._find_prefix = prefix
         self._has_caught_up = has_caught_up
         self._prefix: bytes | None = None
@@ -168,8 +172,10 @@ class Keyspace:
         """Translate the header of a native response in place, which is faster than `header`."""
         to.cluster_id = header.cluster
         to.member_id = self.member_id
-        to.revision = header.revision
+        to.revision = revision = header.revision
         to.raft_term = header.ballot_round
+        if revision > self.reported_revision:
+            self.reported_revision = revision
 
     def header(self, header: common_pb2.ResponseHeader) -> etcd.ResponseHeader:
         """Translate the header of a native response."""

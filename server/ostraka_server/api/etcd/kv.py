@@ -19,6 +19,7 @@ from ostraka_server.api.etcd.keyspace import Keyspace, Rpc, unsigned
 from ostraka_server.api.etcd.large.parts import Parted
 from ostraka_server.api.etcd.large.ranges import LargeResponse, copy_rows, is_whole
 from ostraka_server.api.etcd.large.transactions import LargeTxn, outline_of
+from ostraka_server.api.etcd.serializable import including_own_writes
 from ostraka_server.commands.txn_validation import is_read_only, pieces
 from ostraka_server.gateway.batcher import Batcher
 from ostraka_server.wire import etcd_pb2 as etcd
@@ -48,20 +49,32 @@ class KvService:
         if request.revision > 0:
             get.revision = request.revision
         if request.serializable:
-            get.strength = SERIALIZABLE
-        found: kv.GetResponse = await keyspace.retry(partial(self._batcher.get, get), rpc, idempotent=True)
+            found = await including_own_writes(keyspace, partial(self._get_serializable, get, rpc), rpc)
+        else:
+            found = await keyspace.retry(partial(self._batcher.get, get), rpc, idempotent=True)
         response = etcd.RangeResponse()
         keyspace.fill_header(response.header, found.header)
         translation.fill_get_response(response, found, keyspace)
         return response
 
+    async def _get_serializable(self, get: kv.GetRequest, rpc: Rpc, min_revision: int) -> kv.GetResponse:
+        get.strength, get.min_revision = SERIALIZABLE, min_revision
+        return (await self._keyspace.execute(Command(get=get), rpc)).get
+
+    async def _first_page(self, command: Command, rpc: Rpc, min_revision: int = 0) -> kv.RangeResponse:
+        command.range.min_revision = min_revision
+        return (await self._keyspace.execute(command, rpc)).range
+
     async def _read_range(self, request: etcd.RangeRequest, rpc: Rpc) -> _Response[etcd.RangeResponse] | None:
         """Read a range. Return None if a compaction has discarded the revision that was chosen for its pages."""
         keyspace, command, response = self._keyspace, Command(), etcd.RangeResponse()
         translation.fill_range(native := command.range, request, keyspace)
+        first: kv.RangeResponse | None
         if request.serializable:
             native.strength = SERIALIZABLE
-        first: kv.RangeResponse | None = (await keyspace.execute(command, rpc)).range
+            first = await including_own_writes(keyspace, partial(self._first_page, command, rpc), rpc)
+        else:
+            first = await self._first_page(command, rpc)
         assert first is not None
         keyspace.fill_header(response.header, first.header)
         if is_whole(native, first):

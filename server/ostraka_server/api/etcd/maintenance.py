@@ -17,6 +17,7 @@ from ostraka_server.api.etcd.alarms import AlarmService
 from ostraka_server.api.etcd.errors import EtcdError, Known
 from ostraka_server.api.etcd.keyspace import Keyspace, Rpc, member_id
 from ostraka_server.api.etcd.members import Members
+from ostraka_server.api.etcd.serializable import catch_up
 from ostraka_server.calls.call import NODE, acting_as
 from ostraka_server.calls.errors import as_reply
 from ostraka_server.status.node_status import NodeStatus
@@ -66,10 +67,13 @@ class MaintenanceService:
 
     async def _header(self, rpc: Rpc) -> etcd.ResponseHeader:
         """Return a header with the revision of any replica, or with the last known one if no replica responds."""
-        deadline = min(rpc.deadline, self._keyspace.clock.now() + REVISION_TIMEOUT_S)
+        keyspace, needed = self._keyspace, self._keyspace.reported_revision
+        rpc = replace(rpc, deadline=min(rpc.deadline, keyspace.clock.now() + REVISION_TIMEOUT_S))
         try:
             with acting_as(NODE):
-                found = await self._keyspace.current_header(replace(rpc, deadline=deadline), serializable=True)
+                found = await keyspace.current_header(rpc, serializable=True)
+            if found.revision < needed:
+                found.revision = await catch_up(keyspace, rpc) or found.revision
         except EtcdError as error:
             if rpc.requires_leader or error.reason == Reason.SHUTTING_DOWN:
                 raise
