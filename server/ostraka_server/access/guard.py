@@ -241,6 +241,10 @@ class ClientCaller(Caller):
         """Whether the caller uses etcd's API, and has etcd's role `root`."""
         return self._is_etcd and (user := self.user) is not None and self._source.policy.is_etcd_root(user)
 
+    def is_etcd_user(self, name: str) -> bool:
+        """Return whether the user with this name was created through etcd's API, so that etcd's root manages it."""
+        return (user := self._source.policy.users.get(name)) is not None and user.from_etcd
+
     @property
     def is_private(self) -> bool:
         """Whether the connection uses TLS or comes from a loopback address."""

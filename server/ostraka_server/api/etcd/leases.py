@@ -16,8 +16,9 @@ from ostraka.v1.lease_pb2 import GrantRequest, LeaseInfo, LeaseKeysRequest, Leas
 from ostraka_server.api.etcd.changes import LEADERLESS_S, outage_error
 from ostraka_server.api.etcd.errors import EtcdError, Known, from_reply, leader_unreachable
 from ostraka_server.api.etcd.keyspace import Keyspace, Rpc, signed, unsigned
+from ostraka_server.api.etcd.lease_access import LeaseAccess
 from ostraka_server.api.etcd.runs import discard, in_parts, merged
-from ostraka_server.calls.call import current_caller
+from ostraka_server.calls.call import NODE, current_caller
 from ostraka_server.commands.expiry import TTL_MS_MAX
 from ostraka_server.gateway.leases import Leases
 from ostraka_server.wire import etcd_pb2 as etcd
@@ -37,6 +38,7 @@ class LeaseService:
 
     def __init__(self, keyspace: Keyspace) -> None:
         self._keyspace = keyspace
+        self._access = LeaseAccess(keyspace)
         self._copies = Leases(keyspace.gateway, keyspace.clock)
         self._outage = -inf, -inf
         """When the latest series of renewals that have failed for lack of a leader began, and when it last grew."""
@@ -62,8 +64,14 @@ class LeaseService:
     async def revoke(self, request: etcd.LeaseId, rpc: Rpc) -> etcd.HeaderResponse:
         """End a lease and delete its keys in one revision."""
         keyspace = self._keyspace
-        revoke = RevokeRequest(key=keyspace.routing_key, lease=unsigned(request.ID))
-        if not request.ID or not (result := (await keyspace.execute(Command(revoke=revoke), rpc)).revoke).revoked:
+        if not request.ID:
+            raise Known.LEASE_NOT_FOUND.error()
+
+        command = Command(revoke=RevokeRequest(key=keyspace.routing_key, lease=unsigned(request.ID)))
+        caller = NODE if await self._access.may_revoke_as_root(request.ID, rpc) else None
+        result = (await keyspace.execute(command, rpc, caller=caller)).revoke
+        if not result.revoked:
+            await self._access.check_absent(request.ID, rpc)
             raise Known.LEASE_NOT_FOUND.error()
         return etcd.HeaderResponse(header=keyspace.header(result.header))
 
@@ -71,15 +79,25 @@ class LeaseService:
         """Renew leases, and respond in the order of the requests, until the client half-closes the stream.
 
         The requests that arrive during one renewal share the next one. A TTL of 0 means that the shard's leader has
-        found no such lease, or that the user may not renew it. Every failure ends the stream instead.
+        found no such lease. Every failure ends the stream instead, and so does a lease that the user may not renew.
         """
         backlog = _Backlog(requests)
         try:
             with current_caller().on_lockout(backlog.reject):
-                while leases := await backlog.take():
+                is_denied = is_last = False
+                while not is_last and (leases := await backlog.take()):
+                    # After a denial, the requests that have arrived meanwhile are still served. A client that sends
+                    # the denied lease first on every new stream would otherwise lose its other leases too.
+                    is_last = is_denied
                     header, left_ms = await self._renew(leases, rpc)
                     for lease, remaining_ms in zip(leases, left_ms, strict=True):
-                        yield etcd.LeaseResponse(header=header, ID=lease, TTL=_seconds(remaining_ms))
+                        if remaining_ms or not await self._access.is_alive(lease, rpc):
+                            yield etcd.LeaseResponse(header=header, ID=lease, TTL=_seconds(remaining_ms))
+                        else:
+                            is_denied = True
+                    is_last |= is_denied and backlog.is_empty
+                if is_denied:
+                    raise Known.PERMISSION_DENIED.error()
         finally:
             backlog.close()
 
@@ -98,7 +116,7 @@ class LeaseService:
                 raise self._leaderless(began) from None
             if error.reason != PERMISSION_DENIED:
                 raise
-            return await keyspace.current_header(rpc), [0] * len(leases)  # The stream also serves other leases.
+            return await keyspace.current_header(rpc), [0] * len(leases)
         self._outage = -inf, -inf
         return keyspace.header(header), result.remaining_ms
 
@@ -120,9 +138,11 @@ class LeaseService:
             return etcd.LeaseTimeToLiveResponse(header=await keyspace.current_header(rpc), TTL=-1)
         command = Command(lease_keys=LeaseKeysRequest(key=keyspace.routing_key, lease=unsigned(request.ID)))
         response = etcd.LeaseTimeToLiveResponse(ID=request.ID)
+        caller = NODE if await self._access.may_inspect_as_root(request.ID, rpc) else None
         while True:
-            page = (await keyspace.execute(command, rpc)).leases
+            page = (await keyspace.execute(command, rpc, caller=caller)).leases
             if not page.leases:
+                await self._access.check_absent(request.ID, rpc)
                 return etcd.LeaseTimeToLiveResponse(header=keyspace.header(page.header), ID=request.ID, TTL=-1)
             lease = page.leases[0]
             if request.keys:
@@ -138,9 +158,12 @@ class LeaseService:
         """List the leases, starting with the one that expires first."""
         keyspace = self._keyspace
         command, runs = Command(leases=LeasesRequest(key=keyspace.routing_key)), list[list[tuple[int, int]]]()
+        root = await self._access.admit_root(rpc)
         while True:
-            page = (await keyspace.execute(command, rpc)).leases
-            own = (each for each in page.leases if not self._is_foreign(each))
+            page = (await keyspace.execute(command, rpc, caller=None if root is None else NODE)).leases
+            own = [each for each in page.leases if not self._is_foreign(each)]
+            if root is not None:
+                own = [each for each in own if self._access.is_for_root(root, each)]
             runs.append(sorted((each.remaining_ms, signed(each.lease)) for each in own))
             if not page.more:
                 break
@@ -167,6 +190,10 @@ class _Backlog:
         self._reader = asyncio.create_task(self._read(requests))
         self._reader.add_done_callback(lambda _: self._changed.set())
         self._reader.add_done_callback(forget_cancellation)
+
+    @property
+    def is_empty(self) -> bool:
+        return not self._leases
 
     async def take(self) -> list[int]:
         """Wait for requests and return the ids of all that have arrived, or an empty list at the end of the stream."""

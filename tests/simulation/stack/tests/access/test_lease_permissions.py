@@ -160,7 +160,7 @@ def test_the_keys_in_all_shards_decide_who_may_claim_a_lease(is_remote):
     run(scenario, size=4, placement=Placement(replicas=3))
 
 
-def test_etcd_reports_a_lease_that_may_not_be_renewed_as_expired():
+def test_etcd_denies_a_renewal_for_which_the_owner_has_lost_the_permission():
     async def scenario(cluster):
         await enable(cluster)
         _, _, root = await users(cluster)
@@ -170,7 +170,7 @@ def test_etcd_reports_a_lease_that_may_not_be_renewed_as_expired():
             await etcd_call(host, "KV/Put", etcd.PutRequest(key=key, lease=lease), ann)
         await root.access.revoke("ann", "write", prefix=PREFIX + b"lock/")
         renewed = [await etcd_call(host, "Lease/LeaseKeepAlive", etcd.LeaseId(ID=lease), ann) for lease in (7, 8)]
-        assert [(each.ID, each.TTL) for each in renewed] == [(7, 0), (8, 60)]
+        assert "permission denied" in renewed[0].message and renewed[1].TTL == 60
         assert "permission denied" in (await etcd_call(host, "Lease/LeaseRevoke", etcd.LeaseId(ID=7), ann)).message
 
     run(scenario, size=1, etcd=True)

@@ -27,6 +27,7 @@ from ostraka.v1.access_pb2 import (
 from ostraka.v1.exchange_pb2 import Error
 from ostraka_server.access import editor, passwords
 from ostraka_server.api.etcd.errors import Known
+from ostraka_server.api.etcd.keyspace import signed
 from ostraka_server.cluster.upgrade import Upgrade
 from ostraka_server.gateway.routing import SYSTEM_GROUP
 from ostraka_server.levels import Level
@@ -109,6 +110,66 @@ def postpone_the_upgrade(patch: pytest.MonkeyPatch) -> None:
 
 def mode_of(host: Host) -> int:
     return host.up.node.access.policy.mode
+
+
+async def lease_call(host: Host, name: str, credentials: Credentials, lease: int, **fields: Any) -> Any:
+    kind = type(host.up.handler(f"/etcdserverpb.Lease/{name}").request_deserializer(b""))
+    return await etcd_call(host, f"Lease/{name}", kind(ID=lease, **fields), credentials)
+
+
+def test_root_manages_the_leases_of_etcds_keys_and_users_but_no_native_lease() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        host, root = await secured(cluster)
+        app, native = await log_in(host, "app"), cluster.client()
+        with_key, without_keys, of_admin, idle, two_shards = range(1, 6)
+        for lease in (with_key, without_keys, of_admin, idle, two_shards):
+            ok(await lease_call(host, "LeaseGrant", app if lease < of_admin else ADA, lease, TTL=600))
+        for lease, user in ((with_key, app), (of_admin, ADA), (two_shards, ADA)):
+            ok(await etcd_call(host, "KV/Put", etcd.PutRequest(key=b"app/%d" % lease, lease=lease), user))
+        await native.put("outside", "", lease=native.lease(id=two_shards))
+        await (lock := native.lock("e/native")).acquire()
+        listed = [each.ID for each in (await etcd_call(host, "Lease/LeaseLeases", EMPTY, root)).leases]
+        (of_lock,) = {each.lease for each in await native.leases()} - set(range(1, 6))
+
+        assert sorted(listed) == [with_key, without_keys, of_admin, two_shards]
+        described = await lease_call(host, "LeaseTimeToLive", root, with_key, keys=True)
+        assert (described.grantedTTL, described.keys) == (600, [b"app/1"])
+        for lease in (idle, signed(of_lock)):
+            assert is_error(await lease_call(host, "LeaseTimeToLive", root, lease), Known.PERMISSION_DENIED)
+        for lease in (idle, signed(of_lock), two_shards):
+            assert is_error(await lease_call(host, "LeaseRevoke", root, lease), Known.PERMISSION_DENIED)
+        for lease in (with_key, without_keys, of_admin):
+            ok(await lease_call(host, "LeaseRevoke", root, lease))
+            assert (await lease_call(host, "LeaseTimeToLive", root, lease)).TTL == -1
+            assert is_error(await lease_call(host, "LeaseRevoke", root, lease), Known.LEASE_NOT_FOUND)
+        assert await native.count(prefix="e/") == 1 and await native.count() == 2 and lock
+
+    run(scenario, size=1, etcd=True)
+
+
+def test_no_user_is_told_that_a_live_lease_has_expired() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        host, root = await secured(cluster)
+        app = await log_in(host, "app")
+        foreign, own, absent = 1, 2, 3
+        ok(await lease_call(host, "LeaseGrant", root, foreign, TTL=600))
+        ok(await lease_call(host, "LeaseGrant", app, own, TTL=600))
+
+        for name in ("LeaseTimeToLive", "LeaseRevoke", "LeaseKeepAlive"):
+            assert is_error(await lease_call(host, name, app, foreign), Known.PERMISSION_DENIED)
+        for user in (root, ADA):
+            assert is_error(await lease_call(host, "LeaseKeepAlive", user, own), Known.PERMISSION_DENIED)
+        assert (await lease_call(host, "LeaseTimeToLive", app, absent)).TTL == -1
+
+        stream = Rpc(host, "/etcdserverpb.Lease/LeaseKeepAlive", app).send(etcd.LeaseId(ID=foreign))
+        while not host.up.gateway.in_flight:
+            await cluster.sleep(0.00001)
+        stream.send(etcd.LeaseId(ID=own)).send(etcd.LeaseId(ID=absent))
+        responses = [await stream.receive() for _ in range(3)]
+        assert [(each.ID, each.TTL) for each in responses[:2]] == [(own, 600), (absent, 0)]
+        assert is_error(responses[2], Known.PERMISSION_DENIED)
+
+    run(scenario, size=1, etcd=True)
 
 
 def test_a_login_works_on_every_node_until_the_password_changes_or_the_user_is_deleted() -> None:
