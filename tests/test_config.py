@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from ostraka.transport.connection import COMMAND_BYTES_MAX
 from ostraka_server.config import SEGMENT_OVERHEAD_BYTES, Address, Config, ConfigError, Limits, Member, Paxos
 from ostraka_server.disk.log import LogConfig
 
@@ -357,3 +358,42 @@ def test_settings_that_cannot_join_are_rejected(flags: dict[str, str], error: st
 
 def test_with_join_members_need_not_list_this_node() -> None:
     assert Config.from_sources(None, {}, FLAGS | {"node": "n4", "join": "db1"}).node == "n4"
+
+
+def with_etcd_limit(size: str, **others: str) -> Config:
+    flags = {key.replace("_", ".", 1): value for key, value in others.items()}
+    return Config.from_sources(None, {}, FLAGS | {"etcd.request_bytes_max": size} | flags)
+
+
+@pytest.mark.parametrize("size", ["1KiB", "1536KiB"])
+def test_an_etcd_request_limit_that_is_not_raised_changes_no_other_limit(size: str) -> None:
+    config = with_etcd_limit(size)
+    assert (config.limits, config.etcd_limit_warning) == (Limits(), None)
+
+
+def test_a_raised_etcd_request_limit_raises_the_limits_that_depend_on_it() -> None:
+    config = with_etcd_limit("3MiB")
+    assert config.limits == Limits(value_bytes_max=3 << 20, range_response_bytes_max=(3 << 20) + 4096)
+    assert config.etcd_limit_warning is None
+
+
+@pytest.mark.parametrize(("size", "request_mib"), [("6MiB", 6), ("64MiB", 8)])
+def test_a_derived_value_limit_stays_within_what_a_restore_can_send(size: str, request_mib: int) -> None:
+    config = with_etcd_limit(size)
+    assert 3900 << 10 < config.limits.value_bytes_max < COMMAND_BYTES_MAX - 3 * config.limits.key_bytes_max
+    assert config.limits.request_bytes_max == request_mib << 20
+    assert "restore" in config.etcd_limit_warning
+
+
+@pytest.mark.parametrize(
+    "setting", ["limits_value_bytes_max", "limits_request_bytes_max", "limits_range_response_bytes_max"]
+)
+def test_a_limit_that_is_set_is_kept_and_the_node_warns_about_it(setting: str) -> None:
+    config = with_etcd_limit("3MiB", **{setting: "2000KiB"})
+    assert getattr(config.limits, name := setting.removeprefix("limits_")) == 2000 << 10
+    assert f"limits.{name}" in config.etcd_limit_warning
+
+
+@pytest.mark.parametrize("setting", ["paxos_window_bytes", "limits_calls_in_flight_bytes_max"])
+def test_derived_limits_never_make_a_configuration_invalid(setting: str) -> None:
+    assert with_etcd_limit("10MiB", **{setting: "5MiB"}).limits.request_bytes_max == 5 << 20

@@ -138,6 +138,8 @@ async def _run(config: Config, serves_test_kit: bool) -> None:
         log.error(what, extra=fields(cert=str(config.tls.cert)))
     if problem := shared_ca_problem(config.tls):
         log.warning("the CAs of nodes and clients must differ for access control", extra=fields(why=problem))
+    if why := config.etcd_limit_warning:
+        log.warning("etcd.request_bytes_max does not take full effect", extra=fields(why=why))
     for address in config.open_to_others:
         what = "ANYONE WHO CAN REACH THIS PORT CAN READ AND CHANGE ALL DATA: set tls.cert to enable TLS"
         log.warning(what, extra=fields(port=str(address)))

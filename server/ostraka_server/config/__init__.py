@@ -8,6 +8,7 @@ from itertools import combinations
 from pathlib import Path
 from typing import Annotated, Literal
 
+from ostraka_server.config.derived import derived_limits, etcd_limit_warning
 from ostraka_server.config.parsers import (
     REPLICA_PORT,
     Address,
@@ -217,7 +218,8 @@ class Config:
         A flag overrides a variable, and a variable overrides the file. Raises ConfigError, whose message names the
         setting, its source and the remedy.
         """
-        config = build(cls, read(cls, file, environ, flags))
+        values = read(cls, file, environ, flags)
+        config = build(cls, values | derived_limits(values))
         assert isinstance(config, Config)
         return config
 
@@ -248,6 +250,11 @@ class Config:
     def effective_rpc_engine(self) -> str:
         """The engine of the gRPC ports. channelz knows only the connections of grpcio."""
         return self.rpc_engine if self.listen_channelz is None else "grpcio"
+
+    @property
+    def etcd_limit_warning(self) -> str | None:
+        """Why a raised `etcd.request_bytes_max` does not take full effect, or None."""
+        return etcd_limit_warning(self.etcd, self.limits)
 
     @property
     def client_ports(self) -> list[Address]:

@@ -528,7 +528,8 @@ class Etcd:
     request_bytes_max: Annotated[
         int,
         About(
-            "Maximum size of a request to etcd's API. A lower limits.request_bytes_max also applies.",
+            "Maximum size of a request to etcd's API. Raising it also raises limits.value_bytes_max (up to 3.9 MiB), "
+            "limits.range_response_bytes_max and limits.request_bytes_max (up to 8 MiB), unless they are set.",
             low=KiB,
             high=64 * MiB,
         ),

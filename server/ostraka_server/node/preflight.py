@@ -38,7 +38,7 @@ class Result(NamedTuple):
 
 def check(config: Config) -> Result:
     """Run every check, so that one run reports all errors. Each check yields its warnings, and raises its error."""
-    checks: list[Callable[[Config], Iterator[str]]] = [_directory, _certificates, _host, _admin_token]
+    checks: list[Callable[[Config], Iterator[str]]] = [_directory, _certificates, _host, _sizes, _admin_token]
     checks += (partial(_address, setting) for setting in LISTEN_SETTINGS)
 
     result = Result([], [])
@@ -105,6 +105,11 @@ def _host(config: Config) -> Iterator[str]:
     yield from (each.message for each in of_memory(config.node, usable_bytes(config.limits.memory_bytes)))
     yield from (each.message for each in of_split_settings(config.node, config.split))
     check_sqlite()
+
+
+def _sizes(config: Config) -> Iterator[str]:
+    if problem := config.etcd_limit_warning:
+        yield problem
 
 
 def _admin_token(config: Config) -> Iterator[str]:
