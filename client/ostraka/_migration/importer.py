@@ -11,15 +11,16 @@ from ostraka._client.check import hash_shard
 from ostraka._codec import END_OF_KEYS, prefix_end
 from ostraka._leases.protocol import FIRST_KEY
 from ostraka._migration.connection import Etcd, SourceError
+from ostraka._migration.sizes import Sizes
 from ostraka._migration.source import Source, shown
 from ostraka._shared import row_hash
-from ostraka._shared.etcd_prefix import IMPORT_NAME, VALUE_BYTES_MAX, how_to_resume
+from ostraka._shared.etcd_prefix import IMPORT_NAME, how_to_resume
 from ostraka._shared.phrases import counted
 from ostraka._shared.row_hash import RowFields
 from ostraka.backup.model import TTL_MS_MIN, Lease
 from ostraka.backup.restore_import import LeaseTable, concurrently, import_rows
 from ostraka.backup.restore_steps import Steps
-from ostraka.errors import OstrakaError, Permanent, Retryable, TooLarge
+from ostraka.errors import OstrakaError, Permanent, Retryable
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.restore_pb2 import RestoreFinishRequest, RestoreResetRequest, RestoreResponse
 
@@ -69,14 +70,13 @@ async def import_etcd(client: Client, etcd: Etcd, show: Show = lambda *_: None) 
         OstrakaError: The cluster could not be reached, or has not been upgraded to 0.4. Nothing was changed.
         ImportIncomplete: One of these problems has occurred after the prefix was closed.
     """
-    shard = await _Shard.find(client)
+    shard = await Shard.find(client)
     source = await Source.current(etcd)
-    if etcd.cluster_id == shard.state.header.cluster:
-        raise ImportRejected("the endpoint belongs to this Ostraka cluster: pass a client URL of etcd")
+    shard.check_source(etcd)
     name, state = f"{IMPORT_NAME}cluster {etcd.cluster_id:x} at revision {source.revision}", shard.state
     if not (state.closed or state.empty):
         if state.backup != name or state.header.revision != state.finish_revision:
-            raise _not_empty(shard.prefix, state)
+            raise not_empty(shard.prefix, state)
         return Imported(source.keys, state.leases, source.revision, state.finish_revision)  # The response was lost.
     with closing(LeaseTable()) as leases:
         return await _Import(client, shard, source, leases, show).run(name)
@@ -87,7 +87,7 @@ async def abandon_import(client: Client) -> bool:
 
     It raises like `import_etcd`.
     """
-    shard = await _Shard.find(client)
+    shard = await Shard.find(client)
     if not shard.state.closed:
         return False
     await shard.close_empty(_ABANDONED)
@@ -96,7 +96,7 @@ async def abandon_import(client: Client) -> bool:
     return True
 
 
-class _Shard:
+class Shard:
     """The shard of the etcd prefix, and its state after the latest step."""
 
     def __init__(self, client: Client, prefix: bytes, state: RestoreResponse) -> None:
@@ -107,7 +107,8 @@ class _Shard:
         self._ids = core_of(client).ids
 
     @classmethod
-    async def find(cls, client: Client) -> _Shard:
+    async def find(cls, client: Client) -> Shard:
+        """Return the shard in its current state. Raises ImportRejected if no import can use it."""
         status = await client.etcd_status()
         if not status.enabled:
             raise ImportRejected("etcd's API is not enabled: run `ostraka etcd enable` first")
@@ -120,6 +121,11 @@ class _Shard:
         if state.closed and not state.backup.startswith(IMPORT_NAME):
             raise ImportRejected(f"a restore of {state.backup} has not finished: {how_to_resume(state.backup)}")
         return cls(client, status.prefix, state)
+
+    def check_source(self, etcd: Etcd) -> None:
+        """Raise ImportRejected if the etcd that has responded is the cluster of this shard."""
+        if etcd.cluster_id == self.state.header.cluster:
+            raise ImportRejected("the endpoint belongs to this Ostraka cluster: pass a client URL of etcd")
 
     async def close_empty(self, name: str) -> None:
         """Close the shard, or take it over from an earlier attempt and discard what that has imported."""
@@ -148,12 +154,11 @@ class _Shard:
 class _Import:
     """One attempt to import a state of etcd."""
 
-    def __init__(self, client: Client, shard: _Shard, source: Source, leases: LeaseTable, show: Show) -> None:
+    def __init__(self, client: Client, shard: Shard, source: Source, leases: LeaseTable, show: Show) -> None:
         self._client, self._shard, self._source, self._leases, self._show = client, shard, source, leases, show
         self._clock = core_of(client).clock
         self._row_hash = 0
-        self._key_bytes, self._value_bytes = 0, VALUE_BYTES_MAX
-        """The largest sizes that the cluster is known to accept."""
+        self._sizes = Sizes(shard.steps, shard.prefix)
 
     async def run(self, name: str) -> Imported:
         shard, source = self._shard, self._source
@@ -163,7 +168,7 @@ class _Import:
         await shard.close_empty(name)
         with _as_incomplete():
             async with aclosing(self._rows()) as rows:
-                advance = self._progress("copying", source.keys, "key", 0.1, 0.85)
+                advance = progress(self._show, "copying", source.keys, "key", 0.1, 0.85)
                 await import_rows(shard.steps, shard.run, rows, self._leases, shard.prefix, advance)
             await self._verify()
             await source.check_unchanged()
@@ -173,7 +178,7 @@ class _Import:
 
     async def _read_leases(self) -> None:
         ids = await self._source.lease_ids()
-        unread, advance = iter(ids), self._progress("reading", len(ids), "lease", 0.0, 0.1)
+        unread, advance = iter(ids), progress(self._show, "reading", len(ids), "lease", 0.0, 0.1)
 
         async def read() -> None:
             for each in unread:
@@ -190,9 +195,8 @@ class _Import:
             rows = [
                 (prefix + kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease) for kv in page
             ]
-            for key, value, *_ in rows:
-                if len(key) > self._key_bytes or len(value) > self._value_bytes:
-                    await self._check_sizes(key, value)
+            for kv in page:
+                await self._sizes.check(kv.key, kv.value)
             for lease in sorted({row[-1] for row in rows} - {0}):
                 if lease not in self._leases:  # It has ended, or the member that listed the leases was lagging.
                     self._leases.add([await self._source.lease(lease) or Lease(lease, TTL_MS_MIN, 0)])
@@ -202,22 +206,10 @@ class _Import:
                 await self._source.check_unchanged()
                 checked_at = self._clock.now()
 
-    async def _check_sizes(self, key: bytes, value: bytes) -> None:
-        shard, is_long = self._shard, len(value) > self._value_bytes
-        try:
-            await shard.steps.state(shard.key, len(key), len(value) if is_long else 0)
-        except TooLarge:
-            raise SourceError(
-                f"the key {shown(key[len(shard.prefix) :])} cannot be stored, because it has {len(key)} bytes with the "
-                f"prefix and its value has {len(value)} bytes: delete it in etcd, or raise limits.key_bytes_max"
-                f"{' or limits.value_bytes_max' if is_long else ''} on every node"
-            ) from None
-        self._key_bytes, self._value_bytes = max(self._key_bytes, len(key)), max(self._value_bytes, len(value))
-
     async def _verify(self) -> None:
         """Compare the shard with the rows that were read, and with the number of keys that etcd has counted."""
         keys, leases = self._source.keys, len(self._leases)
-        advance = self._progress("verifying", keys, "key", 0.85, 1.0)
+        advance = progress(self._show, "verifying", keys, "key", 0.85, 1.0)
         stored = await hash_shard(self._client, self._shard.state.header.shard, advance=advance)
         state = await self._shard.refresh()
         if state.run != self._shard.run:
@@ -229,19 +221,21 @@ class _Import:
                 "`etcdctl endpoint hashkv`, and run `ostraka check`"
             )
 
-    def _progress(self, verb: str, total: int, noun: str, start: float, end: float) -> Callable[[int], None]:
-        """Return a function that advances a step, which takes the fractions from `start` to `end` of the import."""
-        done = 0
 
-        def advance(count: int) -> None:
-            nonlocal done
-            done += count
-            self._show(start + (end - start) * done / max(1, total), f"{verb} {noun}s: {done:,} of {total:,}")
+def progress(show: Show, verb: str, total: int, noun: str, start: float, end: float) -> Callable[[int], None]:
+    """Return a function that advances a step, which takes the fractions from `start` to `end` of the command."""
+    done = 0
 
-        return advance
+    def advance(count: int) -> None:
+        nonlocal done
+        done += count
+        show(start + (end - start) * min(1, done / max(1, total)), f"{verb} {noun}s: {done:,} of {total:,}")
+
+    return advance
 
 
-def _not_empty(prefix: bytes, state: RestoreResponse) -> ImportRejected:
+def not_empty(prefix: bytes, state: RestoreResponse) -> ImportRejected:
+    """Build the error for a shard that has data."""
     is_imported = state.backup.startswith(IMPORT_NAME) and state.backup != _ABANDONED
     earlier = f"the import of {state.backup} has completed, and " if is_imported else ""
     return ImportRejected(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from typing import Final
 
 from ostraka._codec import END_OF_KEYS, next_key, prefix_end
@@ -41,21 +41,30 @@ class Source:
         response = await etcd.call(RANGE, pb.RangeRequest(key=_FIRST_KEY, range_end=END_OF_KEYS, count_only=True))
         return cls(etcd, response.header.revision, response.count)
 
-    async def pages(self) -> AsyncIterator[Sequence[pb.KeyValue]]:
-        """Yield all keys in order. Each request covers the remaining keys that have the prefix `scope`."""
+    def pages(self) -> AsyncIterator[Sequence[pb.KeyValue]]:
+        """Yield all keys in order."""
+        return self._pages(self.revision, _raise)
+
+    def latest_pages(self, on_too_large: Callable[[SourceError], None]) -> AsyncIterator[Sequence[pb.KeyValue]]:
+        """Yield each page at etcd's latest revision, which no compaction overtakes. Skip a key that is too large."""
+        return self._pages(0, on_too_large)
+
+    async def _pages(
+        self, revision: int, on_too_large: Callable[[SourceError], None]
+    ) -> AsyncIterator[Sequence[pb.KeyValue]]:
+        """Each request covers the remaining keys that have the prefix `scope`."""
         start, scope, limit = _FIRST_KEY, b"", PAGE_KEYS_MIN
         while True:
             end = prefix_end(scope)
-            request = pb.RangeRequest(key=start, range_end=end, limit=limit, revision=self.revision)
+            request = pb.RangeRequest(key=start, range_end=end, limit=limit, revision=revision)
             try:
                 page = await self._etcd.call(RANGE, request)
             except ResponseTooLarge:
                 if limit == 1:
                     request.keys_only = True
-                    raise SourceError(
-                        f"the key {shown((await self._etcd.call(RANGE, request)).kvs[0].key)} cannot be stored, "
-                        f"because its value exceeds {MESSAGE_BYTES_MAX} bytes: delete it in etcd, or shorten its value"
-                    ) from None
+                    for kv in (await self._etcd.call(RANGE, request)).kvs:
+                        on_too_large(_unreadable(kv.key))
+                        start = next_key(kv.key)
                 limit = PAGE_KEYS_MIN if limit > PAGE_KEYS_MIN else 1
                 continue
             if kvs := page.kvs:
@@ -95,9 +104,13 @@ class Source:
         remaining_s = min(max(0, response.TTL + 1), response.grantedTTL)
         return Lease(lease, response.grantedTTL * 1000, remaining_s * 1000)
 
+    async def current_revision(self) -> int:
+        """Return the revision that etcd has now."""
+        return (await self._etcd.call(RANGE, pb.RangeRequest(key=_FIRST_KEY, count_only=True))).header.revision
+
     async def check_unchanged(self) -> None:
         """Raise SourceError if a later revision has done anything but delete the keys of a lease that has ended."""
-        current = (await self._etcd.call(RANGE, pb.RangeRequest(key=_FIRST_KEY, count_only=True))).header.revision
+        current = await self.current_revision()
         if current < self.checked_revision:
             raise SourceError(f"etcd's revision has gone back to {current}: do not restore etcd during the import")
         request = pb.WatchCreateRequest(key=_FIRST_KEY, range_end=END_OF_KEYS, prev_kv=True, fragment=True)
@@ -131,6 +144,17 @@ class Source:
         return (await self._etcd.call(TIME_TO_LIVE, pb.LeaseId(ID=lease))).TTL <= 0
 
 
+def _unreadable(key: bytes) -> SourceError:
+    return SourceError(
+        f"the key {shown(key)} cannot be stored, because its value exceeds {MESSAGE_BYTES_MAX} bytes: delete it in "
+        "etcd, or shorten its value"
+    )
+
+
+def _raise(error: SourceError) -> None:
+    raise error from None
+
+
 def _common_prefix(one: bytes, other: bytes) -> bytes:
     differences = (place for place, (left, right) in enumerate(zip(one, other, strict=False)) if left != right)
     return one[: next(differences, len(other))]
@@ -138,4 +162,8 @@ def _common_prefix(one: bytes, other: bytes) -> bytes:
 
 def shown(key: bytes) -> str:
     """Format a key, which may be binary or very long, for a message."""
-    return repr(key[:200]).removeprefix("b") + ("..." if len(key) > 200 else "")
+    try:
+        text: str | bytes = key.decode()
+    except UnicodeDecodeError:
+        text = key
+    return repr(text[:200]).removeprefix("b") + ("..." if len(text) > 200 else "")

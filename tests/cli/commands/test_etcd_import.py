@@ -10,7 +10,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from ostraka._client import base
-from ostraka._migration import connection, importer
+from ostraka._migration import check, connection, importer
 from ostraka.clock import BootClock
 from tests.cli.fakes import Runner
 
@@ -32,7 +32,16 @@ def test_endpoints_and_credentials(ostraka: Runner, import_etcd: AsyncMock, tmp_
 
 @pytest.mark.parametrize(
     "arguments",
-    ["", "a --abandon", "a --etcd-user=root", "a --etcd-cert=x", "a --etcd-ca=missing", "http://a --etcd-ca=x"],
+    [
+        "",
+        "--check",
+        "--check --abandon",
+        "a --abandon",
+        "a --etcd-user=root",
+        "a --etcd-cert=x",
+        "a --etcd-ca=missing",
+        "http://a --etcd-ca=x",
+    ],
 )
 def test_usage_errors(ostraka: Runner, import_etcd: AsyncMock, arguments: str) -> None:
     assert ostraka("etcd", "import", *arguments.split()).code == 2
@@ -58,3 +67,16 @@ def test_exit_codes(ostraka: Runner, import_etcd: AsyncMock, error: type[Excepti
 def test_abandoning(ostraka: Runner, monkeypatch: pytest.MonkeyPatch, abandoned: bool) -> None:
     monkeypatch.setattr(importer, "abandon_import", AsyncMock(return_value=abandoned))
     assert json.loads(ostraka("etcd", "import", "--abandon", "--json").out) == {"abandoned": abandoned}
+
+
+@pytest.mark.parametrize(("obstacles", "code"), [([], 0), (["one", "two"], 4)])
+def test_checking(
+    ostraka: Runner, import_etcd: AsyncMock, monkeypatch: pytest.MonkeyPatch, obstacles: list[str], code: int
+) -> None:
+    monkeypatch.setattr(check, "check_import", AsyncMock(return_value=check.Checked(2, 1, 50, 180, True, obstacles)))
+
+    outcome = ostraka("etcd", "import", "--check", "a")
+
+    assert outcome.code == code and b"about 3 min" in outcome.out and outcome.out.count(b"obstacle: ") == len(obstacles)
+    assert json.loads(ostraka("etcd", "import", "--check", "a", "--json").out)["obstacles"] == obstacles
+    import_etcd.assert_not_called()

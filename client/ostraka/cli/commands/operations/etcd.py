@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, BinaryIO
+from typing import TYPE_CHECKING, BinaryIO, TypeVar
 
 import click
 
 from ostraka._shared.etcd_prefix import DEFAULT_PREFIX
-from ostraka._shared.phrases import counted
+from ostraka._shared.phrases import counted, duration
 from ostraka.cli.exits import Exit
 from ostraka.cli.output.console import printable
 from ostraka.cli.output.messages import as_json
@@ -21,10 +22,13 @@ from ostraka.cli.parameters import FileType, PathType, as_usage_error
 from ostraka.cli.session import Failure, Session, pass_session
 
 if TYPE_CHECKING:
+    from ostraka._migration.check import Checked
     from ostraka._migration.connection import Login
-    from ostraka._migration.importer import Imported
+    from ostraka._migration.importer import Show
     from ostraka.aio import Client
     from ostraka.v1.cluster_pb2 import EtcdStatusResponse
+
+_T = TypeVar("_T")
 
 
 @click.group()
@@ -84,6 +88,7 @@ def status(session: Session) -> None:
     type=FileType("rb"),
     help="File with the user's password, or - for standard input. By default, the command prompts for it.",
 )
+@click.option("--check", is_flag=True, help="Only report the obstacles and the expected duration. Writers can run.")
 @click.option("--abandon", is_flag=True, help="Discard an unfinished import, and open the empty prefix again.")
 @pass_session
 def import_(
@@ -94,6 +99,7 @@ def import_(
     etcd_key: Path | None,
     etcd_user: str | None,
     etcd_password_file: BinaryIO | None,
+    check: bool,
     abandon: bool,
 ) -> None:
     """Copy the keys and leases of etcd into the empty etcd prefix.
@@ -104,13 +110,17 @@ def import_(
 
     The prefix rejects all requests until the copy has been verified. If the import is interrupted, run it again.
 
+    Run it with --check before you stop the writers. That changes nothing, and exits with 4 if the import would fail.
+
     \b
     Examples:
+      ostraka etcd import --check http://etcd1:2379
       ostraka etcd import http://etcd1:2379,http://etcd2:2379
       ostraka etcd import etcd1 --etcd-ca ca.crt --etcd-cert client.crt --etcd-key client.key
       ostraka etcd import --abandon
     """
     from ostraka._client.base import core_of
+    from ostraka._migration.check import check_import
     from ostraka._migration.connection import Etcd, parse_endpoints
     from ostraka._migration.importer import import_etcd
     from ostraka.tls import Tls
@@ -118,6 +128,8 @@ def import_(
 
     if abandon != (endpoint is None):
         raise click.UsageError("pass either the ENDPOINT of etcd or --abandon")
+    if abandon and check:
+        raise click.UsageError("--check needs the ENDPOINT of etcd, and cannot be combined with --abandon")
     if endpoint is None:
         return _abandon(session)
     with as_usage_error():
@@ -126,19 +138,40 @@ def import_(
         transport = GrpcTransport(tls=tls if uses_tls else None)
         login = _login(etcd_user, etcd_password_file)
 
-    async def run(client: Client) -> Imported:
+    async def run(action: Callable[[Client, Etcd, Show], Awaitable[_T]], client: Client) -> _T:
         clock = core_of(client).clock
         try:
             with status_display(clock) as show:
-                return await import_etcd(client, Etcd(transport, addresses, login, clock, session.timeout), show)
+                return await action(client, Etcd(transport, addresses, login, clock, session.timeout), show)
         finally:
             await transport.close()
 
     with _as_failure():
-        imported = session.run(run)
+        if check:
+            return _report(session, session.run(partial(run, check_import)))
+        imported = session.run(partial(run, import_etcd))
     contents = f"{counted(imported.keys, 'key')} and {counted(imported.leases, 'lease')}"
     revisions = f"etcd's revision {imported.source_revision}. Ostraka continues at revision {imported.revision}"
     return session.print(imported._asdict(), f"Imported and verified {contents} from {revisions}.")
+
+
+def _report(session: Session, checked: Checked) -> None:
+    """Print the result of --check, and fail if it has obstacles."""
+    contents = f"{counted(checked.keys, 'key')} and {counted(checked.leases, 'lease')}"
+    lines = [
+        *(f"obstacle: {each}" for each in checked.obstacles),
+        f"etcd has {contents}. Importing {counted(checked.size_bytes, 'byte')} will take about "
+        f"{duration(checked.expected_seconds)}.",
+    ]
+    if checked.has_writers:
+        lines.append("etcd has changed during the check. Stop every program that writes to it before the import.")
+    if not checked.obstacles:
+        lines.append("No obstacle was found.")
+    session.print(checked._asdict(), "\n".join(lines))
+
+    if checked.obstacles:
+        found = counted(len(checked.obstacles), "obstacle")
+        raise Failure(f"the import would fail because of {found}. No data was changed.", Exit.REFUSED)
 
 
 def _abandon(session: Session) -> None:

@@ -13,6 +13,7 @@ from unittest.mock import patch
 import pytest
 
 from ostraka._client.base import core_of
+from ostraka._migration.check import Checked, check_import
 from ostraka._migration.connection import Login, SourceError, SourceUnavailable
 from ostraka._migration.importer import Imported, ImportIncomplete, ImportRejected, abandon_import, import_etcd
 from ostraka._shared.tokens import Secret
@@ -332,6 +333,45 @@ def test_a_key_that_cannot_be_stored_is_named(etcd: FakeEtcd, key: bytes, size: 
         with pytest.raises(ImportIncomplete, match=f"the key '{key[:5].decode()}.* cannot be stored"):
             await import_from(cluster, etcd)
         await check_closed(cluster)
+
+    run(scenario, size=1, etcd=True)
+
+
+def check_from(cluster: Cluster, etcd: FakeEtcd) -> Awaitable[Checked]:
+    client = cluster.client()
+    return check_import(client, etcd.client(core_of(client).clock))
+
+
+def test_a_check_reports_every_obstacle_while_etcd_is_written_to_and_compacted(etcd: FakeEtcd) -> None:
+    def write_and_compact() -> None:
+        etcd.put(b"busy")
+        etcd.compacted = etcd.revision
+
+    async def scenario(cluster: Cluster) -> None:
+        for key, size in (("größe", 2 << 20), ("huge", 9 << 20), ("large", 5 << 20), ("l" * 5000, 0)):
+            etcd.put(key.encode(), bytes(size))
+        etcd.leases |= dict.fromkeys((8, 9), (400 * 86_400, 1))
+        etcd.before_request = write_and_compact
+        expected = ["0008 has a TTL", "0009 has a TTL", "'größe'", "'huge'", "'large'", "limits.key_bytes_max"]
+
+        for target in ("is not enabled", "is not empty"):
+            checked = await check_from(cluster, etcd)
+            assert checked.has_writers and len(checked.obstacles) == 1 + len(expected)
+            assert all(any(part in each for each in checked.obstacles) for part in (target, *expected))
+            await (await enabled(cluster)).put("e/own", "")
+
+    run(scenario, size=1, etcd=True)
+
+
+def test_a_check_changes_nothing_and_finds_no_obstacle_to_an_import_that_succeeds(etcd: FakeEtcd) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await enabled(cluster)
+        with patch.object(Steps, "write", side_effect=AssertionError):
+            checked = await check_from(cluster, etcd)
+
+        size_bytes = sum(len(kv.key) + len(kv.value) for kv in etcd.kvs.values())
+        assert checked == Checked(11, 3, size_bytes, expected_seconds=1, has_writers=False, obstacles=[])
+        assert (await import_from(cluster, etcd))[:2] == checked[:2]
 
     run(scenario, size=1, etcd=True)
 

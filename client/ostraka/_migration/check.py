@@ -1,0 +1,115 @@
+"""Finds the obstacles to an import and estimates its duration. It only reads, so etcd's programs can keep running."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from math import ceil
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from ostraka._client.base import core_of
+from ostraka._migration.connection import Etcd, SourceError, SourceUnavailable
+from ostraka._migration.importer import LEASE_READS_MAX, ImportRejected, Shard, Show, not_empty, progress
+from ostraka._migration.sizes import Sizes
+from ostraka._migration.source import Source
+from ostraka._shared.etcd_prefix import DEFAULT_PREFIX
+from ostraka.backup.restore_import import concurrently
+from ostraka.backup.restore_steps import Steps
+
+if TYPE_CHECKING:
+    from ostraka.aio import Client
+
+STORED_ROWS_PER_S: Final = 15_000
+STORED_BYTES_PER_S: Final = 15 << 20
+"""The assumed rates of storing and verifying. They cannot be measured without writing."""
+
+
+class Checked(NamedTuple):
+    """The result of a check."""
+
+    keys: int
+    leases: int
+    size_bytes: int
+    """The size of the keys and values that can be stored."""
+    expected_seconds: int
+    has_writers: bool
+    """Whether etcd's revision has advanced during the check."""
+    obstacles: list[str]
+    """Each names a problem that would make the import fail, and its remedy."""
+
+
+async def check_import(client: Client, etcd: Etcd, show: Show = lambda *_: None) -> Checked:
+    """Read everything that an import would copy, and return what would make it fail.
+
+    Raises:
+        SourceError: etcd is unavailable, or does not allow its keys to be read.
+        OstrakaError: The cluster could not be reached, or the caller is no admin.
+    """
+    return await _Check(client, etcd, show).run()
+
+
+class _Check:
+    def __init__(self, client: Client, etcd: Etcd, show: Show) -> None:
+        self._client, self._etcd, self._show = client, etcd, show
+        self._obstacles: list[str] = []
+
+    async def run(self) -> Checked:
+        clock, source = core_of(self._client).clock, await Source.current(self._etcd)
+        prefix = await self._check_target()
+
+        began = clock.now()
+        leases = await self._check_leases(source)
+        size_bytes = await self._check_keys(source, Sizes(Steps(self._client), prefix))
+        reading_s = clock.now() - began
+
+        storing_s = (source.keys + leases) / STORED_ROWS_PER_S + size_bytes / STORED_BYTES_PER_S
+        has_writers = await source.current_revision() != source.revision
+        return Checked(source.keys, leases, size_bytes, ceil(reading_s + storing_s), has_writers, self._obstacles)
+
+    async def _check_target(self) -> bytes:
+        """Check the shard, and return its prefix. Until the API is enabled, the default prefix is assumed."""
+        with self._noting():
+            shard = await Shard.find(self._client)
+            shard.check_source(self._etcd)
+            if not (shard.state.closed or shard.state.empty):
+                raise not_empty(shard.prefix, shard.state)
+
+        status = await self._client.etcd_status()
+        return status.prefix if status.enabled else DEFAULT_PREFIX
+
+    async def _check_leases(self, source: Source) -> int:
+        """Check every lease, and return their number."""
+        ids = list[int]()
+        with self._noting():
+            ids = await source.lease_ids()
+        unread, advance = iter(ids), progress(self._show, "checking", len(ids), "lease", 0.0, 0.1)
+
+        async def read() -> None:
+            for each in unread:
+                with self._noting():
+                    await source.lease(each)
+                advance(1)
+
+        await concurrently(read, LEASE_READS_MAX)
+        return len(ids)
+
+    async def _check_keys(self, source: Source, sizes: Sizes) -> int:
+        """Check every key, and return the size of those that can be stored."""
+        size_bytes, advance = 0, progress(self._show, "checking", source.keys, "key", 0.1, 1.0)
+        async for page in source.latest_pages(on_too_large=lambda error: self._obstacles.append(str(error))):
+            for kv in page:
+                with self._noting():
+                    await sizes.check(kv.key, kv.value)
+                    size_bytes += len(kv.key) + len(kv.value)
+            advance(len(page))
+        return size_bytes
+
+    @contextmanager
+    def _noting(self) -> Iterator[None]:
+        """Record an error that would end the import as an obstacle, unless it ends the check too."""
+        try:
+            yield
+        except SourceUnavailable:
+            raise
+        except (ImportRejected, SourceError) as error:
+            self._obstacles.append(str(error))
