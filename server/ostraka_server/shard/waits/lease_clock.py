@@ -39,6 +39,11 @@ class LeaseClock:
         """Whether this replica advances the group time, by which leases expire."""
         return self.ballot is not None
 
+    @property
+    def is_paused(self) -> bool:
+        """Whether `pause` has been called, and neither `resume` nor `start` since."""
+        return self._paused_at < inf
+
     def start(self, ballot: Ballot, time_ms: int, now: float) -> None:
         """Start the lease clock on a new leader at `time_ms`, the last lease time that the shard has applied."""
         self.ballot, self._started_ms = ballot, time_ms

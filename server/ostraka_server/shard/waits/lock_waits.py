@@ -50,6 +50,11 @@ class LockWaits:
         self._granted: dict[Waiter, bool] = {}
         """Maps each absent waiter that was granted its lock to whether releasing that lock has been proposed."""
 
+    @property
+    def is_empty(self) -> bool:
+        """Whether there is neither a long poll nor an absent waiter."""
+        return not (self._absent or self._polls)
+
     def start(self, locks: Locks, now: float) -> None:
         """Start the eviction timeout of every lock waiter, because this replica has just become the leader."""
         self._absent, self._granted = dict.fromkeys(locks.queues(), now), {}
