@@ -22,6 +22,7 @@ from ostraka_server.disk.store import (
     StoreError,
     UnknownStore,
     take,
+    verify_snapshot,
 )
 from ostraka_server.disk.store.factory import PAGE_BYTES
 from ostraka_server.disk.store.verification import verify_file
@@ -261,15 +262,18 @@ def test_no_flipped_byte_of_a_wal_mixes_two_checkpoints(tmp_path: Path) -> None:
     store.close()
 
 
-def test_damaged_store_is_not_sent_as_a_snapshot(tmp_path: Path) -> None:
+def test_the_snapshot_of_a_damaged_store_fails_its_verification(tmp_path: Path) -> None:
     factory = FileFactory(tmp_path / "s.db")
     store = Store.open(factory, OWNER)
     store.write(histories(1).delta(40))
     assert take(factory).slot == 1
     store._writer.execute("UPDATE kv SET value = x'00' WHERE key = (SELECT max(key) FROM kv)")
     with pytest.raises(DamagedStore, match="checksum mismatch in the row") as caught:
-        take(factory)
+        verify_snapshot(factory, take(factory))
     assert str(caught.value).startswith(str(tmp_path / "s.db") + " is damaged")
+    store._writer.execute("UPDATE state SET crc = crc + 1")
+    with pytest.raises(DamagedStore, match="checksum mismatch in the state table"):
+        take(factory)
     assert not (tmp_path / "s.db.copy").exists()
     store.close()
 

@@ -25,6 +25,7 @@ from ostraka_server.disk.store import (
     UnknownStore,
     complete,
     take,
+    verify_snapshot,
 )
 from ostraka_server.levels import HIGHEST
 from ostraka_server.values import Delta, MachineState, Row
@@ -241,7 +242,8 @@ def test_a_pinned_store_is_sent_as_it_was_while_writes_continue(tmp_path):
     write(theirs, 6, a=b"2", b=b"2" * 50_000)
     assert theirs.checkpoint() is None
     theirs.trim(1000)
-    slot, digest, image = take(sender, pinned)
+    slot, digest, image = snapshot = take(sender, pinned)
+    verify_snapshot(sender, snapshot)
     assert sorted(each.name for each in tmp_path.iterdir()) == ["sender.db", "sender.db-shm", "sender.db-wal"]
     received = receiver.receive()
     for start, end in pairwise((0, 19, 3000, image.size)):  # The first piece ends inside the rewritten header field.
@@ -269,7 +271,7 @@ def test_a_store_can_be_replaced_while_it_is_pinned(tmp_path):
     mine = Store.open(receiver, RECEIVER)
     write(mine, 6, b=b"after")
     with pytest.raises(StoreError, match="was replaced"):
-        take(receiver, pinned)
+        verify_snapshot(receiver, take(receiver, pinned))
     assert (tmp_path / "receiver.db-wal").exists()
     mine.close()
     mine = Store.open(receiver, RECEIVER)

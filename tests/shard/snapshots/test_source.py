@@ -5,8 +5,11 @@ from __future__ import annotations
 import asyncio
 from contextlib import nullcontext, suppress
 
-from ostraka_server.disk.store import MemoryFactory, Owner, Store
+import pytest
+
+from ostraka_server.disk.store import DamagedStore, MemoryFactory, Owner, Store
 from ostraka_server.runner import Runner
+from ostraka_server.shard.snapshots import source as module
 from ostraka_server.shard.snapshots.messages import (
     Chunk,
     OfferSnapshot,
@@ -22,18 +25,24 @@ from tests.rigs.node.disk import InlineRunner, failing_runner
 from tests.shard.script import new_group
 
 WANT = WantSnapshot(NO_BALLOT, 3)
+CHUNK_BYTES = 4096
 
 
 class Source:
     """The snapshot source of a store at slot 3, on a disk with `spare` bytes of free space."""
 
-    def __init__(self, clock: VirtualClock, runner: Runner, spare: int = 1 << 30) -> None:
+    def __init__(
+        self, clock: VirtualClock, runner: Runner, spare: int = 1 << 30, verifier: Runner | None = None
+    ) -> None:
         self.factory, self.spare = MemoryFactory(), spare
         self.store = Store.open(self.factory, Owner("c", "n1", 1))
         self.store.write(some_delta(3))
         self.pins, self.is_exhausted = 0, False
         self._sent: list[SnapshotMessage] = []
-        self.source = SnapshotSource(new_group().applier, self.factory, runner, clock, self._send, self, self)
+        self.applier = new_group().applier
+        self.source = SnapshotSource(
+            self.applier, self.factory, runner, clock, self._send, self, self, verifier=verifier
+        )
         self._running = asyncio.create_task(self.source.run())
 
     def _send(self, to: ReplicaId, message: SnapshotMessage) -> None:
@@ -112,7 +121,7 @@ async def test_log_is_retained_from_before_the_snapshot_is_created(clock: Virtua
 
 @virtual_time
 async def test_unreadable_copy_is_replaced_without_stopping_the_node(clock: VirtualClock) -> None:
-    source = Source(clock, failing_runner(2))
+    source = Source(clock, failing_runner(3))
     (offered,) = await source.responses_to(WANT)
     assert isinstance(offered, OfferSnapshot)
     request = RequestChunk(NO_BALLOT, offered.digest, 0)
@@ -144,4 +153,97 @@ async def test_copy_that_is_too_old_for_its_requester_also_expires(clock: Virtua
     await clock.sleep(KEPT_S + 1)
     await turns()
     assert source.source.needed_from is None, "the log may be truncated again"
+    await source.end()
+
+
+@pytest.fixture
+def verifier(monkeypatch):
+    """A blocked thread for verifications, with limits that make the test's store a large one."""
+    monkeypatch.setattr(module, "SMALL_BYTES", 0)
+    monkeypatch.setattr(module, "CHUNK_BYTES", CHUNK_BYTES)
+    runner = InlineRunner()
+    runner.gate.clear()
+    return runner
+
+
+async def request_all_chunks(source):
+    """Check that every chunk but the last is sent, and return the request for the last one."""
+    (offered,) = await source.responses_to(WANT)
+    requests = [RequestChunk(NO_BALLOT, offered.digest, offset) for offset in range(0, offered.size, CHUNK_BYTES)]
+    chunks = await source.responses_to(*requests)
+    assert chunks
+    assert [chunk.offset for chunk in chunks] == [request.offset for request in requests[:-1]]
+    return requests[-1]
+
+
+async def finish_verification(verifier):
+    verifier.gate.set()
+    await turns()
+
+
+@virtual_time
+async def test_only_the_last_chunk_waits_for_the_verification_however_long_it_takes(clock, verifier):
+    source = Source(clock, InlineRunner(), verifier=verifier)
+    last = await request_all_chunks(source)
+    await clock.sleep(10 * KEPT_S)
+    assert await source.responses_to(WantSnapshot(NO_BALLOT, 4)) == []
+    assert (source.source.taken, source.source.creating_s) == (1, pytest.approx(10 * KEPT_S))
+
+    await finish_verification(verifier)
+    assert [chunk.offset for chunk in await source.responses_to()] == [last.offset]
+    assert source.source.creating_s == 0
+    await source.end()
+
+
+@virtual_time
+async def test_the_last_chunk_of_a_damaged_store_is_never_sent(clock, verifier):
+    source = Source(clock, InlineRunner(), verifier=verifier)
+    source.store._writer.execute("UPDATE kv SET value = x'00'")
+    last = await request_all_chunks(source)
+
+    await finish_verification(verifier)
+    assert await source.responses_to(last, WANT) == []
+    assert source.applier.lost
+    assert source.source.needed_from is None
+    await source.end()
+
+
+@virtual_time
+async def test_a_snapshot_that_could_not_be_verified_is_replaced_and_verified_again(clock, verifier):
+    source = Source(clock, InlineRunner(), verifier=verifier)
+    verifier.failures = [OSError("too many open files")]
+    last = await request_all_chunks(source)
+    await finish_verification(verifier)
+    assert await source.responses_to(last) == []
+
+    verifier.gate.clear()
+    await request_all_chunks(source)
+    assert (source.source.taken, source.applier.lost) == (2, False)
+    await source.end()
+
+
+@virtual_time
+async def test_an_earlier_verification_does_not_count_for_the_next_snapshot(clock, verifier):
+    source = Source(clock, InlineRunner(), verifier=verifier)
+    await request_all_chunks(source)
+    await finish_verification(verifier)
+    await clock.sleep(2 * KEPT_S)
+    assert len(await source.responses_to()) == 1
+
+    verifier.gate.clear()
+    await request_all_chunks(source)
+    await source.end()
+
+
+@virtual_time
+async def test_a_file_whose_pin_was_released_during_its_verification_is_not_reported_as_damaged(clock, verifier):
+    source = Source(clock, InlineRunner(), spare=0, verifier=verifier)
+    verifier.failures = [DamagedStore("store", "a checkpoint has changed the file")]
+    last = await request_all_chunks(source)
+    source.is_exhausted = True
+    assert await source.responses_to(last) == []
+
+    await finish_verification(verifier)
+    assert await source.responses_to() == []
+    assert not source.applier.lost
     await source.end()

@@ -13,6 +13,7 @@ from ostraka_server.disk.store.snapshot import (
     copy_for_child,
     records_in,
     take,
+    verify_snapshot,
 )
 from ostraka_server.disk.store.store import Store
 
@@ -38,4 +39,5 @@ __all__ = [
     "copy_for_child",
     "records_in",
     "take",
+    "verify_snapshot",
 ]

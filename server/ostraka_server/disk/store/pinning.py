@@ -13,6 +13,7 @@ import weakref
 from pathlib import Path
 
 from ostraka_server.disk.store.errors import StoreError
+from ostraka_server.disk.store.schema import read_applied_slot
 from ostraka_server.disk.store.verification import verify_file
 
 _JOURNAL_MODE_AT, _NO_WAL = 18, b"\1\1"
@@ -54,9 +55,12 @@ class PinnedImage:
             data = data[:_JOURNAL_MODE_AT] + _NO_WAL + data[_JOURNAL_MODE_AT + len(_NO_WAL) :]
         return data[offset - start :][:length]
 
-    def verify(self) -> int:
+    def applied_slot(self) -> int:
+        return read_applied_slot(self._reader, str(self._file.path))
+
+    def verify(self) -> None:
         try:
-            return verify_file(self._file.path, ignores_wal=True)
+            verify_file(self._file.path, ignores_wal=True)
         finally:
             if not os.path.samestat(self._file.path.stat(), os.fstat(self._file.descriptor)):
                 raise StoreError(f"{self._file.path} was replaced while it was being verified")

@@ -230,6 +230,12 @@ def read_state(connection: sqlite3.Connection, name: str) -> tuple[MachineState 
     return (None, Totals()) if row is None else checked_state(row, name)
 
 
+def read_applied_slot(connection: sqlite3.Connection, name: str) -> int:
+    """Return the last log slot that a store includes. Raises DamagedStore, sqlite3.Error."""
+    state, _ = read_state(connection, name)
+    return 0 if state is None else state.applied_slot
+
+
 def checked_state(row: Sequence[Any], name: str) -> tuple[MachineState, Totals]:
     """Verify the CRC of the row that holds a store's applied slot and table checksums, and decode it.
 

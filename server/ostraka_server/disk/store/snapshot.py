@@ -14,7 +14,7 @@ from ostraka_server import file_system
 from ostraka_server.disk.store import halving
 from ostraka_server.disk.store.checksums import RECORD, checked_record
 from ostraka_server.disk.store.errors import UNDERLYING, DamagedStore, named, translating_errors
-from ostraka_server.disk.store.schema import Owner, adopt, read_state
+from ostraka_server.disk.store.schema import Owner, adopt, read_applied_slot
 from ostraka_server.disk.store.verification import verify, verify_file
 
 SYNC_BYTES = 8 << 20
@@ -26,7 +26,7 @@ _PIECE_BYTES = 1 << 20
 class ReadableImage(Protocol):
     """The bytes of a store's SQLite database at one point in time, which can be sent as a snapshot.
 
-    It has a single user. Its methods may raise OSError.
+    Only `verify` may run concurrently with another method. Its methods may raise OSError.
     """
 
     @property
@@ -35,11 +35,11 @@ class ReadableImage(Protocol):
     def read(self, offset: int, length: int) -> bytes:
         """Return the bytes in [offset, offset + length), or fewer if the database ends earlier."""
 
-    def verify(self) -> int:
-        """Verify all checksums in the database, and return the last log slot that it includes.
+    def applied_slot(self) -> int:
+        """Return the last log slot that the database includes. Raises StoreError, sqlite3.Error."""
 
-        Raises DamagedStore, StoreError.
-        """
+    def verify(self) -> None:
+        """Verify all checksums in the database. Another thread may read meanwhile. Raises DamagedStore, StoreError."""
 
     def remove(self) -> None:
         """Release the disk space that this image holds."""
@@ -89,22 +89,38 @@ class Snapshot(NamedTuple):
 
 
 def take(source: ImageSource, pinned: ReadableImage | None = None) -> Snapshot:
-    """Take a snapshot of a shard's store, and verify it so that damage cannot spread to other replicas.
+    """Take a snapshot of a shard's store. No replica may receive all of it until `verify_snapshot` has returned.
 
     The store is copied unless `pinned`, the result of `Store.pin`, is given. This may run in any thread, concurrently
     with flushes. Raises DamagedStore, StoreError, OSError.
     """
-    try:
+    with _blaming(source):
         image = pinned or source.copy()
+        try:
+            return Snapshot(image.applied_slot(), digest_of(image), image)
+        except BaseException:
+            image.remove()
+            raise
+
+
+def verify_snapshot(source: ImageSource, snapshot: Snapshot) -> None:
+    """Verify every row of a snapshot of `source`, so that damage cannot spread to other replicas.
+
+    Raises DamagedStore, StoreError, OSError.
+    """
+    with _blaming(source):
+        snapshot.image.verify()
+
+
+@contextmanager
+def _blaming(source: ImageSource) -> Iterator[None]:
+    """Name the store in the errors about its snapshot, whose own file is temporary."""
+    try:
+        yield
+    except DamagedStore as damage:
+        raise DamagedStore(source.name, damage.detail) from damage
     except UNDERLYING as error:
         raise named(source.name, error) from error
-    try:
-        return Snapshot(image.verify(), digest_of(image), image)
-    except BaseException as error:
-        image.remove()
-        if isinstance(error, DamagedStore):
-            raise DamagedStore(source.name, error.detail) from error
-        raise
 
 
 def child_bytes(source: ImageSource, start: bytes) -> int:
@@ -130,8 +146,7 @@ def copy_for_child(source: ImageSource, group: int, image: Image, owner: Owner, 
             source.attach(connection, halving.PARENT)
             if not halving.copy_from(connection, start, syncing_pieces(image), source.name):
                 source.copy_into(connection)
-            state, _ = read_state(connection, image.name)
-            adopt(connection, image.name, owner, 0 if state is None else state.applied_slot, group=group)
+            adopt(connection, image.name, owner, read_applied_slot(connection, image.name), group=group)
         finally:
             image.close(connection)
     except UNDERLYING as error:
@@ -186,8 +201,7 @@ def complete(image: Image, digest: bytes, owner: Owner) -> bool:
     try:
         connection = image.open()
         try:
-            state, _ = read_state(connection, image.name)
-            adopt(connection, image.name, owner, 0 if state is None else state.applied_slot)
+            adopt(connection, image.name, owner, read_applied_slot(connection, image.name))
         finally:
             image.close(connection)
     except UNDERLYING as error:
@@ -234,8 +248,12 @@ class FileImage:
     def close(self, connection: sqlite3.Connection) -> None:
         connection.close()
 
-    def verify(self) -> int:
-        return verify_file(self.path)
+    def applied_slot(self) -> int:
+        with closing(self.open()) as connection:
+            return read_applied_slot(connection, self.name)
+
+    def verify(self) -> None:
+        verify_file(self.path)
 
     def remove(self) -> None:
         self.path.unlink(missing_ok=True)
@@ -281,12 +299,13 @@ class MemoryImage:
         self._data = bytearray(connection.serialize())
         connection.close()
 
-    def verify(self) -> int:
-        connection = self.open()
-        try:
-            return verify(connection, self.name)
-        finally:
-            connection.close()
+    def applied_slot(self) -> int:
+        with closing(self.open()) as connection:
+            return read_applied_slot(connection, self.name)
+
+    def verify(self) -> None:
+        with closing(self.open()) as connection:
+            verify(connection, self.name)
 
     def remove(self) -> None:
         self._data.clear()

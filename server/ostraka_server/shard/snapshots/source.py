@@ -1,4 +1,8 @@
-"""Serves the snapshots of one group. All receivers share one file, which is removed when it is no longer requested."""
+"""Serves the snapshots of one group. All receivers share one file, which is removed when it is no longer requested.
+
+Verifying a snapshot takes about as long as sending it, so both run at the same time. The last chunk is withheld until
+the verification has succeeded. A receiver of any release installs only a complete file, so damage cannot spread.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +12,15 @@ from collections.abc import Callable
 from typing import Protocol
 
 from ostraka.clock import Clock
-from ostraka_server.disk.store import ConnectionFactory, DamagedStore, ReadableImage, Snapshot, StoreError, take
+from ostraka_server.disk.store import (
+    ConnectionFactory,
+    DamagedStore,
+    ReadableImage,
+    Snapshot,
+    StoreError,
+    take,
+    verify_snapshot,
+)
 from ostraka_server.logging_setup import fields
 from ostraka_server.runner import Runner
 from ostraka_server.shard.applier import Applier
@@ -30,6 +42,9 @@ KEPT_S = 5.0
 
 REQUESTS_MAX = 64
 """The number of snapshot requests that may wait. Further ones are dropped, and their senders repeat them."""
+
+SMALL_BYTES = 8 << 20
+"""A snapshot of up to this size is verified in a fraction of a second, so it does not queue behind the large ones."""
 
 log = logging.getLogger("ostraka.snapshots")
 
@@ -56,16 +71,19 @@ class SnapshotSource:
         space: Space,
         flusher: StoreWriter,
         has_diverged: Callable[[], bool] = lambda: False,
+        verifier: Runner | None = None,
     ) -> None:
         """Create the source.
 
         While `has_diverged` returns true, requests are ignored, so that the state is not copied to other replicas.
+        `verifier` verifies large snapshots, so that `runner` stays free for chunks and for the copies of splits.
         """
         self._has_diverged = has_diverged
         self._flusher = flusher
         self._applier = applier
         self._store = store
         self._runner = runner
+        self._verifier = verifier or runner
         self._clock = clock
         self._send = send
         self._space = space
@@ -73,6 +91,10 @@ class SnapshotSource:
         self._snapshot: Snapshot | None = None
         self._is_pinned = False
         self._creating_since: float | None = None
+        """When the creation of a snapshot began, or None once its verification has ended."""
+        self._is_verified = False
+        self._withheld: dict[ReplicaId, RequestChunk] = {}
+        """The requests for the last chunk that wait for the verification."""
         self._used_at = 0.0
         self.taken = 0
         self.sent_bytes = 0
@@ -82,7 +104,7 @@ class SnapshotSource:
     def needed_from(self) -> int | None:
         """The slot after which the log must be kept for the receivers of the snapshot, or None.
 
-        While a snapshot is being created, the whole log is kept. Otherwise a busy group could truncate past each
+        While a snapshot is being created and verified, the whole log is kept. Otherwise a busy group could truncate past each
         snapshot before it is finished.
         """
         if self._creating_since is not None:
@@ -91,7 +113,7 @@ class SnapshotSource:
 
     @property
     def creating_s(self) -> float:
-        """The time since the creation of a snapshot began, or 0 if none is being created."""
+        """The time since the creation of a snapshot began, or 0 if none is being created or verified."""
         return 0.0 if self._creating_since is None else self._clock.now() - self._creating_since
 
     def offer(self, to: ReplicaId, ballot: Ballot) -> None:
@@ -105,6 +127,10 @@ class SnapshotSource:
 
     async def run(self) -> None:
         """Handle requests until cancelled."""
+        async with asyncio.TaskGroup() as tasks:
+            await self._serve(tasks)
+
+    async def _serve(self, tasks: asyncio.TaskGroup) -> None:
         while True:
             received = await self._requests.get()
             if received is None:
@@ -117,7 +143,7 @@ class SnapshotSource:
             else:
                 sender, request = received
                 if isinstance(request, WantSnapshot):
-                    await self._offer(sender, request)
+                    await self._offer(sender, request, tasks)
                 else:
                     await self._send_chunk(sender, request)
 
@@ -127,14 +153,18 @@ class SnapshotSource:
             self._requests.get_nowait()
         await self._remove()
 
-    async def _offer(self, to: ReplicaId, want: WantSnapshot) -> None:
+    async def _offer(self, to: ReplicaId, want: WantSnapshot, tasks: asyncio.TaskGroup) -> None:
         if self._applier.lost:
             return
         slot = max(want.slot, self._applier.machine.forced_slot)  # Logs can disagree up to a forced seal.
         if self._snapshot is None or self._snapshot.slot < slot:
+            if self._creating_since is not None:
+                return  # A new copy would replace the file that is being verified.
             if not await self._flusher.flush_through(slot) or self._applier.lost:
                 return  # A copy of the store would be useless.
             await self._renew()
+            if self._snapshot is not None:
+                tasks.create_task(self._verify(self._snapshot))
         snapshot = self._snapshot
         if snapshot is not None and snapshot.slot >= slot:
             self._mark_used()
@@ -154,7 +184,8 @@ class SnapshotSource:
         except OSError as error:
             self._log_failure(str(error))
         finally:
-            self._creating_since = None
+            if self._snapshot is None:
+                self._creating_since = None
 
     async def _take(self, pinned: ReadableImage | None) -> None:
         """Create the snapshot from a copy of the store, or from its pinned file if there is no room for a copy."""
@@ -165,9 +196,32 @@ class SnapshotSource:
         except StoreError as error:
             return self._log_failure(str(error))
         self._is_pinned = pinned is not None
-        self._mark_used()  # This starts the timer that removes the snapshot even if it is never offered.
         self.taken += 1
         log.info("snapshot taken", extra=fields(group=self._applier.group, slot=self._snapshot.slot))
+
+    async def _verify(self, snapshot: Snapshot) -> None:
+        """Verify a new snapshot, and then release its last chunk or remove it."""
+        failure: StoreError | OSError | None = None
+        try:
+            runner = self._runner if snapshot.image.size <= SMALL_BYTES else self._verifier
+            await runner.run(lambda: verify_snapshot(self._store, snapshot))
+        except (StoreError, OSError) as error:
+            failure = error
+
+        self._creating_since = None
+        if self._snapshot is not snapshot:
+            return  # The result means nothing, because a file that is no longer pinned may have changed.
+        if failure is not None:
+            if isinstance(failure, DamagedStore):
+                self._applier.report_damage(failure)
+            else:
+                self._log_failure(str(failure))
+            return await self._remove()
+
+        self._is_verified = True
+        self._mark_used()  # This starts the timer that removes the snapshot even if it is never offered.
+        while self._withheld:
+            self.receive(*self._withheld.popitem())
 
     def _log_failure(self, why: str) -> None:
         """Log a disk problem. It is not fatal, because the requester repeats its request."""
@@ -180,6 +234,9 @@ class SnapshotSource:
         snapshot = self._snapshot
         if snapshot is not None and snapshot.digest == request.digest and request.offset < snapshot.image.size:
             self._mark_used()
+            if request.offset + CHUNK_BYTES >= snapshot.image.size and not self._is_verified:
+                self._withheld[to] = request
+                return
             try:
                 data = await self._runner.run(lambda: snapshot.image.read(request.offset, CHUNK_BYTES))
             except OSError as error:
@@ -199,10 +256,12 @@ class SnapshotSource:
             self._requests.put_nowait(None)
 
     async def _remove_unused(self) -> None:
-        if self._clock.now() >= self._used_at + KEPT_S:
+        if self._creating_since is None and self._clock.now() >= self._used_at + KEPT_S:
             await self._remove()
 
     async def _remove(self) -> None:
-        snapshot, self._snapshot, self._is_pinned = self._snapshot, None, False
+        snapshot, self._snapshot = self._snapshot, None
+        self._is_pinned = self._is_verified = False
+        self._withheld.clear()
         if snapshot is not None:
             await self._runner.run(snapshot.image.remove)
