@@ -389,13 +389,14 @@ class Lessor:
     ) -> tuple[int, ...] | None:
         """Return the numbers that a renewal without options will return at a later group time. This changes nothing.
 
-        `deadlines_ms` has the deadlines that other renewals will have set by then. Return None if the result also
-        depends on other commands than those that name the leases or their locks, or if a lease will have expired.
+        `deadlines_ms` has the deadlines that other renewals will have set by then. Return None if a lease will have
+        expired, or if the result also depends on other commands than those that name the leases, their locks, or the
+        keys of the leases that puts have created.
         """
         left, elsewhere = list[int](), set[int]()
         for each in ids:
             lease = self.leases.get(each)
-            if lease is None or lease.of_key:  # A lease that a put has created ends with its key.
+            if lease is None:
                 return None
             if actor is not None and actor.enforced and actor.user != lease.owner:  # Another user could adopt it.
                 return None

@@ -7,13 +7,16 @@ Rule 1. A renewal is proposed early only if its result is certain. It then needs
 of its leases outlives the entry's group time (`Lessor.predict_renewal`).
 Rule 2. No earlier entry that is not applied may end, shorten or move one of those leases. The leader has proposed all
 such entries itself, because its lease clock runs. A command that this module does not know counts as dangerous.
+A lease that a put has created, such as the claim of a job, ends with its last key. It therefore needs a key that no
+such entry and no staged transaction writes.
 Rule 3. The response follows the decision under the leader's own ballot. The renewal is then durable, and commutes with
 the entries before it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Sequence
+from functools import cached_property
 from math import inf
 from typing import Final, NamedTuple
 
@@ -22,6 +25,8 @@ from ostraka_server.calls.call import Call
 from ostraka_server.calls.responses import ReplyBuilder
 from ostraka_server.commands import table
 from ostraka_server.commands.results import NumbersResult
+from ostraka_server.machine.claims import Claims, claims_in, of_key
+from ostraka_server.machine.lease.leases import Lease
 from ostraka_server.paxos import Replica
 from ostraka_server.shard.applier import Applier
 from ostraka_server.shard.proposals import Proposer
@@ -46,11 +51,43 @@ class _Renewal(NamedTuple):
     result: NumbersResult
 
 
-class _Endangered(NamedTuple):
-    """The leases and the locks that entries which are not applied yet may end or change."""
+class _Endangered:
+    """The leases that the writes `calls`, which are not applied yet, may end or change."""
 
-    leases: set[int]
-    locks: set[bytes]
+    def __init__(self, calls: Sequence[Call], staged: Claims) -> None:
+        """`staged` has the claims of the staged transactions, which one of the writes may resolve."""
+        self._requests = [each for call in calls for each in call.requests]
+        self._staged = staged
+        self._is_any = False
+        self._leases: set[int] = set()
+        self._locks: set[bytes] = set()
+        for spec, request in self._requests:
+            if spec is table.RELEASE:
+                self._locks.add(request.name)
+            elif spec is table.REVOKE or spec is table.GRANT:
+                self._leases.add(request.lease)
+            elif spec is table.RENEW:
+                self._leases.update(request.leases if _has_options(request) else ())
+            elif spec not in _HARMLESS:
+                self._is_any = True
+
+    def __contains__(self, lease: Lease) -> bool:
+        if self._is_any or lease.id in self._leases or lease.lock in self._locks:
+            return True
+        return lease.of_key and not self._keeps_a_key(lease)
+
+    def _keeps_a_key(self, lease: Lease) -> bool:
+        if not lease.keys:
+            return False
+        read = [of_key(lease.sorted_keys()[0], writes=False)]  # A read conflicts only with writes.
+        return not (self._staged.conflict_with(read) or self._written.conflict_with(read))
+
+    @cached_property
+    def _written(self) -> Claims:
+        spans = (span for spec, request in self._requests for span in spec.spans(request) if span.writes)
+        written = Claims()
+        written.add(b"", claims_in(spans))
+        return written
 
 
 class EarlyRenewals:
@@ -98,9 +135,8 @@ class EarlyRenewals:
         queued = [call for call in proposer.writes.waiting() if _is_plain_renewal(call)]
         if not queued or proposer.own_change_slot > machine.applied_slot:
             return False
-        if (endangered := _endangered_by(proposer.writes.unapplied())) is None:
-            return False
 
+        endangered = _Endangered(list(proposer.writes.unapplied()), machine.staging.claims)
         time_ms = self._lease_clock.ms(now)
         results = {call: result for call in queued if (result := self._predict(call, time_ms, endangered))}
         if not (calls := proposer.writes.next_batch(among=results)):
@@ -119,7 +155,7 @@ class EarlyRenewals:
             return None
         for each in call.parsed.renew.leases:
             lease = machine.lessor.leases.get(each)
-            if lease is None or each in endangered.leases or lease.lock in endangered.locks:
+            if lease is None or lease in endangered:
                 return None
 
         actor = call.parsed.actor if call.parsed.HasField("actor") else None
@@ -133,19 +169,3 @@ def _is_plain_renewal(call: Call) -> bool:
 
 def _has_options(request: RenewRequest) -> bool:
     return bool(request.ttl_ms or request.add or request.shards)
-
-
-def _endangered_by(calls: Iterable[Call]) -> _Endangered | None:
-    """Return the leases and locks that these writes may end or change, or None if that could be any."""
-    endangered = _Endangered(set(), set())
-    for call in calls:
-        for spec, request in call.requests:
-            if spec is table.RELEASE:
-                endangered.locks.add(request.name)
-            elif spec is table.REVOKE or spec is table.GRANT:
-                endangered.leases.add(request.lease)
-            elif spec is table.RENEW:
-                endangered.leases.update(request.leases if _has_options(request) else ())
-            elif spec not in _HARMLESS:
-                return None
-    return endangered

@@ -13,6 +13,7 @@ from ostraka_server import config
 from ostraka_server.disk.store import Store
 from ostraka_server.hosting import delete_space, hosted_group
 from ostraka_server.machine import Machine
+from ostraka_server.machine.claims import of_key
 from ostraka_server.machine.mvcc import deleting
 from ostraka_server.shard import applier, budgets
 from ostraka_server.shard.budgets import APPLY_MS_MAX, ApplyBudget
@@ -145,6 +146,64 @@ def test_a_renewal_does_not_overtake_the_end_of_its_lease_behind_a_delete(monkey
             assert not ended.done()
         await asyncio.gather(*writes)
         assert (await ended).renew.remaining_ms == [0]
+
+    run(scenario)
+
+
+@pytest.mark.long
+def test_the_claim_of_a_job_and_a_lock_that_is_renewed_with_it_survive_a_long_delete(monkeypatch) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        client, lost = cluster.client(timeout=20), []
+        await client.txn(then=[Put(key, key) for key in KEYS])
+        queue = client.queue("mail", ttl=2)
+        await queue.put("job")
+        job = await queue.take()
+        async with client.lock("lock", timeout=2, on_lost=lambda *_: lost.append(cluster.now)):
+            with slow_delete(cluster, monkeypatch):
+                deletion = asyncio.ensure_future(client.delete(prefix="k"))
+                await cluster.sleep(6)
+                assert not deletion.done()
+            await deletion
+            assert not lost
+            assert not job.lost
+            await job.ack()
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("write", ["delete", "put", "txn", "resolve"])
+def test_a_renewal_does_not_overtake_a_write_that_ends_the_lease_of_a_key(monkeypatch, write) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        leader, client = cluster.must_lead, cluster.client(timeout=20)
+        await client.txn(then=[Put(key, key) for key in KEYS])
+
+        def submit(**request):
+            command = Command(**request)
+            return asyncio.ensure_future(leader.up.gateway.backend.shards.request(command, cluster.now + 20))
+
+        for lease, key in (7, b"a"), (8, b"b"):
+            await submit(leased_put={"put": {"key": key}, "lease": lease, "ttl_ms": 10_000})
+        if write == "resolve":  # A staged part is represented by its claim.
+            leader.up.group.machine.staging.claims.add(b"part", [of_key(b"a", writes=True)])
+        with slow_delete(cluster, monkeypatch):
+            writes = [submit(delete={"key": b"k", "range_end": b"l"})]
+            if write != "resolve":
+                request = {
+                    "delete": {"key": b"a", "range_end": b"b"},
+                    "put": {"key": b"a"},
+                    "txn": {"then": [{"delete": {"key": b"a"}}]},
+                }[write]
+                writes.append(submit(**{write: request}))
+            await cluster.sleep(0.5)
+            assert leader.up.group.replica.decided_through == leader.up.group.machine.applied_slot + len(writes)
+
+            ended, other = (submit(renew={"key": b"a", "leases": [lease]}) for lease in (7, 8))
+            await cluster.sleep(1)
+            assert other.result().renew.remaining_ms == [10_000]
+            assert not ended.done()
+            leader.up.group.machine.staging.claims.remove(b"part", [of_key(b"a", writes=True)])
+        await asyncio.gather(*writes)
+        assert (await ended).renew.remaining_ms == [10_000 if write == "resolve" else 0]
 
     run(scenario)
 
