@@ -63,6 +63,10 @@ class Backlog:
         self._bytes -= len(entry.payload)
         return entry
 
+    def is_behind(self, decided_through: int) -> bool:
+        """Return whether entries are kept or `unread`."""
+        return bool(self._entries) or self._last < decided_through
+
     def unread(self, decided_through: int) -> tuple[int, int] | None:
         """Return the first and last slot to read from the log, if the backlog is empty but more slots are decided."""
         if self._entries or self._last >= decided_through:
@@ -123,6 +127,7 @@ class Applier:
         """The state digests that `divergence.py` has requested, by slot. None until the slot has been applied."""
         self._unflushed_max = unflushed_max
         self._is_flush_large = False
+        self._is_queued_for_delete = False  # Whether the memory budget may list this group for a large delete.
         self._budget = budget
         self._on_applied = on_applied
         self._on_progress = on_progress
@@ -153,7 +158,7 @@ class Applier:
     @property
     def lags(self) -> bool:
         """Whether decided entries are waiting to be applied. A leader then proposes nothing."""
-        return bool(self._backlog) or self.unread is not None
+        return bool(self._backlog) if self.lost else self._backlog.is_behind(self.decided_through)
 
     @property
     def is_near_limit(self) -> bool:
@@ -269,7 +274,8 @@ class Applier:
             except DamagedStore as damage:  # The machine may have applied a part of the entry, and is never used again.
                 self.report_damage(damage)
             self._budget.charge(began)
-        if not self.is_deleting:
+        if self._is_queued_for_delete and not self.is_deleting:
+            self._is_queued_for_delete = False
             self.memory.end_large_delete(self._wake)
 
     def _resume_and_wake(self) -> None:
@@ -283,6 +289,7 @@ class Applier:
         if machine.is_applying:  # No flush can begin before the entry is complete.
             if machine.lessor.deleter.found_rows <= UNFLUSHED_DELETES_MAX:
                 return True
+            self._is_queued_for_delete = True
             return not delete_bytes and self.memory.admits_large_delete(self._wake)
         if machine.unflushed_entries >= self._unflushed_max and self._limits_entries:
             return False

@@ -30,6 +30,7 @@ from ostraka_server.levels import Level
 from ostraka_server.machine import Machine
 from ostraka_server.machine.mvcc.level_11_deletes import made_deterministic
 from ostraka_server.paxos import Replica
+from ostraka_server.shard.agenda import Duty
 from ostraka_server.shard.applier import Applier
 from ostraka_server.values import NO_BALLOT, Entry
 from ostraka_server.wire.entry_pb2 import Entry as EntryPayload
@@ -221,6 +222,11 @@ class Proposer:
         self._sequence = 0
         self._raised = NO_BALLOT, 0
         self._metering: Metering | None = None
+        self.duty = Duty("writes", self._has_work, lambda: self.deadline)
+        """Announced while `propose_writes` has work."""
+
+    def _has_work(self) -> bool:
+        return self.is_holding_back or self._metering is not None or self.writes.queued > 0
 
     @property
     def deadline(self) -> float:
@@ -231,6 +237,7 @@ class Proposer:
     def add(self, call: Call, *, lazily: bool = False) -> None:
         """Queue a write. With `lazily`, it waits up to `LAZY_S` for another write to share its entry."""
         self.writes.add(call, self._clock.now() + LAZY_S if lazily else -inf)
+        self.duty.announce()
         self._wake()
 
     def hurry(self) -> None:
@@ -279,6 +286,7 @@ class Proposer:
     def propose_own(self, now: float, group_ms: int, commands: Sequence[Command]) -> int:
         """Propose commands for which no client waits, and return their slot. The proposal window must have room."""
         slot = self._propose(now, [command.SerializeToString() for command in commands], group_ms)
+        self.duty.announce()  # `is_holding_back` also paces these entries, and only `propose_writes` updates it.
         if commands:
             self.own_change_slot = max(self.own_change_slot, slot)
         return slot
@@ -338,6 +346,7 @@ class Proposer:
         """Propose an entry for the meters of quotas before the next writes. A list of meters replaces a waiting one."""
         if self._metering is None or metering.HasField("meters"):
             self._metering = metering
+            self.duty.announce()
             self._wake()
 
     def _propose(

@@ -18,6 +18,7 @@ from ostraka_server.commands.table import RELEASE, RESERVATION_REQUESTS, RESERVE
 from ostraka_server.levels import Level
 from ostraka_server.logging_setup import fields
 from ostraka_server.paxos import Replica
+from ostraka_server.shard.agenda import Duty
 from ostraka_server.shard.applier import Applier
 from ostraka_server.shard.proposals import Proposer
 from ostraka_server.shard.reservations.memory import ReservedMemory
@@ -57,7 +58,7 @@ class Waits:
         self._replies = replies
         self._clock = clock
         self._reroute = reroute
-        self._claims = ClaimWaits(clock, on_blocked=proposer.hurry, wake=wake)
+        self._claims = ClaimWaits(clock, on_blocked=self._on_blocked, wake=wake)
         self.reservations = Reservations(replica, applier, proposer, replies, reserved_memory, clock, wake)
         self._locks = LockWaits(clock, self._lease_reply)
         self._lease_clock = LeaseClock(replica.config.election_timeout_s)
@@ -67,6 +68,10 @@ class Waits:
         """Returns the group time (the clock for leases) for an entry that is proposed now."""
         self._own_slot = 0
         """The log slot of the last entry that this leader proposed to expire leases or evict lock waiters."""
+        self.blocked = Duty("blocked calls", lambda: bool(self._claims or self.reservations))
+        """Announced while `take_unblocked` or `follow` may find calls that wait for transactions or reservations."""
+        self.expiry = Duty("lease expiry", self._has_expiry_work, lambda: self.deadline)
+        """Announced while `lead` or `follow` has work for leases or locks."""
 
     # The life of a call
 
@@ -80,6 +85,7 @@ class Waits:
                 return True
             return self._claims.take_new_write(call, self._applier.machine)
         if call.spec in RESERVATION_REQUESTS:
+            self.blocked.announce()
             return self.reservations.take_new(call)
         return call.is_long_poll and self._take_long_poll(call)  # Waiting for a future event needs no read index.
 
@@ -131,7 +137,21 @@ class Waits:
                 self._reroute(call)
         return unblocked + self.reservations.take_unblocked() if self.reservations else unblocked
 
+    def _on_blocked(self) -> None:
+        self.blocked.announce()
+        self._proposer.hurry()
+
     # Events of the group
+
+    def _has_expiry_work(self) -> bool:
+        """Return whether the lease clock must start, resume or stop, or whether it has leases or locks to watch."""
+        clock, machine = self._lease_clock, self._applier.machine
+        if not (clock.is_running and self._replica.leads):
+            return clock.is_running or self._replica.leads
+        if machine.lessor.leases.next_deadline_ms is not None or not self._locks.is_empty:
+            return True
+        had_backlog = clock.is_paused or self._early_renewals.next_at < inf
+        return had_backlog or clock.ballot != self._replica.ballot or machine.restore.is_closed
 
     @property
     def deadline(self) -> float:
@@ -162,7 +182,7 @@ class Waits:
     def lead(self, now: float) -> None:
         """Advance the clock for leases, and evict the lock waiters that have stopped polling.
 
-        A leader calls this in each `Group.step`, unless it has decided entries left to apply.
+        A leader calls this in `Group.step` while `expiry` is announced, unless it has decided entries left to apply.
         """
         replica, machine = self._replica, self._applier.machine
         self._lease_clock.resume(now)
@@ -186,12 +206,13 @@ class Waits:
 
     def lead_with_backlog(self, now: float) -> None:
         """Keep leases alive. A leader calls this instead of `lead` while it has decided entries left to apply."""
+        self.expiry.announce()
         if self._applier.is_deleting:  # Not every renewal can be proposed early.
             self._lease_clock.pause(now)
         self._early_renewals.step(now)
 
     def follow(self) -> None:
-        """Reroute the calls that need the leader. A replica that does not lead calls this in each `Group.step`."""
+        """Reroute the calls that need the leader. A replica that does not lead calls this in `Group.step`."""
         if self._lease_clock.is_running:
             self._lease_clock.stop()
             self._early_renewals.reset()
@@ -208,8 +229,14 @@ class Waits:
         """
         if calls:
             self.reservations.on_applied(calls, results)
-        changes = self._applier.machine.lessor.locks.changes
-        if changes and self._lease_clock.is_running:
+        if not self._lease_clock.is_running:
+            return
+
+        lessor = self._applier.machine.lessor
+        changes = lessor.locks.changes
+        if changes or lessor.leases.next_deadline_ms is not None:
+            self.expiry.announce()
+        if changes:
             self._locks.on_changes(changes, self._clock.now())
             self._applier.stats.locks.record(changes)
             _log_forced_releases(calls)
@@ -230,6 +257,7 @@ class Waits:
 
     def _take_long_poll(self, call: Call) -> bool:
         applier = self._applier
+        self.expiry.announce()
         return (
             self._lease_clock.is_running and not applier.lost and self._locks.take(call, applier.machine.lessor.locks)
         )
