@@ -104,8 +104,8 @@ class SnapshotSource:
     def needed_from(self) -> int | None:
         """The slot after which the log must be kept for the receivers of the snapshot, or None.
 
-        While a snapshot is being created and verified, the whole log is kept. Otherwise a busy group could truncate past each
-        snapshot before it is finished.
+        While a snapshot is being created and verified, the whole log is kept. Otherwise a busy group could
+        truncate past each snapshot before it is finished.
         """
         if self._creating_since is not None:
             return self._applier.base
