@@ -8,10 +8,13 @@ from __future__ import annotations
 import asyncio
 from hashlib import sha256
 from logging import WARNING
+from math import inf
 
 import pytest
 
-from ostraka_server.disk.store import Image, MemoryFactory, Owner
+from ostraka_server.disk.store import Image, MemoryFactory, Owner, Store, take
+from ostraka_server.epochs import Configuration
+from ostraka_server.shard.snapshots.copy_queue import COPIES_MAX, TURN_S, CopyQueue
 from ostraka_server.shard.snapshots.messages import (
     Chunk,
     OfferSnapshot,
@@ -28,6 +31,7 @@ from ostraka_server.shard.snapshots.sink import (
     Sources,
 )
 from ostraka_server.values import NO_BALLOT, ReplicaId
+from tests.disk.store.histories import some_delta
 from tests.rigs.clocks import VirtualClock, virtual_time
 from tests.rigs.node.disk import InlineRunner, failing_runner
 from tests.shard.script import new_group
@@ -162,3 +166,44 @@ async def test_another_replica_with_a_store_is_asked_if_the_leader_never_offers(
     sink.request_snapshot()
     await clock.sleep((REQUESTS_PER_SOURCE + 0.5) * REQUEST_INTERVAL_S)
     assert requested == [3] * REQUESTS_PER_SOURCE + [2]
+
+
+@virtual_time
+async def test_a_learner_that_installs_keeps_asking_without_its_turn_so_that_the_sender_keeps_the_log(clock):
+    theirs = MemoryFactory()
+    Store.open(theirs, Owner("c", "n2", 1)).write(some_delta(3))
+    slot, digest, image = take(theirs)
+
+    group, copies, sent, installed = new_group(), CopyQueue(inf, clock), [], asyncio.Future()
+    group.configure(Configuration(2, {2: "n2"}, 1))
+    group.applier.lose()
+    sink = SnapshotSink(
+        group,
+        MemoryFactory(),
+        Owner("c", "n1", 1),
+        InlineRunner(),
+        clock,
+        lambda to, message: sent.append(message),
+        lambda image, slot: installed,
+        reserve_with_spare(clock, 1 << 30),
+        copies=copies,
+        sources=lambda: Sources(leader=2),
+    )
+    running = asyncio.create_task(sink.run())
+    sink.receive(2, OfferSnapshot(group.replica.ballot, slot, image.size, digest))
+    sink.receive(2, Chunk(group.replica.ballot, digest, 0, image.read(0, image.size)))
+    await clock.sleep(REQUEST_INTERVAL_S / 2)
+    others = [lambda: None for _ in range(COPIES_MAX)]
+    assert not all([copies.has_turn(each) for each in others])
+
+    await clock.sleep(TURN_S + REQUEST_INTERVAL_S)
+    assert copies._active == others
+    sent.clear()
+    await clock.sleep(3 * REQUEST_INTERVAL_S)
+    assert [type(message) for message in sent] == [WantSnapshot] * 3
+
+    installed.set_result(False)
+    sent.clear()
+    await clock.sleep(3 * REQUEST_INTERVAL_S)
+    assert sent == []
+    running.cancel()

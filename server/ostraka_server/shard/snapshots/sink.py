@@ -10,6 +10,8 @@ space.
 Rule 5. A replica without state asks the leader if it knows one, because only the sender keeps the entries that follow
 its snapshot, and the receiver fetches them from the leader.
 Rule 6. A learner waits for its turn, and limits its rate (`copy_queue.py`). A voter does neither.
+Rule 7. A replica keeps asking while it installs a snapshot, even without its turn. That can take a minute, and the
+sender keeps the entries after a snapshot only for as long as it is requested.
 """
 
 from __future__ import annotations
@@ -110,6 +112,7 @@ class SnapshotSink:
         self._sources = sources
         self._requests = self._unanswered = 0
         self._transfer: _Transfer | None = None
+        self._is_installing = False
         self.installed = 0
         self.refused = 0
         self.received_bytes = 0
@@ -175,7 +178,7 @@ class SnapshotSink:
         source = self._choose_source() if self._group.lost and not self._group.is_closed else None
         if source is None or replica.is_voter:
             self._copies.remove(self._request)
-        if source is not None and (replica.is_voter or self._copies.has_turn(self._request)):
+        if source is not None and (replica.is_voter or self._copies.has_turn(self._request) or self._is_installing):
             self._requests += 1
             self._unanswered += 1
             self._send(source, WantSnapshot(replica.ballot, self._group.needs_through))
@@ -239,7 +242,11 @@ class SnapshotSink:
             return
         self._transfer = None
         self._set_aside.close()
-        if await self._complete(transfer) and await self._install(transfer.image, offer.slot):
+
+        self._is_installing = True
+        is_installed = await self._complete(transfer) and await self._install(transfer.image, offer.slot)
+        self._is_installing = False
+        if is_installed:
             self.installed += 1
             log.info("snapshot installed", extra=fields(group=self._group.id, slot=offer.slot))
             self._unanswered = 0
