@@ -33,7 +33,7 @@ from ostraka_server.disk.store import (
 from ostraka_server.driver.driver import Driver
 from ostraka_server.epochs import FIRST_EPOCH, Configuration, Voters, ends_epoch
 from ostraka_server.logging_setup import fields
-from ostraka_server.machine import Caches, ChildShard, Machine, children_in
+from ostraka_server.machine import KEY_RANGE_RECORD, Caches, ChildShard, Machine, children_in
 from ostraka_server.machine.lease.leases import KEY_PREFIX, PREFIX, Leases
 from ostraka_server.membership.notices import FIRST_NOTICES_S
 from ostraka_server.paxos import Durable, PaxosConfig, Replica
@@ -445,7 +445,7 @@ class HostedGroup:
         was_frozen = self.group.replica.is_frozen
         await self._await_first_notices()
         try:
-            records = await self._node.snapshot_runner.run(lambda: records_in(image))
+            records = await self._node.snapshot_runner.run(lambda: records_in(image, KEY_RANGE_RECORD))
         except StoreError as error:
             log.warning(
                 "snapshot not received: check this node's disk", extra=fields(group=self.group.id, why=str(error))

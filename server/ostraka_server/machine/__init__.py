@@ -1,7 +1,7 @@
 """The pure, deterministic state machine of one shard. Start with `Machine`; DESIGN.md explains the design."""
 
 from ostraka_server.machine.entry import UnknownEntry
-from ostraka_server.machine.key_range import ChildShard, KeyRange, children_in
+from ostraka_server.machine.key_range import KEY_RANGE_RECORD, ChildShard, KeyRange, children_in
 from ostraka_server.machine.lease.lessor import Lessor, lock_status
 from ostraka_server.machine.lease.locks import Change, Contender, Lock, LockChange, Locks
 from ostraka_server.machine.machine import Machine
@@ -17,6 +17,7 @@ from ostraka_server.machine.mvcc.write_order import order_in, with_orders, write
 __all__ = [
     "DELETE_BYTES_MAX",
     "DELETE_PREV_BYTES_MAX",
+    "KEY_RANGE_RECORD",
     "Base",
     "Cache",
     "Caches",

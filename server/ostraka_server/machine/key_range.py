@@ -25,7 +25,7 @@ from ostraka_server.machine.records import MalformedRecord, decoded
 from ostraka_server.wire.record_pb2 import Birth
 from ostraka_server.wire.record_pb2 import Domain as Record
 
-_NAME = b"domain"
+KEY_RANGE_RECORD = b"domain"
 
 
 class ChildShard(NamedTuple):
@@ -49,7 +49,7 @@ class ChildShard(NamedTuple):
 
 def children_in(records: Mapping[bytes, bytes], group: int) -> tuple[ChildShard, ...]:
     """Return the shards that were split from `group`, according to its metadata records. Raises MalformedRecord."""
-    record = decoded(Record, records.get(_NAME, b""))
+    record = decoded(Record, records.get(KEY_RANGE_RECORD, b""))
     return _children(record) if record.group in (0, group) else ()  # Otherwise the records are its parent's.
 
 
@@ -96,7 +96,7 @@ class KeyRange:
         self._changed = False
 
     def load(self, records: Mapping[bytes, bytes]) -> None:
-        record = decoded(Record, records.get(_NAME, b""))
+        record = decoded(Record, records.get(KEY_RANGE_RECORD, b""))
         children = _children(record)
         if record.group in (0, self.group):
             self.start, self.end, self.children = record.start, record.end, children
@@ -117,7 +117,7 @@ class KeyRange:
         record = Record(group=self.group, start=self.start, end=self.end, began=self.began, parent=self.parent)
         record.pinned = self.is_pinned
         record.births.extend(map(_record_of, self.children))
-        return {_NAME: record.SerializeToString()}
+        return {KEY_RANGE_RECORD: record.SerializeToString()}
 
     @property
     def range(self) -> tuple[bytes, bytes]:

@@ -163,11 +163,12 @@ def test_interrupted_copy_is_restarted(tmp_path: Path):
 def test_records_are_read_from_an_image_without_changing_it(factories):
     source = factories("parent")
     parent = filled(source)
-    write(parent, 6, [], {b"domain": b"x"})
+    write(parent, 6, [], {b"domain": b"x", b"lease/1": b"y"})
     image = factories("child").receive()
     copy_for_child(source, PARENT.group, image, CHILD)
     before = image.read(0, image.size)
-    assert records_in(image) == {b"domain": b"x"}
+    assert records_in(image, b"domain") == {b"domain": b"x"}
+    assert records_in(image, b"missing") == {}
     assert image.read(0, image.size) == before
     parent.close()
 

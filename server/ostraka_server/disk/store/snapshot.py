@@ -168,12 +168,15 @@ def syncing_pieces(image: Image) -> Callable[[], None]:
     return sync_piece
 
 
-def records_in(image: Image) -> Mapping[bytes, bytes]:
-    """Return all metadata records of a complete copy of a store, by name. Raises StoreError."""
+def records_in(image: Image, name: bytes) -> Mapping[bytes, bytes]:
+    """Return the metadata record `name` of a complete copy of a store, by name, if it exists. Raises StoreError.
+
+    The other records are not read, because each key with a TTL has two.
+    """
     try:
         connection = image.open()
         try:
-            rows = connection.execute(f"SELECT {RECORD} FROM record").fetchall()
+            rows = connection.execute(f"SELECT {RECORD} FROM record WHERE name = ?", (name,)).fetchall()
             return dict(checked_record(row, image.name) for row in rows)
         finally:
             connection.close()
