@@ -80,7 +80,7 @@ async def test_streams_that_end_leave_no_reference_cycles(clock: VirtualClock, n
 @virtual_time
 async def test_one_change_reaches_many_watches_over_several_iterations(clock: VirtualClock) -> None:
     node, iteration, responses = JsonNode(clock), 0, Counter[int]()
-    node.gateway.stream_intake = Intake(4)
+    node.gateway.feeds.intake = Intake(4)
     watches = [asyncio.create_task(follow(node, clock, lambda: responses.update([iteration]))) for _ in range(40)]
     await clock.sleep(1)
     responses.clear()

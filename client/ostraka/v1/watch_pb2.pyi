@@ -239,6 +239,7 @@ class ChangesResponse(_message.Message):
     NEXT_KEY_FIELD_NUMBER: _builtins.int
     END_FIELD_NUMBER: _builtins.int
     WRITE_INDEXES_FIELD_NUMBER: _builtins.int
+    COMPACT_REVISION_FIELD_NUMBER: _builtins.int
     through: _builtins.int
     """No event is missing up to this revision. Pass it as `after` in the next request."""
     next_key: _builtins.bytes
@@ -246,6 +247,10 @@ class ChangesResponse(_message.Message):
     end: _builtins.bytes
     """If set, the shard ends at this key, inside the requested range, and the response covers only the keys below it.
     Request the other keys separately, with the same `after` as in this request.
+    """
+    compact_revision: _builtins.int
+    """The revision of the shard's last compaction, as a hint that older positions should be replaced. It may be 0 in any
+    response, and always is before 0.5.
     """
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
@@ -268,10 +273,11 @@ class ChangesResponse(_message.Message):
         next_key: _builtins.bytes = ...,
         end: _builtins.bytes = ...,
         write_indexes: _abc.Iterable[_builtins.int] | None = ...,
+        compact_revision: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["end", b"end", "events", b"events", "header", b"header", "next_key", b"next_key", "through", b"through", "write_indexes", b"write_indexes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["compact_revision", b"compact_revision", "end", b"end", "events", b"events", "header", b"header", "next_key", b"next_key", "through", b"through", "write_indexes", b"write_indexes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

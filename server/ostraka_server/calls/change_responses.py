@@ -2,11 +2,28 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from ostraka.v1.watch_pb2 import ChangesRequest, ChangesResponse, Event
+from ostraka_server.calls.call import Caller
 from ostraka_server.commands.bounds import key_bounds
 from ostraka_server.commands.result_codec import fill_row
 from ostraka_server.machine import ChangePage, ChangeQuery, Machine, write_indexes
 from ostraka_server.values import END, row_of
+
+
+class _SharedFeed(Caller):
+    """This node, when it reads changes for many watches. The feed counts the events that those watches receive."""
+
+    __slots__ = ()
+
+
+FEED: Final = _SharedFeed()
+
+
+def is_near_compaction(compact_revision: int, revision: int, position: int) -> bool:
+    """Return whether a watch's position is in the older half of a history that is being compacted."""
+    return compact_revision > 0 and position < (compact_revision + revision) // 2
 
 
 def required_revision(request: ChangesRequest) -> int:

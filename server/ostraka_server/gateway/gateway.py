@@ -21,6 +21,7 @@ from ostraka.v1.transaction_pb2 import Attempt, OutcomeResponse
 from ostraka_server.activity.observer import Observer
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import NODE, Call, Caller, current_caller
+from ostraka_server.calls.change_responses import FEED
 from ostraka_server.calls.conditions import should_retry_separately
 from ostraka_server.calls.deadlines import DeadlineQueue
 from ostraka_server.calls.intake import Intake
@@ -31,6 +32,7 @@ from ostraka_server.commands.spec import CrossShard, Routing
 from ostraka_server.commands.table import AGE_LEASES, CHANGES, OUTCOME, RANGE
 from ostraka_server.commands.validation import Limits
 from ostraka_server.gateway.admission import Admission, AdmissionLimits, Tally
+from ostraka_server.gateway.feeds.feed import Feeds
 from ostraka_server.gateway.routing import FIRST_LAYOUT, SHARDS, SYSTEM_GROUP, Layout, RoutingTable, Shard
 from ostraka_server.gateway.shard_client import OnReply, ShardClient
 from ostraka_server.shard.group import Group
@@ -114,6 +116,7 @@ class Gateway:
         """The source of jitter for the retries of the gateway's users."""
         self.stream_intake = Intake()
         """Paces the requests and replies of the streams that loop on this node, and the retries of waiting RPCs."""
+        self.feeds = Feeds(self, clock)
         self._node = node
         self._limits = limits
         self._etcd_prefix = etcd_prefix
@@ -164,7 +167,7 @@ class Gateway:
 
     @property
     def watches(self) -> int:
-        """The number of `changes` requests that have no reply yet."""
+        """The number of `changes` requests that have no reply yet, including those that stand for subscriptions."""
         return len(self._watches)
 
     @property
@@ -175,6 +178,11 @@ class Gateway:
     def shard_of(self, key: bytes) -> int:
         """Return the number of the shard that holds a key, or 0 before `open`."""
         return 0 if self.backend is None else self.backend.shards.table.layout.shard_of(key).shard
+
+    def applied_revision(self, key: bytes) -> int:
+        """Return the revision of the local replica of a key's shard, or 0 if there is none that serves reads."""
+        group = None if self.backend is None else self.backend.shards.local.groups.get(self.shard_of(key))
+        return group.machine.revision if group is not None and group.accepts_reads else 0
 
     def open(self, backend: Backend) -> None:
         """Start accepting calls."""
@@ -194,6 +202,7 @@ class Gateway:
         self.reject_all(rejection := errors.shutting_down(self._node))
         for call in list(self._watches):
             call.respond(rejection)
+        self.feeds.close()
         await self._idle.wait()
 
     # Admission
@@ -238,15 +247,31 @@ class Gateway:
             target = self._locate(call)
             rejection = self._admit_long_poll(call) if call.is_long_poll else self._admit(call, target)
         if rejection is not None:
-            if call.caller is not None:
-                call.caller.ended(call, rejection)
-            self.tally.end(call, rejection)
-            if not (call.is_shared and should_retry_separately(rejection)):
-                self.observer.reject(caller, command, rejection)
-            on_reply(rejection)
+            self._reject(call, command, rejection, on_reply)
             return None
         self._dispatch(call, target)
         return call
+
+    def hold(self, command: Command, on_reply: OnReply, caller: Caller) -> Call | None:
+        """Admit a `changes` command like `submit`, but never execute it. It stands for a subscription to a feed.
+
+        The call counts as a watch until its owner responds to it, its caller loses the permission, or the node stops.
+        """
+        if self.rejection is not None:
+            on_reply(self.rejection)
+            return None
+        call = Call(
+            command.SerializeToString(), command, inf, on_reply, received_at=self._clock.now(), ended=self._ended
+        )
+        call.client = caller
+        if (problem := validate(call.spec, call.request, self._limits, self._etcd_prefix)) is not None:
+            rejection: Reply | None = errors.rejected(problem)
+        else:
+            rejection = caller.admit(call) or self._admit_long_poll(call)
+        if rejection is None:
+            return call
+        self._reject(call, call.command, rejection, on_reply)
+        return None
 
     def serve(self, request: Request, on_reply: OnReply) -> Call | None:
         """Execute another node's request, like `submit`.
@@ -300,6 +325,15 @@ class Gateway:
         ended = self._ended if admitted else None
         return Call(command, parsed, deadline, on_reply, received_at=now, forwarded=forwarded, ended=ended)
 
+    def _reject(self, call: Call, command: bytes, rejection: Reply, on_reply: OnReply) -> None:
+        """Count and report the rejection of a call that was parsed, but not admitted."""
+        if call.caller is not None:
+            call.caller.ended(call, rejection)
+        self.tally.end(call, rejection)
+        if not (call.is_shared and should_retry_separately(rejection)):
+            self.observer.reject(call.client, command, rejection)
+        on_reply(rejection)
+
     def _limit_wait(self, call: Call, since: float) -> None:
         """Let a read wait only briefly for a leader or a read index, because another node may be able to serve it."""
         call.waits_until = min(call.deadline, since + self._limits.read_point_wait_ms / 1000)
@@ -347,6 +381,15 @@ class Gateway:
         """Route a call by its keys. The node's own calls enter through this method, without admission control."""
         if not call.is_done:
             self._dispatch(call, self._locate(call))
+
+    def begin_changes(self, command: Command, on_reply: OnReply) -> Call:
+        """Route a feed's request. It needs no admission, because the feed's subscriptions have been admitted."""
+        now = self._clock.now()
+        call = Call(command.SerializeToString(), command, now + self.timeout_ms_max / 1000, on_reply, received_at=now)
+        call.client = FEED
+        self._limit_wait(call, now)
+        self.begin(call)
+        return call
 
     def reroute(self, group: int, call: Call) -> None:
         """Route a call again after `group` has definitely not applied it.

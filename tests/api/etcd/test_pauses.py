@@ -20,6 +20,7 @@ from ostraka_server.api.etcd.large import ranges
 from ostraka_server.api.etcd.large.parts import whole
 from ostraka_server.api.etcd.large.sorter import Sorter
 from ostraka_server.api.v1 import watch_service
+from ostraka_server.calls.intake import Intake
 from ostraka_server.config import Limits
 from ostraka_server.coordination import ranges as cross_shard
 from ostraka_server.wire import etcd_pb2 as etcd
@@ -125,29 +126,26 @@ async def test_a_large_revision_is_translated_page_by_page(
 
 
 @virtual_time
-async def test_the_watches_of_a_stream_are_restarted_and_ended_in_steps(
+async def test_the_watches_of_a_stream_are_served_and_ended_in_steps(
     clock: VirtualClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(watch, "WATCHES_PER_ITERATION", 10)
-    services, restarted, ended, others = filled(clock, 2100), Work(), Work(), asyncio.all_tasks()
-    monkeypatch.setattr(watch._Stream, "_hurry", restarted.counting(watch._Stream._hurry, lambda *_: 1))
+    services, served, ended = filled(clock, 2100), Work(), Work()
+    gateway = services.node.gateway
+    gateway.stream_intake, gateway.feeds.intake = Intake(10), Intake(10)
+    monkeypatch.setattr(watch._Stream, "deliver", served.counting(watch._Stream.deliver, lambda *_: 1))
+    monkeypatch.setattr(watch._Watch, "stop", ended.counting(watch._Watch.stop, lambda _: 1))
 
     async def requests() -> AsyncIterator[etcd.WatchRequest]:
-        for key in KEYS[:50]:
-            yield etcd.WatchRequest(create_request={"key": key})
-        await clock.sleep(1)
-        await services.put(b"other")
-        yield etcd.WatchRequest(progress_request={})
+        for _ in range(50):
+            yield etcd.WatchRequest(create_request={"key": b"k"})
+        await services.put(b"k")
 
     stream = watch.WatchService(services.keyspace, 600).watch(requests(), Rpc())
-    assert [whole(await anext(stream)).watch_id for _ in range(51)] == [*range(50), watch.NO_WATCH]
-    await clock.sleep(1)
-    tasks = asyncio.all_tasks() - others
-    for task in tasks:
-        task.add_done_callback(ended.counting(bool, lambda _: 1))
+    assert [whole(await anext(stream)).watch_id for _ in range(100)] == [*range(50), *range(50)]
     await stream.aclose()
-    await asyncio.wait(tasks)
-    assert restarted.most == 10 and 10 <= ended.most <= 10 + 2
+    await clock.sleep(1)
+    assert gateway.watches == 0
+    assert 10 <= served.most <= 20 and 10 <= ended.most <= 20
 
 
 @virtual_time

@@ -26,14 +26,14 @@ async def test_the_batches_of_a_watch_count_until_they_are_sent(clock: VirtualCl
     stream = request(client, WatchRequest(key=b"k").SerializeToString(), "/ostraka.v1.Watch/Watch")
     client.grant(stream, 1000)
     await port.settle()
-    for _ in range(5):
+    for _ in range(8):
         node.send(NODE, Command(put={"key": b"k", "value": bytes(VALUE_BYTES)}))
         await clock.sleep(0.1)
-    assert port.unsent.size // VALUE_BYTES == 3, "two batches, and the encoded response for the first"
+    assert port.unsent.size // VALUE_BYTES == 5, "two batches, the response for the first, and the inbox"
 
     client.grant(stream, 1 << 20)
     response = client.responses[stream]
-    await client.until(lambda: len(WatchResponse.FromString(b"".join(response.messages)).events) == 5)
+    await client.until(lambda: len(WatchResponse.FromString(b"".join(response.messages)).events) == 8)
     await port.settle()
     assert port.unsent.size == 0
     await port.close()

@@ -44,6 +44,8 @@ class ChangeReader:
     """
 
     def __init__(self, keyspace: Keyspace, rpc: Rpc) -> None:
+        self.is_failing = False
+        """Whether the last attempt has failed for lack of a leader. An overload does not count."""
         self._keyspace = keyspace
         self._requires_leader = rpc.requires_leader
         self._caller = current_caller()
@@ -80,7 +82,9 @@ class ChangeReader:
     async def _send(self, command: Command, caller: Caller) -> Reply:
         gateway = self._keyspace.gateway
         timeout_ms = gateway.timeout_ms_max if command.HasField("changes") else gateway.default_timeout_ms
-        return await execute_for_stream(gateway, command, timeout_ms, caller)
+        reply = await execute_for_stream(gateway, command, timeout_ms, caller)
+        self.is_failing = reply.HasField("error") and is_transient(reply)
+        return reply
 
 
 def _is_long_poll(command: Command) -> bool:

@@ -23,7 +23,9 @@ _Run: TypeAlias = Callable[[Any, Rpc], AsyncGenerator[Any]]
 class LeaderCheck:
     """Watches over the streams of one node. They share one timer, so an idle stream costs no CPU time."""
 
-    def __init__(self, keyspace: Keyspace) -> None:
+    def __init__(self, keyspace: Keyspace, is_served: Callable[[], bool] = lambda: True) -> None:
+        """Create the check. `is_served` returns False while reads fail although the node may have a route."""
+        self._is_served = is_served
         self._keyspace = keyspace
         self._added_at: dict[_Fail, float] = {}
         self._led_at = -inf
@@ -58,7 +60,7 @@ class LeaderCheck:
 
     def _check(self) -> None:
         keyspace, now = self._keyspace, self._keyspace.clock.now()
-        if keyspace.has_leader:
+        if self._is_served() and keyspace.has_leader:
             self._led_at = now
         elif now >= self._led_at + LEADERLESS_S:
             for fail in [each for each, added_at in self._added_at.items() if now >= added_at + LEADERLESS_S]:

@@ -1,4 +1,4 @@
-"""etcd's Watch service. Each watch is a loop of `changes` requests, and the watches of a stream share one queue.
+"""etcd's Watch service. The watches of a node share the feed of its shard, and those of a stream share one queue.
 
 DESIGN.md has the invariants.
 """
@@ -6,31 +6,38 @@ DESIGN.md has the invariants.
 from __future__ import annotations
 
 import asyncio
-from collections import deque
+from collections import Counter, deque
 from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from itertools import repeat
+from itertools import repeat, takewhile
 from math import inf
 from operator import itemgetter
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, TypeAlias, TypeVar
 
-from ostraka._shared.background import forget_cancellation
-from ostraka.clock import Timer, next_turn
+from ostraka._shared.background import Background, forget_cancellation
 from ostraka.errors import Status
 from ostraka.v1.common_pb2 import COMPACTED
+from ostraka.v1.exchange_pb2 import Reply
 from ostraka.v1.watch_pb2 import ChangesRequest, ChangesResponse, Event
-from ostraka_server.api.etcd.changes import LEADERLESS_S, ChangeReader, outage_error
+from ostraka_server.api.etcd.changes import RETRY_BACKOFF, ChangeReader
 from ostraka_server.api.etcd.errors import EtcdError, Known, WatchRejection, cancel_reason, from_reply
 from ostraka_server.api.etcd.keyspace import LOWEST_KEY, Keyspace, Rpc
 from ostraka_server.api.etcd.large.memory import Reservation
 from ostraka_server.api.etcd.large.parts import Parted
 from ostraka_server.api.etcd.large.sorter import PART_BYTES, Ranked, Sorter
+from ostraka_server.api.etcd.leader_check import LeaderCheck
+from ostraka_server.api.etcd.revisions import Revisions
 from ostraka_server.api.etcd.runs import in_parts
 from ostraka_server.calls.call import current_caller
+from ostraka_server.calls.conditions import is_overloaded
 from ostraka_server.calls.unsent import Backlog
 from ostraka_server.commands.bounds import FROM_KEY_ON
 from ostraka_server.commands.table import CHANGES
+from ostraka_server.gateway.feeds.feed import Feed
+from ostraka_server.gateway.feeds.inbox import Inbox
+from ostraka_server.gateway.feeds.subscription import Changes, Subscriber, Subscription
 from ostraka_server.wire import etcd_pb2 as etcd
 
 NO_WATCH: Final = -1
@@ -39,11 +46,14 @@ NO_WATCH: Final = -1
 WATCHES_PER_STREAM_MAX: Final = 100_000
 """This is above the default of `limits.watches_max`, because etcd's Go client puts all its watches on one stream."""
 
-WATCHES_PER_ITERATION: Final = 256
-"""The number of a stream's watches that one iteration of the event loop restarts or ends."""
+CATCHING_UP_MAX: Final = 16
+"""The number of a stream's watches that read changes themselves at the same time. The others wait for their turn."""
 
-REQUESTS_AHEAD_MAX: Final = 64
-"""The number of a stream's requests that are read before they are handled. They share one read index."""
+PROGRESS_OWED_MAX: Final = 64
+"""The number of a stream's deferred progress requests that get a response each. Further ones share those responses."""
+
+EARLY_FRACTION: Final = 0.1
+"""The fraction of the interval by which a stream's first notification may be early, to share a read with others."""
 
 QUEUED_BYTES_MAX: Final = 4 << 20
 """A stream accepts no further events or requests while its unsent responses have this size."""
@@ -54,9 +64,8 @@ RESPONSE_OVERHEAD_BYTES: Final = 500
 FRAGMENT_BYTES_MAX: Final = 3 << 19
 """The size at which the events of a watch that allows fragments are divided."""
 
-LEADER_CHECK_INTERVAL_S: Final = 1.0
-
 _Response: TypeAlias = etcd.WatchResponse | Parted[etcd.WatchResponse]
+_R = TypeVar("_R", bound=_Response)
 
 
 class WatchService:
@@ -64,57 +73,72 @@ class WatchService:
 
     def __init__(self, keyspace: Keyspace, progress_interval_s: float) -> None:
         self._keyspace = keyspace
-        self._progress_interval_s = progress_interval_s
-        self._leader_check = _LeaderCheck(keyspace)
+        self._revisions = Revisions(keyspace)
+        self._notifier = _Notifier(keyspace, self._revisions, progress_interval_s)
+        self._leader_check = LeaderCheck(keyspace, self._revisions.probe)
 
     async def watch(self, requests: AsyncIterator[etcd.WatchRequest], rpc: Rpc) -> AsyncGenerator[_Response]:
         """Serve one stream. It continues after the last request, until it fails or the generator is closed."""
-        stream = _Stream(self._keyspace, rpc, self._progress_interval_s)
+        stream = _Stream(self._keyspace, rpc, self._revisions, self._notifier)
         try:
             stream.start(requests)
-            if rpc.requires_leader:
-                self._leader_check.add(stream)
-            while True:
-                yield await stream.next_response()
+            with self._leader_check.guarding(rpc, stream.fail):
+                while True:
+                    yield await stream.next_response()
         finally:
-            self._leader_check.discard(stream)
             stream.close()
             stream.discard_responses()
 
 
-class _LeaderCheck:
-    """Ends the streams that require a leader when there is none. Their watches notice that too, but they may have none.
+class _Notifier:
+    """Starts the periodic progress notifications of a node's streams. Those that are due together share one read."""
 
-    All streams share one timer, so an idle stream costs no CPU time.
-    """
-
-    def __init__(self, keyspace: Keyspace) -> None:
-        self._keyspace = keyspace
-        self._added_at: dict[_Stream, float] = {}
-        self._led_at = -inf
-        self._timer: Timer | None = None
+    def __init__(self, keyspace: Keyspace, revisions: Revisions, interval_s: float) -> None:
+        self._clock = keyspace.clock
+        self._revisions = revisions
+        self._interval_s = interval_s
+        self._due_at: dict[_Stream, float] = {}
+        """The streams in the order of their next notifications."""
+        self._background = Background()
+        self._task: asyncio.Task[None] | None = None
 
     def add(self, stream: _Stream) -> None:
-        self._added_at[stream] = self._keyspace.clock.now()
-        if self._timer is None:
-            self._check()
+        self._due_at.setdefault(stream, self._clock.now() + self._interval_s)
+        if self._task is None:
+            self._task = self._background.start(self._run())
 
     def discard(self, stream: _Stream) -> None:
-        self._added_at.pop(stream, None)
+        self._due_at.pop(stream, None)
+        if not self._due_at and self._task is not None:
+            self._task.cancel()
+            self._task = None
 
-    def _check(self) -> None:
-        keyspace, now = self._keyspace, self._keyspace.clock.now()
-        if keyspace.has_leader:
-            self._led_at = now
-        elif now >= self._led_at + LEADERLESS_S:
-            for stream in [each for each, added_at in self._added_at.items() if now >= added_at + LEADERLESS_S]:
-                del self._added_at[stream]
-                keyspace.gateway.stream_intake.run(partial(stream.fail, outage_error(keyspace)))
-        self._timer = keyspace.clock.call_at(now + LEADER_CHECK_INTERVAL_S, self._check) if self._added_at else None
+    async def _run(self) -> None:
+        while True:
+            await self._clock.sleep(max(0.0, next(iter(self._due_at.values())) - self._clock.now()))
+            with suppress(EtcdError):  # The node is out of service, which its streams notice themselves.
+                await self._notify(self._take_due())
+
+    def _take_due(self) -> list[_Stream]:
+        now = self._clock.now()
+        horizon = now + EARLY_FRACTION * self._interval_s
+        streams = list(takewhile(lambda each: self._due_at[each] <= horizon, self._due_at))
+        for stream in streams:
+            del self._due_at[stream]
+            self._due_at[stream] = now + self._interval_s
+        return streams
+
+    async def _notify(self, streams: list[_Stream]) -> None:
+        if streams:
+            revision = await self._revisions.read()
+            for stream in streams:
+                await stream.notify_idle_watches(revision)
 
 
 @dataclass(slots=True, eq=False)
 class _Watch:
+    """A watch is either *live*, which means that the feed queues its events, or it is catching up."""
+
     id: int
     options: etcd.WatchCreateRequest
     request: ChangesRequest
@@ -122,17 +146,41 @@ class _Watch:
     start: int
     """The first revision whose events the client wants."""
     through: int
-    """Every event up to this revision has been queued, and no later one."""
-    target: int
-    """A revision to reach without waiting for a change."""
+    """Every event up to this revision has been queued, and no later one. A live watch may be further."""
+    subscription: Subscription | None = None
     task: asyncio.Task[None] | None = None
-    is_polling: bool = False
-    """Whether the watch has a request in flight that may wait for a change."""
+    """The step by which it is catching up."""
+    must_read: bool = True
+    """Whether the shard has to check a request of this watch before it may subscribe."""
     had_events: bool = False
     """Whether it has queued events in the current progress interval."""
-    owes_progress: bool = False
     is_closed: bool = False
     """Whether the client has been sent its cancellation."""
+
+    def unsubscribe(self) -> None:
+        if self.subscription is not None:
+            self.subscription.close()
+            self.subscription = None
+
+    def stop(self) -> None:
+        self.unsubscribe()
+        if self.task is not None:
+            self.task.cancel()
+            self.task = None  # The exception of a failed task refers to its watch.
+
+
+@dataclass(slots=True)
+class _Live:
+    """The subscriber of a live watch."""
+
+    stream: _Stream
+    watch: _Watch
+
+    def accept(self, changes: Changes) -> bool:
+        return self.stream.deliver(self.watch, changes)
+
+    def on_detached(self) -> None:
+        self.stream.on_detached(self.watch)
 
 
 class _Outbox:
@@ -151,8 +199,11 @@ class _Outbox:
         is_short_of_memory = self.backlog is not None and self.backlog.unsent.is_exhausted
         return self._size_bytes >= (1 if is_short_of_memory else QUEUED_BYTES_MAX)
 
-    def add(self, watch: _Watch | None, response: _Response) -> None:
-        size = RESPONSE_OVERHEAD_BYTES + (response.size if isinstance(response, Parted) else response.ByteSize())
+    def add(self, watch: _Watch | None, response: _Response, size: int | None = None) -> None:
+        """Queue a response. `size` is its encoded size, if that is known."""
+        if size is None:
+            size = response.size if isinstance(response, Parted) else response.ByteSize()
+        size += RESPONSE_OVERHEAD_BYTES
         self._queue.append((watch, response, size))
         self._size_bytes += size
         self._count(response, size)
@@ -208,35 +259,41 @@ class _Outbox:
 
 
 class _Stream:
-    """The watches of one RPC. One task handles the client's requests in order, and each watch has a task of its own."""
+    """The watches of one RPC. One task handles the client's requests in order."""
 
-    def __init__(self, keyspace: Keyspace, rpc: Rpc, progress_interval_s: float) -> None:
+    def __init__(self, keyspace: Keyspace, rpc: Rpc, revisions: Revisions, notifier: _Notifier) -> None:
         self._keyspace = keyspace
-        self._progress_interval_s = progress_interval_s
+        self._intake = keyspace.gateway.stream_intake
+        self._revisions = revisions
+        self._notifier = notifier
         self._caller = current_caller()
         self._copies = rpc.copies
         self._reader = ChangeReader(keyspace, rpc)
-        self._tasks: set[asyncio.Task[None]] = set()
-        self._own_tasks: list[asyncio.Task[None]] = []
-        """The tasks that belong to no watch."""
+        self._tasks: dict[asyncio.Task[None], None] = {}
         self._outbox = _Outbox(rpc.backlog())
-        self._requests: asyncio.Queue[etcd.WatchRequest] = asyncio.Queue(REQUESTS_AHEAD_MAX)
+        self._is_closed = False
+
         self._watches: dict[int, _Watch] = {}
         self._next_id = 0
-        self._header = etcd.ResponseHeader()
-        """The header with the highest revision that the stream has seen."""
+        self._feed: Feed | None = None
+        """The feed of the live watches. There is only one, because their shard is never split."""
+        self._lagging: set[_Watch] = set()
+        """The watches that are catching up."""
+        self._turns: deque[_Watch] = deque()
+        """Those of them that wait for their next step."""
+        self._steps = 0
+        """The number of steps that are running."""
         self._backlog = asyncio.Lock()
         """Held by the one watch that may keep events outside the outbox while it waits."""
-        self._barrier = 0
-        """While a progress request is served, the revision that every watch must reach and none may pass. Else 0."""
-        self._lagging: set[_Watch] = set()
-        self._barrier_lifted = asyncio.Event()
-        self._owes_progress = False
-        """Whether a progress request is deferred, because a watch starts in the future."""
-        self._is_notifying = False
+
+        self._progress_owed = 0
+        self._progress_min = 0
+        """The lowest revision that a progress response may have. No watch has passed both it and the feed."""
+        self._future_starts = Counter[int]()
+        """The start revisions that were in the future when their watches were created."""
 
     def start(self, requests: AsyncIterator[etcd.WatchRequest]) -> None:
-        self._own_tasks += self._run(self._receive(requests)), self._run(self._handle_requests())
+        self._run(self._handle_requests(requests))
 
     def fail(self, failure: BaseException) -> None:
         """End the stream with an error, after the responses that are already queued."""
@@ -244,13 +301,19 @@ class _Stream:
         self.close()
 
     def close(self) -> None:
-        """Cancel the tasks. Those of the watches end last, and in steps."""
-        following = [each.task for each in self._watches.values() if each.task is not None]
-        for watch in self._watches.values():
-            watch.task = None  # The exception of a failed task refers to its watch.
-        while self._own_tasks:
-            self._own_tasks.pop().cancel()
-        _cancel_in_steps(following)
+        """Cancel the tasks, and stop the watches in steps."""
+        self._is_closed = True
+        self._notifier.discard(self)
+        if self._feed is not None:
+            self._feed.forget(self)
+        for task in self._tasks:
+            task.cancel()
+
+        watches, self._watches = self._watches, {}
+        self._lagging.clear()
+        self._turns.clear()
+        for watch in watches.values():
+            self._intake.run(watch.stop)
 
     def discard_responses(self) -> None:
         self._outbox.discard()
@@ -263,20 +326,24 @@ class _Stream:
                 return response
             if watch.is_closed:
                 continue
-            if (isinstance(response, Parted) or response.events) and (denial := self._denial(watch.request)):
+            if not isinstance(response, Parted) and not response.events:
+                watch.is_closed = response.canceled
+                return response
+            if denial := self._denial(watch.request):
                 self._remove(watch)
-                response = self._response(watch.id, canceled=True, cancel_reason=denial)
-            watch.is_closed = not isinstance(response, Parted) and response.canceled
-            return response
+                watch.is_closed = True
+                return self._response(watch.id, canceled=True, cancel_reason=denial)
+            return _addressed(response, watch.id)
 
     def _run(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Start a task whose failure ends the stream."""
-        self._tasks.add(task := asyncio.create_task(work))
+        task = asyncio.create_task(work)
+        self._tasks[task] = None
         task.add_done_callback(self._on_task_done)
         return task
 
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
-        self._tasks.remove(task)
+        del self._tasks[task]
         forget_cancellation(task)
         if not task.cancelled() and (failure := task.exception()) is not None:
             self.fail(failure)
@@ -290,53 +357,54 @@ class _Stream:
         return cancel_reason(error)
 
     def _response(self, watch_id: int, revision: int | None = None, **fields: Any) -> etcd.WatchResponse:
-        response = etcd.WatchResponse(header=self._header, watch_id=watch_id, **fields)
+        response = etcd.WatchResponse(header=self._revisions.header, watch_id=watch_id, **fields)
         if revision is not None:
             response.header.revision = revision
         return response
 
-    def _observe(self, header: etcd.ResponseHeader) -> None:
-        if header.revision >= self._header.revision:
-            header.raft_term = max(header.raft_term, self._header.raft_term)
-            self._header = header
-
     # The client's requests
 
-    async def _receive(self, requests: AsyncIterator[etcd.WatchRequest]) -> None:
+    async def _handle_requests(self, requests: AsyncIterator[etcd.WatchRequest]) -> None:
         async for request in requests:
-            await self._requests.put(request)
-
-    async def _handle_requests(self) -> None:
-        while True:
             await self._outbox.wait_for_space()
-            batch = [await self._requests.get()]
-            batch += [self._requests.get_nowait() for _ in range(self._requests.qsize())]
-            self._observe(header := await self._reader.current_header())
-            for request in batch:
-                match request.WhichOneof("request_union"):
-                    case "create_request":
-                        self._create(request.create_request, header.revision)
-                    case "cancel_request" if watch := self._watches.get(request.cancel_request.watch_id):
-                        self._cancel(watch)
-                    case "progress_request":
-                        await self._report_progress()
+            await self._intake.enter()
+            match request.WhichOneof("request_union"):
+                case "create_request":
+                    self._create(request.create_request, await self._revisions.for_new_watch())
+                case "cancel_request" if watch := self._watches.get(request.cancel_request.watch_id):
+                    self._cancel(watch)
+                case "progress_request":
+                    revision = await self._revisions.read()
+                    self._progress_min = max(self._progress_min, revision)
+                    self._progress_owed = min(self._progress_owed + 1, PROGRESS_OWED_MAX)
+                    self._report_progress()
 
     def _create(self, options: etcd.WatchCreateRequest, revision: int) -> None:
-        """Start or reject a watch. `revision` is from a read that began after the request had arrived."""
+        """Start or reject a watch, while the shard is at `revision`."""
         key, range_end = self._keyspace.range(options.key or LOWEST_KEY, options.range_end)
         request = ChangesRequest(key=key, range_end=range_end, prev_kv=options.prev_kv, write_order=True)
         request.no_puts = options.NOPUT in options.filters
         request.no_deletes = options.NODELETE in options.filters and not request.no_puts  # See `_add_event`.
         if reason := self._denial(request) or self._problem(options):
             return self._outbox.add(None, self._response(NO_WATCH, created=True, canceled=True, cancel_reason=reason))
+
         start = options.start_revision or revision + 1
-        watch = _Watch(options.watch_id or self._new_id(), options, request, start, min(start - 1, revision), revision)
+        watch = _Watch(options.watch_id or self._new_id(), options, request, start, min(start - 1, revision))
         self._watches[watch.id] = watch
         self._outbox.add(watch, self._response(watch.id, revision, created=True))
-        watch.task = self._run(self._follow(watch))
-        if options.progress_notify and not self._is_notifying:
-            self._is_notifying = True
-            self._own_tasks.append(self._run(self._notify_periodically()))
+        self._progress_min = max(self._progress_min, revision)
+        if start > revision + 1:
+            self._future_starts[start] += 1
+        if options.progress_notify:
+            self._notifier.add(self)
+
+        if start > revision and isinstance(subscription := self._subscribe(watch, _Live(self, watch)), Subscription):
+            watch.must_read, request.continuing = False, True
+            if subscription.since == watch.through:
+                self._feed = subscription.feed
+                return None
+            watch.unsubscribe()
+        self._fall_behind(watch)
 
     def _problem(self, options: etcd.WatchCreateRequest) -> str:
         """Return why a watch cannot be created, or ""."""
@@ -363,126 +431,193 @@ class _Stream:
         self._remove(watch)
 
     def _remove(self, watch: _Watch) -> None:
-        if self._watches.get(watch.id) is watch and watch.task is not None:
-            del self._watches[watch.id]
-            watch.task.cancel()
-            self._arrive(watch)
-            self._resume_progress()
+        if self._watches.get(watch.id) is not watch:
+            return
+        del self._watches[watch.id]
+        watch.stop()
+        self._lagging.discard(watch)
+        if self._future_starts.get(watch.start, 0) > 1:
+            self._future_starts[watch.start] -= 1
+        else:
+            self._future_starts.pop(watch.start, None)
+        self._report_progress()
 
     # Progress
 
-    async def _report_progress(self) -> None:
-        """Bring every watch to the highest revision that the stream has seen, and queue a response that says so."""
-        revision = self._header.revision
-        # A client resumes each watch after the reported revision, which must therefore not precede a watch's start.
-        self._owes_progress = any(watch.start > revision + 1 for watch in self._watches.values())
-        if self._owes_progress:
+    def _report_progress(self) -> None:
+        """Respond to the progress requests if all watches are at one revision. Otherwise this is called again."""
+        if not self._progress_owed or self._lagging or self._is_closed:
             return
-        self._barrier, self._lagging = revision, {each for each in self._watches.values() if each.through < revision}
-        if not self._lagging:
-            return self._lift_barrier()
-        self._barrier_lifted.clear()
-        async for watch in self._each_watch():
-            self._hurry(watch, revision)
-        await self._barrier_lifted.wait()
+        if not self._watches:  # Those that have ended may have passed `_progress_min`.
+            revision = self._revisions.header.revision
+        else:
+            feed, revision = self._feed, self._progress_min
+            assert feed is not None, "a live watch has a feed"
+            feed.hurry(revision)
+            # A client resumes each watch after the reported revision, which must therefore not precede a watch's start.
+            needed = max(revision, max(self._future_starts, default=0) - 1)
+            if not feed.is_at(needed):
+                return feed.when_at(needed, self, self._report_progress)
+            revision = self._progress_min = feed.through
 
-    async def _each_watch(self) -> AsyncIterator[_Watch]:
-        """Yield the watches that exist now and have not ended by their turn. Other tasks run in between."""
-        for index, watch in enumerate(list(self._watches.values())):
-            if index and not index % WATCHES_PER_ITERATION:
-                await next_turn()
-            if self._watches.get(watch.id) is watch:
-                yield watch
+        for _ in range(self._progress_owed):
+            self._outbox.add(None, self._response(NO_WATCH, revision))
+        self._progress_owed = 0
 
-    def _arrive(self, watch: _Watch) -> None:
-        """Record that the barrier need not wait for a watch any longer."""
-        if watch in self._lagging:
-            self._lagging.remove(watch)
-            if not self._lagging:
-                self._lift_barrier()
+    async def notify_idle_watches(self, revision: int) -> None:
+        """Report the current revision to the live watches that have asked for that and have had no recent events."""
+        if self._feed is not None:
+            await self._feed.reach(revision)
+        if self._outbox.is_full:
+            return
+        for watch in list(self._watches.values()):
+            await self._intake.enter()
+            is_idle, watch.had_events = not watch.had_events, False
+            if is_idle and watch.options.progress_notify and watch.subscription and watch not in self._lagging:
+                through = watch.subscription.through
+                if through >= watch.start - 1 and not self._is_closed:
+                    self._outbox.add(watch, self._response(watch.id, through))
 
-    def _lift_barrier(self) -> None:
-        self._outbox.add(None, self._response(NO_WATCH, self._barrier))
-        self._barrier = 0
-        self._barrier_lifted.set()
+    # Live watches
 
-    def _resume_progress(self) -> None:
-        """Try a deferred progress request again."""
-        if self._owes_progress and not self._requests.full():
-            self._owes_progress = False
-            self._requests.put_nowait(etcd.WatchRequest(progress_request=etcd.Empty()))
+    def _subscribe(self, watch: _Watch, subscriber: Subscriber) -> Subscription | Reply:
+        """Subscribe a watch to the changes after its position. Return the subscription, or the error."""
+        request = watch.request
+        request.after, request.until, request.from_key = watch.through, 0, b""
+        subscription = Subscription(request, self._caller, subscriber)
+        if (
+            rejection := self._keyspace.gateway.feeds.attach(subscription, self._revisions.header.revision)
+        ) is not None:
+            return rejection
+        watch.subscription = subscription
+        return subscription
 
-    async def _notify_periodically(self) -> None:
-        """Report the current revision to the watches that have asked for that and have had no recent events."""
-        while True:
-            await self._keyspace.clock.sleep(self._progress_interval_s)
-            await self._outbox.wait_for_space()
-            self._observe(await self._reader.current_header())
-            async for watch in self._each_watch():
-                if watch.options.progress_notify and not watch.had_events:
-                    watch.owes_progress = True
-                    self._hurry(watch, self._barrier or self._header.revision)
-                    self._notify(watch)
-                watch.had_events = False
+    def deliver(self, watch: _Watch, changes: Changes) -> bool:
+        """Queue the events that the feed has for a watch, or return False if there is no space."""
+        if self._is_closed or self._outbox.is_full:
+            return False
+        options, page = watch.options, changes.response
+        key = (
+            options.fragment,
+            options.NODELETE in options.filters,
+            watch.start if watch.start > watch.through + 1 else 0,
+        )
+        if (responses := changes.translations.get(key)) is None:
+            self._revisions.observe(page.header)
+            translated = self._with_headers(self._translate(watch, page), NO_WATCH, page.through)
+            responses = changes.translations[key] = [(each, each.ByteSize()) for each in translated]
 
-    def _notify(self, watch: _Watch) -> None:
-        if watch.owes_progress and watch.through >= max(watch.target, watch.start - 1):
-            watch.owes_progress = False
-            self._outbox.add(watch, self._response(watch.id, watch.through))
+        for response, size in responses:
+            self._outbox.add(watch, response, size)
+            watch.had_events = True
+        watch.through = page.through
+        return True
 
-    def _hurry(self, watch: _Watch, revision: int) -> None:
-        """Make a watch reach a revision of the past without waiting for a change."""
-        watch.target = max(watch.target, revision)
-        if watch.is_polling and watch.through < revision and watch.task is not None:
-            watch.task.cancel()
-            watch.is_polling, watch.task = False, self._run(self._follow(watch))
+    def on_detached(self, watch: _Watch) -> None:
+        if (subscription := watch.subscription) is not None and not self._is_closed:
+            watch.through, watch.must_read = subscription.through, subscription.has_failed
+            self._fall_behind(watch)
 
-    # Following
+    # Catching up
 
-    async def _follow(self, watch: _Watch) -> None:
-        """Queue the events of a watch until it ends. A new task can continue after a cancellation at any point."""
-        while True:
-            try:
-                await self._step(watch)
-            except EtcdError as error:
-                watch.is_polling = False
-                if error.code == Status.UNAVAILABLE:
-                    raise
-                if error.reply is None or error.reason != COMPACTED:
-                    return self._cancel(watch, cancel_reason=cancel_reason(error))
-                oldest = error.reply.error.detail.compact_revision
-                if not (watch.options.start_revision or watch.request.continuing):
-                    watch.request.continuing = True  # The watch started before this compaction.
-                elif oldest <= watch.start and watch.through < oldest - 1:
-                    await self._skip_to(watch, oldest - 1)
-                else:
-                    return self._cancel(watch, 0, compact_revision=oldest)
+    def _fall_behind(self, watch: _Watch) -> None:
+        self._lagging.add(watch)
+        self._turns.append(watch)
+        self._schedule_step()
+
+    def _schedule_step(self) -> None:
+        if self._turns and self._steps < CATCHING_UP_MAX:
+            self._steps += 1
+            self._intake.run(self._start_step)
+
+    def _start_step(self) -> None:
+        while self._turns:
+            if (watch := self._turns.popleft()) in self._lagging:
+                watch.task = self._run(self._step(watch))
+                return watch.task.add_done_callback(partial(self._on_step_done, watch))
+        self._steps -= 1
+
+    def _on_step_done(self, watch: _Watch, task: asyncio.Task[None]) -> None:
+        self._steps -= 1
+        if watch.task is task:  # Otherwise the watch has become live, or has been stopped.
+            watch.task = None
+            if watch in self._lagging:
+                self._turns.append(watch)
+        self._schedule_step()
 
     async def _step(self, watch: _Watch) -> None:
-        """Request the next changes, and queue them. Drop them and read them again if the stream must wait."""
-        must_not_wait = watch.through < watch.target or not watch.request.continuing
-        watch.is_polling = not must_not_wait
-        response = await self._read(watch, watch.through, watch.target if must_not_wait else 0)
-        watch.is_polling, watch.request.continuing = False, True
-        is_blocked = 0 < self._barrier < response.through or (self._outbox.is_full and bool(response.events))
-        if not is_blocked and not response.next_key:
+        """Queue some of the events that a watch lacks, and make it live if it then lacks none."""
+        watch.unsubscribe()
+        await self._outbox.wait_for_space()
+        try:
+            if watch.must_read:
+                await self._read_more(watch, max(watch.through, self._revisions.header.revision))
+                watch.must_read = False
+            await self._approach_feed(watch)
+        except EtcdError as error:
+            if error.code == Status.UNAVAILABLE:
+                raise
+            if error.reply is None or error.reason != COMPACTED:
+                return self._cancel(watch, cancel_reason=cancel_reason(error))
+            oldest = error.reply.error.detail.compact_revision
+            if not (watch.options.start_revision or watch.request.continuing):
+                watch.request.continuing = True  # The watch started before this compaction.
+            elif oldest <= watch.start and watch.through < oldest - 1:
+                self._revisions.header.revision = max(self._revisions.header.revision, oldest - 1)
+                self._advance(watch, (), oldest - 1)  # The compacted revisions precede its start.
+            else:
+                self._cancel(watch, 0, compact_revision=oldest)
+
+    async def _approach_feed(self, watch: _Watch) -> None:
+        """Subscribe, and read the next changes that precede the subscription. An inbox holds the later ones."""
+        keyspace, inbox = self._keyspace, Inbox(self._outbox.backlog, self._intake)
+        if isinstance(subscription := self._subscribe(watch, inbox), Reply):
+            if not is_overloaded(rejection := subscription):
+                raise from_reply(rejection)
+            retry_after_ms = rejection.error.detail.retry_after_ms
+            return await keyspace.clock.sleep(RETRY_BACKOFF.pause_s(1, keyspace.random, retry_after_ms))
+
+        try:
+            if watch.through < subscription.since:
+                await self._read_more(watch, subscription.since)
+        except BaseException:
+            watch.unsubscribe()
+            raise
+        finally:
+            held = inbox.take()
+
+        watch.must_read = subscription.has_failed
+        has_reached = watch.through >= subscription.since and all(self.deliver(watch, each) for each in held)
+        if not has_reached or subscription.feed is None:
+            return watch.unsubscribe()
+
+        subscription.subscriber, watch.task = _Live(self, watch), None
+        self._lagging.discard(watch)
+        self._progress_min = max(self._progress_min, watch.through)
+        self._feed = subscription.feed
+        self._report_progress()
+
+    async def _read_more(self, watch: _Watch, until: int) -> None:
+        """Queue the next events up to a revision. Drop them and read them again if the stream must wait."""
+        response = await self._read(watch, watch.through, until)
+        watch.request.continuing = True
+        if not response.next_key and not (self._outbox.is_full and response.events):
             return self._advance(watch, self._translate(watch, response), response.through)
+
         until = response.through + bool(response.next_key)
         del response
-        await self._wait_at_barrier(watch)
         async with self._backlog:
             await self._outbox.wait_for_space()
-            if (until := min(until, self._barrier or until)) > watch.through:
-                await self._catch_up(watch, until)
+            await self._read_whole(watch, until)
 
     async def _read(self, watch: _Watch, after: int, until: int, from_key: bytes = b"") -> ChangesResponse:
         request = watch.request
         request.after, request.until, request.from_key = after, until, from_key
         response = await self._reader.changes(request)
-        self._observe(self._keyspace.header(response.header))
+        self._revisions.observe(response.header)
         return response
 
-    async def _catch_up(self, watch: _Watch, until: int) -> None:
+    async def _read_whole(self, watch: _Watch, until: int) -> None:
         """Queue the events of one or more whole revisions up to `until`. A revision may have many pages."""
         unused = [await self._read(watch, watch.through, until)]
         if not unused[0].next_key:
@@ -523,29 +658,21 @@ class _Stream:
                 encoded.append((rank, response.SerializeToString()))
         return encoded
 
-    async def _skip_to(self, watch: _Watch, revision: int) -> None:
-        """Pass compacted revisions that precede the start of a watch."""
-        self._observe(await self._reader.current_header())
-        await self._wait_at_barrier(watch)
-        self._advance(watch, (), min(revision, self._barrier or revision))
-
-    async def _wait_at_barrier(self, watch: _Watch) -> None:
-        while 0 < self._barrier <= watch.through:
-            await self._barrier_lifted.wait()
-
     def _advance(self, watch: _Watch, responses: Sequence[_Response], through: int) -> None:
-        """Queue the fragments of a response, which have only their events so far."""
-        for response in responses:
-            head = response.head if isinstance(response, Parted) else response
-            head.MergeFrom(self._response(watch.id, through, fragment=response is not responses[-1]))
-            watch.had_events, watch.owes_progress = True, False
+        """Queue the events that a watch has read itself."""
+        for response in self._with_headers(responses, watch.id, through):
+            watch.had_events = True
             self._outbox.add(watch, response)
-        if watch.through < watch.start - 1 <= through:
-            self._resume_progress()
         watch.through = through
-        self._notify(watch)
-        if through >= self._barrier:
-            self._arrive(watch)
+
+    # Translation
+
+    def _with_headers(self, fragments: Sequence[_R], watch_id: int, through: int) -> Sequence[_R]:
+        """Complete the fragments of a response, which have only their events so far."""
+        for fragment in fragments:
+            head = fragment.head if isinstance(fragment, Parted) else fragment
+            head.MergeFrom(self._response(watch_id, through, fragment=fragment is not fragments[-1]))
+        return fragments
 
     def _translate(self, watch: _Watch, page: ChangesResponse) -> list[etcd.WatchResponse]:
         """Return the responses for a page of whole revisions. There are several only if the watch allows fragments."""
@@ -583,8 +710,11 @@ def _ranked(page: ChangesResponse) -> Iterator[tuple[int, Event]]:
         yield event.kv.mod_revision << 32 | index, event
 
 
-def _cancel_in_steps(tasks: list[asyncio.Task[None]]) -> None:
-    for task in tasks[:WATCHES_PER_ITERATION]:
-        task.cancel()
-    if rest := tasks[WATCHES_PER_ITERATION:]:
-        asyncio.get_running_loop().call_soon(_cancel_in_steps, rest)
+def _addressed(response: _Response, watch_id: int) -> _Response:
+    """Return a response with the id of its watch. One from the feed has none, because many watches share it."""
+    if isinstance(response, Parted) or response.watch_id != NO_WATCH:
+        return response
+    copy = etcd.WatchResponse()
+    copy.CopyFrom(response)
+    copy.watch_id = watch_id
+    return copy

@@ -1,4 +1,4 @@
-"""The Watch service, which runs the SDK's watch loop on the node and streams its events to the client."""
+"""The Watch service, which runs the SDK's watch loop on top of the node's feeds, and streams its events."""
 
 # The generated base classes declare a context that is both blocking and asynchronous, which no real context is.
 # mypy: disable-error-code="override"
@@ -24,6 +24,8 @@ from ostraka_server.calls.conditions import is_temporary, is_transient
 from ostraka_server.calls.unsent import Backlog
 from ostraka_server.commands.table import CHANGES
 from ostraka_server.config import Limits
+from ostraka_server.gateway.feeds.inbox import Inbox
+from ostraka_server.gateway.feeds.subscription import Changes, Subscription
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.gateway.routing import SHARDS_MAX
 from ostraka_server.gateway.unary import execute_for_stream
@@ -58,7 +60,11 @@ class WatchService(WatchServicer):
             if (denial := caller.recheck(CHANGES, watched)) is not None:
                 await abort(context, (self._gateway.rejection or denial).error)
 
-        context.add_done_callback(lambda _: feed.close())  # gRPC does not close the generator of a cancelled RPC.
+        def close(_: object = None) -> None:
+            feed.close()
+            source.close()
+
+        context.add_done_callback(close)  # gRPC does not close the generator of a cancelled RPC.
         try:
             await check()
             cursor = await feed.start()
@@ -78,12 +84,11 @@ class WatchService(WatchServicer):
         except OstrakaError as failure:  # The feed's own errors concern positions.
             await abort(context, source.errors.get(failure) or errors.other_cluster(failure.why).error)
         finally:
-            feed.close()
-            source.errors.clear()  # Their tracebacks refer to the source.
+            close()
 
 
 class _GatewaySource:
-    """Sends the requests of one watch through this node's gateway.
+    """Serves the requests of one watch: from the node's feeds if they wait for a change, or else through the gateway.
 
     A failing request is retried for `default_timeout_ms`, which outlasts an election. After that, this node may be cut
     off, so the stream ends and its client can resume on another node. Only requests that do not wait for a change count
@@ -97,12 +102,20 @@ class _GatewaySource:
         self.errors: dict[OstrakaError, Error] = {}
         """The error reply behind each exception that was raised."""
         self._send = partial(execute_for_stream, gateway, caller=current_caller())
+        self._gateway = gateway
+        self._caller = current_caller()
+        self._subscribed: dict[bytes, tuple[Subscription, Inbox]] = {}
+        """The subscription of each part of the watched range, by its first key."""
+        self._cluster = 0
+        self._is_closed = False
         self._random = gateway.random
         self._limits = limits
         self._clock = clock
 
     async def call(self, command: Command) -> Reply:
-        return await self._retry(command, is_transient)
+        reply = await self._retry(command, is_transient)
+        self._cluster = self._cluster or reply.changes.header.cluster
+        return reply
 
     async def follow(self, command: Command) -> Reply:
         reply = await self._follow(command)
@@ -115,9 +128,73 @@ class _GatewaySource:
         if self._backlog is not None:
             self._backlog.add(size)
 
+    def close(self) -> None:
+        self._is_closed = True
+        for key in list(self._subscribed):
+            self._unsubscribe(key)
+        self.errors.clear()  # Their tracebacks refer to the source.
+
     async def _follow(self, command: Command) -> Reply:
         if not command.HasField("changes"):
             return await self._retry(command, is_temporary)
+        if command.changes.until or command.changes.from_key:
+            return await self._poll(command)
+        reply = await self._receive(command.changes) or await self._poll(command)
+        if reply.changes.end:  # The part is about to be divided.
+            self._unsubscribe(command.changes.key)
+        return reply
+
+    async def _receive(self, request: ChangesRequest) -> Reply | None:
+        """Return the next changes of a part by means of its feed, or None if the part must send the request itself."""
+        while (subscribed := self._subscription_for(request)) is not None:
+            subscription, inbox = subscribed
+            if request.after < subscription.since:
+                return await self._catch_up(request, subscription.since)
+
+            if not inbox and subscription.feed is not None:
+                await inbox.wait()
+                if subscription.outage is not None:
+                    raise self._failure(subscription.outage)
+            reply = _joined(inbox.take(), request.after, subscription.through, self._cluster)
+            if subscription.feed is not None or reply.changes.through > request.after:
+                return reply
+
+            self._unsubscribe(request.key)
+            if subscription.has_failed:
+                break
+        return None
+
+    def _subscription_for(self, request: ChangesRequest) -> tuple[Subscription, Inbox] | None:
+        """Return the subscription of a part, which may have been detached. Return None if it cannot have one now."""
+        subscribed = self._subscribed.get(request.key)
+        if subscribed is not None and subscribed[0].request.range_end == request.range_end:
+            return subscribed
+
+        self._unsubscribe(request.key)
+        inbox = Inbox(self._backlog, self._gateway.stream_intake)
+        subscription = Subscription(request, self._caller, inbox, inbox.wake)
+        if self._is_closed or self._gateway.feeds.attach(subscription, request.after) is not None:
+            return None
+        self._subscribed[request.key] = subscription, inbox
+        return subscription, inbox
+
+    def _unsubscribe(self, key: bytes) -> None:
+        if key in self._subscribed:
+            subscription, inbox = self._subscribed.pop(key)
+            subscription.close()
+            inbox.take()
+
+    async def _catch_up(self, request: ChangesRequest, until: int) -> Reply | None:
+        """Read changes that precede a subscription. If that fails, the original request handles the cause."""
+        command = Command(changes=request)
+        command.changes.until = until
+        reply = await self._send(command, self._limits.timeout_ms_max)
+        if reply.HasField("error"):
+            self._unsubscribe(request.key)
+            return None
+        return reply
+
+    async def _poll(self, command: Command) -> Reply:
         while (reply := await self._send(command, self._limits.timeout_ms_max)).HasField("error"):
             if not is_temporary(reply):
                 raise self._failure(reply)
@@ -139,6 +216,16 @@ class _GatewaySource:
     def _failure(self, reply: Reply) -> OstrakaError:
         self.errors[failure := from_wire(reply.error, write=False, origin="this node")] = reply.error
         return failure
+
+
+def _joined(held: list[Changes], after: int, through: int, cluster: int) -> Reply:
+    """Return a reply with those of the held events that follow the revision `after`."""
+    reply = Reply()
+    reply.changes.through = max(after, through)
+    reply.changes.header.cluster = cluster
+    for changes in held:
+        reply.changes.events.extend([event for event in changes.response.events if event.kv.mod_revision > after])
+    return reply
 
 
 async def _responses(batch: Batch | InitialPage, cursor: Cursor, bytes_max: int) -> AsyncIterator[WatchResponse]:

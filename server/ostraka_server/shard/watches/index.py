@@ -9,15 +9,16 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable
-from typing import Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
 from ostraka_server.commands.bounds import after_prefix
-from ostraka_server.machine import KeyChange
 
 Range = tuple[bytes, bytes | None]
 """The keys `[start, end)`, where an end of None means unbounded."""
 
 T = TypeVar("T")
+Change = TypeVar("Change", bound=tuple[Any, ...])
+"""A tuple whose second element is a key."""
 
 
 class RangeIndex(Generic[T]):
@@ -37,7 +38,7 @@ class RangeIndex(Generic[T]):
             if _is_single(keys):
                 self._singles[keys[0]] = keys
             else:
-                self._by_prefix.setdefault(prefix := _shared_prefix(keys), {})[keys] = None
+                self._by_prefix.setdefault(prefix := shared_prefix(keys), {})[keys] = None
                 self._lengths[len(prefix)] += 1
         self._items[keys][item] = None
 
@@ -50,7 +51,7 @@ class RangeIndex(Generic[T]):
         if _is_single(keys):
             del self._singles[keys[0]]
             return
-        prefix = _shared_prefix(keys)
+        prefix = shared_prefix(keys)
         del self._by_prefix[prefix][keys]
         if not self._by_prefix[prefix]:
             del self._by_prefix[prefix]
@@ -58,9 +59,9 @@ class RangeIndex(Generic[T]):
         if not self._lengths[len(prefix)]:
             del self._lengths[len(prefix)]
 
-    def match(self, changes: Iterable[KeyChange]) -> list[tuple[list[T], list[KeyChange]]]:
+    def match(self, changes: Iterable[Change]) -> list[tuple[list[T], list[Change]]]:
         """Return the items and the changes of each range that contains some of the changed keys."""
-        matched: dict[Range, list[KeyChange]] = {}
+        matched: dict[Range, list[Change]] = {}
         singles, by_prefix, lengths = self._singles, self._by_prefix, self._lengths
         for change in changes:
             key = change[1]
@@ -78,7 +79,7 @@ def _is_single(keys: Range) -> bool:
     return keys[1] == keys[0] + b"\0"
 
 
-def _shared_prefix(keys: Range) -> bytes:
+def shared_prefix(keys: Range) -> bytes:
     """Return a prefix that every key of the range has."""
     start, end = keys
     if end is None:

@@ -7,7 +7,7 @@ from math import inf
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
-from ostraka_server.calls.change_responses import query_of, required_revision
+from ostraka_server.calls.change_responses import FEED, query_of, required_revision
 from ostraka_server.calls.responses import ReplyBuilder
 from ostraka_server.machine import ChangeQuery, ChangeScan, Machine, ScanBudget
 from ostraka_server.shard.status import GroupStats
@@ -51,6 +51,7 @@ class Replay:
         if (page := scan.advance(budget)) is None:
             return None
         budget.charge_rows(REPLAY_COST_ROWS)
-        self._stats.watch_events += len(page.changes)
+        if self.call.client is not FEED:
+            self._stats.watch_events += len(page.changes)
         self._stats.watch_replays += 1
         return self._replies.to_changes(query, page, machine.revision, ballot_round)

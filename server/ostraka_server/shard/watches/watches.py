@@ -13,7 +13,7 @@ from ostraka.clock import Clock
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
-from ostraka_server.calls.change_responses import query_of, required_revision
+from ostraka_server.calls.change_responses import FEED, is_near_compaction, query_of, required_revision
 from ostraka_server.calls.deadlines import DeadlineQueue
 from ostraka_server.calls.responses import ReplyBuilder
 from ostraka_server.machine import ChangePage, ChangeQuery, KeyChange, order_in, with_orders
@@ -160,9 +160,8 @@ class Watches:
         return self._clock.now() - self._reads.as_of(self._applier.machine.applied_slot) < STALE_S
 
     def _is_near_compaction(self, query: ChangeQuery) -> bool:
-        """Return whether the watcher's position is in the older half of a history that is being compacted."""
         machine = self._applier.machine
-        return machine.compact_revision > 0 and query.after < (machine.compact_revision + machine.revision) // 2
+        return is_near_compaction(machine.compact_revision, machine.revision, query.after)
 
     def _serve_buffered(self, call: Call, query: ChangeQuery, page: ChangePage) -> None:
         request = call.parsed.changes
@@ -201,10 +200,14 @@ class Watches:
         call.respond(self._replies.to_progress(self._buffer.through, self._replica.ballot.round))
 
     def _reply(self, query: ChangeQuery, page: ChangePage) -> Reply:
-        return self._replies.to_changes(query, page, self._applier.machine.revision, self._replica.ballot.round)
+        machine = self._applier.machine
+        reply = self._replies.to_changes(query, page, machine.revision, self._replica.ballot.round)
+        reply.changes.compact_revision = machine.compact_revision
+        return reply
 
     def _respond(self, call: Call, reply: Reply) -> None:
-        self._applier.stats.watch_events += len(reply.changes.events)
+        if call.client is not FEED:
+            self._applier.stats.watch_events += len(reply.changes.events)
         call.respond(reply)
 
     def _unindex(self, call: Call, query: ChangeQuery) -> None:

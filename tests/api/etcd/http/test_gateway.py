@@ -16,6 +16,7 @@ from ostraka_server.api.etcd.http.gateway import PREFIXES
 from ostraka_server.api.etcd.keyspace import Rpc
 from ostraka_server.calls.call import NODE, current_caller
 from ostraka_server.config import Limits
+from ostraka_server.gateway.feeds.feed import LINGER_S
 from ostraka_server.wire import etcd_pb2 as etcd
 from tests.access.guarded_node import token_of
 from tests.api.etcd.http.client import b64, chunk, request
@@ -68,6 +69,7 @@ async def test_a_watch_outlives_its_body_has_one_result_per_chunk_and_ends_with_
     watcher.disconnect()
     await turns()
     assert node.stats["/etcdserverpb.Watch/Watch"].handled == {Status.CANCELLED: 1}
+    await clock.sleep(2 * LINGER_S)
     assert len(asyncio.all_tasks()) == 2, "only the test and the writer's connection are left"
 
 

@@ -436,13 +436,16 @@ def test_a_cancelled_stream_leaves_no_request(is_reading: bool) -> None:
     run(scenario, size=1)
 
 
-def test_a_stream_that_is_not_read_fetches_one_batch_ahead_and_ends_once_its_position_is_lost() -> None:
+def test_a_stream_that_is_not_read_fetches_one_batch_ahead_and_ends_once_its_position_is_lost(monkeypatch) -> None:
+    monkeypatch.setattr("ostraka_server.gateway.feeds.inbox.HELD_BYTES_MAX", 0)
+
     async def scenario(cluster: Cluster) -> None:
         client, (host,) = cluster.client(), cluster.nodes
         stream = await Stream(cluster, host, **ALL).started()
         stream.is_reading.clear()
         revision = [(await client.put(key, "")).revision for key in "abcdefgh"][-1]
-        assert (host.up.gateway.watches, host.up.group.stats.watch_events) == (0, 2)
+        await cluster.until(lambda: not host.up.gateway.feeds.running, 1.0)
+        assert host.up.group.stats.watch_events == 2
         await client.compact(revision)
         await cluster.sleep(UNWATCHED_S + 2)
         stream.is_reading.set()

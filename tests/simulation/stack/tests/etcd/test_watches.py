@@ -287,7 +287,7 @@ def test_a_slow_reader_costs_bounded_memory_and_misses_nothing(monkeypatch):
         revisions = [await put(client, "a", "x" * 5000) for _ in range(20)]
         stream.send(progress_request={})
         await cluster.sleep(1.0)
-        assert cluster.nodes[0].up.gateway.watches == 0
+        assert not cluster.nodes[0].up.gateway.feeds.running
         stream.is_reading.set()
         await stream.until(lambda: stream.of(-1))
         assert [stream.revisions(each) for each in range(10)] == [revisions] * 10

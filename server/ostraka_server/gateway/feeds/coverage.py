@@ -1,0 +1,53 @@
+"""The keys and options that a feed requests. They include those of all its subscriptions."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from ostraka.v1.watch_pb2 import ChangesRequest
+from ostraka_server.commands.bounds import FROM_KEY_ON, after_prefix, key_bounds
+from ostraka_server.gateway.routing import Shard
+from ostraka_server.shard.watches.index import shared_prefix
+
+
+class Coverage(NamedTuple):
+    """The keys `[start, end)`, where an end of None means unbounded, and what is requested with their events."""
+
+    start: bytes
+    end: bytes | None
+    prev_kv: bool
+    write_order: bool
+
+    @classmethod
+    def of(cls, request: ChangesRequest) -> Coverage:
+        """Return exactly what a request needs."""
+        return cls(*key_bounds(request.key, request.range_end), request.prev_kv, request.write_order)
+
+    def includes(self, other: Coverage) -> bool:
+        """Return whether a response for this coverage has everything that `other` needs."""
+        has_keys = self.start <= other.start and (self.end is None or (other.end is not None and other.end <= self.end))
+        return has_keys and self.prev_kv >= other.prev_kv and self.write_order >= other.write_order
+
+    def joined(self, other: Coverage, shard: Shard) -> Coverage:
+        """Return a coverage that includes both. It grows to a whole prefix, but not beyond the shard."""
+        start = min(self.start, other.start)
+        end = None if self.end is None or other.end is None else max(self.end, other.end)
+        if (start, end) != (self.start, self.end):
+            prefix = shared_prefix((start, end))
+            start = min(start, max(prefix, shard.start, b"\0"))
+            limit = min(filter(None, (after_prefix(prefix), shard.end)), default=None)
+            end = None if end is None or limit is None else max(end, limit)
+        return Coverage(start, end, self.prev_kv or other.prev_kv, self.write_order or other.write_order)
+
+    def request(self, after: int, until: int, from_key: bytes) -> ChangesRequest:
+        """Return the request for the changes after a revision."""
+        return ChangesRequest(
+            key=self.start,
+            range_end=self.end or FROM_KEY_ON,
+            after=after,
+            until=until,
+            from_key=from_key,
+            prev_kv=self.prev_kv,
+            write_order=self.write_order,
+            continuing=True,
+        )

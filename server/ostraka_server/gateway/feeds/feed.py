@@ -1,0 +1,370 @@
+"""The feeds of a node. Each reads the changes of one shard, and offers them to its subscriptions.
+
+DESIGN.md has the invariants, F1 to F8.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Hashable, Iterator
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from ostraka._shared.background import Background
+from ostraka._shared.waiting import Backoff
+from ostraka.clock import Clock, Timer, next_turn
+from ostraka.v1.exchange_pb2 import Command, Reply
+from ostraka.v1.watch_pb2 import ChangesResponse
+from ostraka_server.calls.call import Call, await_reply
+from ostraka_server.calls.change_responses import is_near_compaction
+from ostraka_server.calls.conditions import Condition, is_temporary
+from ostraka_server.calls.intake import Intake
+from ostraka_server.gateway.feeds.coverage import Coverage
+from ostraka_server.gateway.feeds.subscription import Changes, Subscription
+from ostraka_server.gateway.routing import Shard
+from ostraka_server.shard.watches.index import RangeIndex
+
+if TYPE_CHECKING:
+    from ostraka_server.gateway.gateway import Gateway
+
+RETRY_BACKOFF: Final = Backoff(0.1)
+
+FULL_PAGES_MAX: Final = 16
+"""The number of full pages in a row after which a feed skips to the current revision."""
+
+PROGRESS_INTERVAL_S: Final = 30.0
+"""The longest time after which the subscriptions that report progress are asked to do so."""
+
+LINGER_S: Final = 0.5
+"""How long a feed continues without a subscription."""
+
+EVENTS_PER_STEP: Final = 16
+"""The number of events that count as one further step of the intake when they are offered to a subscription."""
+
+_INTERRUPTED: Final = Condition.CANCELLED.reply("the feed has withdrawn its request")
+
+
+class _FeedFailed(Exception):
+    """The shard has rejected a feed's request for good, or does not have all of its keys."""
+
+
+class Feeds:
+    """The feeds of one node. A shard has a feed only while it has subscriptions."""
+
+    def __init__(self, gateway: Gateway, clock: Clock) -> None:
+        self.gateway = gateway
+        self.clock = clock
+        self.intake = Intake()
+        self.background = Background()
+        self.running: dict[int, Feed] = {}
+        """The feeds by the numbers of their shards."""
+
+    def attach(self, subscription: Subscription, recent: int) -> Reply | None:
+        """Start a subscription, or return the error that rejects it.
+
+        `recent` is the latest revision that the watch knows its shard to have reached.
+        """
+        rejections: list[Reply] = []
+
+        def on_reply(reply: Reply) -> None:
+            rejections.append(reply)
+            subscription.detach(has_failed=True)
+
+        subscription.call = self.gateway.hold(Command(changes=subscription.request), on_reply, subscription.caller)
+        if rejections:
+            return rejections[0]
+
+        shard = self.gateway.layout.shard_of(subscription.request.key)
+        if (feed := self.running.get(shard.shard)) is None:
+            feed = self.running[shard.shard] = Feed(self, shard.shard, subscription.coverage, recent)
+        feed.add(subscription, shard, recent)
+        return None
+
+    def close(self) -> None:
+        """End all feeds."""
+        for feed in list(self.running.values()):
+            feed.end()
+
+
+class Feed:
+    """One loop of `changes` requests, and the subscriptions that share it."""
+
+    def __init__(self, feeds: Feeds, shard: int, coverage: Coverage, revision: int) -> None:
+        """Start a feed at a revision that its shard has reached."""
+        self.through = revision
+        """All changes up to this revision have been offered."""
+        self._head = revision
+        """The revision that `through` will have after the page that is being offered."""
+        self._feeds = feeds
+        self._gateway = feeds.gateway
+        self._clock = feeds.clock
+        self._shard = shard
+        self._coverage = coverage
+        self._wider: Coverage | None = None
+        """The coverage that applies after the revision `_wider_after`, which the feed has yet to reach."""
+        self._wider_after = 0
+
+        self._subscriptions: dict[Subscription, None] = {}
+        self._reporting: dict[Subscription, None] = {}
+        """The subscriptions that report progress."""
+        self._index = RangeIndex[Subscription]()
+        self._may_shrink = False
+        self._callbacks: dict[Hashable, tuple[int, Callable[[], None]]] = {}
+        self._goal = 0
+        """A revision to reach without waiting for a change."""
+        self._compact_revision = 0
+
+        self._long_poll: Call | None = None
+        self._linger: Timer | None = None
+        self._timer = self._clock.call_at(self._clock.now() + PROGRESS_INTERVAL_S, self._tick)
+        self._task: asyncio.Task[None] | None = feeds.background.start(self._run())
+
+    # Subscriptions
+
+    def add(self, subscription: Subscription, shard: Shard, recent: int) -> None:
+        """Attach a subscription. It starts at the first revision from which the feed covers it."""
+        if self._coverage.includes(subscription.coverage):
+            subscription.start(self, self._head)
+        else:
+            if self._wider is None:
+                self._wider_after = max(self._head, recent)
+                self._interrupt()
+            self._wider = (self._wider or self._coverage).joined(subscription.coverage, shard)
+            subscription.start(self, max(self._head, self._wider_after))
+
+        self._subscriptions[subscription] = None
+        self._index.add(subscription.coverage[:2], subscription)
+        if subscription.on_progress is not None:
+            self._reporting[subscription] = None
+        if self._linger is not None:
+            self._linger.cancel()
+            self._linger = None
+
+    def remove(self, subscription: Subscription) -> None:
+        """Forget a subscription that is being detached."""
+        del self._subscriptions[subscription]
+        self._index.remove(subscription.coverage[:2], subscription)
+        self._reporting.pop(subscription, None)
+        self._may_shrink = True
+        if not self._subscriptions and self._task is not None:
+            self._linger = self._clock.call_at(self._clock.now() + LINGER_S, self.end)
+
+    # Progress
+
+    def hurry(self, revision: int) -> None:
+        """Reach a revision of the past without waiting for a change."""
+        if revision > max(self._goal, self._head):
+            self._goal = revision
+            self._interrupt()
+
+    def is_at(self, revision: int) -> bool:
+        """Return whether the feed has reached a revision, and is between two pages."""
+        return self._head == self.through >= revision
+
+    def when_at(self, revision: int, key: Hashable, callback: Callable[[], None]) -> None:
+        """Call `callback` once, when `is_at` has become true or the feed has ended. It replaces any with that key."""
+        self._callbacks[key] = revision, callback
+
+    async def reach(self, revision: int) -> None:
+        """Return when the feed has reached a revision of the past, or has ended."""
+        if self.through < revision and self._task is not None:
+            reached = asyncio.Event()
+            self.when_at(revision, reached, reached.set)
+            self.hurry(revision)
+            await reached.wait()
+
+    def forget(self, key: Hashable) -> None:
+        """Withdraw a callback."""
+        self._callbacks.pop(key, None)
+
+    async def _call_back(self) -> None:
+        for key in [key for key, (revision, _) in self._callbacks.items() if revision <= self.through]:
+            await self._feeds.intake.enter()
+            if key in self._callbacks:
+                self._callbacks.pop(key)[1]()
+
+    def _report_progress(self, is_due: Callable[[int], bool] = lambda _: True) -> None:
+        """Ask for a report from the subscriptions whose last reported position satisfies `is_due`."""
+        for subscription in self._reporting:
+            if is_due(subscription.reported) and subscription.on_progress is not None:
+                subscription.reported = subscription.through
+                self._gateway.stream_intake.run(subscription.on_progress)
+
+    def _tick(self) -> None:
+        self._timer = self._clock.call_at(self._clock.now() + PROGRESS_INTERVAL_S, self._tick)
+        self._report_progress()
+        if self._may_shrink and self._wider is None and self._subscriptions:
+            self._shrink()
+
+    def _shrink(self) -> None:
+        """Reduce the coverage to what the remaining subscriptions need. A response for the old one still suffices."""
+        first, *others = [each.coverage for each in self._subscriptions]
+        shard = self._gateway.layout.shard_of(first.start)
+        for coverage in others:
+            if not first.includes(coverage):
+                first = first.joined(coverage, shard)
+        if self._coverage.includes(first):
+            self._coverage = first
+        self._may_shrink = False
+
+    # Following the shard
+
+    async def _run(self) -> None:
+        try:
+            self._skip_to((await self._read(self.through)).header.revision)
+            await self._follow()
+        except _FeedFailed:
+            pass
+        finally:
+            self.end()
+
+    async def _follow(self) -> None:
+        full_pages = 0
+        while True:
+            if self._callbacks:
+                await self._call_back()
+            if self._wider is not None and self.through >= self._wider_after:
+                self._coverage, self._wider = self._wider, None
+
+            goal = self._goal if self._wider is None else self._wider_after
+            until = goal if goal > self.through else 0
+            page = await (self._read(until) if until else self._poll())
+            if page is None or (self._wider is not None and page.through + bool(page.next_key) > self._wider_after):
+                continue  # The coverage or the goal has changed meanwhile.
+            if page.next_key:
+                await self._pass_large_revision(page)
+                continue
+
+            await self._offer(page)
+            if not page.events and not until:
+                self._report_progress()
+            elif page.compact_revision > self._compact_revision:
+                self._report_progress(partial(is_near_compaction, page.compact_revision, page.through))
+            self._compact_revision = page.compact_revision
+
+            full_pages = full_pages + 1 if page.through < (until or page.header.revision) else 0
+            if full_pages >= FULL_PAGES_MAX:
+                self._skip_to(page.header.revision)
+            del page  # The next request may wait for a long time.
+
+    async def _offer(self, page: ChangesResponse) -> None:
+        """Offer a page of whole revisions to the subscriptions whose keys it concerns."""
+        after, intake, delivered = self.through, self._feeds.intake, 0
+        self._head = page.through
+        for subscriptions, indexes in self._match(page):
+            shared: dict[Hashable, Changes] = {}
+            steps = 1 + len(indexes) // EVENTS_PER_STEP
+            for subscription in subscriptions:
+                await intake.enter(steps)
+                if subscription.feed is not self:
+                    continue
+                position = max(after, subscription.since)
+                if (changes := shared.get(key := (subscription.options, position))) is None:
+                    changes = shared[key] = Changes(page, indexes, subscription.request, position)
+                if changes.size_bytes and subscription.offer(changes):
+                    delivered += len(changes.response.events)
+        self.through = page.through
+
+        if self._gateway.backend is not None and (group := self._gateway.backend.shards.local.groups.get(self._shard)):
+            group.stats.watch_events += delivered
+
+    def _match(self, page: ChangesResponse) -> Iterator[tuple[list[Subscription], list[int]]]:
+        """Yield the subscriptions of each range that has events in a page, and the indexes of those events."""
+        for subscriptions, found in self._index.match(enumerate([event.kv.key for event in page.events])):
+            yield subscriptions, [index for index, _ in found]
+
+    async def _pass_large_revision(self, page: ChangesResponse) -> None:
+        """Detach the subscriptions that a revision of several pages concerns. Their watches read it themselves."""
+        self.through = page.through
+        self._head = revision = page.through + 1
+        while True:
+            for subscriptions, _ in self._match(page):
+                for subscription in subscriptions:
+                    if subscription.since < revision:
+                        subscription.detach()
+
+            # Only the keys of the remaining subscriptions matter, so most pages are never read.
+            ranges = [each.coverage for each in self._subscriptions if each.since < revision]
+            starts = [each.start for each in ranges if each.end is None or each.end > page.next_key]
+            if not page.next_key or not starts:
+                break
+            page = await self._read(revision, max(page.next_key, min(starts)))
+        self.through = revision
+
+    def _skip_to(self, revision: int) -> None:
+        """Continue after a later revision, and detach the subscriptions that need the changes before it."""
+        if revision <= self.through:
+            return
+        for subscription in [each for each in self._subscriptions if each.since < revision]:
+            subscription.detach()
+        self.through = self._head = revision
+
+    def end(self) -> None:
+        """Stop the feed, and detach its subscriptions as failed. This may be called more than once."""
+        task, self._task = self._task, None
+        if task is None:
+            return
+        task.cancel()
+        self._timer.cancel()
+        del self._feeds.running[self._shard]
+
+        for subscription in list(self._subscriptions):
+            subscription.detach(has_failed=True)
+        while self._callbacks:
+            self._gateway.stream_intake.run(self._callbacks.popitem()[1][1])
+
+    # Requests
+
+    async def _poll(self) -> ChangesResponse | None:
+        """Wait for the next changes. Return None if the request was interrupted, or has failed temporarily."""
+        reply = await self._send(0)
+        if reply is _INTERRUPTED:
+            return None
+        if reply.HasField("error") and is_temporary(reply):
+            await self._pause(reply)
+            await self._read(self.through)  # A request that waits would not reveal the end of an outage.
+            return None
+        return _changes_in(reply)
+
+    async def _read(self, until: int, from_key: bytes = b"") -> ChangesResponse:
+        """Return the next changes up to a revision. Temporary failures are retried."""
+        gives_up_at = self._clock.now() + self._gateway.default_timeout_ms / 1000
+        while (reply := await self._send(until, from_key)).HasField("error") and is_temporary(reply):
+            if self._clock.now() >= gives_up_at:
+                self._report_outage(reply)
+            await self._pause(reply)
+        return _changes_in(reply)
+
+    async def _send(self, until: int, from_key: bytes = b"") -> Reply:
+        command = Command(changes=self._coverage.request(self.through, until, from_key))
+
+        def start(on_reply: Callable[[Reply], None]) -> Call:
+            call = self._gateway.begin_changes(command, on_reply)
+            self._long_poll = None if until else call
+            return call
+
+        try:
+            reply = await await_reply(start)
+        finally:
+            self._long_poll = None
+        await next_turn()  # Replies from memory are immediate, so a series of them would block the event loop.
+        return reply
+
+    async def _pause(self, error: Reply) -> None:
+        await self._clock.sleep(RETRY_BACKOFF.pause_s(1, self._gateway.random, error.error.detail.retry_after_ms))
+
+    def _interrupt(self) -> None:
+        """Withdraw the request that waits for a change, if there is one."""
+        if self._long_poll is not None:
+            self._long_poll.respond(_INTERRUPTED)
+
+    def _report_outage(self, error: Reply) -> None:
+        for subscription in list(self._reporting):
+            subscription.outage = error
+            subscription.detach(has_failed=True)
+
+
+def _changes_in(reply: Reply) -> ChangesResponse:
+    if reply.HasField("error") or reply.changes.end:
+        raise _FeedFailed
+    return reply.changes
