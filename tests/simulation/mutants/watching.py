@@ -14,6 +14,9 @@ from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.watch_pb2 import ChangesResponse
 from ostraka.watches import Delivery
 from ostraka_server.calls import responses
+from ostraka_server.gateway.feeds import feed
+from ostraka_server.gateway.feeds.coverage import Coverage
+from ostraka_server.gateway.feeds.inbox import Inbox
 from ostraka_server.machine import ChangePage, ChangeQuery, ChangeScan, Machine
 from ostraka_server.machine.mvcc.layers import Layers
 from ostraka_server.shard.group import Group
@@ -137,3 +140,20 @@ def cancelled_poll_not_replaced() -> Patches:
             part.task.cancel()
 
     return [patch.object(Feed, "_restart", restart)]
+
+
+def feed_ignores_split() -> Patches:
+    """A feed continues after its shard has clipped the range, so the watches beyond the split miss their events."""
+    original = feed._changes_in
+    return [patch.object(feed, "_changes_in", lambda reply: reply.changes if reply.changes.end else original(reply))]
+
+
+def coverage_never_grows() -> Patches:
+    """A feed keeps requesting only the keys of its first subscription."""
+    return [patch.object(Coverage, "includes", lambda coverage, other: True)]
+
+
+def full_inbox_drops_changes() -> Patches:
+    """A subscription stays attached although its inbox has refused changes."""
+    original = Inbox.accept
+    return [patch.object(Inbox, "accept", lambda inbox, changes: original(inbox, changes) or True)]

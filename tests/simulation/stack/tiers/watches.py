@@ -15,6 +15,7 @@ from unittest.mock import patch
 
 from ostraka._calls.watching import WatchSource
 from ostraka.v1.exchange_pb2 import Command, Reply
+from ostraka_server.gateway.feeds.subscription import Subscription
 from ostraka_server.machine import Machine
 from ostraka_server.shard.group import Group
 from ostraka_server.shard.watches.buffer import BUFFERS_BYTES_MAX, ChangeBuffer, ChangeBuffers
@@ -41,6 +42,8 @@ LOWERED: tuple[dict[str, float], ...] = (
     {"ostraka_server.machine.mvcc.change_scan.STORED_KEYS_PER_QUERY": 4},
     {"ostraka_server.disk.store.past.MERGED_ROWS_MAX": 4, "ostraka_server.disk.store.past.RUN_ROWS_MAX": 4},
     {"ostraka_server.shard.watches.watches.WAIT_S_MAX": 1.5, "ostraka_server.shard.watches.watches.UNWATCHED_S": 3.0},
+    {"ostraka_server.gateway.feeds.inbox.HELD_BYTES_MAX": 1500},
+    {"ostraka_server.gateway.feeds.feed.FULL_PAGES_MAX": 1, "ostraka_server.gateway.feeds.feed.PROGRESS_INTERVAL_S": 1},
 )
 """Groups of constants with their lower values. Each group applies to half of the plans."""
 
@@ -121,6 +124,7 @@ def _observed(trace: Trace, previous: list[tuple[bytes, int]]) -> Iterator[None]
         patch.object(WatchSource, "follow", observed_follow),
         patch.object(Group, "install", observed_install),
         patch.object(ChangeBuffer, "evict", counting("changes evicted", ChangeBuffer.evict)),
+        patch.object(Subscription, "offer", counting("changes offered by a feed", Subscription.offer)),
         patch.object(Machine, "scan_changes", counting("changes replayed", Machine.scan_changes)),
     ):
         yield

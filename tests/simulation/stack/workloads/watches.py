@@ -24,6 +24,7 @@ from tests.simulation.stack.checkers.lineages import Keys
 from tests.simulation.stack.checkers.watches import Delivery, Look, WatchChecker, Watched, Write
 from tests.simulation.stack.simulator.cluster import Cluster, SimulatedClient
 from tests.simulation.stack.tiers.plan import StackPlan
+from tests.simulation.stack.workloads.watch_rpc import WatchRpc
 from tests.simulation.violation import Violation
 
 KINDS = {"put": 30, "put_with_ttl": 8, "transact": 25, "delete": 12, "lease": 5, "save_position": 8, "compact": 4}
@@ -34,6 +35,9 @@ PADDING = 0, 0, 250
 TIMEOUTS_S = 1.0, 5.0
 WATCHERS = 4
 """The number of watchers in all clients together. Each client also has a cache."""
+RPC_WATCHERS = 3
+"""The number of watchers of each client that call the Watch RPC."""
+RPC_POLL_S = 0.05
 LIFETIMES_S = 0.3, 2.0, 6.0, 60.0
 POLL_S = 0.5
 IN_FLIGHT_MAX = 8
@@ -47,7 +51,7 @@ class _Consumer:
 
     client: SimulatedClient
     watched: Watched | None = None
-    source: Watch | Cache | None = None
+    source: Watch | Cache | WatchRpc | None = None
     task: asyncio.Task[None] | None = None
 
 
@@ -77,7 +81,8 @@ class WatchLoad:
         """Start another client process, which writes, watches and has a cache."""
         client = self._cluster.client()
         client.process.start(self._keep_writing(client, random))
-        for consume in [self._keep_watching] * max(1, WATCHERS // self._plan.clients) + [self._keep_caching]:
+        watchers = [self._keep_watching] * max(1, WATCHERS // self._plan.clients) + [self._keep_calling] * RPC_WATCHERS
+        for consume in (*watchers, self._keep_caching):
             self._consumers.append(consumer := _Consumer(client))
             consumer.task = client.process.start(consume(consumer, Random(random.random())))
         return client
@@ -284,6 +289,41 @@ class WatchLoad:
         end = self._cluster.now + seconds
         while not self._is_stopped and self._cluster.now < end:
             await consumer.client.process.clock.sleep(min(seconds, POLL_S))
+
+    # The Watch RPC
+
+    async def _keep_calling(self, consumer: _Consumer, random: Random) -> None:
+        """Call the Watch RPC repeatedly, mostly at one node, so that the watches share its feeds."""
+        watched = None
+        while not self._is_closing:
+            if watched and watched.position and not watched.ended and random.random() < 0.6:
+                watched = Watched(watched.keys, watched.position, prev_kv=watched.prev_kv, only=watched.only)
+            else:
+                watched = self._draw_watch(random)[0]
+                watched.until = None
+            if hosts := [host for host in self._cluster.admitted if host.serves]:
+                rpc = WatchRpc(random.choice((hosts[0], hosts[0], random.choice(hosts))), watched)
+                try:
+                    await self._consume_rpc(consumer, rpc, watched, random)
+                finally:
+                    consumer.source = None
+                    rpc.close()
+            await consumer.client.process.clock.sleep(random.uniform(0, POLL_S))
+
+    async def _consume_rpc(self, consumer: _Consumer, rpc: WatchRpc, watched: Watched, random: Random) -> None:
+        self._watches.append(watched)
+        consumer.watched, consumer.source, watched.began = watched, rpc, self._stamp()
+        end, slowness = self._cluster.now + random.choice(LIFETIMES_S[1:]), random.choice((0.0, 0.0, 0.2))
+        while not (self._is_closing or rpc.has_ended) and (self._is_stopped or self._cluster.now < end):
+            if (events := rpc.take()) is None:
+                await consumer.client.process.clock.sleep(RPC_POLL_S)
+                continue
+            watched.started = watched.started or self._stamp()
+            watched.deliveries.append(Delivery(self._stamp(), events, rpc.position))
+            self._count("event of the Watch RPC", len(events))
+            await self._pause(consumer, random.expovariate(1.0) if random.random() < slowness else 0.0)
+        if rpc.has_ended and rpc.error is not None:
+            watched.error, watched.ended = rpc.error, self._stamp()
 
     # Caching
 

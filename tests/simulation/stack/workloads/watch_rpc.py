@@ -1,0 +1,91 @@
+"""A client of a node's Watch RPC, whose watches share the node's feeds. The SDK's watches do not use those."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Callable
+from contextlib import aclosing, suppress
+from typing import Any, NoReturn, cast
+
+from grpc import StatusCode
+
+from ostraka._feed.feed import Batch, InitialPage
+from ostraka.errors import Compacted, OstrakaError, ServerFault
+from ostraka.position import Position
+from ostraka.v1.watch_pb2 import WatchRequest, WatchResponse
+from ostraka.values import Event
+from ostraka.watches import _events_of
+from tests.simulation.stack.checkers.watches import Watched
+from tests.simulation.stack.simulator.host import Host
+
+_RESUMABLE = StatusCode.UNAVAILABLE, StatusCode.DEADLINE_EXCEEDED, StatusCode.FAILED_PRECONDITION
+"""The last one is for a cluster whose feature level has no watches yet."""
+
+
+class _Aborted(Exception):
+    pass
+
+
+class WatchRpc:
+    """One RPC, and its server context. The node sends a response only after the previous one has been taken."""
+
+    def __init__(self, host: Host, watched: Watched) -> None:
+        self.position: Position | None = None
+        """The position after the events that have been taken."""
+        self.error: OstrakaError | None = None
+        """The error that has ended the RPC, unless a client would resume the watch on another node."""
+        self._responses = asyncio.Queue[tuple[list[Event], Position | None]](1)
+        self._task = host.process.start(self._serve(host, _request_for(watched)))
+
+    @property
+    def has_ended(self) -> bool:
+        return self._task.done() and self._responses.empty()
+
+    def take(self) -> list[Event] | None:
+        """Return the events of the next response, or None if it has not arrived."""
+        if self._task.done() and not self._task.cancelled():
+            self._task.result()
+        if self._responses.empty():
+            return None
+        events, self.position = self._responses.get_nowait()
+        return events
+
+    def close(self) -> None:
+        self._task.cancel()
+
+    async def abort(self, code: StatusCode, details: str = "", trailing_metadata: object = ()) -> NoReturn:
+        if code not in _RESUMABLE:
+            is_compacted = code is StatusCode.OUT_OF_RANGE and "compacted" in details
+            self.error = Compacted(details) if is_compacted else ServerFault(f"{code}: {details}")
+        raise _Aborted
+
+    def add_done_callback(self, callback: Callable[[Any], object]) -> None:
+        pass
+
+    async def _serve(self, host: Host, request: WatchRequest) -> None:
+        stream = cast(AsyncGenerator[WatchResponse], host.up.node.services.watch.Watch(request, cast(Any, self)))
+        events: list[Event] = []
+        with suppress(_Aborted):
+            async with aclosing(stream):
+                async for response in stream:
+                    batch = (
+                        InitialPage(response.events, False) if response.initial else Batch(b"", b"", response.events, 0)
+                    )
+                    events += _events_of(batch)
+                    if not response.fragment:
+                        position = Position(response.position) if response.HasField("position") else None
+                        await self._responses.put((events, position))
+                        events = []
+
+
+def _request_for(watched: Watched) -> WatchRequest:
+    start, end = watched.keys.start, watched.keys.end
+    return WatchRequest(
+        key=start,
+        range_end=b"" if end == start + b"\0" else end or b"\0",
+        after=watched.after and watched.after.wire,
+        initial=watched.initial,
+        prev_kv=watched.prev_kv,
+        no_puts=watched.only == "delete",
+        no_deletes=watched.only == "put",
+    )
