@@ -45,7 +45,7 @@ _INTERRUPTED: Final = Condition.CANCELLED.reply("the feed has withdrawn its requ
 
 
 class _FeedFailed(Exception):
-    """The shard has rejected a feed's request for good, or does not have all of its keys."""
+    """The shard has rejected a feed's request permanently, or does not have all of its keys."""
 
 
 class Feeds:
