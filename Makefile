@@ -121,7 +121,7 @@ report: $(DEV) ## Run the benchmarks (25 minutes) and update the figures in docs
 	$(BIN)/python -m scripts.report $(PARTS)
 
 docs: $(DOCS_ENV)/.installed ## Build the manual and the API reference as a site, in build/site
-	PATH="$(abspath $(DOCS_ENV))/bin:$$PATH" mkdocs build
+	NO_MKDOCS_2_WARNING=1 PATH="$(abspath $(DOCS_ENV))/bin:$$PATH" mkdocs build
 	@echo 'Open build/site/index.html'
 
 tools: $(BIN)/python ## Install the programs that the long tier needs: Debian packages, and grpcurl, Helm and rclone from conda-forge

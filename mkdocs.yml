@@ -40,7 +40,7 @@ markdown_extensions:
   - pymdownx.superfences
   - toc:
       permalink: true
-      toc_depth: 3
+      toc_depth: 4
       slugify: !!python/object/apply:pymdownx.slugs.slugify { kwds: { case: lower } } # The anchors that GitHub generates.
 
 plugins:
@@ -57,6 +57,7 @@ plugins:
             # A docstring may describe several parameters in one entry, such as "start, end".
             docstring_options: { warn_unknown_params: false, warn_missing_types: false, returns_multiple_items: false }
             filters: ["!^_"]
+            heading_level: 3 # The pages group the objects under headings of level 2.
             inherited_members: true
             separate_signature: true
             show_bases: false
@@ -129,21 +130,38 @@ nav:
   - Reference:
       - Python API:
           - Overview: api.md
-          - api-blocking.md
+          - api-client.md
+          - api-typed.md
+          - api-transactions.md
+          - api-watches.md
+          - api-locks.md
+          - api-recipes.md
+          - api-queues.md
           - api-asyncio.md
-          - api-values.md
-          - api-tools.md
           - errors.md
+          - api-errors.md
+          - api-testing.md
+          - api-integrations.md
+          - api-admin.md
+          - api-backups.md
       - Cluster:
           - commands.md
           - configuration.md
           - limits.md
+          - permissions.md
+          - threat-model.md
           - metrics.md
+          - diagnostics.md
+          - storage.md
           - backup-format.md
+          - glossary.md
+      - Other clients:
+          - grpc-services.md
           - gRPC API: proto/ostraka/v1/README.md
-      - differences-from-etcd.md
-      - older-releases.md
-      - CHANGELOG.md
+          - differences-from-etcd.md
+      - Releases:
+          - CHANGELOG.md
+          - older-releases.md
   - Contribute:
       - CONTRIBUTING.md
       - ARCHITECTURE.md

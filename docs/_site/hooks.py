@@ -12,6 +12,12 @@ ROOT = DOCS.parent
 PUBLISHED = ("ARCHITECTURE.md", "CHANGELOG.md", "CONTRIBUTING.md", "deploy", "examples", "proto")
 """The files and directories outside docs/ that get pages. A link to any other file becomes plain text."""
 UNSEARCHED = "---\nsearch:\n  exclude: true\n---\n"
+GUIDE_BOOST = 10
+SECTION_BOOSTS = {"Reference": 1, "Contribute": 0.1}
+GENERATED_BOOST = 0.1
+"""The factors for the search score of a page. A guide ranks first, even if a reference has the word in a heading."""
+_GENERATED = re.compile(r"api-.*|commands\.md|configuration\.md|metrics\.md|CHANGELOG\.md")
+"""The pages that consist mostly of docstrings or help texts, and the changelog, which mentions every feature."""
 _FENCE = re.compile(r"(^ *```.*?^ *```$)", flags=re.DOTALL | re.MULTILINE)
 _LINK = re.compile(r"\[([^\[\]]+)\]\(([^):#\s]+)(#[^)\s]*)?\)")
 _ITEM = re.compile(r" *(?:[-*]|\d+\.) +")
@@ -57,12 +63,20 @@ def on_files(files, config):
 
 
 def on_page_markdown(markdown, page, config, files):
-    """Point the links at the site's pages, and adapt GitHub's dialect of Markdown."""
+    """Point the links at the site's pages, adapt GitHub's dialect of Markdown, and rank the page for the search."""
     if page.meta.get("search"):  # A source file or a listing.
         return markdown if "````" in markdown else _relinked(markdown, page, files)
+    page.meta["search"] = {"boost": _boost(page)}
     parts = _FENCE.split(_reindented(markdown))
     parts[::2] = (_relinked(re.sub(r"<!--.*?-->", "", prose), page, files) for prose in parts[::2])
     return "".join(parts)
+
+
+def _boost(page):
+    if _GENERATED.fullmatch(page.file.src_uri):
+        return GENERATED_BOOST
+    # The last ancestor is the tab of the navigation. The designs of the examples and of the chart have none.
+    return SECTION_BOOSTS.get(page.ancestors[-1].title, GUIDE_BOOST) if page.ancestors else GENERATED_BOOST
 
 
 def _relinked(prose, page, files):

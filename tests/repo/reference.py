@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import inspect
 from itertools import groupby
 
+from ostraka import aio
 from ostraka.cli.exits import MEANINGS
 from ostraka_server.config import Config
 from ostraka_server.config.settings import Setting
 from scripts.commands import commands
 from scripts.documents import Block, table
+from tests.repo import api_reference
 
 UNITS = {"ms": {"h": 3_600_000, "min": 60_000, "s": 1000, "ms": 1}, "bytes": {"MiB": 1 << 20, "KiB": 1 << 10}}
 
@@ -18,12 +21,19 @@ def exits() -> str:
     return table(("exit code:", "meaning"), [(str(int(code)), meaning) for code, meaning in MEANINGS.items()])
 
 
+def is_limit(setting: Setting) -> bool:
+    """Whether a request can exceed the setting. docs/limits.md lists these, and docs/configuration.md the others."""
+    return setting.key.startswith("limits.") and setting.key != "limits.bite_rows"
+
+
 def settings() -> str:
-    """Render all settings, with one table for each section of the file."""
+    """Render the settings, with one table for each section of the file."""
     parts = []
     for section, group in groupby(Config.describe(), lambda setting: setting.key.rpartition(".")[0]):
         parts.append(f"### `[{section}]`" if section else "### Top-level settings")
-        rows = [(f"`{setting.key}`", _default(setting), setting.about.meaning) for setting in group]
+        if section == "limits":
+            parts.append("[Limits](limits.md#settings) lists the other settings of this section.")
+        rows = [(f"`{each.key}`", _default(each), each.about.meaning) for each in group if not is_limit(each)]
         parts.append(table(("Setting", "Default", "Description"), rows))
     return "\n\n".join(parts)
 
@@ -39,7 +49,22 @@ def _default(setting: Setting) -> str:
     return f"`{setting.default_text}`"
 
 
+def asyncio_classes() -> str:
+    """Render the asyncio classes, each with a link to its description and the methods that are not awaited."""
+    pages = dict(api_reference.directives())
+    rows = []
+    for name, cls in api_reference.exported(aio).items():
+        if not inspect.isclass(cls):
+            continue
+        described = api_reference.described_as(f"ostraka.aio.{name}")
+        methods = [each for each in api_reference.members(cls) if callable(getattr(cls, each))]
+        plain = [f"`{each}`" for each in methods if not inspect.iscoroutinefunction(getattr(cls, each))]
+        rows.append((f"[`aio.{name}`]({pages[described]}#{described})", ", ".join(plain) or "None"))
+    return table(("Class", "Methods that are not coroutines"), rows)
+
+
 BLOCKS = (
+    Block("asyncio", "docs/api-asyncio.md", asyncio_classes),
     Block("exits", "docs/command-line.md", exits),
     Block("settings", "docs/configuration.md", settings),
     Block("commands", "docs/commands.md", commands),

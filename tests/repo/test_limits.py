@@ -28,7 +28,7 @@ from ostraka_server.quotas import stored
 from ostraka_server.shard import proposals
 from ostraka_server.shard.checkpoint import holds
 from ostraka_server.shard.reservations import memory
-from tests.repo import sources
+from tests.repo import reference, sources
 
 FIXED_LIMITS = {
     "KEYS_TOGETHER_MAX": validation.KEYS_TOGETHER_MAX,
@@ -75,9 +75,6 @@ FIXED_LIMITS = {
 }
 """The value of each fixed limit, by its documented name. The name stays the same when a constant moves."""
 
-NOT_LIMITS = {"limits.bite_rows", "history.discard_if_disk_low"}
-"""Settings of the sections `limits` and `history` that no request can exceed."""
-
 
 def documented() -> dict[str, int]:
     """Return the value of each table row that starts with a name, in bytes, in milliseconds or as a count."""
@@ -93,11 +90,7 @@ def _number(name: str, text: str) -> int:
 
 
 def test_configurable_limits_are_documented_with_their_defaults() -> None:
-    defaults = {
-        setting.key: setting.default
-        for setting in Config.describe()
-        if setting.key.startswith(("limits.", "history.")) and setting.key not in NOT_LIMITS
-    }
+    defaults = {setting.key: setting.default for setting in Config.describe() if reference.is_limit(setting)}
     assert {name: value for name, value in documented().items() if "." in name} == defaults
 
 

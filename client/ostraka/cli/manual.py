@@ -52,7 +52,7 @@ class Page:
     def text(self) -> str:
         """Return the page. The API reference is built from docstrings, so it gets the commands that show them."""
         source = self.path.read_text(encoding="utf-8")
-        return _API_DIRECTIVE.sub(r"## \1\n\nRun `python -m pydoc \1`.", source)
+        return _API_DIRECTIVE.sub(r"### \1\n\nRun `python -m pydoc \1`.", source)
 
     def section(self, anchor: str) -> str:
         """Return the section that has this anchor or heading, with its subsections. Raises NotInManual."""

@@ -104,7 +104,7 @@ def test_an_installation_without_the_manual_says_so(tmp_path: Path) -> None:
 def test_the_api_reference_names_commands_that_show_the_docstrings() -> None:
     text = "".join(page.text() for name, page in Manual().pages.items() if name.startswith("api-"))
     names = re.findall(r"`python -m pydoc (\S+)`", text)
-    assert "ostraka.aio.Client" in names and ":::" not in text and "options: {" not in text
+    assert "ostraka.Client.put" in names and ":::" not in text and "options: {" not in text
     assert [name for name in names if pydoc.locate(name) is None] == []
 
 

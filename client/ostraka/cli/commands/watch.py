@@ -107,7 +107,7 @@ def watch(session: Session, **flags: Any) -> int:
 
     With --exec, COMMAND runs in /bin/sh, for one event at a time. It receives the value on standard input, and the
     variables OSTRAKA_EVENT_KIND, OSTRAKA_EVENT_KEY, OSTRAKA_EVENT_REVISION and OSTRAKA_EVENT_POSITION. If COMMAND
-    fails, the watch stops with the same exit code. See `ostraka docs watches` for details.
+    fails, the watch stops with the same exit code. See `ostraka docs commands#details-of-watch`.
 
     \b
     Examples:

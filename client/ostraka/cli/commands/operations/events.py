@@ -120,7 +120,8 @@ def events(session: Session, follow: bool, **options: Any) -> None:
     start and end of each problem. They are listed by time, in UTC. Any node can list them, even without a quorum.
 
     With --follow, events are printed in the order of their IDs, and the command continues through outages. With --json,
-    each of them is then one line. Pass the last ID to --after to resume. `ostraka docs events` lists the kinds.
+    each of them is then one line. Pass the last ID to --after to resume.
+    `ostraka docs diagnostics#kinds-of-events` lists the kinds.
 
     \b
     Examples:

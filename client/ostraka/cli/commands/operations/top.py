@@ -63,7 +63,7 @@ def top(
     each KiB. With access control, only an admin sees the requests of other users.
 
     In a terminal, the command refreshes every 2 seconds until you press Ctrl-C. With --json or in a pipe, it prints
-    once. `ostraka docs top` explains the columns.
+    once. `ostraka docs diagnostics#tables-of-ostraka-top` explains the columns.
 
     \b
     Examples:
