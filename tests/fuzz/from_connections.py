@@ -326,12 +326,14 @@ class _Client(Http2Client):
         assert http.output_bytes <= 2 * OUTPUT_BYTES_MAX, "too much output is buffered"
         assert len(http.streams) <= LIMITS.streams_per_connection_max, "too many streams are open"
         assert http.unsent_bytes == sum(len(part) for each in http.streams.values() for part in each.unsent)
+        assert http._borrowed_bytes == sum(max(0, -each.window) for each in http.streams.values())
+        unread_bytes_max = max(h2.WINDOW_BYTES, AHEAD_BYTES_MAX + http.extra_bytes_max)
         for stream in http.streams.values():
             if not isinstance(rpc := stream.receiver, Rpc):
-                assert len(rpc._unread) <= h2.WINDOW_BYTES, "a stream buffers too much"
+                assert len(rpc._unread) <= unread_bytes_max, "a stream buffers too much"
                 continue
             assert len(rpc._buffer) + stream.window <= rpc.reserved_bytes + AHEAD_BYTES_MAX, "a window is too large"
-            assert len(rpc._buffer) <= rpc.reserved_bytes + h2.WINDOW_BYTES, "a stream buffers too much"
+            assert len(rpc._buffer) <= rpc.reserved_bytes + unread_bytes_max, "a stream buffers too much"
 
     async def finish(self, port: MemoryPort) -> None:
         """Behave well from now on, and check that every RPC then ends, unless its handler is sleeping."""

@@ -297,7 +297,8 @@ async def test_a_handler_that_does_not_read_stops_its_stream_but_no_other() -> N
         await client.send_body(stream := client.start(DEAF), body[:AHEAD_BYTES_MAX], end=False)
         await echo.held.acquire()
         assert (await client.call(UNARY, noise(200_000))).messages == [noise(200_000)]
-        assert client.send_window(stream) == 0
+        # A large request may raise the initial window of all streams, but this one is granted nothing.
+        assert client.send_window(stream) == client.server_settings[h2.INITIAL_WINDOW_SIZE] - AHEAD_BYTES_MAX
         echo.free.set()
         await client.send_body(stream, body[AHEAD_BYTES_MAX:])
         assert (await client.response(stream)).messages == [b"199000"]

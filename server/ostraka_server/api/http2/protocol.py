@@ -6,6 +6,8 @@ Rule 3. The output holds about `OUTPUT_BYTES` of DATA. The rest waits in its str
 Rule 4. Input is not processed while `OUTPUT_BYTES_MAX` wait to be taken, because each frame may cause more output.
 Rule 5. A stream's window grows only through `grant`. That is what bounds the memory for requests, so the window of the
 connection is replenished as soon as data arrives.
+Rule 6. After `widen`, streams may borrow beyond their windows, until `grant` repays that. The offer is withdrawn when
+they have borrowed `BORROWED_BYTES_MAX` together. At most the connection's window can be in flight by then.
 """
 
 from __future__ import annotations
@@ -35,6 +37,8 @@ OUTPUT_BYTES: Final = 256 << 10
 OUTPUT_BYTES_MAX: Final = 1 << 20
 
 CONNECTION_WINDOW_BYTES: Final = 16 << 20
+
+BORROWED_BYTES_MAX: Final = 4 << 20
 
 PROGRESS_BYTES: Final = 16 << 10
 """The amount of unsent data that has to move to count as progress."""
@@ -106,7 +110,7 @@ class Stream:
         self.header_bytes = header_bytes
         """The size of the request's headers, as SETTINGS_MAX_HEADER_LIST_SIZE defines it."""
         self.window = window
-        """The number of bytes that the client may still send."""
+        """The number of bytes that the client may still send without borrowing. It is negative while it borrows."""
         self.credit = 0
         """The window for sending, relative to the client's initial window."""
         self.unsent: list[memoryview] = []
@@ -152,6 +156,12 @@ class Http2:
         self._unacknowledged = 0
         self._early_bytes = max(0, frames.DEFAULT_WINDOW_BYTES - settings.window_bytes)
         """How far a client that has not seen the settings yet may exceed a stream's window."""
+        self._extra_bytes = 0
+        """How far the initial window that was announced last exceeds that of the settings."""
+        self.extra_bytes_max = 0
+        """The highest `_extra_bytes` so far, on which data that is still in flight may rely."""
+        self._borrowed_bytes = 0
+        """The sum of the negative windows of the streams."""
         self._now, self._pinged_at, self._strikes = 0.0, -inf, 0
         self._cost = 0
         announced = (
@@ -289,8 +299,21 @@ class Http2:
 
     def grant(self, stream: Stream, size: int) -> None:
         """Let the client send `size` more bytes on an open stream."""
+        if stream.window < 0 and stream.id in self.streams:
+            self._borrowed_bytes -= min(size, -stream.window)
         stream.window += size
         self._emit_number(frames.WINDOW_UPDATE, stream.id, size)
+
+    def widen(self, window_bytes: int) -> None:
+        """Let every stream send this much without waiting for a `grant`, unless too much is borrowed already."""
+        extra_bytes = window_bytes - self._settings.window_bytes
+        if extra_bytes > self._extra_bytes and self._borrowed_bytes <= BORROWED_BYTES_MAX:
+            self._announce_extra(extra_bytes)
+
+    def narrow(self) -> None:
+        """Undo `widen`."""
+        if self._extra_bytes:
+            self._announce_extra(0)
 
     def allow_streams(self, streams_max: int) -> None:
         """Announce another limit on concurrent streams."""
@@ -328,6 +351,24 @@ class Http2:
         self._accept = None  # This breaks the reference cycle with the application.
         for stream in tuple(self.streams.values()):
             self._remove(stream)
+
+    def _announce_extra(self, extra_bytes: int) -> None:
+        self._extra_bytes = extra_bytes
+        self.extra_bytes_max = max(self.extra_bytes_max, extra_bytes)
+        if not self.is_closed:
+            setting = frames.SETTING.pack(frames.INITIAL_WINDOW_SIZE, self._settings.window_bytes + extra_bytes)
+            self._emit(frame(frames.SETTINGS, 0, 0, setting))
+
+    def _borrow(self, stream: Stream, size: int) -> bool:
+        """Account for data that has made a stream's window negative. Return whether the client may have sent it."""
+        self._borrowed_bytes += min(size, -stream.window)
+        if self._borrowed_bytes > BORROWED_BYTES_MAX:
+            self.narrow()
+
+        if -stream.window <= self._early_bytes:
+            return True
+        total_bytes_max = BORROWED_BYTES_MAX + CONNECTION_WINDOW_BYTES + frames.DEFAULT_FRAME_BYTES
+        return -stream.window <= self.extra_bytes_max and self._borrowed_bytes <= total_bytes_max
 
     def _emit(self, data: bytes) -> None:
         self._output.append(data)
@@ -379,6 +420,8 @@ class Http2:
             return
         if stream.unsent:
             self.discard_unsent(stream)
+        if stream.window < 0:
+            self._borrowed_bytes += stream.window
         if not self.streams and self._accepted_id_max < NUMBER_MAX:
             self.is_closed = True
         receiver = stream.receiver
@@ -427,9 +470,10 @@ class Http2:
         if stream is None:
             return
         stream.window -= len(payload)
+        is_allowed = stream.window >= 0 or self._borrow(stream, len(payload))
         if stream.has_request_ended:
             self.reset(stream, ErrorCode.STREAM_CLOSED)
-        elif stream.window < -self._early_bytes:
+        elif not is_allowed:
             self.reset(stream, ErrorCode.FLOW_CONTROL_ERROR)
         else:
             stream.has_request_ended = is_last = bool(flags & END_STREAM)

@@ -13,12 +13,13 @@ from random import Random
 import pytest
 from grpc import StatusCode
 
-from ostraka_server.api.grpc.builtin import connection
+from ostraka_server.api.grpc.builtin import connection, server
 from ostraka_server.api.grpc.builtin.inflater import STEP_INPUT_BYTES, STEP_OUTPUT_BYTES, Inflater
 from ostraka_server.api.grpc.builtin.rpc import Rpc
 from ostraka_server.api.grpc.builtin.turns import TURN_COST_MAX
 from ostraka_server.api.grpc.builtin.wire import RpcFailure
 from ostraka_server.api.grpc.policy import AHEAD_BYTES_MAX
+from ostraka_server.api.http2 import protocol
 from ostraka_server.config import Limits
 from tests.rigs import http2_client as h2
 from tests.rigs.clocks import VirtualClock, virtual_time
@@ -39,7 +40,7 @@ async def begin_large(port: MemoryPort, client: Http2Client) -> int:
 
 
 def is_admitted(client: Http2Client, stream: int) -> bool:
-    return client.send_window(stream) > AHEAD_BYTES_MAX
+    return client.send_window(stream) > client.server_settings[h2.INITIAL_WINDOW_SIZE]
 
 
 @pytest.mark.parametrize("ending", ["arrives", "is reset"])
@@ -151,4 +152,72 @@ async def test_e8_a_finished_rpc_is_freed_while_its_connection_stays_open(clock:
     await client.round_trip()
     assert StatusCode.DEADLINE_EXCEEDED.value[0] in {each.status for each in client.responses.values()}
     assert count_rpcs() == before
+    await port.close()
+
+
+async def after_a_large_request(port: MemoryPort) -> Http2Client:
+    client = await port.client()
+    assert (await client.call(UNARY, LARGE[5:])).messages == [LARGE[5:]]
+    return client
+
+
+def send_now(client: Http2Client, stream: int, data: bytes) -> None:
+    """Send data without reading what the server has announced meanwhile."""
+    for at in range(0, len(data), h2.FRAME_BYTES):
+        client.send_data(stream, data[at : at + h2.FRAME_BYTES])
+
+
+@virtual_time
+async def test_e10_further_large_requests_need_no_round_trip_for_their_window(clock: VirtualClock) -> None:
+    port = MemoryPort(clock)
+    client = await after_a_large_request(port)
+
+    for _ in range(2 * protocol.BORROWED_BYTES_MAX // len(LARGE)):
+        assert client.send_window(stream := client.start(UNARY)) >= len(LARGE)
+        send_now(client, stream, LARGE)
+        assert (await client.response(stream)).messages == [LARGE[5:]]
+    await port.close()
+
+
+@virtual_time
+async def test_e10_only_some_connections_get_large_windows(
+    clock: VirtualClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(server, "WIDENED_CONNECTIONS_MAX", 1)
+    port = MemoryPort(clock)
+    await after_a_large_request(port)
+    second = await after_a_large_request(port)
+    assert second.server_settings[h2.INITIAL_WINDOW_SIZE] == AHEAD_BYTES_MAX
+
+    port.sockets[0].abort()
+    await port.settle()
+    await second.call(UNARY, LARGE[5:])
+    assert second.server_settings[h2.INITIAL_WINDOW_SIZE] >= len(LARGE)
+    await port.close()
+
+
+@pytest.mark.parametrize("obeys", [True, False])
+@virtual_time
+async def test_e10_large_windows_end_when_their_data_is_not_read(
+    clock: VirtualClock, monkeypatch: pytest.MonkeyPatch, obeys: bool
+) -> None:
+    monkeypatch.setattr(protocol, "BORROWED_BYTES_MAX", len(LARGE))
+    port = MemoryPort(clock, ROOM_FOR_TWO)
+    client = await after_a_large_request(port)
+    streams = [await begin_large(port, client) for _ in range(6)]
+    if not obeys:
+        monkeypatch.setattr(protocol, "CONNECTION_WINDOW_BYTES", len(LARGE))
+
+    for stream in streams[2:]:  # These wait for the first two.
+        send_now(client, stream, LARGE[5:-1])
+    await port.settle()
+    await client.round_trip()
+    assert client.server_settings[h2.INITIAL_WINDOW_SIZE] == AHEAD_BYTES_MAX
+
+    if obeys:
+        for stream in streams:
+            await client.send_body(stream, LARGE[5:] if stream in streams[:2] else LARGE[-1:])
+            assert (await client.response(stream)).messages == [LARGE[5:]]
+    else:
+        assert client.responses[streams[-1]].reset == h2.FLOW_CONTROL_ERROR
     await port.close()

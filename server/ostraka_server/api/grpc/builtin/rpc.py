@@ -356,6 +356,11 @@ class Rpc(Metered):
             data = await self._inflate(data)
         if self.reserved_bytes:
             self._connection.release(self)
+        if len(self._buffer) > AHEAD_BYTES_MAX:  # Admission control cannot see the requests that queue here.
+            self._http.narrow()
+            self._connection.flush_soon()
+        elif end > AHEAD_BYTES_MAX:
+            self._connection.server.expect_large_requests(self._connection, end)
         if self._buffer:  # Otherwise the next read opens the window.
             self._open_window(AHEAD_BYTES_MAX)
         parse = self._handler.request_deserializer

@@ -37,6 +37,11 @@ ACCEPTS_MAX: Final = 32
 While as many wait for a turn, it accepts only one. The others stay in the kernel, where no handshake times out.
 """
 
+WIDENED_CONNECTIONS_MAX: Final = 32
+"""The number of a port's connections that may have large windows. Each of them can buffer 20 MiB more."""
+
+WIDE_WINDOW_BYTES_MAX: Final = 2 << 20
+
 REQUESTS_PER_CONNECTION: Final = 1024
 """The number of streams that a connection may have besides its long RPCs, unless its limit is configured."""
 
@@ -95,6 +100,7 @@ class BuiltinServer:
         self._handlers: dict[bytes, Any] = {}
         self._sockets: dict[socket.socket, MadeOfFiles[ssl.SSLContext] | None] = {}
         self._connections: set[Connection] = set()
+        self._widened: set[Connection] = set()
         self._opening: set[asyncio.Task[None]] = set()
         self._tasks: set[asyncio.Task[None]] = set()
         self._has_no_connections = asyncio.Event()
@@ -158,7 +164,16 @@ class BuiltinServer:
             return False
         return True
 
+    def expect_large_requests(self, connection: Connection, size: int) -> None:
+        """Let a connection that has sent a request of this size send the next ones without waiting for a window."""
+        if not connection.http.is_closed and len(self._widened) < WIDENED_CONNECTIONS_MAX:
+            self._widened.add(connection)
+        if connection in self._widened:
+            connection.http.widen(min(1 << size.bit_length(), WIDE_WINDOW_BYTES_MAX))
+            connection.flush_soon()
+
     def on_connection_lost(self, connection: Connection) -> None:
+        self._widened.discard(connection)
         if self.spare.pop(connection, None) is None and connection in self._connections:
             self._quota.release()
         self._connections.discard(connection)
