@@ -50,7 +50,7 @@ def _serves(address: str) -> bool:
 
 
 @contextmanager
-def running_etcd(directory: Path) -> Iterator[str]:
+def running_etcd(directory: Path, *options: str) -> Iterator[str]:
     """Run a single etcd node, and yield its address."""
     with reserved(2) as ports:
         client, peer = (f"http://{HOST}:{port}" for port in ports)
@@ -63,7 +63,7 @@ def running_etcd(directory: Path) -> Iterator[str]:
             "initial-advertise-peer-urls": peer,
             "bcrypt-cost": 4,
         }
-        command = [tool("etcd"), *(f"--{name}={value}" for name, value in settings.items())]
+        command = [tool("etcd"), *(f"--{name}={value}" for name, value in settings.items()), *options]
         # etcd 3.4 starts on ARM CPUs only if this variable names the architecture.
         variables = without_etcd_settings() | {"ETCD_UNSUPPORTED_ARCH": "arm64"}
         with in_background(command, directory / "etcd.log", variables) as process:
@@ -108,3 +108,14 @@ def running_ostraka(directory: Path, **variables: str) -> Iterator[DevCluster]:
         for address in addresses[:2]:
             wait_for("etcd's API", lambda address=address: _serves(address))
         yield DevCluster(endpoints(banner), status.prefix, *addresses)
+
+
+@contextmanager
+def running_replicated(directory: Path, **variables: str) -> Iterator[list[str]]:
+    """Run three nodes that all store the pinned shard, and yield the addresses of their etcd ports."""
+    with in_foreground([OSTRAKA, "dev", "--etcd", "--nodes=3", "--base-port=0"], directory, environment() | variables):
+        nodes = json.loads((directory / "data" / "cluster.json").read_text())["nodes"]
+        addresses = [node["etcd_address"] for node in nodes]
+        for address in addresses:
+            wait_for("etcd's API", lambda address=address: _serves(address))
+        yield addresses

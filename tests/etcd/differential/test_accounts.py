@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 from ostraka.errors import Status
+from tests.e2e.commands import OSTRAKA, output
 from tests.etcd.differential.connection import TIMEOUT_S
 from tests.etcd.servers import running_etcd, running_ostraka
 
@@ -118,3 +119,49 @@ def test_a_random_program_has_the_same_results(tmp_path_factory: pytest.TempPath
         Status.PERMISSION_DENIED,
         Status.UNAUTHENTICATED,
     }
+
+
+def lease_program() -> Iterator[Step]:
+    """Root finds and revokes a lease of another user."""
+    yield from map(login, ("root", "ann"))
+    yield "root", "auth/role/add", {"name": "one"}
+    yield "root", "auth/role/grant", {"name": "one", "perm": {"permType": "READWRITE", **span(b"a")}}
+    yield "root", "auth/user/grant", {"user": "ann", "role": "one"}
+    yield login("ann")
+    yield "ann", "lease/grant", {"ID": 7, "TTL": 3600}
+    yield "root", "lease/leases", {}
+    yield "ann", "kv/put", {"key": span(b"a")["key"], "lease": 7}
+    for _ in range(2):
+        yield "root", "lease/leases", {}
+        yield "root", "lease/timetolive", {"ID": 7, "keys": True}
+        yield "root", "lease/revoke", {"ID": 7}
+        yield "root", "kv/range", span(b"a")
+
+
+def test_a_root_that_is_no_admin_manages_leases_as_in_etcd(tmp_path_factory: pytest.TempPathFactory) -> None:
+    token = tmp_path_factory.mktemp("token") / "ada"
+    with (
+        running_etcd(tmp_path_factory.mktemp("etcd")) as address,
+        running_ostraka(tmp_path_factory.mktemp("ostraka")) as cluster,
+        closing(Server(address)) as theirs,
+        closing(Server(cluster.http_without_replica)) as ours,
+    ):
+        for command in (
+            "role grant admins admin",
+            "user add ada --role admins",
+            f"token create ada --ttl 1d --output {token}",
+        ):
+            output(OSTRAKA, *command.split(), "--endpoints", cluster.endpoints)
+        for server in (ours, theirs):
+            for name in ("root", "ann"):
+                server.execute("", "auth/user/add", {"name": name, "password": "secret"})
+            server.execute("", "auth/user/grant", {"user": "root", "role": "root"})
+        ours.execute(*login("ada", token.read_text().strip()))
+        assert ours.execute("ada", "auth/enable", {}) == theirs.execute("", "auth/enable", {}) == (0, {})
+
+        for step in lease_program():
+            results = ours.execute(*step), theirs.execute(*step)
+            for _, body in results:
+                if "grantedTTL" in body:
+                    del body["TTL"]  # It depends on time.
+            assert results[0] == results[1], step
