@@ -78,7 +78,7 @@ class LeaseAccess:
         return root if found.owner != root.name and self.is_for_root(root, found) else None
 
     async def _find(self, lease: int, rpc: Rpc) -> LeaseInfo | None:
-        """Return a lease that has not expired, whoever owns it."""
+        """Return a lease that has not expired, even if another user owns it."""
         if not lease:
             return None
         command = Command(leases=LeasesRequest(key=self._keyspace.routing_key, lease=unsigned(lease)))
