@@ -173,7 +173,8 @@ async def test_e10_further_large_requests_need_no_round_trip_for_their_window(cl
     client = await after_a_large_request(port)
 
     for _ in range(2 * protocol.BORROWED_BYTES_MAX // len(LARGE)):
-        assert client.send_window(stream := client.start(UNARY)) >= len(LARGE)
+        stream = client.start(UNARY)
+        assert client.send_window(stream) >= len(LARGE)
         send_now(client, stream, LARGE)
         assert (await client.response(stream)).messages == [LARGE[5:]]
     await port.close()
