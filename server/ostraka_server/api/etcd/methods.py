@@ -25,6 +25,7 @@ from ostraka_server.api.etcd.leases import LeaseService
 from ostraka_server.api.etcd.locks import LockService
 from ostraka_server.api.etcd.maintenance import MaintenanceService
 from ostraka_server.api.etcd.members import Members
+from ostraka_server.api.etcd.revisions import Revisions
 from ostraka_server.api.etcd.snapshots import SnapshotService
 from ostraka_server.api.etcd.waiters import Waiters
 from ostraka_server.api.etcd.watch import WatchService
@@ -72,7 +73,7 @@ def method_table(
     watch = WatchService(keyspace, settings.progress_notify_ms / 1000)
     waiters = Waiters(keyspace, kv, leases)
     locks, elections = LockService(kv, waiters), ElectionService(keyspace, kv, waiters)
-    leader_check = LeaderCheck(keyspace)
+    leader_check = LeaderCheck(keyspace, Revisions(keyspace).probe)
     methods = [
         _row("KV/Range", "kv/range", etcd.RangeRequest, kv.range),
         _row("KV/Put", "kv/put", etcd.PutRequest, kv.put),

@@ -20,7 +20,7 @@ from ostraka_server.gateway.routing import SYSTEM_GROUP
 from ostraka_server.wire import etcd_pb2 as etcd
 from tests.simulation.stack.helpers.etcd_rpcs import ANONYMOUS, PREFIX, enable, etcd_call, is_error
 from tests.simulation.stack.helpers.membership import pending, replace_node
-from tests.simulation.stack.helpers.placement import sharded
+from tests.simulation.stack.helpers.placement import outsiders, sharded
 from tests.simulation.stack.helpers.rpcs import Rpc
 from tests.simulation.stack.simulator.cluster import Cluster, run
 from tests.simulation.stack.simulator.host import Host
@@ -184,11 +184,13 @@ def test_a_keep_alive_stream_reports_no_leader_only_after_an_election_would_have
     run(scenario, etcd=True)
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("size", [3, 5])
 @pytest.mark.parametrize("name", ["keep-alive", "observe"])
-def test_an_idle_stream_that_requires_a_leader_outlasts_an_election_but_not_the_quorum(name: str) -> None:
+def test_an_idle_stream_that_requires_a_leader_outlasts_an_election_but_not_the_quorum(name: str, size: int) -> None:
     async def scenario(cluster: Cluster) -> None:
         _, shard = await enable(cluster)
-        host, other, leader = sorted(cluster.nodes, key=lambda each: each.leads_group(shard))
+        host, *others, leader = sorted(cluster.nodes, key=lambda each: each.leads_group(shard))
         lease = (await etcd_call(host, "Lease/LeaseGrant", etcd.LeaseGrantRequest(TTL=600))).ID
         await etcd_call(host, "KV/Put", etcd.PutRequest(key=b"chair/1"))
         if name == "observe":
@@ -202,12 +204,35 @@ def test_an_idle_stream_that_requires_a_leader_outlasts_an_election_but_not_the_
         await cluster.sleep(2 * LEADERLESS_S)
         assert not end.done()
 
-        other.kill()
-        await cluster.until(lambda: not host.up.gateway.backend.shards.has_route(shard), 10.0)
-        await cluster.until(end.done, LEADERLESS_S + 1.1)
+        if size == 3:
+            others[0].kill()
+        else:
+            cluster.cut_off([host, others[0]], 60.0)
+        await cluster.until(end.done, LEADERLESS_S + 7.0)
         assert is_error(end.result(), Known.NO_LEADER)
 
-    run(scenario, etcd=True)
+    run(scenario, size=size, etcd=True, placement=Placement(replicas=size))
+
+
+@pytest.mark.long
+def test_an_idle_stream_that_requires_a_leader_ends_although_its_node_still_has_a_relay() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        _, shard = await enable(cluster)
+        host = outsiders(cluster, shard)[0]
+        survivor, *majority = (each for each in cluster.nodes if shard in each.up.replicas.groups)
+        lease = (await etcd_call(host, "Lease/LeaseGrant", etcd.LeaseGrantRequest(TTL=600))).ID
+        stream = GoRpc(host, "Lease/LeaseKeepAlive").send(etcd.LeaseId(ID=lease))
+        assert (await stream.receive()).TTL
+        end = asyncio.ensure_future(stream.receive())
+
+        cluster.wires.isolate([host.number], [survivor.number], 60.0)
+        for each in majority:
+            each.kill()
+        await cluster.until(end.done, 15.0)
+
+        assert end.result().code == Status.UNAVAILABLE and host.up.gateway.backend.shards.has_route(shard)
+
+    run(scenario, size=5, etcd=True, placement=Placement(replicas=3))
 
 
 @pytest.mark.long

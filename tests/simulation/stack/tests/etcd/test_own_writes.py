@@ -58,3 +58,15 @@ def test_a_follower_that_loses_its_quorum_before_it_has_caught_up_still_serves_s
             assert cluster.now < began + limit_s
 
     run(scenario, etcd=True)
+
+
+def test_a_new_watch_starts_after_the_write_that_its_node_has_acknowledged() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        host, _, revision = await follower_that_has_acknowledged_a_write(cluster)
+
+        for _ in range(3):
+            created = await etcd_call(host, "Watch/Watch", etcd.WatchRequest(create_request={"key": b"k"}))
+            assert created.header.revision == revision
+            revision = (await etcd_call(host, "KV/Put", etcd.PutRequest(key=b"k"))).header.revision
+
+    run(scenario, etcd=True)
