@@ -235,6 +235,16 @@ def test_at_the_limit_of_leases_an_expiry_can_only_be_replaced(execute, monkeypa
     assert leases(shard) == {lease: [b"k"]}
 
 
+@pytest.mark.parametrize(("level", "reason"), [(Level.RELEASE_0_4, NO_SUCH_LEASE), (Level.RELEASE_0_5, TOO_LARGE)])
+def test_a_put_with_a_ttl_names_the_limit_of_leases_from_level_12_on(monkeypatch, level, reason):
+    monkeypatch.setattr(lessor, "LEASES_MAX", 1)
+    shard = Shard(leased(b"a", 7, b"1", TTL_MS), level=level)
+    rejected, repeated = shard.apply(leased(b"b", 8, b"1", TTL_MS), leased(b"a", 7, b"2", TTL_MS))
+    assert rejected.reason == reason
+    assert not isinstance(repeated, Rejected)
+    assert leases(shard) == {7: [b"a"]}
+
+
 @pytest.mark.parametrize("together", [transact, stage])
 def test_the_values_that_a_transaction_keeps_are_limited(monkeypatch, together):
     shard = Shard(put(b"a", bytes(1000)), put(b"b", bytes(1000)))

@@ -493,8 +493,9 @@ class Machine:
         return PutResult(revision, prev if request.prev_kv else None)
 
     def _put_leased(self, request: LeasedPutRequest, digest: StateDigest) -> PutResult | Rejected:
-        if request.ttl_ms:
-            self.lessor.grant_for(request, digest)
+        too_many = self.lessor.grant_for(request, digest) if request.ttl_ms else None
+        if too_many is not None and self._level >= Level.RELEASE_0_5:  # Earlier levels report a missing lease.
+            return too_many
         lease = self.lessor.lease_for(request)
         if isinstance(lease, Rejected):
             return lease

@@ -199,11 +199,16 @@ class Lessor:
 
     # Support for puts, deletes and transactions
 
-    def grant_for(self, request: LeasedPutRequest, digest: StateDigest) -> None:
-        """Grant the lease of a put with a TTL, unless its id is in use or the shard has too many leases."""
-        if self.leases.is_free(request.lease) and len(self.leases) < LEASES_MAX:
-            lease = self.leases.grant(request.lease, request.ttl_ms, of_key=True, owner=self._user)
-            digest.lease(lease.id, lease.deadline_ms, lease.owner)
+    def grant_for(self, request: LeasedPutRequest, digest: StateDigest) -> Rejected | None:
+        """Grant the lease of a put with a TTL, unless its id is in use. Return an error if there are too many."""
+        if not self.leases.is_free(request.lease):
+            return None
+        if len(self.leases) >= LEASES_MAX:
+            return _TOO_MANY_LEASES
+
+        lease = self.leases.grant(request.lease, request.ttl_ms, of_key=True, owner=self._user)
+        digest.lease(lease.id, lease.deadline_ms, lease.owner)
+        return None
 
     def lease_of(self, row: Row) -> int:
         """Return the id of the lease that the row's key is attached to, or 0."""
