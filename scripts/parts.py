@@ -19,6 +19,8 @@ class Part:
     command: str
     """The arguments of `python -m`."""
     description: str
+    is_default: bool = True
+    """Whether the part runs if no part is named."""
 
 
 def parser(parts: Sequence[Part], module: str, description: str) -> argparse.ArgumentParser:
@@ -29,9 +31,9 @@ def parser(parts: Sequence[Part], module: str, description: str) -> argparse.Arg
 
 
 def select(parts: Sequence[Part], command_line: argparse.ArgumentParser) -> list[Part]:
-    """Return the parts that are named on the command line, or all parts if none is named."""
+    """Return the parts that are named on the command line, or the default parts if none is named."""
     known = [part.name for part in parts]
-    names = command_line.parse_args().parts or known
+    names = command_line.parse_args().parts or [part.name for part in parts if part.is_default]
     if unknown := [name for name in names if name not in known]:
         command_line.error(f"no such part: {', '.join(unknown)}. Choose from: {', '.join(known)}")
     return [part for part in parts if part.name in names]

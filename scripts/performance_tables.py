@@ -1,4 +1,4 @@
-"""The generated blocks of docs/performance.md and the README, which are rendered from the stored results."""
+"""The generated blocks of the documents that are rendered from the stored results."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
 
-from bench import python_clients, watches
+from bench import large_shard, python_clients, steady_load, watches
 from bench.comparison import ETCD, OSTRAKA, P50, P99, RATE, Rounds, number, ratios, spread, verdict
 from bench.data_size import ETCD_BATCHED
 from bench.failover import FAULTS, PAUSE
@@ -70,7 +70,8 @@ def _provenance(*results: Result) -> str:
     """State the date, commit, machine and versions. Parts are named only if they come from different runs."""
     runs = dict[tuple[str, str, str], list[Result]]()
     for result in results:
-        runs.setdefault((result.date, result.commit, result.machine), []).append(result)
+        if result.part != "large-shard":  # Its table is on another page, and states these itself.
+            runs.setdefault((result.date, result.commit, result.machine), []).append(result)
     paragraphs = []
     for (date, commit, machine), of_run in runs.items():
         parts = "".join(f" {result.part}" for result in of_run) if len(runs) > 1 else ""
@@ -204,6 +205,40 @@ def _backup(result: Result) -> str:
     return _by_side(f"{result.setup['keys']:,} keys", rounds, {"Time (s)": "s", "Keys/s": RATE})
 
 
+def _large_shard(result: Result) -> str:
+    def cell(row: str, *figures: str) -> str:
+        if row not in result.loads:
+            return "not measured"
+        return number(max(result.loads[row][OSTRAKA][figure][0] for figure in figures))
+
+    seconds, waits = large_shard.SECONDS, (steady_load.GET, steady_load.RENEWAL)
+    replay = f"Replaying {large_shard.REPLAYED_CHANGES:,} changes in a watch"
+    delete = f"a delete of {large_shard.DELETED_KEYS:,} keys"
+    rows = (
+        ("After `kill -9` of all nodes, until the shard has a leader", cell("restart", large_shard.ELECTED)),
+        ("After `kill -9` of all nodes, until all serve", cell("restart", seconds)),
+        (replay, cell("replay", large_shard.REPLAY)),
+        (f"{replay}, just after a restart", cell("restart", large_shard.REPLAY)),
+        ("Replacing a dead node", cell("replace", seconds)),
+        ("Longest wait of a get or a renewal during the replacement", cell("replace", *waits)),
+        ("`ostraka split`", cell("split", seconds)),
+        ("Longest wait of a get or a renewal during the split", cell("split", *waits)),
+        ("From the start of the split until its disk space is returned", cell("split", large_shard.SPACE_RETURNED)),
+        (f"Longest wait of another client during {delete}", cell("delete", *waits, steady_load.PUT)),
+        ("`ostraka check`", cell("check", seconds)),
+        ("`ostraka backup create`", cell("backup", seconds)),
+        ("`ostraka restore`, without load", cell("restore", seconds)),
+    )
+    running = [rounds[OSTRAKA] for row, rounds in result.loads.items() if row not in ("restart", "restore")]
+    lost = sum(figures[steady_load.LOCKS_LOST][0] for figures in running)
+    return (
+        f"{table((f'{result.setup[large_shard.KEYS]:,} keys', 'Time (s):'), rows)}\n\n"
+        f"Locks lost while the nodes were running: {lost:.0f}. "
+        f"Measured once on {result.date} with `python -m scripts.report {result.part}` at commit `{result.commit}`, "
+        f"on {result.machine}."
+    )
+
+
 def _headlines(python: Result, failover: Result) -> str:
     killed = failover.loads[next(iter(FAULTS))]
     return (
@@ -229,6 +264,7 @@ _TABLES = {
     "many-clients": _many_clients,
     "balance": _balance,
     "backup": _backup,
+    "large-shard": _large_shard,
 }
 
 BLOCKS = {

@@ -1,4 +1,6 @@
-"""Runs the benchmarks, all or the named ones, and updates the tables and plots in docs/performance.md and the README.
+"""Runs the benchmarks, and updates the tables and plots in docs/performance.md, docs/capacity.md and the README.
+
+Without names, all benchmarks run except large-shard, which takes about as long as the others together.
 
 A benchmark prints its result as one line of JSON, which is stored in bench/results/ before anything is rendered. A
 benchmark has no threshold to pass. If it fails, its previous result is kept, and the other benchmarks still run.
@@ -24,6 +26,7 @@ from scripts.results import Result
 
 RESULTS = ROOT / "bench" / "results"
 PAGE = "docs/performance.md"
+OTHER_PAGES = {"headlines": "README.md", "large-shard": "docs/capacity.md"}
 
 PARTS = (
     Part("python-clients", "bench.python_clients --json", "Compares the SDK with etcd's Python clients."),
@@ -38,6 +41,7 @@ PARTS = (
     Part("balance", "bench.balance", "Compares the balancers while one follower is slow."),
     Part("many-clients", "bench.many_clients --case=sdk --case=watch", "Measures the cost of 10,000 idle clients."),
     Part("backup", "bench.backup", "Measures backups and restores."),
+    Part("large-shard", "bench.large_shard", "Times operations on a shard of 10,000,000 keys.", is_default=False),
 )
 
 
@@ -46,7 +50,7 @@ def _render_block(name: str) -> str:
 
 
 BLOCKS = tuple(
-    Block(name, "README.md" if name == "headlines" else PAGE, partial(_render_block, name))
+    Block(name, OTHER_PAGES.get(name, PAGE), partial(_render_block, name))
     for name in performance_tables.BLOCKS
 )
 
@@ -62,7 +66,7 @@ def main() -> None:
 
 def _measure(selected: Sequence[Part]) -> list[str]:
     """Run the parts and store their results. Return the names of those that failed."""
-    if "BENCH_ETCD" not in os.environ:
+    if "BENCH_ETCD" not in os.environ and any(part.is_default for part in selected):
         fetch = [str(ROOT / "bench" / "etcd" / "fetch"), "testing"]
         os.environ["BENCH_ETCD"] = subprocess.check_output(fetch, text=True).strip()
     run = _commit(), datetime.datetime.now(datetime.UTC).date().isoformat(), machine.describe()

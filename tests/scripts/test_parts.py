@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from scripts import report, soak
+from scripts import parts, report, soak
 from scripts.parts import Part
 
 
@@ -23,6 +23,15 @@ def test_the_soak_continues_after_a_failure_and_then_fails(
     with pytest.raises(SystemExit, match=r"^Failed: crashes$"):
         soak.main()
     assert capsys.readouterr().out.endswith("== works: Works.\n{}\n")
+
+
+def test_the_large_benchmark_runs_only_if_it_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+    def selected(*names: str) -> list[str]:
+        monkeypatch.setattr(sys, "argv", ["program", *names])
+        return [part.name for part in parts.select(report.PARTS, parts.parser(report.PARTS, "report", ""))]
+
+    assert {part.name for part in report.PARTS} - {*selected()} == {"large-shard"}
+    assert selected("large-shard") == ["large-shard"]
 
 
 def test_the_program_of_every_part_exists() -> None:
