@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from contextlib import closing
+from random import Random
 
 import pytest
 
 from ostraka.v1.kv_pb2 import RangeRequest
 from ostraka_server.disk.store import DamagedStore, MemoryFactory, Store, key_index, queries, sweeping
 from ostraka_server.disk.store import store as store_module
+from ostraka_server.disk.store.layout import key_sum
 from ostraka_server.disk.store.verification import verify
 from ostraka_server.levels import Level
 from ostraka_server.machine import Machine, read
@@ -67,6 +69,17 @@ def test_the_index_is_summed_in_parts_that_cover_each_key_once(monkeypatch, part
         assert store._writer.execute(damage, (b"4007",)).rowcount == 1
         with pytest.raises(DamagedStore):
             verify(store._reader, "store", scrubs=False)
+
+
+@pytest.mark.parametrize("part_rows", [1, 7, 2000])
+def test_the_sum_of_keys_of_any_length_does_not_depend_on_the_parts(monkeypatch, part_rows):
+    monkeypatch.setattr(key_index, "_SUMMED_ROWS", part_rows)
+    random = Random(part_rows)
+    keys = [random.randbytes(length) for length in (*range(1, 100), *[18, 32, 50] * 20)]
+    with closing(Store.open(MemoryFactory(), OWNER)) as store:
+        rows = {key: Row(key, b"", 2, 2, 1) for key in keys}
+        store.write(Delta(rows, (), {}, MachineState(1, 2, bytes(16), Level.INDEXED_STORE)))
+        assert key_index.summarize(store._reader, b"", None, "store").key_sum == key_sum(keys)
 
 
 @pytest.mark.parametrize(("garbage_share", "values"), [(0.5, 1100), (0.001, 1000)])

@@ -203,10 +203,13 @@ def _parts_of(
 
 
 def _summarize(connection: sqlite3.Connection, source: str, start: bytes, end: bytes | None, name: str) -> Summary:
-    padded = f"key || zeroblob(-length(key) & {KEY_WORD_BYTES - 1})"
-    totals = f"count(*), sum({INDEX_WEIGHT}), CAST(group_concat({padded}, '') AS BLOB)"
+    # Padding a key takes half of the time. Neighboring keys often have the same length, so the separator pads those
+    # that are as long as `start`, and only the others are extended, to the same length modulo a word.
+    padded = f"iif(length(key) = :length, key, key || zeroblob((:length - length(key)) & {KEY_WORD_BYTES - 1}))"
+    totals = f"count(*), sum({INDEX_WEIGHT}), CAST(group_concat({padded}, :separator) AS BLOB)"
+    parameters = {"start": start, "end": end, "length": len(start), "separator": bytes(-len(start) % KEY_WORD_BYTES)}
     query = f"SELECT {totals} FROM {source} WHERE {_within(end)}"
-    match connection.execute(query, {"start": start, "end": end}).fetchone():
+    match connection.execute(query, parameters).fetchone():
         case (0, *_):
             return Summary()
         case (keys, int(weights), bytes(words)):
