@@ -50,8 +50,7 @@ def _render_block(name: str) -> str:
 
 
 BLOCKS = tuple(
-    Block(name, OTHER_PAGES.get(name, PAGE), partial(_render_block, name))
-    for name in performance_tables.BLOCKS
+    Block(name, OTHER_PAGES.get(name, PAGE), partial(_render_block, name)) for name in performance_tables.BLOCKS
 )
 
 

@@ -95,6 +95,9 @@ class Level(IntEnum):
     AGED_LEASES = 12
     """The command with which the test kit shortens leases."""
 
+    CHECKSUM_HASHES = 12
+    """Comparisons of replicas that hash the checksums of the values, which every voter must be able to do."""
+
     PASSWORD_PARAMETERS = 12
     """Password hashes that record their parameters, which allows a higher cost."""
 

@@ -8,10 +8,12 @@ deltas that a flush writes.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from enum import Enum
 from functools import partial
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
+from ostraka._shared.row_hash import checksum
 from ostraka_server.levels import Level
 
 ReplicaId = int
@@ -106,6 +108,28 @@ ORDER_KEY: Final = b""
 
 Unlike other versions, these have `mod_revision == end_revision`. See `machine/mvcc/write_order.py`.
 """
+
+
+class _Checksums(Enum):
+    """The type of `CHECKSUMS`."""
+
+    CHECKSUMS = "checksums"
+
+
+CHECKSUMS: Final = _Checksums.CHECKSUMS
+
+Values = bool | _Checksums
+"""What a scan returns as the value of each row: the value, b"", or with `CHECKSUMS` its `row_hash.checksum`.
+
+The store has the checksums in its key index, so such a scan reads no stored value. `CHECKSUMS` counts as true.
+"""
+
+
+def shown_value(value: bytes, values: Values) -> bytes:
+    """Return what a scan returns for `value`."""
+    if values is CHECKSUMS:
+        return checksum(value)
+    return value if values else b""
 
 
 class _Stored(bytes):

@@ -12,7 +12,7 @@ from google.protobuf.message import Message
 from ostraka._client.base import core_of
 from ostraka._shared import row_hash
 from ostraka._shared.waiting import Backoff, Retry
-from ostraka.errors import Compacted, InvalidRequest, NoSuchShard, Retryable
+from ostraka.errors import Compacted, InvalidRequest, NoSuchShard, Retryable, ServerFault
 from ostraka.transport import COMPARE_RANGE, HASH_RANGE, Method, Response
 from ostraka.v1.check_pb2 import ComparedReplica, CompareRangeRequest, CompareRangeResponse, HashRangeRequest
 
@@ -24,6 +24,9 @@ TIMEOUT_S: Final = 15.0
 
 ATTEMPTS: Final = 4
 """How often a range is tried while a split, a move or a leader change gets in the way."""
+
+CHECKSUMS_LEVEL: Final = 12
+"""The feature level from which every replica of a shard can hash by checksums."""
 
 BACKOFF: Final = Backoff(0.5)
 
@@ -42,8 +45,19 @@ class ShardHash(NamedTuple):
     """Whether the replica came from a snapshot and has not been compared with the others since."""
 
 
+async def can_hash_by_checksums(client: Client) -> bool:
+    """Return whether all shards are known to have the feature level for hashes by checksums."""
+    return all(shard.feature_level >= CHECKSUMS_LEVEL for shard in (await client.shards()).shards)
+
+
 async def hash_shard(
-    client: Client, shard: int, *, node: str = "", revision: int = 0, advance: Callable[[int], object] | None = None
+    client: Client,
+    shard: int,
+    *,
+    node: str = "",
+    revision: int = 0,
+    by_checksums: bool = False,
+    advance: Callable[[int], object] | None = None,
 ) -> ShardHash:
     """Return the row hash of a shard. This also works while the cluster is closed for a restore.
 
@@ -52,16 +66,19 @@ async def hash_shard(
         shard: The number of the shard, or 0 for the system group.
         node: The node whose replica is hashed. The default is any voter.
         revision: The revision at which the rows are read. The default includes every acknowledged write.
+        by_checksums: Return the hash by checksums, which is faster. See `can_hash_by_checksums`.
         advance: Called with the number of keys in each part that has been hashed.
 
     Raises:
         Compacted: The revision was compacted before all rows were hashed.
         NotUpgraded: The cluster has not been upgraded to 0.3 or later.
     """
-    request = HashRangeRequest(shard=shard, node=node, revision=revision, linearizable=True)
+    request = HashRangeRequest(shard=shard, node=node, revision=revision, linearizable=True, by_checksums=by_checksums)
     total, keys, start = 0, 0, None
     while True:
         page = await _call(client, HASH_RANGE, request)
+        if page.by_checksums != by_checksums:
+            raise ServerFault("the node cannot hash by checksums, because it runs a release before 0.5: upgrade it")
         total, keys = row_hash.combine(total, row_hash.decode(page.hash)), keys + page.keys
         start = page.start if start is None else start
         if advance is not None:
@@ -72,16 +89,21 @@ async def hash_shard(
         request.min_slot, request.linearizable = page.slot, False
 
 
-async def hash_shards(client: Client, advance: Callable[[int], object] | None = None) -> list[ShardHash]:
+async def hash_shards(
+    client: Client, advance: Callable[[int], object] | None = None, *, by_checksums: bool = False
+) -> list[ShardHash]:
     """Return the row hashes of all shards in key order. Their ranges cover every key exactly once, despite splits.
 
     Each shard is read at its own current revision, so the result describes one state only if nothing is written
-    meanwhile. `row_hash.combine` adds the hashes. See `hash_shard` for `advance` and the exceptions.
+    meanwhile. `row_hash.combine` adds the hashes. See `hash_shard` for the arguments and the exceptions.
     """
     retry = Retry(core_of(client).clock, BACKOFF)
     while retry.failures < ATTEMPTS:
         shards = sorted((await client.shards()).shards, key=lambda each: each.start)
-        tasks = [asyncio.ensure_future(hash_shard(client, each.shard, advance=advance)) for each in shards]
+        tasks = [
+            asyncio.ensure_future(hash_shard(client, each.shard, by_checksums=by_checksums, advance=advance))
+            for each in shards
+        ]
         try:
             hashes = await asyncio.gather(*tasks)
         except (Compacted, InvalidRequest, NoSuchShard):  # The last two are caused by a split.
@@ -140,11 +162,16 @@ class ShardCheck:
 
 
 async def check_shards(
-    client: Client, shard: int | None = None, progress: Callable[[ShardCheck], object] = lambda check: None
+    client: Client,
+    shard: int | None = None,
+    progress: Callable[[ShardCheck], object] = lambda check: None,
+    *,
+    read_values: bool = False,
 ) -> list[ShardCheck]:
     """Compare the replicas of one shard, or by default those of the system group and of every shard.
 
-    `progress` is called after each range. A shard that is split off during the call is compared too.
+    `progress` is called after each range. A shard that is split off during the call is compared too. From
+    feature level 12 on, the replicas compare only the checksums of their values, unless `read_values` is set.
 
     Raises:
         NoSuchShard: `shard` does not exist.
@@ -152,16 +179,18 @@ async def check_shards(
         Retryable: No node has responded. If only some shards are unavailable, their results say so.
     """
     if shard is not None:
-        return [await _check_shard(client, shard, progress)]
+        return [await _check_shard(client, shard, progress, read_values=read_values)]
     checks: dict[int, ShardCheck] = {}
     while remaining := {0, *(each.shard for each in (await client.shards()).shards)} - checks.keys():
         for number in sorted(remaining):
-            checks[number] = await _check_shard(client, number, progress)
+            checks[number] = await _check_shard(client, number, progress, read_values=read_values)
     return [checks[number] for number in sorted(checks)]
 
 
-async def _check_shard(client: Client, shard: int, progress: Callable[[ShardCheck], object]) -> ShardCheck:
-    check, request = ShardCheck(shard), CompareRangeRequest(shard=shard)
+async def _check_shard(
+    client: Client, shard: int, progress: Callable[[ShardCheck], object], *, read_values: bool
+) -> ShardCheck:
+    check, request = ShardCheck(shard), CompareRangeRequest(shard=shard, by_checksums=not read_values)
     retry = Retry(core_of(client).clock, BACKOFF)
     while True:
         try:

@@ -3,6 +3,9 @@
 The hash of a set of rows is the sum of the rows' hashes modulo 2^128. It therefore depends neither on their order nor
 on shard boundaries, and it can be updated by subtracting an old row and adding a new one. It detects accidental
 damage, not deliberate forgery. The definition is part of the backup format and must not change.
+
+A *hash by checksums* is the row hash of the same rows with each value replaced by its CRC-32. A replica computes it
+from its key index, without one random read for each value. It is never stored.
 """
 
 from __future__ import annotations
@@ -10,6 +13,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Iterable
 from hashlib import blake2b
+from zlib import crc32
 
 SIZE = 16
 """The length of an encoded hash in bytes."""
@@ -28,6 +32,19 @@ def hash_rows(rows: Iterable[RowFields]) -> int:
         encoded = _header(len(key), created, modified, version, lease) + key + value
         total += int.from_bytes(blake2b(encoded, digest_size=SIZE).digest(), "little")
     return total % _MODULUS
+
+
+def checksum(value: bytes) -> bytes:
+    """Return what replaces `value` in a hash by checksums: its CRC-32 as 4 big-endian bytes."""
+    return crc32(value).to_bytes(4)
+
+
+def hash_by_checksums(rows: Iterable[RowFields]) -> int:
+    """Return the hash by checksums of a set of rows."""
+    return hash_rows(
+        (key, checksum(value), created, modified, version, lease)
+        for key, value, created, modified, version, lease in rows
+    )
 
 
 def combine(*hashes: int) -> int:

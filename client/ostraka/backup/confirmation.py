@@ -82,7 +82,7 @@ class Witnesses:
         return Confirmation(not gaps, gaps[0] if gaps else "", "; ".join(dissent))
 
 
-async def ask_replicas(client: Client, position: Position) -> Witnesses:
+async def ask_replicas(client: Client, position: Position, *, by_checksums: bool = False) -> Witnesses:
     """Let every voter hash its shard at a position. A replica that fails is left out."""
     core = core_of(client)
     turns, nodes = asyncio.Semaphore(SHARDS_AT_ONCE), (await client.nodes()).nodes
@@ -94,7 +94,7 @@ async def ask_replicas(client: Client, position: Position) -> Witnesses:
             return
         began = core.clock.now()
         try:
-            found = await hash_shard(client, shard.shard, node=node, revision=revision)
+            found = await hash_shard(client, shard.shard, node=node, revision=revision, by_checksums=by_checksums)
         except OstrakaError as error:
             votes.problem = f"node {node} could not hash it ({error.why})"
             if isinstance(error, Retryable) and core.clock.now() - began >= core.timeout:

@@ -14,7 +14,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from ostraka._client.base import core_of
-from ostraka.backup.cuts import Cuts, confirmer, copy_lease_pages, copy_leases, describe, meta_of, name_of
+from ostraka._shared.row_hash import RowFields
+from ostraka.backup.cuts import Cuts, FirstCutConfirmer, copy_lease_pages, copy_leases, describe, meta_of, name_of
 from ostraka.backup.errors import BackupDamaged
 from ostraka.backup.job import BackupRejected, Job, Observer, Result, RunBlocking, in_thread, record
 from ostraka.backup.model import Shard
@@ -69,8 +70,15 @@ async def create_backup(
         async with Cuts(job) as cuts:
             taken = await cuts.take(meta)
             await copy_leases(job, taken, writer.add_leases)
+            confirmer = FirstCutConfirmer(job, taken) if should_confirm else None
+
+            def add_rows(rows: list[RowFields]) -> None:
+                writer.add_rows(rows)
+                if confirmer is not None:
+                    confirmer.add(rows)
+
             try:
-                await copy_rows(job, taken, writer.add_rows)
+                await copy_rows(job, taken, add_rows)
             except Compacted as error:
                 error.add_note("the backup's cut was compacted before it was read completely; create the backup again")
                 raise
@@ -81,7 +89,7 @@ async def create_backup(
                 shards=taken.shards,
                 meta=meta,
                 settings=source.settings,
-                confirm=await confirmer(job, taken) if should_confirm else None,
+                confirm=None if confirmer is None else await confirmer.ask(),
                 verify=job.verifier(_UNVERIFIED) if should_verify else None,
                 before_replacing=check,
             )

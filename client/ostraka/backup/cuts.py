@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Self
 
 from ostraka._client.base import core_of
+from ostraka._client.check import can_hash_by_checksums
+from ostraka._shared import row_hash
+from ostraka._shared.row_hash import RowFields
 from ostraka.backup import source as sources
 from ostraka.backup.confirmation import ask_replicas
 from ostraka.backup.hold import RELEASE_TIMEOUT_S
@@ -141,6 +144,28 @@ def name_of(meta: Mapping[str, str]) -> str:
 async def confirmer(job: Job, cut: TakenCut) -> Callable[[int], Confirmation]:
     """Let the replicas hash their rows at a cut. Return the function that compares the cut's row hash with theirs."""
     return (await job.retry(lambda: ask_replicas(job.client, cut.position))).confirm
+
+
+class FirstCutConfirmer:
+    """Confirms a cut whose rows all pass through `add`. That allows a hash by checksums, which no file records."""
+
+    def __init__(self, job: Job, cut: TakenCut) -> None:
+        self._job = job
+        self._cut = cut
+        self._hash = 0
+
+    def add(self, rows: Sequence[RowFields]) -> None:
+        """Include a page of the cut's rows."""
+        self._hash = row_hash.combine(self._hash, row_hash.hash_by_checksums(rows))
+
+    async def ask(self) -> Callable[[int], Confirmation]:
+        """Do the same as `confirmer`, after the last page has been added."""
+        job, cut = self._job, self._cut
+        if not await job.retry(lambda: can_hash_by_checksums(job.client)):
+            return await confirmer(job, cut)
+
+        witnesses = await job.retry(lambda: ask_replicas(job.client, cut.position, by_checksums=True))
+        return lambda _: witnesses.confirm(self._hash)
 
 
 async def copy_leases(job: Job, cut: TakenCut, add: Callable[[list[Lease]], None]) -> None:

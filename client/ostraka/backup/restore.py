@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from ostraka._client.base import core_of
-from ostraka._client.check import hash_shards
+from ostraka._client.check import can_hash_by_checksums, hash_shards
 from ostraka._codec import prefix_end
 from ostraka._shared import etcd_prefix, row_hash
 from ostraka._shared.unix_time import timestamp
@@ -258,9 +258,9 @@ class _Restore:
                     await self._client.split(key, timeout=self._steps.timeout_s)
                     advance(1)
         with self._progress("restore", cut.keys, "keys") as advance:
-            await import_cut(self._steps, run, self._backup, cut, prefix, advance)
+            checksum_hash = await import_cut(self._steps, run, self._backup, cut, prefix, advance)
         with self._progress("compare", cut.keys, "keys") as advance:
-            if not await self._has_rows_of_cut(advance):
+            if not await self._has_rows_of_cut(advance, checksum_hash):
                 raise RestoreIncomplete(
                     "the restored keys differ from those of the backup. Use a new cluster if this happens again"
                 )
@@ -280,9 +280,12 @@ class _Restore:
             )
         return self._result(shards, resumed=True)
 
-    async def _has_rows_of_cut(self, advance: Callable[[int], None]) -> bool:
-        hashes = await hash_shards(self._client, advance)
-        return row_hash.combine(*(shard.row_hash for shard in hashes)) == self._cut.row_hash
+    async def _has_rows_of_cut(self, advance: Callable[[int], None], checksum_hash: int | None = None) -> bool:
+        """Compare the cluster with the cut. That is faster with the cut's hash by checksums."""
+        by_checksums = checksum_hash is not None and await can_hash_by_checksums(self._client)
+        hashes = await hash_shards(self._client, advance, by_checksums=by_checksums)
+        expected = checksum_hash if by_checksums else self._cut.row_hash
+        return row_hash.combine(*(shard.row_hash for shard in hashes)) == expected
 
     def _longest_key_and_value(self, prefix: bytes | None) -> tuple[int, int]:
         """Return the sizes that the limits must allow. Under etcd's prefix, every node accepts larger values."""

@@ -12,6 +12,7 @@ from operator import itemgetter
 from typing import Final
 
 from ostraka._leases.protocol import FIRST_KEY
+from ostraka._shared import row_hash
 from ostraka._shared.row_hash import RowFields
 from ostraka.backup.model import TTL_MS_MAX, Cut, Lease
 from ostraka.backup.reader import BackupReader
@@ -31,15 +32,27 @@ _OWNER_BYTES: Final = 132
 
 async def import_cut(
     steps: Steps, run: int, backup: BackupReader, cut: Cut, etcd_prefix: bytes | None, advance: Callable[[int], None]
-) -> None:
-    """Import everything that the cluster lacks of a cut. `advance` receives the number of rows of each batch."""
+) -> int | None:
+    """Import everything that the cluster lacks of a cut. `advance` receives the number of rows of each batch.
+
+    Return the cut's hash by checksums, or None if the rows that were read do not have the cut's row hash.
+    """
+    by_values = by_checksums = 0
+
+    def rows() -> Iterator[RowFields]:
+        nonlocal by_values, by_checksums
+        for page in backup.pages(cut):
+            by_values = row_hash.combine(by_values, row_hash.hash_rows(page))
+            by_checksums = row_hash.combine(by_checksums, row_hash.hash_by_checksums(page))
+            yield from page
 
     async def parts() -> AsyncIterator[Iterable[RowFields]]:
-        yield backup.rows(cut)
+        yield rows()
 
     with closing(LeaseTable()) as leases:
         leases.add(backup.leases(cut))
         await import_rows(steps, run, parts(), leases, etcd_prefix, advance)
+    return by_checksums if by_values == cut.row_hash else None
 
 
 async def import_rows(

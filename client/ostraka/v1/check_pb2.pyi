@@ -33,6 +33,7 @@ class HashRangeRequest(_message.Message):
     MIN_SLOT_FIELD_NUMBER: _builtins.int
     LIMIT_FIELD_NUMBER: _builtins.int
     FORWARDED_FIELD_NUMBER: _builtins.int
+    BY_CHECKSUMS_FIELD_NUMBER: _builtins.int
     shard: _builtins.int
     """0 is the system group."""
     node: _builtins.str
@@ -50,6 +51,10 @@ class HashRangeRequest(_message.Message):
     """The approximate maximum number of keys to hash. A long value counts as several keys. 0 means the node's maximum."""
     forwarded: _builtins.bool
     """Set by a node that forwards the request, so that it is not forwarded again."""
+    by_checksums: _builtins.bool
+    """If true, each value is replaced by its CRC-32, as 4 big-endian bytes, before its row is hashed. That is much faster,
+    because the node reads no stored value. A node before 0.5 ignores this field, so check the one in the response.
+    """
     def __init__(
         self,
         *,
@@ -62,10 +67,11 @@ class HashRangeRequest(_message.Message):
         min_slot: _builtins.int = ...,
         limit: _builtins.int = ...,
         forwarded: _builtins.bool = ...,
+        by_checksums: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["end", b"end", "forwarded", b"forwarded", "limit", b"limit", "linearizable", b"linearizable", "min_slot", b"min_slot", "node", b"node", "revision", b"revision", "shard", b"shard", "start", b"start"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["by_checksums", b"by_checksums", "end", b"end", "forwarded", b"forwarded", "limit", b"limit", "linearizable", b"linearizable", "min_slot", b"min_slot", "node", b"node", "revision", b"revision", "shard", b"shard", "start", b"start"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -86,6 +92,7 @@ class HashRangeResponse(_message.Message):
     REPLICA_FIELD_NUMBER: _builtins.int
     EPOCH_FIELD_NUMBER: _builtins.int
     UNCONFIRMED_COPY_FIELD_NUMBER: _builtins.int
+    BY_CHECKSUMS_FIELD_NUMBER: _builtins.int
     start: _builtins.bytes
     """The range that was hashed. An empty `end` means unbounded."""
     end: _builtins.bytes
@@ -104,6 +111,8 @@ class HashRangeResponse(_message.Message):
     """True if the replica came from a snapshot, and has not been compared with the other voters since. Its rows are then
     no independent evidence. Nodes before 0.4 never set it.
     """
+    by_checksums: _builtins.bool
+    """True if the hash covers the checksums of the values instead of the values."""
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader:
         """It identifies the node that computed the hash."""
@@ -122,10 +131,11 @@ class HashRangeResponse(_message.Message):
         replica: _builtins.int = ...,
         epoch: _builtins.int = ...,
         unconfirmed_copy: _builtins.bool = ...,
+        by_checksums: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["end", b"end", "epoch", b"epoch", "hash", b"hash", "header", b"header", "keys", b"keys", "more", b"more", "replica", b"replica", "revision", b"revision", "slot", b"slot", "start", b"start", "unconfirmed_copy", b"unconfirmed_copy"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["by_checksums", b"by_checksums", "end", b"end", "epoch", b"epoch", "hash", b"hash", "header", b"header", "keys", b"keys", "more", b"more", "replica", b"replica", "revision", b"revision", "slot", b"slot", "start", b"start", "unconfirmed_copy", b"unconfirmed_copy"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -138,22 +148,28 @@ class CompareRangeRequest(_message.Message):
     SHARD_FIELD_NUMBER: _builtins.int
     START_FIELD_NUMBER: _builtins.int
     FORWARDED_FIELD_NUMBER: _builtins.int
+    BY_CHECKSUMS_FIELD_NUMBER: _builtins.int
     shard: _builtins.int
     """0 is the system group."""
     start: _builtins.bytes
     """The first key to compare. Empty means the start of the shard."""
     forwarded: _builtins.bool
     """Set by a node that forwards the request, so that it is not forwarded again."""
+    by_checksums: _builtins.bool
+    """If true, the replicas compare the checksums of their values, and do not verify the values against them. This is
+    ignored below feature level 12.
+    """
     def __init__(
         self,
         *,
         shard: _builtins.int = ...,
         start: _builtins.bytes = ...,
         forwarded: _builtins.bool = ...,
+        by_checksums: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["forwarded", b"forwarded", "shard", b"shard", "start", b"start"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["by_checksums", b"by_checksums", "forwarded", b"forwarded", "shard", b"shard", "start", b"start"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

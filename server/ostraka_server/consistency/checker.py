@@ -96,7 +96,7 @@ class Checker:
             raise unavailable(f"the node has no replica of {shard_name(request.shard)}")
         if not hosted.group.lost and hosted.group.machine.level < Level.ROW_HASHES:
             raise RequestFailed(self._rejection("comparing the rows of replicas", Level.ROW_HASHES))
-        result = await self._comparer.compare(hosted, request.start)
+        result = await self._comparer.compare(hosted, request.start, by_checksums=request.by_checksums)
         if isinstance(result, Reply):
             raise RequestFailed(result)
         return describe_comparison(result, hosted, self._roster, self._board)

@@ -15,6 +15,7 @@ from ostraka_server.calls.errors import as_reply
 from ostraka_server.consistency.hashing import unavailable
 from ostraka_server.consistency.remote import Nodes
 from ostraka_server.hosting.hosted_group import HostedGroup
+from ostraka_server.levels import Level
 from ostraka_server.shard.row_check import Verdicts, majority_value
 from ostraka_server.values import ReplicaId
 
@@ -79,17 +80,29 @@ class Comparer:
     def __init__(self, nodes: Nodes) -> None:
         self._nodes = nodes
 
-    def walk(self, hosted: HostedGroup, is_needed: Callable[[], object]) -> Walk:
+    def walk(self, hosted: HostedGroup, is_needed: Callable[[], object], *, by_checksums: bool = False) -> Walk:
         """Compare all rows of a group, range by range, for as long as `is_needed` returns true."""
-        return Walk(self, hosted, is_needed)
+        return Walk(self, hosted, is_needed, by_checksums=by_checksums)
 
     async def compare(
-        self, hosted: HostedGroup, start: bytes, end: bytes = b"", skipped: Collection[str] = ()
+        self,
+        hosted: HostedGroup,
+        start: bytes,
+        end: bytes = b"",
+        skipped: Collection[str] = (),
+        *,
+        by_checksums: bool = False,
     ) -> Comparison | Reply:
-        """Compare a prefix of a range on all nodes except `skipped`. Return an error if no voter has hashed it."""
+        """Compare a prefix of a range on all nodes except `skipped`. Return an error if no voter has hashed it.
+
+        With `by_checksums`, the replicas read no values if the group's feature level allows that.
+        """
+        by_checksums = by_checksums and hosted.group.machine.level >= Level.CHECKSUM_HASHES
         limit = RANGE_KEYS
         while True:
-            request = HashRangeRequest(shard=hosted.group.id, start=start, end=end, limit=limit)
+            request = HashRangeRequest(
+                shard=hosted.group.id, start=start, end=end, limit=limit, by_checksums=by_checksums
+            )
             result = await self._compare(hosted, request, skipped)
             failures = [result] if isinstance(result, Reply) else result.failures.values()
             if limit == 1 or all(each.error.detail.reason != Reason.COMPACTED for each in failures):
@@ -132,7 +145,7 @@ class Comparer:
 
     async def _repeat(self, shard: int, node: str, replica: ReplicaId, first: HashRangeResponse) -> _Hash:
         """Return another replica's hash and number of keys for exactly the range and the revision of `first`."""
-        request = HashRangeRequest(shard=shard, start=first.start, end=first.end)
+        request = HashRangeRequest(shard=shard, start=first.start, end=first.end, by_checksums=first.by_checksums)
         request.revision, request.min_slot = first.revision, first.slot
         total = keys = 0
         while True:
@@ -151,14 +164,19 @@ class Comparer:
             raise unavailable(f"another node is running under the name {node}")
         if page.epoch != epoch:
             raise unavailable("the voters changed during the comparison")
+        if page.by_checksums != request.by_checksums:
+            raise unavailable(f"node {node} runs an older release than its shard needs: upgrade it")
         return page
 
 
 class Walk:
     """An async iterator over the comparisons of a group's ranges. It repeats a range until `advance` is called."""
 
-    def __init__(self, comparer: Comparer, hosted: HostedGroup, is_needed: Callable[[], object]) -> None:
+    def __init__(
+        self, comparer: Comparer, hosted: HostedGroup, is_needed: Callable[[], object], *, by_checksums: bool
+    ) -> None:
         self._comparer, self._hosted, self._is_needed = comparer, hosted, is_needed
+        self._by_checksums = by_checksums
         self._start = b""
         self._skipped: Collection[str] = ()
         self.is_complete = False
@@ -175,7 +193,7 @@ class Walk:
             self.is_complete = True  # A split has taken the remaining keys.
             raise StopAsyncIteration
         skipped, self._skipped = self._skipped, ()
-        return await self._comparer.compare(self._hosted, self._start, b"", skipped)
+        return await self._comparer.compare(self._hosted, self._start, b"", skipped, by_checksums=self._by_checksums)
 
     def advance(self, result: Comparison) -> None:
         """Continue after a range. The replicas that failed in it are skipped, as each would delay every range."""

@@ -19,7 +19,7 @@ from ostraka_server.levels import Level
 from ostraka_server.machine.mvcc.budget import ScanBudget
 from ostraka_server.machine.mvcc.rows import Rows
 from ostraka_server.machine.mvcc.walk import Walk
-from ostraka_server.values import Row
+from ostraka_server.values import CHECKSUMS, Row
 
 KEYS_MAX = 20_000
 """The approximate number of keys that one request hashes at most."""
@@ -95,9 +95,10 @@ class RangeHasher:
             replica=group.replica.id,
             epoch=FIRST_EPOCH if machine.configuration is None else machine.configuration.epoch,
             unconfirmed_copy=hosted.is_unconfirmed,
+            by_checksums=request.by_checksums,
         )
         total, keys_left, began = 0, min(request.limit or KEYS_MAX, KEYS_MAX), self._clock.now()
-        walk = Walk((start, end or None), values=True, keys=self._step_rows)
+        walk = Walk((start, end or None), values=CHECKSUMS if request.by_checksums else True, keys=self._step_rows)
         while response.more:
             async with self._turn:
                 if group.lost or group.machine is not machine or machine.key_range.range != key_range:

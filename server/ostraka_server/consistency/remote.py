@@ -53,7 +53,8 @@ class Nodes:
 
     async def compare(self, node: str, request: CompareRangeRequest, timeout_s: float) -> CompareRangeResponse:
         """Forward a request to another node."""
-        forwarded = CompareRangeRequest(shard=request.shard, start=request.start, forwarded=True)
+        forwarded = CompareRangeRequest(forwarded=True)
+        forwarded.MergeFrom(request)
         return await self._call(node, COMPARE_RANGE, forwarded, timeout_s)
 
     def voter_of(self, shard: int) -> str:

@@ -36,7 +36,7 @@ def test_findings_determine_the_output_and_exit_code(ostraka, client, monkeypatc
     for number, fields in enumerate(replicas, 1):
         page.replicas.add(node=f"n{number}", **{"voter": True} | fields)
 
-    async def check_shards(client, shard, progress):
+    async def check_shards(client, shard, progress, *, read_values):
         result = ShardCheck(shard)
         result.add(page)
         progress(result)
@@ -52,7 +52,7 @@ def test_findings_determine_the_output_and_exit_code(ostraka, client, monkeypatc
 
 
 def test_an_unfinished_restore_is_reported(ostraka, client, monkeypatch):
-    async def check_shards(client, shard, progress):
+    async def check_shards(client, shard, progress, *, read_values):
         return [ShardCheck(shard)]
 
     monkeypatch.setattr(check, "check_shards", check_shards)
@@ -60,3 +60,16 @@ def test_an_unfinished_restore_is_reported(ostraka, client, monkeypatch):
     monkeypatch.setattr(Survey, "unfinished_restore", lambda survey: "shop.db")
     assert b"A restore of shop.db has not finished" in ostraka("check", "--shard", "1").out
     assert json.loads(ostraka("check", "--shard", "1", "--json").out)["restoring"] == "shop.db"
+
+
+@pytest.mark.parametrize("options", [(), ("--read-values",)])
+def test_values_are_read_only_on_request(ostraka, client, monkeypatch, options):
+    requested = []
+
+    async def check_shards(client, shard, progress, *, read_values):
+        requested.append(read_values)
+        return [ShardCheck(shard)]
+
+    monkeypatch.setattr(check, "check_shards", check_shards)
+    ostraka("check", "--shard", "1", *options)
+    assert requested == [bool(options)]

@@ -11,7 +11,7 @@ from ostraka_server.disk.store import DamagedStore, FileFactory, MemoryFactory, 
 from ostraka_server.disk.store.layout import SMALL_THRESHOLDS
 from ostraka_server.disk.store.verification import verify
 from ostraka_server.levels import Level
-from ostraka_server.values import END, MOD, STORED, Delta, MachineState, Row
+from ostraka_server.values import CHECKSUMS, END, MOD, STORED, Delta, MachineState, Row, shown_value
 from tests.disk.store.histories import History
 from tests.machine.bases import stored_at
 from tests.tiers import short_and_long
@@ -73,11 +73,11 @@ class Model:
         now = [each[:END] for each in in_range if each[END] == NEVER]
         then = [each[:END] for each in in_range if each[MOD] <= revision < each[END]]
         past_rows = stored_at(store, revision)
-        for descending, values in ((False, True), (True, False)):
+        for descending, values in ((False, True), (True, False), (False, CHECKSUMS)):
             options = {"values": values, "descending": descending}
             with store.scan(first, end, **options) as batches, past_rows.scan(first, end, **options) as old:
                 for found, rows in ((chain(*batches), now), (old, then)):
-                    expected = [row if values else (row[0], b"", *row[2:]) for row in rows]
+                    expected = [(row[0], shown_value(row[1], values), *row[2:]) for row in rows]
                     assert list(found) == sorted(expected, reverse=descending)
         assert (store.count(first, end)[0], past_rows.count(first, end)) == (len(now), len(then))
         edge = store.window(first, end, 3, 1 << 20, values=True).edge
@@ -234,7 +234,6 @@ def test_damage_that_could_hide_a_row_is_found_before_a_large_store_is_used(mode
 def test_other_damage_to_a_large_store_is_found_by_reads_and_by_the_scrub(model, statement):
     store = Store.open(edited(model, statement), OWNER)
     store.begin_scrub()
-    assert store.log_span(model.history.revision) is None
     with pytest.raises(DamagedStore):
         list(map(store.get, model.history.keys))
     with pytest.raises(DamagedStore):
@@ -247,4 +246,4 @@ def test_a_scrub_of_an_intact_store_succeeds_between_flushes_and_sweeps(model):
     while model.store.scrub(3):
         model.flush(3)
         model.store.sweep(model.history.revision, b"", b"", 9)
-    assert model.store.log_span(model.history.revision) is not None
+    assert not model.store.is_scrubbing

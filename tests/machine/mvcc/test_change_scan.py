@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import tracemalloc
 import weakref
+from contextlib import suppress
 from random import Random
+from unittest.mock import Mock
 
 import pytest
 
 from ostraka.v1.common_pb2 import COMPACTED
-from ostraka_server.disk.store import blocks, past, versions
+from ostraka_server.disk.store import DamagedStore, blocks, past, versions
 from ostraka_server.levels import Level
 from ostraka_server.machine import ChangePage, ChangeQuery, ScanBudget, change_bytes, page_of
 from ostraka_server.machine.mvcc import change_scan
@@ -34,6 +36,7 @@ def small_units(monkeypatch):
     monkeypatch.setattr(change_scan, "STORED_KEYS_PER_QUERY", 4)
     monkeypatch.setattr(change_scan, "OVERLAY_ROWS_PER_STEP", 3)
     monkeypatch.setattr(versions, "LOG_IDS_MAX", 5)
+    monkeypatch.setattr(versions, "VERIFIED_IDS_MAX", 3)
 
 
 def random_query(random, machine):
@@ -101,6 +104,8 @@ def test_the_pages_of_any_query_equal_the_model_whatever_happens_between_steps(s
     for _ in range(30):
         workload.write()
         disturb(random, replica, workload, 0)
+    if seed % 2:
+        replica.store.begin_scrub(even_if_small=True)
     for _ in range(8):
         query, bytes_max = random_query(random, replica.machine), random.choice((1, 700, 3000, 1 << 20))
         for _ in range(6):
@@ -138,6 +143,58 @@ def test_the_change_log_and_the_scan_by_key_give_identical_pages(small_units, mo
             allow_by_key(monkeypatch, by_key)
             pages.append(replica.machine.scan_changes(query, bytes_max).advance(ScanBudget.unlimited()))
         assert pages[0] == pages[1]
+
+
+@pytest.fixture
+def restarted(small_units, monkeypatch):
+    """Return a replica whose scrub has not begun to verify its 12 keys, which have the ids 1 to 12."""
+    allow_by_key(monkeypatch, NEVER)
+    replica = Replica()
+    replica.put_all(KEYS, b"value")
+    replica.flush()
+    replica.store.begin_scrub(even_if_small=True)
+    return replica
+
+
+def test_a_replay_uses_the_change_log_during_a_scrub(restarted, monkeypatch):
+    by_key = Mock(wraps=restarted.store.scan_written)
+    monkeypatch.setattr(restarted.store, "scan_written", by_key)
+    for first in range(len(KEYS)):
+        by_key.reset_mock()
+        changes = restarted.changes(restarted.machine.revision - len(KEYS) + first)
+        assert [change[1] for change in changes] == KEYS[first:]
+        assert by_key.call_count == 1, "only the first step reads by key"
+
+
+@pytest.mark.parametrize("number", [1, 4, 5, 6, 8, 12])
+@pytest.mark.parametrize(
+    "damage",
+    [
+        "DELETE FROM version",
+        "UPDATE version SET id = id + 64",
+        "UPDATE version SET key = x'ffff'",
+        "UPDATE version SET mod_revision = mod_revision + 64",
+        "UPDATE version SET mod_revision = 0",
+    ],
+)
+def test_damage_to_the_change_log_never_hides_a_change_during_a_scrub(restarted, damage, number):
+    restarted.store._writer.execute(f"{damage} WHERE id = {number}")
+    for first in range(len(KEYS)):
+        with suppress(DamagedStore):
+            changes = restarted.changes(restarted.machine.revision - len(KEYS) + first, end=b"\xff\0")
+            assert [change[1] for change in changes] == KEYS[first:]
+
+
+def test_a_replay_during_a_scrub_continues_by_key_at_the_gaps_that_a_split_has_left(restarted):
+    after = restarted.machine.revision
+    restarted.put_all(KEYS[::2] + KEYS[1::2], b"new")
+    restarted.flush()
+    while restarted.store.delete_outside(b"", b"c", 100) or restarted.store.sweep(0, b"", b"c", 100):
+        pass
+
+    assert restarted.store.logged(b"", None, after, restarted.machine.revision, None) is None
+    expected = [key for key in KEYS[::2] + KEYS[1::2] if key < b"c"]
+    assert [change[1] for change in restarted.changes(after, end=b"c")] == expected
 
 
 def test_a_page_divides_a_revision_only_if_that_revision_alone_exceeds_it():

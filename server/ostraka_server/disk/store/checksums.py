@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple
 from zlib import crc32
 
 from ostraka_server.disk.store.errors import DamagedStore
-from ostraka_server.values import Row, row_of
+from ostraka_server.values import CHECKSUMS, Row, Values, row_of
 
 BATCH_ROWS: Final = 64
 """The number of rows that are verified together. Larger batches are no faster, and values can be large."""
@@ -66,13 +66,15 @@ def checked(row: Sequence[Any], name: str, *, with_value: bool = True) -> Row:
     raise DamagedStore(name, f"checksum mismatch in the row of key {key!r:.80}")
 
 
-def all_checked(rows: Iterable[Sequence[Any]], name: str, *, with_value: bool = True) -> Sequence[Row]:
+def all_checked(rows: Iterable[Sequence[Any]], name: str, *, values: Values = True) -> Sequence[Row]:
     """Verify the CRCs of one or more rows from the store `name`, and return the rows without them.
 
     Raises DamagedStore.
     """
     columns = list(zip(*rows, strict=True))
-    check_all(columns, name, with_value=with_value)
+    check_all(columns, name, with_value=values is not CHECKSUMS and values)
+    if values is CHECKSUMS:
+        columns[1] = tuple(map(int.to_bytes, columns[-2], repeat(4)))
     return list(map(row_of, zip(*columns[:-2], repeat(0))))
 
 

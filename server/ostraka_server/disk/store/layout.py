@@ -48,6 +48,9 @@ CREATE TABLE version (
     "CREATE TABLE ledger (id INTEGER PRIMARY KEY, crc INTEGER NOT NULL, fields BLOB NOT NULL) STRICT",
 )
 
+CHECKED_NUMBERS: Final = "mod_revision - age", "mod_revision", "version", "value_crc", "crc"
+"""The numbers of a row of the index or the table `version`, in the order of `checksums.check_all`."""
+
 WITH_TAIL: Final = "LEFT JOIN tail USING (id)"
 VALUE: Final = "coalesce(CAST(version.value || tail.value AS BLOB), version.value)"
 """The whole value of a row of `version WITH_TAIL`. A subquery instead of the join would open a cursor for each row."""
@@ -135,7 +138,7 @@ class Thresholds(NamedTuple):
     """The size up to which a replaced value is copied into the history. A larger one is referenced."""
     step_bytes: int = 4 << 20
     """The size of the values after which one step of a conversion, a sweep or a scrub ends."""
-    verified_bytes: int = 64 << 20
+    verified_bytes: int = 8 << 20
     """The size up to which a store is verified completely before it is used. A larger one is scrubbed afterwards."""
 
 

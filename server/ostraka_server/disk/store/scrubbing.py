@@ -7,11 +7,9 @@ from collections.abc import Sequence
 
 from ostraka_server.disk.store.checksums import check_all, check_order
 from ostraka_server.disk.store.errors import DamagedStore
-from ostraka_server.disk.store.layout import VALUE, VERSION_WEIGHT, WITH_TAIL, Ledger
+from ostraka_server.disk.store.layout import CHECKED_NUMBERS, VALUE, VERSION_WEIGHT, WITH_TAIL, Ledger
 from ostraka_server.disk.store.statements import first_within, select_columns
 from ostraka_server.disk.store.versions import checked_lease
-
-CHECKED_NUMBERS = "mod_revision - age", "mod_revision", "version", "value_crc", "crc"
 
 
 class Scrub:

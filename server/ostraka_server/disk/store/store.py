@@ -57,6 +57,7 @@ from ostraka_server.disk.store.verification import verify
 from ostraka_server.levels import Level
 from ostraka_server.runner import with_pauses
 from ostraka_server.values import (
+    CHECKSUMS,
     EMPTY_STATE,
     NO_LEASES,
     STORED,
@@ -67,8 +68,10 @@ from ostraka_server.values import (
     PastFields,
     PastPart,
     Row,
+    Values,
     Window,
     row_of,
+    shown_value,
     with_leases,
 )
 
@@ -234,7 +237,14 @@ class Store:
             return row and row_of(self._with_value(row, values=True))
 
     def window(
-        self, start: bytes, end: bytes | None, keys_max: int, bytes_max: int, *, values: bool, descending: bool = False
+        self,
+        start: bytes,
+        end: bytes | None,
+        keys_max: int,
+        bytes_max: int,
+        *,
+        values: Values,
+        descending: bool = False,
     ) -> Window:
         """Return the first part of `[start, end)` that has about `keys_max` keys or `bytes_max` bytes to read."""
         if end == start + b"\0":
@@ -242,7 +252,9 @@ class Store:
         with translating_errors(self._name):
             self._fit_cache()
             limits = (start, end), keys_max, bytes_max
-            return windows.find(self._reader, self._tables, *limits, self._name, values=values, descending=descending)
+            return windows.find(
+                self._reader, self._tables, *limits, self._name, values=_reads_values(values), descending=descending
+            )
 
     def _fit_cache(self) -> None:
         """Let the reader keep the interior pages of the table `version`, so that a scan reads one page per value."""
@@ -256,14 +268,14 @@ class Store:
         start: bytes,
         end: bytes | None,
         *,
-        values: bool,
+        values: Values,
         descending: bool = False,
         leases: LeaseIds = NO_LEASES,
         through: int | None = None,
     ) -> Iterator[Iterator[Sequence[Row]]]:
         """Provide an iterator over batches of the rows in `[start, end)`, in key order and all from one checkpoint.
 
-        An `end` of None means that the range is unbounded. If `values` is false, the rows have empty values. The
+        An `end` of None means that the range is unbounded. `Values` explains `values`. The
         rows get their lease ids from `leases`. Rows that were written after the revision `through` are skipped.
         """
         where, bounds = _between(start, end)
@@ -276,7 +288,14 @@ class Store:
             yield batches
 
     def past_at(
-        self, start: bytes, end: bytes | None, revision: int, after_run: int, *, values: bool, descending: bool = False
+        self,
+        start: bytes,
+        end: bytes | None,
+        revision: int,
+        after_run: int,
+        *,
+        values: Values,
+        descending: bool = False,
     ) -> PastPart | None:
         """Return the first old versions in `[start, end)` that were current at `revision`, from the next run.
 
@@ -322,22 +341,29 @@ class Store:
         Otherwise each such version is in the change log, or has ended at most the returned number of revisions later.
         """
         ledger = self._ledger
-        if ledger is None or ledger.log_after is None or after < ledger.log_after or self._scrub is not None:
+        if ledger is None or ledger.log_after is None or after < ledger.log_after:
             return None
         return ledger.log_span
 
     def logged(
         self, start: bytes, end: bytes | None, after: int, through: int, cursor: int | None
-    ) -> tuple[Sequence[Row], int | None]:
+    ) -> tuple[Sequence[Row], int | None] | None:
         """Return the next rows of the change log in `[start, end)` and `(after, through]`, and a cursor.
 
         They are in revision order, have their lease ids, and may have ended since. Pass None as the first cursor, and
         then the returned one until that is None. `log_span` must allow the read.
+
+        During a scrub, each call verifies the part that it reads, and returns None if that part may lack a row.
         """
         where, bounds = _between(start, end)
         with translating_errors(self._name), reading(self._reader):
             return versions.logged(
-                self._reader, where, bounds | {"after": after, "through": through}, cursor, self._name
+                self._reader,
+                where,
+                bounds | {"after": after, "through": through},
+                cursor,
+                self._name,
+                is_verified=not self.is_scrubbing,
             )
 
     def count(self, start: bytes, end: bytes | None) -> tuple[int, int]:
@@ -666,21 +692,21 @@ class Store:
 
     @contextmanager
     def _current(
-        self, where: str, bounds: dict[str, Any], leases: LeaseIds = NO_LEASES, *, values: bool, descending: bool
+        self, where: str, bounds: dict[str, Any], leases: LeaseIds = NO_LEASES, *, values: Values, descending: bool
     ) -> Iterator[Iterator[Sequence[Row]]]:
         with self._choosing_tables:
-            query = queries.rows(self._tables, where, values=values, descending=descending)
+            query = queries.rows(self._tables, where, values=_reads_values(values), descending=descending)
             cursor = self._reader.execute(query, bounds)
         # A cursor that stayed open would pin this connection and the WAL to the current checkpoint.
         with closing(cursor):
-            batches = (all_checked(rows, self._name, with_value=values) for rows in _batches(cursor))
+            batches = (all_checked(rows, self._name, values=values) for rows in _batches(cursor))
             yield (with_leases(rows, leases) for rows in batches) if leases else batches
 
-    def _with_value(self, row: tuple[Any, ...], *, values: bool) -> tuple[Any, ...]:
+    def _with_value(self, row: tuple[Any, ...], *, values: Values) -> tuple[Any, ...]:
         """Return an old version with its value, which it may only reference, or with an empty one."""
         if row[4] < 0:
             return versions.resolved(self._reader, row, self._name, values=values)
-        return row if values else (row[0], b"", *row[2:])
+        return row if _reads_values(values) else (row[0], shown_value(row[1], values), *row[2:])
 
     def _count(self, count: Callable[[queries.Tables], str], bounds: dict[str, Any]) -> tuple[int, MachineState]:
         row = self._one(lambda tables: f"SELECT {count(tables)}, {STATE} FROM state", bounds)
@@ -695,6 +721,10 @@ class Store:
         except UNDERLYING as error:
             raise named(self._name, error) from error
         return row
+
+
+def _reads_values(values: Values) -> bool:
+    return values is not CHECKSUMS and bool(values)
 
 
 def _batches(cursor: sqlite3.Cursor) -> Iterator[list[Any]]:

@@ -15,8 +15,8 @@ from typing import Any, Final
 
 from ostraka_server.disk.store.checksums import check_all
 from ostraka_server.disk.store.history_sizes import BUCKET_BITS
-from ostraka_server.disk.store.layout import HELD_WEIGHT, VERSION_WEIGHT, Ledger, Thresholds
-from ostraka_server.disk.store.scrubbing import CHECKED_NUMBERS, Scrub
+from ostraka_server.disk.store.layout import CHECKED_NUMBERS, HELD_WEIGHT, VERSION_WEIGHT, Ledger, Thresholds
+from ostraka_server.disk.store.scrubbing import Scrub
 from ostraka_server.disk.store.statements import first_within, select_columns, whole_number
 
 GARBAGE_SHARE: Final = 1 / 8

@@ -4,6 +4,8 @@ Rule 1: A row is never modified. Its id is not reused, and ids ascend with the r
 Rule 2: When a row is replaced or deleted, its old version goes into the history (`past.py`). A small value is copied.
 Any other is referenced, and the table `held` then keeps its row until compaction has passed the version's end.
 Rule 3: A referencing version has a negative version number. Its value is the row's id, size and value CRC.
+Rule 4: A flush assigns consecutive ids, so a part of the change log without a gap in its ids lacks no row. A gap can
+also be the result of a split, and only a scrub can tell that from damage.
 """
 
 from __future__ import annotations
@@ -19,21 +21,23 @@ from zlib import crc32
 
 from ostraka_server.disk.store import key_index
 from ostraka_server.disk.store.blocks import REFERENCE
-from ostraka_server.disk.store.checksums import checked, sealed
+from ostraka_server.disk.store.checksums import check_all, checked, sealed
 from ostraka_server.disk.store.errors import DamagedStore
 from ostraka_server.disk.store.history_sizes import BUCKET_BITS, HistoryPart, parts_of_held, parts_of_stale
 from ostraka_server.disk.store.layout import (
+    CHECKED_NUMBERS,
     VALUE,
     VERSION_COLUMNS,
     WITH_TAIL,
     Ledger,
     Thresholds,
     held_weights,
+    read_ledger,
     sizes_with_tail,
     version_weights,
 )
-from ostraka_server.disk.store.statements import insert, parts
-from ostraka_server.values import END, MOD, STORED, Delta, PastFields, Row, row_of
+from ostraka_server.disk.store.statements import insert, parts, select_columns
+from ostraka_server.values import CHECKSUMS, END, MOD, STORED, Delta, PastFields, Row, Values, row_of
 
 ROW_BYTES: Final = 32
 """The approximate size of a row of the table `version`, apart from its key and value."""
@@ -44,6 +48,9 @@ SORTED_ROWS_MAX: Final = 32_768
 LOG_IDS_MAX = 4096
 LOG_BYTES_MAX = 256 << 10
 """The number of ids that one read of the change log examines, and the size of the values after which it ends."""
+
+VERIFIED_IDS_MAX = 1024
+"""The number of ids that one read examines if it verifies all their rows, including those that it does not return."""
 
 _LEASE: Final = struct.Struct(">QI")
 
@@ -132,13 +139,17 @@ def _has_other_value(entry: key_index.Entry, row: PastFields) -> bool:
     return row[1] is not STORED and crc32(row[1]) != entry.value_crc
 
 
-def resolved(connection: sqlite3.Connection, row: Sequence[Any], name: str, *, values: bool = True) -> tuple[Any, ...]:
+def resolved(
+    connection: sqlite3.Connection, row: Sequence[Any], name: str, *, values: Values = True
+) -> tuple[Any, ...]:
     """Return the fields of an old version that references its value, with that value if `values` is set.
 
     Raises DamagedStore, sqlite3.Error.
     """
     value: object = b""
-    if values:
+    if values is CHECKSUMS:
+        value = REFERENCE.unpack(row[1])[2].to_bytes(4)
+    elif values:
         number, _, value_crc = REFERENCE.unpack(row[1])
         query = f"SELECT {VALUE} FROM version {WITH_TAIL} WHERE id = ?"
         (value,) = connection.execute(query, (number,)).fetchone() or (None,)
@@ -148,26 +159,63 @@ def resolved(connection: sqlite3.Connection, row: Sequence[Any], name: str, *, v
 
 
 def logged(
-    connection: sqlite3.Connection, where: str, bounds: Mapping[str, Any], cursor: int | None, name: str
-) -> tuple[list[Row], int | None]:
+    connection: sqlite3.Connection,
+    where: str,
+    bounds: Mapping[str, Any],
+    cursor: int | None,
+    name: str,
+    *,
+    is_verified: bool,
+) -> tuple[list[Row], int | None] | None:
     """Read the next rows that match `where` and were written in `(:after, :through]`, and return the next cursor.
 
-    Call this inside a transaction. Raises DamagedStore, sqlite3.Error.
+    Unless the table `is_verified`, return None if a row may be missing (rule 4). Call this inside a transaction.
+    Raises DamagedStore, sqlite3.Error.
     """
-    first = _next(connection, _first_after(connection, bounds["after"], name) if cursor is None else cursor, name)
+    start = _first_after(connection, bounds["after"], name) if cursor is None else cursor
+    if not (is_verified or _is_complete(connection, start, bounds["after"] if cursor is None else None, name)):
+        return None
+    first = _next(connection, start, name)
     if first is None or first[1] > bounds["through"]:
         return [], None
+
+    end = first[0] + (LOG_IDS_MAX if is_verified else VERIFIED_IDS_MAX)
     query = f"""SELECT id, lease, key, {VALUE}, mod_revision - age, mod_revision, version, value_crc, crc
     FROM version {WITH_TAIL}
-    WHERE id >= :first AND id < :first + {LOG_IDS_MAX} AND {where} AND mod_revision <= :through ORDER BY id"""
+    WHERE id >= :first AND id < :end_id AND {where} AND mod_revision <= :through ORDER BY id"""
     rows, size = [], 0
-    with closing(connection.execute(query, {**bounds, "first": first[0]})) as found:
+    with closing(connection.execute(query, {**bounds, "first": first[0], "end_id": end})) as found:
         for number, lease, *cells in found:
             row = checked(cells, name)
             rows.append(row if lease == b"" else row_of((*row[:5], checked_lease(lease, cells[-1], name))))
             if (size := size + ROW_BYTES + len(row[0]) + len(row[1])) >= LOG_BYTES_MAX:
                 return rows, number + 1
-    return rows, first[0] + LOG_IDS_MAX
+    return rows, end
+
+
+def _is_complete(connection: sqlite3.Connection, start: int, after: int | None, name: str) -> bool:
+    """Verify the keys and revisions of the next rows from the id `start` on, and return whether no id is missing.
+
+    With `after`, also confirm that the preceding row was written by that revision, so that no earlier row is needed.
+    """
+    ledger = read_ledger(connection, name)
+    if ledger is None:
+        raise DamagedStore(name, "the ledger is missing")
+
+    has_predecessor = after is not None and start > 1
+    start = max(start, 1)
+    expected = range(start - has_predecessor, min(start + VERIFIED_IDS_MAX, ledger.next_id))
+    rows = "(SELECT * FROM version WHERE id >= ? ORDER BY id LIMIT ?)"
+    keys, *numbers, ids = select_columns(
+        connection, ("key",), (*CHECKED_NUMBERS, "id"), rows, (expected.start, len(expected)), name
+    )
+    if ids != tuple(expected):
+        return False
+    if not ids:
+        return not has_predecessor
+
+    check_all([keys, keys, *numbers], name, with_value=False)
+    return not has_predecessor or bool(numbers[1][0] <= after)
 
 
 def _first_after(connection: sqlite3.Connection, revision: int, name: str) -> int:

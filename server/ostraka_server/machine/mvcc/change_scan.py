@@ -9,13 +9,14 @@ scan visits these places in the same order, so it may see a version twice but ne
 Rule 2. No step leaves a cursor of the store open.
 Rule 3. The scan holds at most about two pages. When it drops changes, it sets a cutoff and ignores all later ones.
 Rule 4. A scan begins by key, which suits a narrow or idle range. If that costs too much, it continues by revision,
-provided that the change log is available. The page is the same either way.
+provided that the change log is available. If a part of the log turns out to be unusable, the scan starts again by key.
+The page is the same either way.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterator, Sequence
+from collections.abc import Generator, Iterator, Sequence
 from itertools import accumulate, islice
 from weakref import proxy
 
@@ -113,9 +114,7 @@ class ChangeScan:
         return CHANGE_OVERHEAD_BYTES * self._count + self._content_bytes
 
     def _scan(self, overlays: list[Overlay], *, needs_checkpoint: bool) -> Iterator[None]:
-        while not all(overlay.index_some() for overlay in overlays):
-            self._budget.charge_window(None)
-            yield
+        yield from self._index(overlays)
         query = self._query
         allowed = ScanBudget(min(BY_KEY_ROWS_MIN + (query.through - query.after) // 16, BY_KEY_ROWS_MAX))
         left = self._budget.left
@@ -128,7 +127,19 @@ class ChangeScan:
         else:
             return
         overlays.clear()
-        yield from self._scan_by_revision()
+        if (yield from self._scan_by_revision()):
+            return
+
+        self._created, self._ended, self._content_bytes, self._sorted = {}, {}, 0, []
+        self._interval_end = self._cutoff
+        overlays += self._layers.overlays()
+        yield from self._index(overlays)
+        yield from self._scan_by_key(overlays, needs_checkpoint=True)
+
+    def _index(self, overlays: list[Overlay]) -> Iterator[None]:
+        while not all(overlay.index_some() for overlay in overlays):
+            self._budget.charge_window(None)
+            yield
 
     def _scan_by_key(self, overlays: list[Overlay], *, needs_checkpoint: bool) -> Iterator[None]:
         while overlays:  # Each is removed from the list, so that its memory is freed once it has been flushed.
@@ -137,8 +148,8 @@ class ChangeScan:
             yield from self._scan_current_rows()
             yield from self._scan_old_versions(self._query.after, self._query.through, None)
 
-    def _scan_by_revision(self) -> Iterator[None]:
-        """Scan intervals of revisions that double in length, until the page is full."""
+    def _scan_by_revision(self) -> Generator[None, None, bool]:
+        """Scan intervals of revisions that double in length, until the page is full. Return False if the log fails."""
         after, from_key = self._query.after, self._query.from_key
         # Each interval reads the same runs again, so the first should just fill the page if every revision counts.
         expected_bytes = CHANGE_OVERHEAD_BYTES + self._content_bytes * 7 // 8 // max(1, self._count)
@@ -150,12 +161,14 @@ class ChangeScan:
             self._interval_end = last + 1, b""
             for overlay in reversed(self._layers.overlays()):
                 yield from self._filter_overlay(overlay, after, last)
-            yield from self._scan_log(after, last)
+            if not (yield from self._scan_log(after, last)):
+                return False
             # The span is read last, so that it covers each flush whose overlay the scan has not seen.
             yield from self._scan_old_versions(after, last, self._layers.base.log_span(after))
             self._truncate_if_full()
             after, length = last, max(2 * length, self._bytes_max // CHANGE_OVERHEAD_BYTES)
             yield
+        return True
 
     def _selection(self, after: int, last: int) -> tuple[bytes, bytes | None, int, int]:
         """Return the keys and the revisions in `(after, last]` that can still be part of the page."""
@@ -180,13 +193,15 @@ class ChangeScan:
             self._budget.charge_count(2 * OVERLAY_ROWS_PER_STEP)
             yield
 
-    def _scan_log(self, after: int, last: int) -> Iterator[None]:
+    def _scan_log(self, after: int, last: int) -> Generator[None, None, bool]:
         cursor = None
         while True:
-            rows, cursor = self._layers.base.logged(*self._selection(after, last), cursor)
+            if (part := self._layers.base.logged(*self._selection(after, last), cursor)) is None:
+                return False
+            rows, cursor = part
             self._add_created(rows)
             if cursor is None:
-                return
+                return True
             self._truncate_if_full()
             self._budget.charge_rows(LOG_COST_ROWS)
             yield

@@ -10,7 +10,19 @@ from ostraka_server.machine.mvcc.cache import Cache
 from ostraka_server.machine.mvcc.overlay import Overlay
 from ostraka_server.machine.mvcc.rows import UNKNOWN, Base, Unknown
 from ostraka_server.overlay_merge import merge_overlay
-from ostraka_server.values import END, MOD, STORED, PastFields, Row, Window, divide, row_of
+from ostraka_server.values import (
+    CHECKSUMS,
+    END,
+    MOD,
+    STORED,
+    PastFields,
+    Row,
+    Values,
+    Window,
+    divide,
+    row_of,
+    shown_value,
+)
 
 WINDOW_CHANGES_MAX = 1024
 """The maximum number of keys that a window has in one overlay."""
@@ -188,7 +200,7 @@ class Layers:
         start: bytes,
         end: bytes | None,
         *,
-        values: bool,
+        values: Values,
         descending: bool = False,
         revision: int | None = None,
     ) -> Iterator[Iterator[Row]]:
@@ -202,10 +214,10 @@ class Layers:
         with stored as batches:
             for overlay in reversed(self.overlays()):
                 changes = overlay.scan(start, end, revision, descending=descending)
-                if not values:
-                    changes = ((key, row and row._replace(value=b"")) for key, row in changes)
-                elif overlay.large_deletes:
+                if values and overlay.large_deletes:
                     changes = self._with_values(overlay, changes)
+                if values is CHECKSUMS or not values:
+                    changes = ((key, row and row._replace(value=shown_value(row[1], values))) for key, row in changes)
                 batches = merge_overlay(changes, batches, descending=descending)
             yield chain.from_iterable(batches)
 
@@ -227,7 +239,7 @@ class Layers:
         return count
 
     def window(
-        self, start: bytes, end: bytes | None, keys_max: int, bytes_max: int, *, values: bool, descending: bool
+        self, start: bytes, end: bytes | None, keys_max: int, bytes_max: int, *, values: Values, descending: bool
     ) -> Window | None:
         """See `Rows.window`."""
         overlays = self.overlays()

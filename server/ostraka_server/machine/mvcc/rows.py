@@ -18,6 +18,7 @@ from ostraka_server.values import (
     PastFields,
     PastPart,
     Row,
+    Values,
     Window,
     row_of,
 )
@@ -50,7 +51,7 @@ class Rows(Protocol):
         """The row of `key`, if it exists."""
 
     def scan(
-        self, start: bytes, end: bytes | None, *, values: bool, descending: bool = False
+        self, start: bytes, end: bytes | None, *, values: Values, descending: bool = False
     ) -> AbstractContextManager[Iterator[Row]]:
         """Provide a lazy iterator over the rows of the range. Values are empty unless `values` is set.
 
@@ -61,7 +62,7 @@ class Rows(Protocol):
         """Count the keys in the range."""
 
     def window(
-        self, start: bytes, end: bytes | None, keys_max: int, bytes_max: int, *, values: bool, descending: bool
+        self, start: bytes, end: bytes | None, keys_max: int, bytes_max: int, *, values: Values, descending: bool
     ) -> Window | None:
         """Return the first part of the range that has about `keys_max` keys or `bytes_max` bytes to examine.
 
@@ -84,7 +85,14 @@ class Base(Protocol):
         """The row of `key`, if it exists."""
 
     def window(
-        self, start: bytes, end: bytes | None, keys_max: int, bytes_max: int, *, values: bool, descending: bool = False
+        self,
+        start: bytes,
+        end: bytes | None,
+        keys_max: int,
+        bytes_max: int,
+        *,
+        values: Values,
+        descending: bool = False,
     ) -> Window:
         """Return the first part of the range that has about `keys_max` keys or `bytes_max` bytes to read."""
 
@@ -93,7 +101,7 @@ class Base(Protocol):
         start: bytes,
         end: bytes | None,
         *,
-        values: bool,
+        values: Values,
         descending: bool = False,
         leases: LeaseIds = NO_LEASES,
         through: int | None = None,
@@ -111,7 +119,14 @@ class Base(Protocol):
         """The row of `key` as of `revision`, if it existed then."""
 
     def past_at(
-        self, start: bytes, end: bytes | None, revision: int, after_run: int, *, values: bool, descending: bool = False
+        self,
+        start: bytes,
+        end: bytes | None,
+        revision: int,
+        after_run: int,
+        *,
+        values: Values,
+        descending: bool = False,
     ) -> PastPart | None:
         """Return the first old versions in the range that were current at `revision`, from the next run.
 
@@ -151,8 +166,11 @@ class Base(Protocol):
 
     def logged(
         self, start: bytes, end: bytes | None, after: int, through: int, cursor: int | None
-    ) -> tuple[Sequence[Row], int | None]:
-        """Return the next rows of the change log in a range and in `(after, through]`, and a cursor as above."""
+    ) -> tuple[Sequence[Row], int | None] | None:
+        """Return the next rows of the change log in a range and in `(after, through]`, and a cursor as above.
+
+        Return None if that part of the log cannot be relied on.
+        """
 
     def find(self, keys: Sequence[bytes], leases: LeaseIds) -> Sequence[Row]:
         """Return the rows of those `keys` that exist, without their values and with the lease ids in `leases`."""

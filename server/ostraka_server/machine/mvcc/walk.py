@@ -22,7 +22,7 @@ from weakref import proxy
 from ostraka_server.machine.mvcc.budget import BLOCK_COST_ROWS, ROW_COST, ROW_S, WINDOW_KEY_COST, ScanBudget
 from ostraka_server.machine.mvcc.layers import Layers
 from ostraka_server.machine.mvcc.rows import Rows
-from ostraka_server.values import END, Bounds, PastFields, Row, Window, divide, row_of
+from ostraka_server.values import END, Bounds, PastFields, Row, Values, Window, divide, row_of
 
 FIRST_KEYS = 64
 """The number of keys in the first window, unless the caller knows better. Each later one is twice as large."""
@@ -54,7 +54,7 @@ class RowsAt:
         return self.layers.get_at(key, self.revision)
 
     def scan(
-        self, start: bytes, end: bytes | None, *, values: bool, descending: bool = False
+        self, start: bytes, end: bytes | None, *, values: Values, descending: bool = False
     ) -> AbstractContextManager[Iterator[Row]]:
         walk = Walk((start, end), values=values, descending=descending)
         return nullcontext(chain.from_iterable(walk.read(self, budget) for budget in walk.to_end()))
@@ -64,7 +64,7 @@ class RowsAt:
         return sum(walk.count(self, budget) for budget in walk.to_end())
 
     def window(
-        self, start: bytes, end: bytes | None, keys_max: int, bytes_max: int, *, values: bool, descending: bool
+        self, start: bytes, end: bytes | None, keys_max: int, bytes_max: int, *, values: Values, descending: bool
     ) -> Window | None:
         return self.layers.window(start, end, keys_max, bytes_max, values=values, descending=descending)
 
@@ -80,7 +80,7 @@ class Walk:
     """
 
     def __init__(
-        self, bounds: Bounds | None, *, values: bool = False, descending: bool = False, keys: int = FIRST_KEYS
+        self, bounds: Bounds | None, *, values: Values = False, descending: bool = False, keys: int = FIRST_KEYS
     ) -> None:
         """Set up a walk. `keys` is the number of rows that the caller expects to need."""
         self.rest = bounds

@@ -15,7 +15,7 @@ from ostraka_server.machine.lease.leases import Lease
 from ostraka_server.machine.mvcc.deleting import Found
 from ostraka_server.machine.mvcc.rows import UNKNOWN, Rows, Unknown, row_put
 from ostraka_server.overlay_merge import merge_overlay
-from ostraka_server.values import Bounds, Row, Window
+from ostraka_server.values import CHECKSUMS, Bounds, Row, Values, Window, shown_value
 
 Write = tuple[Row, Row | None] | Found
 """One buffered write of a transaction: a put's new and previous row, or the rows that one delete removes."""
@@ -54,17 +54,18 @@ class Workspace(Rows):
 
     @contextmanager
     def scan(
-        self, start: bytes, end: bytes | None, *, values: bool, descending: bool = False
+        self, start: bytes, end: bytes | None, *, values: Values, descending: bool = False
     ) -> Iterator[Iterator[Row]]:
         with closing(self._scan(start, end, values=values, descending=descending)) as rows:
             yield rows
 
-    def _scan(self, start: bytes, end: bytes | None, *, values: bool, descending: bool) -> Generator[Row, None, None]:
+    def _scan(self, start: bytes, end: bytes | None, *, values: Values, descending: bool) -> Generator[Row, None, None]:
         for bounds in self._remaining(start, end)[:: -1 if descending else 1]:
             changes = ((key, self._changes[key]) for key in self._changed(*bounds, descending=descending))
+            if values is CHECKSUMS or not values:
+                changes = ((key, row and row._replace(value=shown_value(row.value, values))) for key, row in changes)
             with self._below.scan(*bounds, values=values, descending=descending) as found:
-                seen = chain.from_iterable(merge_overlay(changes, zip(found), descending=descending))
-                yield from seen if values else (row._replace(value=b"") for row in seen)
+                yield from chain.from_iterable(merge_overlay(changes, zip(found), descending=descending))
 
     def count(self, start: bytes, end: bytes | None) -> int:
         count = 0
@@ -90,7 +91,7 @@ class Workspace(Rows):
         return self._below.now()
 
     def window(
-        self, start: bytes, end: bytes | None, keys_max: int, bytes_max: int, *, values: bool, descending: bool
+        self, start: bytes, end: bytes | None, keys_max: int, bytes_max: int, *, values: Values, descending: bool
     ) -> Window | None:
         return self._below.window(start, end, keys_max, bytes_max, values=values, descending=descending)
 

@@ -58,8 +58,8 @@ def forbid(node: Node, watch: Watch, trace: Trace) -> None:
         checker = create(serving)
         compare, repair = checker._comparer.compare, checker._repairer.repair
 
-        async def compared(hosted: HostedGroup, *key_range: bytes) -> object:
-            result = await compare(hosted, *key_range)
+        async def compared(hosted: HostedGroup, *key_range: bytes, **options: bool) -> object:
+            result = await compare(hosted, *key_range, **options)
             if isinstance(result, Comparison):
                 trace.counts["rows compared"] += result.is_complete
                 if result.verdicts.differing and not watch.expects_divergence:

@@ -40,13 +40,16 @@ ACTIONS = {
 @click.option(
     "--shard", type=click.IntRange(0, 2**32 - 1), metavar="N", help="Check only this shard. 0 is the system group."
 )
+@click.option(
+    "--read-values", is_flag=True, help="Also verify every stored value against its checksum. This takes much longer."
+)
 @pass_session
-def check(session: Session, shard: int | None) -> int:
+def check(session: Session, shard: int | None, *, read_values: bool) -> int:
     """Compare the stored rows of all replicas.
 
-    The command reads every row on every replica, while the cluster continues to serve requests. The nodes rebuild a
-    replica that a majority contradicts, unless the setting check.repair is false. They also run this comparison once a
-    day, at a limited rate.
+    The command compares every key with its revisions, its lease and the checksum of its value, while the cluster
+    continues to serve requests. The nodes rebuild a replica that a majority contradicts, unless the setting
+    check.repair is false. They also run this comparison once a day, at a limited rate, and then read the values too.
 
     \b
     Exit codes:
@@ -59,14 +62,14 @@ def check(session: Session, shard: int | None) -> int:
       ostraka check
       ostraka check --shard 3 --json
     """
-    checks, restoring = session.run(lambda client: _run(client, shard))
+    checks, restoring = session.run(lambda client: _run(client, shard, read_values=read_values))
     result = _result(checks)
     document = {"result": result, "restoring": restoring or None, "shards": [_document(each) for each in checks]}
     session.print(document, _report(checks, restoring))
     return EXITS[result]
 
 
-async def _run(client: Client, shard: int | None) -> tuple[list[ShardCheck], str]:
+async def _run(client: Client, shard: int | None, *, read_values: bool) -> tuple[list[ShardCheck], str]:
     """Return the comparisons, and the name of the backup that is being restored, if any."""
     groups = 1 if shard is not None else 1 + len((await client.shards()).shards)
     fractions: dict[int, float] = {}
@@ -76,7 +79,7 @@ async def _run(client: Client, shard: int | None) -> tuple[list[ShardCheck], str
             fractions[each.shard] = each.keys / each.estimated_keys if each.estimated_keys else 1.0
             show(sum(fractions.values()) / groups, f"{_name(each)}: {each.keys:,} keys compared")
 
-        checks = await check_shards(client, shard, progress)
+        checks = await check_shards(client, shard, progress, read_values=read_values)
     try:
         return checks, (await survey(client, lambda: STATUS_TIMEOUT_S)).unfinished_restore()
     except OstrakaError:  # The comparisons are valid without the nodes' status.

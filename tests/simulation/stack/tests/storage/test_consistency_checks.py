@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+from copy import copy
+from types import SimpleNamespace
 
 import pytest
 
@@ -13,6 +15,7 @@ from ostraka.errors import NoSuchNode, NoSuchShard, NotUpgraded
 from ostraka.v1.check_pb2 import ComparedReplica
 from ostraka_server.config import Check, History
 from ostraka_server.consistency import checker, comparison, hashing, repair
+from ostraka_server.levels import HIGHEST
 from ostraka_server.shard.checkpoint import compaction
 from ostraka_server.status import reporter
 from ostraka_server.values import Row
@@ -110,6 +113,62 @@ def test_the_hashes_of_all_shards_add_up_to_the_hash_of_the_rows_that_a_client_r
             await hash_shard(client, 1, node="unknown")
 
     run(scenario, size=4)
+
+
+def test_a_hash_by_checksums_covers_stored_unflushed_and_old_rows():
+    async def scenario(cluster: Cluster) -> None:
+        client = cluster.client()
+        revision = (await client.put(KEYS[3], "unflushed")).revision
+        fields = [(r.key, r.value, r.create_revision, r.mod_revision, r.version, 0) async for r in client.range()]
+        expected = row_hash.hash_by_checksums(fields)
+
+        async def assert_hash() -> None:
+            for host in cluster.voters(1):
+                found = await hash_shard(client, 1, node=host.name, revision=revision, by_checksums=True)
+                assert found.row_hash == expected != row_hash.hash_rows(fields)
+
+        await assert_hash()
+        await client.put(KEYS[4], "later")
+        await client.delete(KEYS[10], end=KEYS[20])
+        await assert_hash()
+        await flushed(cluster)
+        await assert_hash()
+
+    run(scenario)
+
+
+def test_a_check_that_reads_values_finds_one_that_does_not_match_its_checksum():
+    async def scenario(cluster: Cluster) -> None:
+        host = cluster.voters(1)[0]
+        hosted = host.up.replicas.hosted[1]
+        cluster.watch.store_struck(host.label, 1)
+        hosted.store._writer.execute("UPDATE version SET value = x'00' WHERE key = ?", (KEYS[25],))
+
+        assert findings(await check(cluster)) == {}
+        assert hosted.group.stats.damaged_stores == 0
+        await check_shards(cluster.client(), 1, read_values=True)
+        assert hosted.group.stats.damaged_stores == 1
+
+    run(scenario)
+
+
+def test_a_node_that_ignores_the_request_for_checksums_is_unchecked_instead_of_outvoted(monkeypatch):
+    async def scenario(cluster: Cluster) -> None:
+        old = next(host for host in cluster.voters(1) if not host.leads_group(1))
+        original = hashing.RangeHasher.hash
+
+        async def hash_like_an_old_node(hasher, request, timeout_s):
+            request = copy(request)
+            request.by_checksums &= request.node != old.name
+            return await original(hasher, request, timeout_s)
+
+        monkeypatch.setattr(hashing.RangeHasher, "hash", hash_like_an_old_node)
+        assert findings(await check(cluster)) == {old.name: "UNCHECKED"}
+
+        monkeypatch.setattr(comparison, "Level", SimpleNamespace(CHECKSUM_HASHES=HIGHEST + 1))
+        assert findings(await check(cluster)) == {}
+
+    run(scenario)
 
 
 def test_a_cluster_below_the_feature_level_rejects_a_check_and_runs_none():

@@ -13,7 +13,7 @@ import pytest
 
 from ostraka._shared.etcd_prefix import PREFIX_KEY
 from ostraka._shared.row_hash import RowFields
-from ostraka.backup import source
+from ostraka.backup import restore_import, source
 from ostraka.backup.create import create_backup
 from ostraka.backup.errors import BackupDamaged
 from ostraka.backup.model import Lease
@@ -300,9 +300,15 @@ def test_of_two_concurrent_restores_exactly_one_happens(file: Path, tmp_path: Pa
     run(scenario, size=1)
 
 
-def test_a_cluster_whose_rows_differ_from_the_cut_stays_closed(file: Path) -> None:
+@pytest.mark.parametrize("lost_by", ["reader", "importer"])
+def test_a_cluster_whose_rows_differ_from_the_cut_stays_closed(file: Path, lost_by: str) -> None:
+    batches = restore_import._batches
+
     async def scenario(cluster: Cluster) -> None:
-        without_a_row = patch.object(BackupReader, "rows", lambda *_: iter(ROWS[1:]))
+        without_a_row = {
+            "reader": patch.object(BackupReader, "pages", lambda *_: iter([ROWS[1:]])),
+            "importer": patch.object(restore_import, "_batches", lambda rows, size: batches([*rows][1:], size)),
+        }[lost_by]
         with without_a_row, pytest.raises(RestoreIncomplete, match="differ from those of the backup"):
             await restore_into(cluster, file)
         with pytest.raises(NodeNotReady):
