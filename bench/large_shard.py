@@ -260,7 +260,7 @@ ROWS: dict[str, Callable[[Site, Cluster], Awaitable[Sample]]] = {
 """The rows in the order in which they run."""
 
 
-def _measure(name: str, site: Site) -> Sample:
+def _measure(name: str, site: Site, puts_per_s: int) -> Sample:
     if name == "restore":
         return asyncio.run(_with_progress(name, _restore(site, site.empty_cluster())))
 
@@ -269,7 +269,7 @@ def _measure(name: str, site: Site) -> Sample:
         _settle(cluster)
 
     async def under_load() -> Sample:
-        async with SteadyLoad.running(cluster.endpoints, site.keys) as load:
+        async with SteadyLoad.running(cluster.endpoints, site.keys, puts_per_s) as load:
             await asyncio.sleep(WARM_UP_S)
             return {**await ROWS[name](site, cluster), **load.figures()}
 
@@ -299,6 +299,7 @@ def _parse() -> argparse.Namespace:
     )
     parser.add_argument("rows", nargs="*", metavar="ROW", help=", ".join(ROWS))
     parser.add_argument("--keys", type=count, default=10_000_000, help="number of keys (default: %(default)s)")
+    parser.add_argument("--puts-per-s", type=count, default=1000, help="the steady load (default: %(default)s)")
     parser.add_argument("--directory", type=Path, default=clusters.BUILD, help="for the data (default: build)")
     options = parser.parse_args()
     if unknown := [name for name in options.rows if name not in ROWS]:
@@ -310,7 +311,7 @@ def main() -> None:
     options = _parse()
     directory = options.directory.resolve() / f"large-shard-{options.keys}"
     directory.mkdir(parents=True, exist_ok=True)
-    saved = directory / "figures.json"
+    saved = directory / f"figures-{options.puts_per_s}.json"
     loads: dict[str, Rounds] = json.loads(saved.read_text()) if saved.exists() else {}
 
     site = Site(directory, options.keys)
@@ -319,7 +320,7 @@ def main() -> None:
         for name in [name for name in ROWS if (name in options.rows if options.rows else name not in loads)]:
             loads.pop(name, None)
             try:
-                figures = _measure(name, site)
+                figures = _measure(name, site, options.puts_per_s)
             except Exception:
                 _show(f"{name} failed:\n{traceback.format_exc()}")
                 site.keep_logs(directory / f"{name}-logs")
@@ -335,7 +336,7 @@ def main() -> None:
         _show(f"Not measured: {', '.join(missing)}. The data and the other figures remain in {directory}.")
     elif not options.rows:
         shutil.rmtree(directory)
-    comparison.publish(argparse.Namespace(keys=options.keys), loads)
+    comparison.publish(argparse.Namespace(keys=options.keys, puts_per_s=options.puts_per_s), loads)
 
 
 if __name__ == "__main__":

@@ -11,13 +11,12 @@ from time import perf_counter
 from ostraka.aio import Client
 from ostraka.errors import OstrakaError
 
-PUTS_PER_S = 1000
 VALUE_BYTES = 128
 LOCK_TIMEOUT_S = 10
 GET, RENEWAL, PUT, PUT_RATE, LOCKS_LOST = "get s", "renewal s", "put s", "puts per s", "locks lost"
 
 _TICK_S = 0.01
-_PUTS_IN_FLIGHT_MAX = 10 * PUTS_PER_S
+_PUTS_IN_FLIGHT_MAX = 10_000
 _PROBE_INTERVAL_S = 0.05
 _TIMEOUT_S = 600
 
@@ -30,8 +29,9 @@ def key(number: int) -> str:
 class SteadyLoad:
     """Overwrites random keys of the first `keys`, and measures how long requests wait. Use it through `running`."""
 
-    def __init__(self, keys: int) -> None:
+    def __init__(self, keys: int, puts_per_s: int) -> None:
         self._keys = keys
+        self._puts_per_s = puts_per_s
         self._began = perf_counter()
         self._longest_s = dict.fromkeys((GET, RENEWAL, PUT), 0.0)
         self._in_flight: dict[asyncio.Task[None], tuple[str, float]] = {}
@@ -40,9 +40,9 @@ class SteadyLoad:
 
     @classmethod
     @asynccontextmanager
-    async def running(cls, endpoints: str, keys: int) -> AsyncIterator[SteadyLoad]:
+    async def running(cls, endpoints: str, keys: int, puts_per_s: int) -> AsyncIterator[SteadyLoad]:
         """Run the load during the block. The probes have their own client, so that they do not queue behind puts."""
-        load = cls(keys)
+        load = cls(keys, puts_per_s)
         async with Client(endpoints, timeout=_TIMEOUT_S) as writer, Client(endpoints, timeout=_TIMEOUT_S) as prober:
             lease = prober.lease(_TIMEOUT_S)
             await lease.grant(renew=False)
@@ -77,7 +77,7 @@ class SteadyLoad:
         self._began = perf_counter()
         sent = 0
         while True:
-            due = int((perf_counter() - self._began) * PUTS_PER_S)
+            due = int((perf_counter() - self._began) * self._puts_per_s)
             for _ in range(min(due - sent, _PUTS_IN_FLIGHT_MAX - len(self._in_flight))):
                 self._start(PUT, lambda: client.put(key(random.randrange(self._keys)), random.randbytes(VALUE_BYTES)))
             sent = due
