@@ -32,6 +32,7 @@ from ostraka_server.disk.store import (
 )
 from ostraka_server.driver.driver import Driver
 from ostraka_server.epochs import FIRST_EPOCH, Configuration, Voters, ends_epoch
+from ostraka_server.hosting.verification import set_aside_if_damaged
 from ostraka_server.logging_setup import fields
 from ostraka_server.machine import KEY_RANGE_RECORD, Caches, ChildShard, Machine, children_in
 from ostraka_server.machine.lease.leases import KEY_PREFIX, PREFIX, Leases
@@ -83,6 +84,8 @@ class Descriptor:
     """The node of every replica that can be reached. The mapping is live."""
     logged: RecoveredGroup | None = None
     """The group's state in the log, if the replica is opened while the driver is using that log."""
+    was_damaged: bool | None = None
+    """Whether the store was set aside as damaged, or None if it has not been verified yet."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -201,11 +204,11 @@ class HostedGroup:
 
         The store is verified first, in a thread. The reclaimer verifies the values of a large store afterwards.
         """
-        owner, damaged = _owner(descriptor, node), False
-        if factory.size:
-            damaged = await node.snapshot_runner.run(lambda: _set_aside_if_damaged(factory, owner))
+        owner, damaged = _owner(descriptor, node), descriptor.was_damaged
+        if damaged is None and factory.size:
+            damaged = await node.snapshot_runner.run(lambda: set_aside_if_damaged(factory, owner))
         hosted = cls(descriptor, factory, node)
-        hosted.group.stats.damaged_stores += damaged
+        hosted.group.stats.damaged_stores += bool(damaged)
         return hosted
 
     async def run(self) -> None:
@@ -625,23 +628,6 @@ def _faulty_above(logged: RecoveredGroup, slot: int) -> tuple[Faulty, ...]:
 
 def _owner(descriptor: Descriptor, node: NodeParts) -> Owner:
     return Owner(f"{node.cluster:016x}", node.config.node, descriptor.group)
-
-
-def _set_aside_if_damaged(factory: ConnectionFactory, owner: Owner) -> bool:
-    """Verify a store, and rename it if it is damaged. Return whether it was damaged. This blocks.
-
-    The new, empty store is filled from the log, or from a snapshot if the log has been truncated.
-    """
-    factory.clean()
-    try:
-        Store.open(factory, owner).close()
-    except DamagedStore as damage:
-        log.error(
-            "damaged store renamed to *.damaged and will be rebuilt", extra=fields(group=owner.group, why=str(damage))
-        )
-        factory.set_aside()
-        return True
-    return False
 
 
 def _paxos_config(config: Config) -> PaxosConfig:

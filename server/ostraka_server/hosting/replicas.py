@@ -19,6 +19,7 @@ from ostraka_server.disk.directory.data_directory import cluster_id
 from ostraka_server.disk.directory.disk_reserve import DiskReserve
 from ostraka_server.disk.directory.storage import Storage, open_log
 from ostraka_server.disk.log import RecoveredGroup
+from ostraka_server.disk.store import ConnectionFactory, Owner
 from ostraka_server.driver.driver import Driver
 from ostraka_server.driver.outbox import Transport
 from ostraka_server.gateway.gateway import Gateway
@@ -36,6 +37,7 @@ from ostraka_server.hosting.reports import GroupReports
 from ostraka_server.hosting.split_preparation import SplitPreparation
 from ostraka_server.hosting.stragglers import Stragglers
 from ostraka_server.hosting.tombstones import freeze, is_tombstone, skip_to
+from ostraka_server.hosting.verification import verify_large_stores
 from ostraka_server.levels import UnknownLevel
 from ostraka_server.logging_setup import fields
 from ostraka_server.machine import Caches, ChildShard
@@ -202,10 +204,16 @@ class Replicas:
         self._gateway.reject_all(errors.loading())
         if not self._is_founder:  # A replica whose log lacks a slot requests a snapshot instead of replaying the log.
             await self._log_runner.run(partial(self.log.truncate, SYSTEM_GROUP, 1))
+
+        stores = {}
         for number in sorted({*(SHARDS if self._is_founder else ()), *self.log.groups}):
             store = self._storage.store(number)
             if number == SYSTEM_GROUP or not is_tombstone(self.log, number, store, is_founder=self._is_founder):
-                await self._open(number)
+                stores[Owner(f"{self.cluster:016x}", self._parts.config.node, number)] = store
+        damaged = await verify_large_stores(self._storage, stores)
+        for owner, store in stores.items():
+            await self._open(owner.group, store, was_damaged=damaged.get(owner.group))
+
         self.local.refresh()
         self.local.learn(published_shards(self.groups[SYSTEM_GROUP]))
         await self.reserve.check()
@@ -214,7 +222,14 @@ class Replicas:
     def _is_founder(self) -> bool:
         return self._members.identity in self._members.members
 
-    async def _open(self, number: int, logged: RecoveredGroup | None = None) -> HostedGroup:
+    async def _open(
+        self,
+        number: int,
+        store: ConnectionFactory,
+        logged: RecoveredGroup | None = None,
+        *,
+        was_damaged: bool | None = None,
+    ) -> HostedGroup:
         """Open one group. A child shard has the same founders and replica IDs as the first shard."""
         formed_as = number if number in SHARDS else FIRST_GROUP
         descriptor = Descriptor(
@@ -224,8 +239,9 @@ class Replicas:
             founders=members_of(self._members.members, formed_as),
             names=self._peers.names_in(number),
             logged=logged,
+            was_damaged=was_damaged,
         )
-        hosted = await HostedGroup.open(descriptor, self._storage.store(number), self._parts)
+        hosted = await HostedGroup.open(descriptor, store, self._parts)
         self._peers.introduce(hosted.group)
         self.hosted[number] = hosted
         self.digest_checks[number] = hosted.check
@@ -290,7 +306,7 @@ class Replicas:
         async with self._hosting:
             if number not in self.hosted:
                 logged = await self.driver.use_log(partial(skip_to, self.log, number, epoch, base))
-                self._start(await self._open(number, logged))
+                self._start(await self._open(number, self._storage.store(number), logged))
                 self.refresh()
 
     async def delete(self, hosted: HostedGroup, release: Callable[[], Notice | None]) -> None:
