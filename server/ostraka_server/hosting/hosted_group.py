@@ -101,6 +101,7 @@ class NodeParts:
     driver: Driver
     store_runner: Runner
     snapshot_runner: Runner
+    verification_runner: Runner
     caches: Caches
     memory: MemoryBudget
     change_buffers: ChangeBuffers
@@ -168,6 +169,7 @@ class HostedGroup:
             node.space,
             self.flusher,
             lambda: self.check.is_outvoted,
+            node.verification_runner,
         )
         self._installer = Installer(
             self.group,

@@ -146,6 +146,7 @@ class Replicas:
             driver=self.driver,
             store_runner=self._store_runner,
             snapshot_runner=self._storage.runner("snapshot"),
+            verification_runner=self._storage.runner("verification"),
             caches=Caches(config.store.cache_bytes),
             memory=MemoryBudget(
                 lambda: len(self.groups), lambda: [each.applier.budgeted_bytes for each in self.groups.values()]
@@ -400,7 +401,8 @@ class Replicas:
         for group in self.groups.values():
             group.applier.lose()  # A status request that arrives later must not read the closed stores.
         await self._log_runner.run(self.log.close)
-        for runner in (self._log_runner, self._parts.store_runner, self._parts.snapshot_runner):
+        parts = self._parts
+        for runner in (self._log_runner, parts.store_runner, parts.snapshot_runner, parts.verification_runner):
             runner.close()
         for hosted in self.hosted.values():
             hosted.store.close()
