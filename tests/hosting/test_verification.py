@@ -64,4 +64,4 @@ def test_an_error_in_one_store_is_raised_after_all_threads_have_ended(storage):
 
     with pytest.raises(ForeignStore):
         asyncio.run(verify_large_stores(storage, stores))
-    assert "verification" not in {thread.name for thread in threading.enumerate()}
+    assert "loading" not in {thread.name for thread in threading.enumerate()}

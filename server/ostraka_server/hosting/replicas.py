@@ -149,7 +149,7 @@ class Replicas:
             verification_runner=self._storage.runner("verification"),
             caches=Caches(config.store.cache_bytes),
             memory=MemoryBudget(
-                lambda: len(self.groups), lambda: [each.applier.budgeted_bytes for each in self.groups.values()]
+                self.driver.groups.__len__, lambda: [each.applier.budgeted_bytes for each in self.groups.values()]
             ),
             change_buffers=ChangeBuffers(),
             reserved_memory=ReservedMemory(),

@@ -48,7 +48,7 @@ async def verify_large_stores(storage: Storage, stores: Mapping[Owner, Connectio
     damaged: dict[int, bool] = {}
 
     async def work() -> None:
-        runner = storage.runner("verification")
+        runner = storage.runner("loading")
         try:
             while waiting:
                 owner = waiting.pop()
