@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
 
-from bench import large_shard, python_clients, steady_load, watches
+from bench import large_shard, python_clients, steady_load, watch_costs, watches
 from bench.comparison import ETCD, OSTRAKA, P50, P99, RATE, Rounds, number, ratios, spread, verdict
 from bench.data_size import ETCD_BATCHED
 from bench.failover import FAULTS, PAUSE
@@ -182,6 +182,12 @@ def _watches(result: Result) -> str:
     return _with_rounds(result, table(("Measurement", "Ostraka:", "etcd:", "Ratio:"), rows))
 
 
+def _watch_costs(result: Result) -> str:
+    cpu = watch_costs.CPU
+    columns = {"Ostraka": _figure(OSTRAKA, cpu), "etcd": _figure(ETCD, cpu), "Ratio": _ratio(OSTRAKA, ETCD, cpu)}
+    return f"{_by_load('CPU time (ms)', result.loads, columns)}\n\n{result.setup['rounds']} rounds."
+
+
 def _many_clients(result: Result) -> str:
     figures = {
         "Memory per client (kB)": "kB",
@@ -261,6 +267,7 @@ _TABLES = {
     "locks": _locks,
     "queues": _queues,
     "watches": _watches,
+    "watch-costs": _watch_costs,
     "many-clients": _many_clients,
     "balance": _balance,
     "backup": _backup,

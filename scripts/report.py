@@ -38,6 +38,7 @@ PARTS = (
     Part("locks", "bench.locks", "Compares locks with those of redis-py."),
     Part("queues", "bench.queues", "Measures the work queue."),
     Part("watches", "bench.watches", "Compares watches with those of etcd."),
+    Part("watch-costs", "bench.watch_costs", "Compares the CPU time of watches with etcd's."),
     Part("balance", "bench.balance", "Compares the balancers while one follower is slow."),
     Part("many-clients", "bench.many_clients --case=sdk --case=watch", "Measures the cost of 10,000 idle clients."),
     Part("backup", "bench.backup", "Measures backups and restores."),
