@@ -5,7 +5,7 @@ Rule 2: When a row is replaced or deleted, its old version goes into the history
 Any other is referenced, and the table `held` then keeps its row until compaction has passed the version's end.
 Rule 3: A referencing version has a negative version number. Its value is the row's id, size and value CRC.
 Rule 4: A flush assigns consecutive ids, so a part of the change log without a gap in its ids lacks no row. A gap can
-also be the result of a split, and only a scrub can tell that from damage.
+also be the result of a split, and only a scrub can distinguish that from damage.
 """
 
 from __future__ import annotations
