@@ -261,3 +261,65 @@ def test_announcements_of_the_decided_prefix_do_not_postpone_the_timer() -> None
     leader.lead.announce_decided(due_at - 0.1, leader.ready)
     assert [(send.to, type(send.message)) for send in leader.iterate().before_sync] == [(2, Heartbeat), (3, Heartbeat)]
     assert leader.lead.heartbeat_at == due_at
+
+
+# Rounds of heartbeats for reads
+
+
+def heartbeats_to(ready: Ready) -> list[int]:
+    return [send.to for send in ready.before_sync if isinstance(send.message, Heartbeat)]
+
+
+def begin_round(leader: Leader, read: int, now: float = 0.0) -> list[int]:
+    """Start a read, and return the followers that are asked to confirm it."""
+    leader.lead.read(read, now)
+    return heartbeats_to(leader.iterate())
+
+
+def confirm(leader: Leader, *followers: int, now: float = 0.0) -> list[int]:
+    """Acknowledge the latest heartbeat, and return the reads that this confirms."""
+    for follower in followers:
+        leader.lead.acknowledged(follower, HeartbeatAck(BALLOT, leader.lead.nonce, BARRIER), now, leader.ready)
+    return [read for read, _ in leader.iterate().confirmed]
+
+
+@pytest.mark.parametrize(("others", "fastest"), [((2, 3), [3]), ((2, 3, 4, 5), [3, 5])])
+def test_a_round_is_sent_to_the_followers_that_confirmed_the_previous_one(
+    others: tuple[int, ...], fastest: list[int]
+) -> None:
+    leader = Leader(others)
+    assert begin_round(leader, 7) == list(others)
+    assert confirm(leader, *fastest, 2) == [7]
+
+    assert begin_round(leader, 8) == fastest
+    assert confirm(leader, *fastest) == [8]
+    leader.lead.tick(CONFIG.late_round_s, leader.ready)
+    assert heartbeats_to(leader.iterate()) == []
+
+
+def test_another_follower_takes_the_place_of_one_that_is_late() -> None:
+    leader = Leader()
+    begin_round(leader, 7)
+    confirm(leader, 3)
+    assert begin_round(leader, 8, now=0.1) == [3]
+    late_at = leader.lead.round_late_at
+    assert late_at == 0.1 + CONFIG.late_round_s
+
+    leader.lead.tick(late_at, leader.ready)
+    assert heartbeats_to(leader.iterate()) == [2, 3]
+    assert confirm(leader, 2, now=late_at) == [8]
+    assert begin_round(leader, 9, now=late_at) == [2]
+
+
+@pytest.mark.parametrize("is_idle", [False, True])
+def test_the_round_after_a_periodic_heartbeat_is_sent_to_all(is_idle: bool) -> None:
+    leader = Leader()
+    begin_round(leader, 7)
+    confirm(leader, 3)
+
+    if is_idle:
+        assert leader.lead.idle_heartbeats(1.0, 2.0)
+    else:
+        leader.lead.tick(1.0, leader.ready)
+        leader.iterate()
+    assert begin_round(leader, 8, now=1.0) == [2, 3]

@@ -43,6 +43,11 @@ class PaxosConfig:
         return max(self.heartbeat_s, self.election_timeout_s / 3)
 
     @property
+    def late_round_s(self) -> float:
+        """How long reads wait for the fastest followers to confirm them before the leader asks all followers."""
+        return self.heartbeat_s / 3
+
+    @property
     def election_step_s(self) -> float:
         """In a new epoch or a succession, how much later each voter starts an election than the one before it."""
         return self.heartbeat_s / 2

@@ -18,6 +18,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
+from math import inf
 
 from ostraka_server.epochs import SEAL_TAG, ends_epoch
 from ostraka_server.paxos.acceptor import Acceptor
@@ -87,6 +88,9 @@ class Leadership:
         self.heartbeat_at = now
         self.heard = dict.fromkeys(others, now)
         self.reads = ReadRounds(quorum - 1)
+        self.round_late_at = inf
+        """The time at which a round of heartbeats that only the fastest followers have received is sent to all."""
+        self._read_at = now
         self.transfer: LeadershipTransfer | None = None
         self.learners: tuple[ReplicaId, ...] = ()
         self._learners_heard: dict[ReplicaId, float] = {}
@@ -222,6 +226,9 @@ class Leadership:
         if now >= self.heartbeat_at:
             self._retransmit(now, ready)
             self.send_heartbeats(now, ready)
+            self.reads.fastest = ()
+        elif now >= self.round_late_at:
+            self.announce_decided(now, ready)
 
     @property
     def is_idle(self) -> bool:
@@ -234,6 +241,7 @@ class Leadership:
         if now < self.heartbeat_at or not self.is_idle or not self.has_active_quorum(now):
             return ()
         heartbeat = self._heartbeat(now, again_at)
+        self.reads.fastest = ()
         return [Send(peer, heartbeat) for peer in self._others + self.learners]
 
     def receive_idle_ack(self, sender: ReplicaId, ack: HeartbeatAck, now: float) -> bool:
@@ -267,6 +275,7 @@ class Leadership:
 
     def _heartbeat(self, now: float, again_at: float) -> Heartbeat:
         self.heartbeat_at = again_at
+        self.round_late_at = inf  # All followers receive this heartbeat.
         if self.next_slot >= self._spare_reset_slot + SPARE_RESET_ENTRIES:
             self.spare, self._spare_reset_slot = (), self.next_slot
         self._heartbeat_times.append((self._next_nonce(), now))
@@ -322,6 +331,11 @@ class Leadership:
 
     # Reads
 
+    def read(self, read: int, now: float) -> None:
+        """Queue a read for the next round of heartbeats."""
+        self.reads.add(read)
+        self._read_at = now
+
     def read_index_for(self, replica: ReplicaId, ballot: Ballot) -> int | None:
         """Return the read index for a replica that has promised `ballot`, or None if heartbeats must confirm it.
 
@@ -334,13 +348,19 @@ class Leadership:
     def _begin_round(self, ready: Ready) -> None:
         nonce = self._next_nonce()
         self.reads.begin(nonce, self.decided_through)
-        self._broadcast(Heartbeat(self.ballot, nonce, self.decided_through), ready)
+        heartbeat = Heartbeat(self.ballot, nonce, self.decided_through)
+        if fastest := self.reads.fastest:
+            ready.before_sync.extend([Send(other, heartbeat) for other in fastest])
+            self.round_late_at = self._read_at + self._config.late_round_s
+        else:
+            self._broadcast(heartbeat, ready)
         self._confirm_reads(ready)
 
     def _confirm_reads(self, ready: Ready) -> None:
         confirmed = self.reads.confirmed()
         if confirmed is not None:
             assert confirmed.read_index >= self.barrier, "a read index must not precede the leader's first new entry"
+            self.round_late_at = inf
             ready.confirmed.extend((read, confirmed.read_index) for read in confirmed.reads)
 
     def acknowledged(self, replica: ReplicaId, ack: HeartbeatAck, now: float, ready: Ready) -> None:

@@ -10,13 +10,15 @@ attempt caused a stale read.
 Rule 5: A replica that requests a read index includes the ballot that it has promised. If that replica is a voter, and
 forms a quorum with the leader, no round is needed. Had another leader decided anything before the request, one of the
 two would have promised a higher ballot (`Leadership.read_index_for`).
+Rule 6: A round is sent only to the followers that confirmed the previous one. If they are late, a heartbeat to all
+followers confirms it (rule 3). The round after each periodic heartbeat is sent to all, to find the fastest ones again.
 
 See Ongaro, "Consensus: Bridging Theory and Practice", section 6.4.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from ostraka_server.values import ReplicaId
@@ -39,6 +41,8 @@ class ReadRounds:
         self._waiting: list[int] = []
         self._round: Round | None = None
         self._acknowledged: dict[ReplicaId, int] = {}
+        self.fastest: Sequence[ReplicaId] = ()
+        """The followers that confirmed the previous round, or none if the next round must be sent to all."""
 
     def add(self, read: int) -> None:
         """Queue a read for the next round of heartbeats."""
@@ -70,9 +74,10 @@ class ReadRounds:
         current = self._round
         if current is None:
             return None
-        answers = sum(nonce >= current.nonce for nonce in self._acknowledged.values())
-        if answers < self._others_needed:
+        responders = [replica for replica, nonce in self._acknowledged.items() if nonce >= current.nonce]
+        if len(responders) < self._others_needed:
             return None
+        self.fastest = responders
         self._round = None
         return current
 

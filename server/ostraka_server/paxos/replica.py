@@ -170,7 +170,8 @@ class Replica:
     @property
     def deadline(self) -> float:
         """The next time at which `tick` has work to do."""
-        own = self.leadership.heartbeat_at if self.leadership else self._timer.due_at
+        lead = self.leadership
+        own = self._timer.due_at if lead is None else min(lead.heartbeat_at, lead.round_late_at)
         return own if self.acceptor.is_sealed else min(own, self.catchup.deadline)
 
     # Input
@@ -244,7 +245,7 @@ class Replica:
         if self.leadership is None:
             self._ready.failed_reads.append(read)
         else:
-            self.leadership.reads.add(read)
+            self.leadership.read(read, now)
 
     def transfer(self, target: ReplicaId, now: float) -> bool:
         """Start transferring leadership to `target`, which pauses proposals. Return False if it cannot start now."""
