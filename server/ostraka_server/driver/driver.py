@@ -48,6 +48,8 @@ that supports splits also supports batched heartbeats."""
 
 T = TypeVar("T")
 
+_Beat = Heartbeat | HeartbeatAck
+
 Steps = Sequence[tuple[Group, Ready]]
 """The groups that have output in one iteration of the driver, each with its output."""
 
@@ -263,7 +265,8 @@ class Driver:
         """Send the messages that had to wait for the sync, and respond to fetches."""
         for group, ready in steps:
             self._post(group, ready.after_sync)
-            self._serve_fetches(group, ready.serve)
+            for fetch in ready.serve:
+                self._serve_fetch(group, fetch)
         self._outbox.send()
 
     def _apply(self, groups: Sequence[Group], steps: Steps) -> None:
@@ -272,7 +275,8 @@ class Driver:
         for group, ready in steps:
             group.finish(ready)
         for group in groups:
-            self._apply_backlog(group)
+            if group.applier.lags:
+                self._apply_backlog(group)
             self._hosted[group.id].on_applied()
             self._schedule.update(group)
 
@@ -282,7 +286,7 @@ class Driver:
             entries = self._log.read(group.id, *unread, DECIDED_BYTES_MAX)
             assert entries, f"group {group.id}: the log has lost slot {unread[0]}, which was decided"
             group.applier.refill(entries)
-        elif group.applier.lags:
+        else:
             group.applier.resume()
 
     def _send_idle_heartbeats(self, now: float) -> None:
@@ -386,7 +390,7 @@ class Driver:
         elif isinstance(message, SnapshotMessage):
             self._hosted[number].receive_snapshot_message(sender, message)
             self._schedule.wake(group)
-        elif not self._handle_idle_heartbeat(group, sender, message):
+        elif not (isinstance(message, _Beat) and self._handle_idle_heartbeat(group, sender, message)):
             group.receive(sender, message, size)
             self._schedule.wake(group)
 
@@ -396,8 +400,8 @@ class Driver:
         if group.replica.has_output():
             self._schedule.wake(group)
 
-    def _handle_idle_heartbeat(self, group: Group, sender: ReplicaId, message: codec.ReplicaMessage) -> bool:
-        """Handle a heartbeat or acknowledgement that only shows liveness. Return False for any other message."""
+    def _handle_idle_heartbeat(self, group: Group, sender: ReplicaId, message: _Beat) -> bool:
+        """Handle a heartbeat or acknowledgement that only shows liveness. Return False if it needs a step."""
         if self.disk_busy_since < inf or self._schedule.is_awake(group) or group.applier.lags:
             return False
         now = self._clock.now()
@@ -422,13 +426,12 @@ class Driver:
                 group.receive(own, send.message)
                 self._schedule.wake(group)
 
-    def _serve_fetches(self, group: Group, fetches: Iterable[ServeDecided]) -> None:
-        for fetch in fetches:
-            # Entries that the log still has up to its base may not be the decided ones. Forced ones stay local.
-            if fetch.first <= max(group.applier.base, group.machine.forced_slot):
-                self._hosted[group.id].offer_snapshot(fetch.to, fetch.ballot)
-            else:
-                entries = tuple(self._log.read(group.id, fetch.first, fetch.through, DECIDED_BYTES_MAX))
-                is_complete = fetch.first + len(entries) > fetch.through
-                self._hosted[group.id].catching_up.on_fetch(fetch.to, fetch.first, is_complete=is_complete)
-                self._post_to(group, fetch.to, Decided(fetch.ballot, fetch.first, entries, fetch.through))
+    def _serve_fetch(self, group: Group, fetch: ServeDecided) -> None:
+        # Entries that the log still has up to its base may not be the decided ones. Forced ones stay local.
+        if fetch.first <= max(group.applier.base, group.machine.forced_slot):
+            self._hosted[group.id].offer_snapshot(fetch.to, fetch.ballot)
+        else:
+            entries = tuple(self._log.read(group.id, fetch.first, fetch.through, DECIDED_BYTES_MAX))
+            is_complete = fetch.first + len(entries) > fetch.through
+            self._hosted[group.id].catching_up.on_fetch(fetch.to, fetch.first, is_complete=is_complete)
+            self._post_to(group, fetch.to, Decided(fetch.ballot, fetch.first, entries, fetch.through))

@@ -26,6 +26,7 @@ from ostraka_server.machine import Machine
 from ostraka_server.machine.restore import CLOSED
 from ostraka_server.paxos import Ready, Replica
 from ostraka_server.paxos.messages import Fetch, Message, Send
+from ostraka_server.shard.agenda import Agenda, Duty
 from ostraka_server.shard.applier import Applier
 from ostraka_server.shard.budgets import ApplyBudget, MemoryBudget
 from ostraka_server.shard.checkpoint.holds import Holds
@@ -147,6 +148,11 @@ class Group:
         replica.may_lead = not self.lost
         replica.lag.applied_through = lambda: self.applier.machine.applied_slot
         self._postponed = DeadlineQueue[None](clock)  # The reads that wait for a large delete.
+        self._slow_reads = Duty("slow reads", lambda: bool(self._local or self._postponed))
+        self.agenda = Agenda(
+            self.proposer.duty, self.read_index.duty, self._waits.expiry, self._waits.blocked, self._slow_reads
+        )
+        self._leadership: object = None  # The replica's leadership in the last step.
         self._inbox: list[tuple[ReplicaId, Message]] = []
         self._inbox_bytes = 0
         self._announced = (replica.leader, replica.serving)
@@ -253,6 +259,7 @@ class Group:
     def read_locally(self, call: Call) -> None:
         """Serve a read from the current state, however old it is. The read is rerouted if the store is damaged."""
         if self.applier.is_within_entry:
+            self._slow_reads.announce()
             return self._postponed.add(call, None)
         if self.machine.key_range.check(call.spec, call.request) is not None:
             return self._host.reroute(call)  # The shard was split after the call had been routed.
@@ -269,7 +276,7 @@ class Group:
             if call.spec is RESERVE:
                 call.respond(self.reservations.reply_to(call))
             elif not self._local.read(call, self.machine):
-                self._host.wake()
+                self._on_scan_queued()
         except DamagedStore as damage:
             self.applier.report_damage(damage)
             self._host.reroute(call)
@@ -346,39 +353,61 @@ class Group:
         """The time at which `step` has work even without new input."""
         if self._has_postponed_leading and not self.applier.lags:
             return -inf
-        return min(self.replica.deadline, self.read_index.deadline, self._waits.deadline, self.proposer.deadline)
+        return self.agenda.earliest(self.replica.deadline)
 
     def idle_heartbeats(self, now: float, next_at: float) -> Sequence[Send]:
         """Return the heartbeats that an idle leader has due, or nothing if the group needs a step."""
         has_backlog = self.applier.lags or self.proposer.is_holding_back
-        if self.lost or has_backlog or min(self.read_index.deadline, self._waits.deadline) <= now:
+        if self.lost or has_backlog or self.agenda.earliest(inf) <= now:
             return ()
         return self.replica.idle_heartbeats(now, next_at)
 
     def step(self, now: float) -> Ready:
         """Process messages and timers, propose the queued writes, and return the I/O to perform."""
-        if self.lost:
+        if self.applier.lost:
             self.replica.resign(now)
             self._reroute(self._postponed.take())
         self._process_inbox(now)
-        self._has_postponed_leading = self.replica.leads and self.applier.lags
-        if not self.replica.leads:
-            self._reroute(self.proposer.writes.take_queued())
-            self._waits.follow()
-        elif not self._has_postponed_leading:  # Entries decided in this step are applied during the sync.
-            self._resume_unblocked()
-            self._waits.lead(now)
-            self.proposer.propose_writes(now, self._waits.stamp)
-        else:
+
+        leadership = self.replica.leadership
+        if leadership is not self._leadership:
+            self._leadership = leadership
+            self.agenda.announce_all()
+        self._has_postponed_leading = leadership is not None and self.applier.lags
+        if leadership is None:
+            self._follow()
+        elif self._has_postponed_leading:
             self._waits.lead_with_backlog(now)
-        self._reroute(self.read_index.step(now, lost=self.applier.lost))
-        if self._local and not self.applier.is_within_entry:
+        else:  # Entries decided in this step are applied during the sync.
+            self._lead(now)
+
+        if self.read_index.duty.is_announced:
+            self._reroute(self.read_index.step(now, lost=self.applier.lost))
+        if self._slow_reads.is_announced and self._local and not self.applier.is_within_entry:
             self._host.wake()  # The driver advances the scans only of groups that are awake.
+        self.agenda.withdraw_finished()
+
         ready = self.replica.ready()
         self.applier.decided_through = self.replica.decided_through
         if self.applier.lost:
             ready.before_sync = self._without_useless_fetches(ready.before_sync)
         return ready
+
+    def _lead(self, now: float) -> None:
+        """Do a leader's duties. The proposer comes last, because the others may give it work."""
+        if self._waits.blocked.is_announced:
+            self._resume_unblocked()
+        if self._waits.expiry.is_announced:
+            self._waits.lead(now)
+        if self.proposer.duty.is_announced:
+            self.proposer.propose_writes(now, self._waits.stamp)
+
+    def _follow(self) -> None:
+        """Reroute the calls that need the leader."""
+        if self.proposer.duty.is_announced:
+            self._reroute(self.proposer.writes.take_queued())
+        if self._waits.expiry.is_announced or self._waits.blocked.is_announced:
+            self._waits.follow()
 
     def step_consensus(self, now: float) -> Sequence[Send]:
         """Process messages and timers while the disk is busy, and return the messages that need no sync."""
@@ -387,7 +416,7 @@ class Group:
 
     def step_scans(self) -> bool:
         """Advance the range reads that take several steps. Return whether any of them is unfinished."""
-        if not self._local or self.applier.is_within_entry:
+        if not (self._slow_reads.is_announced and self._local) or self.applier.is_within_entry:
             return False
         if not self.lost:
             try:
@@ -438,6 +467,7 @@ class Group:
             self.replica.install(machine.applied_slot, configuration, now)
         has_other_keys = machine.key_range.range != self.machine.key_range.range
         self.applier.replace_machine(machine)
+        self.agenda.announce_all()
         if machine.restore.is_closed != self._is_restoring:
             self._on_restore()
         if has_other_keys:  # The snapshot has skipped a split.
@@ -494,7 +524,11 @@ class Group:
     def _serve_changes(self, call: Call) -> None:
         if not self.watches.serve(call):
             self._local.add(Replay(call, self._replies, self.stats))
-            self._host.wake()
+            self._on_scan_queued()
+
+    def _on_scan_queued(self) -> None:
+        self._slow_reads.announce()
+        self._host.wake()
 
     def _confirm(self) -> None:
         """Obtain a read index on behalf of the watches that this replica serves."""
@@ -519,16 +553,18 @@ class Group:
 
     def _apply(self, ready: Ready, durable: Iterable[Entry]) -> None:
         self.applier.apply(durable)
-        self.read_index.take_confirmed(ready)
+        if ready.confirmed:
+            self.read_index.take_confirmed(ready)
         self._serve_reads()
 
     def _on_applied(self, entry: Entry, results: Sequence[Result]) -> None:
-        if self.machine.restore.is_closed != self._is_restoring:
+        if self.applier.machine.restore.is_closed != self._is_restoring:
             self._on_restore()
         self.watches.on_applied()  # This comes first, because the calls below may serve a request for changes.
         carried, lost = self.proposer.writes.settle(entry)
-        self.stats.proposal_failures += bool(lost)
-        self._reroute(lost)
+        if lost:
+            self.stats.proposal_failures += 1
+            self._reroute(lost)
         if carried:
             if self.requests.interval:
                 self.requests.add_writes(carried)
@@ -561,6 +597,7 @@ class Group:
         self._is_restoring = self.machine.restore.is_closed
         self.watches.reset()
         self._reroute(self._local.take_all())
+        self.agenda.announce_all()
         self._host.wake()  # The next step stops or starts the clock for leases.
 
     def _on_split(self) -> None:
@@ -575,12 +612,14 @@ class Group:
         self._host.wake()
 
     def _serve_reads(self) -> None:
-        if self.lost or self.machine.is_applying:
+        machine = self.applier.machine
+        if self.applier.lost or machine.is_applying:
             return
-        if self._postponed:
+        if self._slow_reads.is_announced:
             self._resume_postponed()
-        self._resume_unblocked()
-        for call in self.read_index.pending.take_ready(self.machine.applied_slot):
+        if self._waits.blocked.is_announced:
+            self._resume_unblocked()
+        for call in self.read_index.pending.take_ready(machine.applied_slot):
             self._read_or_reroute(call)
 
     def _resume_postponed(self) -> None:

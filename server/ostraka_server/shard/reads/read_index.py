@@ -26,6 +26,7 @@ from ostraka_server.calls.deadlines import DeadlineQueue
 from ostraka_server.calls.phases import Phase
 from ostraka_server.machine import Machine
 from ostraka_server.paxos import Ready, Replica
+from ostraka_server.shard.agenda import Duty
 from ostraka_server.values import Ballot, ReplicaId
 
 BACKOFF_DOUBLINGS = 4
@@ -177,7 +178,8 @@ class _Confirmed(NamedTuple):
 class PendingReads:
     """The reads that wait for a read index to be confirmed and applied. Each has the number of its request."""
 
-    def __init__(self, clock: Clock, first_number: int = 1) -> None:
+    def __init__(self, clock: Clock, first_number: int = 1, on_queued: Callable[[], None] = lambda: None) -> None:
+        self._on_queued = on_queued
         self._calls = DeadlineQueue[int](clock, phase=Phase.CONSENSUS)
         self._next_number = first_number
         self._requested_at: dict[int, float] = {}
@@ -198,6 +200,7 @@ class PendingReads:
     def add_watches(self) -> None:
         """Make the next read index request due even without a read, so that `as_of` advances."""
         self._number_for_watches = self._next_number
+        self._on_queued()
 
     def is_for_watches(self, number: int) -> bool:
         """Return whether `add_watches` has asked for the read index request with this number."""
@@ -206,6 +209,7 @@ class PendingReads:
     def add(self, call: Call) -> None:
         """Queue a read for the next read index request."""
         self._calls.add(call, self._next_number, call.waits_until)
+        self._on_queued()
 
     def start_request(self, now: float) -> int:
         """Return the number of a read index request that is sent now. It covers the queued reads, if there are any."""
@@ -271,7 +275,9 @@ class ReadIndex:
         `first_nonce` must be random and below 2**62 so that no nonce is reused after a restart. `send` sends a message
         to another replica of the group.
         """
-        self.pending = PendingReads(clock, first_nonce)
+        self.duty = Duty("read index", self._has_work, lambda: self.deadline)
+        """Announced while `step` has work."""
+        self.pending = PendingReads(clock, first_nonce, self.duty.announce)
         self._replica = replica
         self._send = send
         self._outgoing = OutgoingRequest(2 * replica.config.heartbeat_s)
@@ -280,6 +286,9 @@ class ReadIndex:
         self.watched_until = -inf
         """The time until which some follower counts as serving watches."""
         self._decided: tuple[ReplicaId, ReadIndexResponse] | None = None
+
+    def _has_work(self) -> bool:
+        return self._outgoing.is_in_flight or self.pending.has_queued or bool(self._incoming)
 
     def readers(self, now: float) -> Sequence[ReplicaId]:
         """Return the followers that are serving reads or watches."""
@@ -339,6 +348,7 @@ class ReadIndex:
             slot = None if leadership is None else leadership.read_index_for(sender, message.ballot)
             if slot is None:
                 self._incoming.add(sender, message)
+                self.duty.announce()
                 return False
             self._send(sender, ReadIndexResponse(message.ballot, message.nonce, slot, decided=True))
         elif isinstance(message, QuorumReadRequest):

@@ -22,6 +22,7 @@ from ostraka_server.values import Ballot, Entry, ReplicaId
 from tests.simulation.agreement import Agreement
 from tests.simulation.execution import Execution
 from tests.simulation.protocol.claims import check_sent
+from tests.simulation.stack.checkers.announcements import check_announced, watch_deadlines
 from tests.simulation.stack.checkers.membership import Membership
 from tests.simulation.trace import Trace
 from tests.simulation.violation import Violation
@@ -95,6 +96,7 @@ class Watch:
                 founders.update(replicas.groups[number].replica.configuration.voters)
         replicas.driver.for_each_group(partial(self._begins, node, replicas))
         driver: Any = replicas.driver
+        watch_deadlines(node, driver._schedule)
         driver._post_to = partial(self._posted, driver._post_to)
         driver.remove = partial(self._removed, driver.remove, replicas)
         for number in self.groups:
@@ -181,6 +183,7 @@ class Watch:
 
     def _stepped(self, step: Callable[[float], Ready], node: str, group: Group, now: float) -> Ready:
         ready = step(now)
+        check_announced(node, group)
         entries, learned = tuple(ready.entries), tuple(ready.learned)
         self.membership.observe(group)
         if ready.promise is not None:
