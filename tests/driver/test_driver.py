@@ -299,6 +299,67 @@ async def test_an_idle_driver_sleeps(clock: VirtualClock) -> None:
     await rig.stop()
 
 
+async def confirm_round(rig: DriverRig, follower: int) -> None:
+    """Acknowledge the heartbeat that was sent last."""
+    heartbeat = rig.transport.sent[-1][1]
+    assert isinstance(heartbeat, m.Heartbeat)
+    await rig.hear(follower, m.HeartbeatAck(rig.ballot, heartbeat.nonce, heartbeat.decided_through))
+
+
+async def submit_get(rig: DriverRig) -> RecordedCall:
+    rig.group.submit(read := RecordedCall(get(), deadline=rig.clock.now() + 10))
+    await turns()
+    return read
+
+
+@virtual_time
+async def test_a_lone_read_takes_one_iteration_and_one_heartbeat(clock: VirtualClock) -> None:
+    rig = DriverRig(clock)
+    await rig.lead()
+    await submit_get(rig)
+    await confirm_round(rig, 3)
+
+    before = rig.turns
+    rig.transport.sent.clear()
+    read = await submit_get(rig)
+    assert not read.replies
+    await confirm_round(rig, 3)
+    assert read.reply.HasField("get")
+    assert rig.turns == before + 1
+    assert [node for node, _ in rig.transport.sent] == ["n3"]
+    await rig.stop()
+
+
+@virtual_time
+async def test_the_acknowledgement_of_a_round_starts_the_round_of_the_reads_that_wait(clock: VirtualClock) -> None:
+    rig = DriverRig(clock)
+    await rig.lead()
+    first = await submit_get(rig)
+    second = await submit_get(rig)
+
+    await confirm_round(rig, 2)
+    assert first.replies and not second.replies
+    await confirm_round(rig, 2)
+    assert second.reply.HasField("get")
+    await rig.stop()
+
+
+@virtual_time
+async def test_a_read_is_confirmed_by_another_follower_if_the_fastest_one_stalls(clock: VirtualClock) -> None:
+    rig = DriverRig(clock)
+    await rig.lead()
+    await submit_get(rig)
+    await confirm_round(rig, 3)
+
+    rig.transport.sent.clear()
+    read = await submit_get(rig)
+    await clock.sleep(rig.group.replica.config.late_round_s * 1.01)
+    assert [node for node, _ in rig.transport.sent] == ["n3", "n2", "n3"]
+    await confirm_round(rig, 2)
+    assert read.reply.HasField("get")
+    await rig.stop()
+
+
 @virtual_time
 async def test_waiting_calls_end_at_their_deadlines(clock: VirtualClock) -> None:
     rig = DriverRig(clock)

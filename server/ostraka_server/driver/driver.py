@@ -390,7 +390,7 @@ class Driver:
         elif isinstance(message, SnapshotMessage):
             self._hosted[number].receive_snapshot_message(sender, message)
             self._schedule.wake(group)
-        elif not (isinstance(message, _Beat) and self._handle_idle_heartbeat(group, sender, message)):
+        elif not (isinstance(message, _Beat) and self._handle_heartbeat(group, sender, message)):
             group.receive(sender, message, size)
             self._schedule.wake(group)
 
@@ -400,19 +400,22 @@ class Driver:
         if group.replica.has_output():
             self._schedule.wake(group)
 
-    def _handle_idle_heartbeat(self, group: Group, sender: ReplicaId, message: _Beat) -> bool:
-        """Handle a heartbeat or acknowledgement that only shows liveness. Return False if it needs a step."""
+    def _handle_heartbeat(self, group: Group, sender: ReplicaId, message: _Beat) -> bool:
+        """Handle a heartbeat or acknowledgement of a group that has no other work. Return False if it needs a step."""
         if self.disk_busy_since < inf or self._schedule.is_awake(group) or group.applier.lags:
             return False
+
         now = self._clock.now()
-        if (
-            isinstance(message, Heartbeat)
-            and (ack := group.replica.receive_idle_heartbeat(sender, message, now)) is not None
-        ):
-            self._post_to(group, sender, ack)
-            self._schedule.update(group)
+        if isinstance(message, HeartbeatAck):
+            if not group.replica.receive_idle_ack(sender, message, now):
+                group.receive_ack(sender, message, now)
             return True
-        return isinstance(message, HeartbeatAck) and group.replica.receive_idle_ack(sender, message, now)
+
+        if (ack := group.replica.receive_idle_heartbeat(sender, message, now)) is None:
+            return False
+        self._post_to(group, sender, ack)
+        self._schedule.update(group)
+        return True
 
     def _post(self, group: Group, sends: Iterable[Send]) -> None:
         """Put messages into the outbox. Messages from a replica to itself are delivered directly."""

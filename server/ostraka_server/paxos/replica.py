@@ -329,6 +329,11 @@ class Replica:
         sends, self._ready.before_sync = self._ready.before_sync, []
         return sends
 
+    def take_confirmed(self) -> list[tuple[int, int]]:
+        """Remove and return the confirmed reads, which need no sync. All other output stays for `ready`."""
+        confirmed, self._ready.confirmed = self._ready.confirmed, []
+        return confirmed
+
     def ready(self) -> Ready:
         """Remove and return the output that has accumulated since the previous call."""
         if self.leadership is not None:

@@ -25,7 +25,7 @@ from ostraka_server.epochs import SEAL_TAG, Configuration, Voters
 from ostraka_server.machine import Machine
 from ostraka_server.machine.restore import CLOSED
 from ostraka_server.paxos import Ready, Replica
-from ostraka_server.paxos.messages import Fetch, Message, Send
+from ostraka_server.paxos.messages import Fetch, HeartbeatAck, Message, Send
 from ostraka_server.shard.agenda import Agenda, Duty
 from ostraka_server.shard.applier import Applier
 from ostraka_server.shard.budgets import ApplyBudget, MemoryBudget
@@ -348,6 +348,16 @@ class Group:
         if not is_handled or (reads.pending.has_queued and not reads.request_from_leader(self._clock.now())):
             self._host.wake()
 
+    def receive_ack(self, sender: ReplicaId, ack: HeartbeatAck, now: float) -> None:
+        """Handle a heartbeat acknowledgement, and serve the reads that it confirms. A lone read needs no more."""
+        self.replica.step(sender, ack, now)
+        self.read_index.take_confirmed(self.replica.take_confirmed())
+        self._serve_reads()
+
+        leadership = self.replica.leadership
+        if leadership is None or not leadership.is_idle or self.replica.has_output():
+            self._host.wake()
+
     @property
     def deadline(self) -> float:
         """The time at which `step` has work even without new input."""
@@ -554,7 +564,7 @@ class Group:
     def _apply(self, ready: Ready, durable: Iterable[Entry]) -> None:
         self.applier.apply(durable)
         if ready.confirmed:
-            self.read_index.take_confirmed(ready)
+            self.read_index.take_confirmed(ready.confirmed)
         self._serve_reads()
 
     def _on_applied(self, entry: Entry, results: Sequence[Result]) -> None:

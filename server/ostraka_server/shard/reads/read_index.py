@@ -25,7 +25,7 @@ from ostraka_server.calls.call import Call
 from ostraka_server.calls.deadlines import DeadlineQueue
 from ostraka_server.calls.phases import Phase
 from ostraka_server.machine import Machine
-from ostraka_server.paxos import Ready, Replica
+from ostraka_server.paxos import Replica
 from ostraka_server.shard.agenda import Duty
 from ostraka_server.values import Ballot, ReplicaId
 
@@ -366,13 +366,13 @@ class ReadIndex:
             (sender, response), self._decided = self._decided, None
             self._replica.receive_decided(sender, response.ballot, response.slot, now)
 
-    def take_confirmed(self, ready: Ready) -> None:
+    def take_confirmed(self, confirmed: list[tuple[int, int]]) -> None:
         """Consume the read indexes that the leader's heartbeat rounds have confirmed, and respond to the followers."""
-        for number, slot in ready.confirmed:
+        for number, slot in confirmed:
             self.pending.confirm(number, slot)
             for replica, message in self._incoming.confirm(number, slot, self._replica.ballot):
                 self._send(replica, message)
-        ready.confirmed.clear()
+        confirmed.clear()
 
     def is_recent_enough(self, call: Call, machine: Machine, now: float) -> bool:
         """Return whether a serializable or bounded read can be served from the machine without a read index."""
