@@ -87,6 +87,11 @@ class Group:
     is_stalled = False
     """Whether the replica has withdrawn because its disk hangs. Its requests then go to the other voters."""
 
+    _inbox_bytes = 0
+    _has_new_voters = False
+    _has_postponed_leading = False  # Whether the last step left out a leader's work because of a backlog.
+    _leadership: object = None  # The replica's leadership in the last step.
+
     def __init__(
         self,
         *,
@@ -149,15 +154,10 @@ class Group:
         replica.lag.applied_through = lambda: self.applier.machine.applied_slot
         self._postponed = DeadlineQueue[None](clock)  # The reads that wait for a large delete.
         self._slow_reads = Duty("slow reads", lambda: bool(self._local or self._postponed))
-        self.agenda = Agenda(
-            self.proposer.duty, self.read_index.duty, self._waits.expiry, self._waits.blocked, self._slow_reads
-        )
-        self._leadership: object = None  # The replica's leadership in the last step.
+        duties = self.proposer.duty, self.read_index.duty, self._waits.expiry, self._waits.blocked, self._slow_reads
+        self.agenda = Agenda(*duties)
         self._inbox: list[tuple[ReplicaId, Message]] = []
-        self._inbox_bytes = 0
         self._announced = (replica.leader, replica.serving)
-        self._has_new_voters = False
-        self._has_postponed_leading = False  # Whether the last step left out a leader's work because of a backlog.
         self._is_restoring = machine.restore.is_closed
 
     @property
