@@ -166,12 +166,12 @@ async def check_shards(
     shard: int | None = None,
     progress: Callable[[ShardCheck], object] = lambda check: None,
     *,
-    read_values: bool = False,
+    read_values: bool = True,
 ) -> list[ShardCheck]:
     """Compare the replicas of one shard, or by default those of the system group and of every shard.
 
     `progress` is called after each range. A shard that is split off during the call is compared too. From
-    feature level 12 on, the replicas compare only the checksums of their values, unless `read_values` is set.
+    feature level 12 on, the replicas compare only the checksums of their values if `read_values` is false.
 
     Raises:
         NoSuchShard: `shard` does not exist.

@@ -62,8 +62,8 @@ def test_an_unfinished_restore_is_reported(ostraka, client, monkeypatch):
     assert json.loads(ostraka("check", "--shard", "1", "--json").out)["restoring"] == "shop.db"
 
 
-@pytest.mark.parametrize("options", [(), ("--read-values",)])
-def test_values_are_read_only_on_request(ostraka, client, monkeypatch, options):
+@pytest.mark.parametrize("options", [(), ("--checksums-only",)])
+def test_values_are_read_by_default(ostraka, client, monkeypatch, options):
     requested = []
 
     async def check_shards(client, shard, progress, *, read_values):
@@ -72,4 +72,4 @@ def test_values_are_read_only_on_request(ostraka, client, monkeypatch, options):
 
     monkeypatch.setattr(check, "check_shards", check_shards)
     ostraka("check", "--shard", "1", *options)
-    assert requested == [bool(options)]
+    assert requested == [not options]

@@ -66,6 +66,6 @@ def findings(check: ShardCheck) -> dict[str, str]:
     return {node: name for node, name in names.items() if name != "CONSISTENT"}
 
 
-async def check(cluster: Cluster, shard: int = 1) -> ShardCheck:
-    (result,) = await check_shards(cluster.client(), shard)
+async def check(cluster: Cluster, shard: int = 1, *, read_values: bool = True) -> ShardCheck:
+    (result,) = await check_shards(cluster.client(), shard, read_values=read_values)
     return result

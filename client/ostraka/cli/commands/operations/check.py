@@ -41,15 +41,17 @@ ACTIONS = {
     "--shard", type=click.IntRange(0, 2**32 - 1), metavar="N", help="Check only this shard. 0 is the system group."
 )
 @click.option(
-    "--read-values", is_flag=True, help="Also verify every stored value against its checksum. This takes much longer."
+    "--checksums-only",
+    is_flag=True,
+    help="Compare the checksums of the values without reading them. This is faster, but misses damage on the disk.",
 )
 @pass_session
-def check(session: Session, shard: int | None, *, read_values: bool) -> int:
+def check(session: Session, shard: int | None, *, checksums_only: bool) -> int:
     """Compare the stored rows of all replicas.
 
-    The command compares every key with its revisions, its lease and the checksum of its value, while the cluster
-    continues to serve requests. The nodes rebuild a replica that a majority contradicts, unless the setting
-    check.repair is false. They also run this comparison once a day, at a limited rate, and then read the values too.
+    The command reads every row on every replica, while the cluster continues to serve requests. The nodes rebuild a
+    replica that a majority contradicts, unless the setting check.repair is false. They also run this comparison once a
+    day, at a limited rate.
 
     \b
     Exit codes:
@@ -62,7 +64,7 @@ def check(session: Session, shard: int | None, *, read_values: bool) -> int:
       ostraka check
       ostraka check --shard 3 --json
     """
-    checks, restoring = session.run(lambda client: _run(client, shard, read_values=read_values))
+    checks, restoring = session.run(lambda client: _run(client, shard, read_values=not checksums_only))
     result = _result(checks)
     document = {"result": result, "restoring": restoring or None, "shards": [_document(each) for each in checks]}
     session.print(document, _report(checks, restoring))

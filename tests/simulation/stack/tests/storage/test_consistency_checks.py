@@ -144,9 +144,9 @@ def test_a_check_that_reads_values_finds_one_that_does_not_match_its_checksum():
         cluster.watch.store_struck(host.label, 1)
         hosted.store._writer.execute("UPDATE version SET value = x'00' WHERE key = ?", (KEYS[25],))
 
-        assert findings(await check(cluster)) == {}
+        assert findings(await check(cluster, read_values=False)) == {}
         assert hosted.group.stats.damaged_stores == 0
-        await check_shards(cluster.client(), 1, read_values=True)
+        await check_shards(cluster.client(), 1)
         assert hosted.group.stats.damaged_stores == 1
 
     run(scenario)
@@ -163,10 +163,10 @@ def test_a_node_that_ignores_the_request_for_checksums_is_unchecked_instead_of_o
             return await original(hasher, request, timeout_s)
 
         monkeypatch.setattr(hashing.RangeHasher, "hash", hash_like_an_old_node)
-        assert findings(await check(cluster)) == {old.name: "UNCHECKED"}
+        assert findings(await check(cluster, read_values=False)) == {old.name: "UNCHECKED"}
 
         monkeypatch.setattr(comparison, "Level", SimpleNamespace(CHECKSUM_HASHES=HIGHEST + 1))
-        assert findings(await check(cluster)) == {}
+        assert findings(await check(cluster, read_values=False)) == {}
 
     run(scenario)
 
