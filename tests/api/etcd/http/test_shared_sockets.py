@@ -148,7 +148,7 @@ async def test_stopping_ends_the_watches_of_both_versions(organization: Organiza
     context, body = context_of(organization, protocols=()), b'{"create_request":{"key":"YQ=="}}'
     tasks = len(asyncio.all_tasks())
     async with (
-        (port := serving(organization.node("n1"))) as (_, address),
+        (port := serving(organization.node("n1"))) as (node, address),
         connect(address, tls=context, handshake=False) as old,
         connect(address, tls=context) as new,
     ):
@@ -157,5 +157,6 @@ async def test_stopping_ends_the_watches_of_both_versions(organization: Organiza
         await new.send_body(stream := new.start("/v3/watch", [("content-type", None)]), body)
         await new.until(lambda: new.responses[stream].body)
         await port.__aexit__(None, None, None)
+        await node.gateway.feeds.background.cancel()  # The shard's feed belongs to the node, and not to the port.
         assert len(asyncio.all_tasks()) == tasks
         await new.until_closed()
