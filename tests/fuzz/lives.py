@@ -14,6 +14,7 @@ import pickle
 from collections.abc import Callable, Collection
 from enum import Enum
 from random import Random
+from unittest.mock import patch
 
 from ostraka_server.driver import codec
 from ostraka_server.driver.codec import MalformedMessage
@@ -144,7 +145,8 @@ def _made_up(random: Random) -> bytes:
 
 def _state(host: ReplicaHost) -> bytes:
     """Return the entire state of a replica, except for its counters of ignored messages."""
-    return pickle.dumps({name: value for name, value in vars(host.replica).items() if name != "ignored"})
+    with patch.object(host.replica, "ignored", None):
+        return pickle.dumps(host.replica)
 
 
 def _votes(host: ReplicaHost) -> bytes:

@@ -82,6 +82,7 @@ def test_a_backlog_for_one_shard_does_not_delay_another(trouble: str, value_byte
             for group in cluster.groups(2):
                 group.replica.may_lead = False
             cluster.nodes[1].process.call(leader.replica.resign, cluster.nodes[1].process.clock.now())
+            cluster.nodes[1].process.call(leader._host.wake)  # A group does this itself whenever it resigns.
             await cluster.until(lambda: all(group.leader_node is None for group in cluster.groups(2)), 5.0)
         command = put(b"z", bytes(value_bytes))
         while not (reply := submit(node, command, 30_000)).done():

@@ -13,6 +13,7 @@ from ostraka_server.api.etcd.changes import ChangeReader
 from ostraka_server.api.etcd.errors import Known
 from ostraka_server.calls.errors import no_read_index
 from ostraka_server.config import Etcd, Placement
+from ostraka_server.gateway.feeds import inbox
 from ostraka_server.wire import etcd_pb2 as etcd
 from tests.simulation.stack.helpers.etcd_streams import Port, WatchStream, enabled
 from tests.simulation.stack.helpers.lease_owners import secure
@@ -276,6 +277,7 @@ def test_no_watch_passes_the_revision_of_a_progress_request_that_waits_for_anoth
 @pytest.mark.long
 def test_a_slow_reader_costs_bounded_memory_and_misses_nothing(monkeypatch):
     monkeypatch.setattr(watch, "QUEUED_BYTES_MAX", 20_000)
+    monkeypatch.setattr(inbox, "HELD_BYTES_MAX", 20_000)
     sizes, add = [], watch._Outbox.add
     monkeypatch.setattr(watch._Outbox, "add", lambda self, *what: (add(self, *what), sizes.append(self._size_bytes)))
 
@@ -287,7 +289,7 @@ def test_a_slow_reader_costs_bounded_memory_and_misses_nothing(monkeypatch):
         revisions = [await put(client, "a", "x" * 5000) for _ in range(20)]
         stream.send(progress_request={})
         await cluster.sleep(1.0)
-        assert not cluster.nodes[0].up.gateway.feeds.running
+        assert not any(each._subscriptions for each in cluster.nodes[0].up.gateway.feeds.running.values())
         stream.is_reading.set()
         await stream.until(lambda: stream.of(-1))
         assert [stream.revisions(each) for each in range(10)] == [revisions] * 10

@@ -81,9 +81,10 @@ async def load_32_keys(cluster, make_call, per_s):
         await client.put(f"{number:02}", "")
         await cluster.sleep(0.1)
     began = cluster.now
-    for number in range(45 * per_s):
-        await cluster.sleep(max(0.0, began + number / per_s - cluster.now))
-        await make_call(client, number)
+    async with asyncio.TaskGroup() as calls:  # A single caller reaches only about 100 calls per second.
+        for number in range(45 * per_s):
+            await cluster.sleep(max(0.0, began + number / per_s - cluster.now))
+            calls.create_task(make_call(client, number))
 
 
 @pytest.mark.long
