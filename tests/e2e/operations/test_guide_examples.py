@@ -1,7 +1,11 @@
-"""The examples of the manual that test_readme.py cannot run, because they need other packages or their own cluster."""
+"""The examples of the manual that test_readme.py cannot run, because they need other packages or their own cluster.
+
+Where a block names a host such as `db1`, the test substitutes the address of one of its own nodes.
+"""
 
 from __future__ import annotations
 
+import os
 import re
 import shlex
 import subprocess
@@ -15,7 +19,9 @@ import pytest
 
 from ostraka import Client, Compacted
 from ostraka.testing import Cluster
-from tests.e2e.commands import OSTRAKA, output
+from tests.e2e.commands import OSTRAKA, output, run
+from tests.e2e.foreground import endpoints, in_foreground
+from tests.e2e.harness import tool
 from tests.e2e.member import KILL_WITH_PARENT, environment
 from tests.repo.sources import ROOT
 
@@ -39,6 +45,19 @@ def ostraka(cluster: Cluster, *arguments: str) -> str:
     return output(OSTRAKA, f"--endpoints={cluster.endpoints}", f"--timeout={HANG_S}", *arguments)
 
 
+def block_with(page: str, text: str) -> str:
+    """Return the only plain block of a page that contains `text`."""
+    (block,) = (block for block in blocks(page, "text") if text in block)
+    return block
+
+
+def shell(cluster: Cluster, script: str) -> subprocess.CompletedProcess[str]:
+    """Run a script as a reader does whose environment has the `ostraka` command and the cluster's addresses."""
+    path = f"{Path(OSTRAKA).parent}{os.pathsep}{os.environ['PATH']}"
+    variables = (f"PATH={path}", f"OSTRAKA_ENDPOINTS={cluster.endpoints}", f"OSTRAKA_TIMEOUT={HANG_S}")
+    return run("env", *variables, "bash", "-euc", script)
+
+
 @pytest.fixture
 def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
     monkeypatch.chdir(tmp_path)
@@ -48,11 +67,14 @@ def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster
 
 USES_OF_THE_LIMITERS = (
     "from fastapi.testclient import TestClient\nprint([TestClient(app).get('/').status_code for _ in range(101)][-2:])",
+    "print([app.test_client().get('/').status_code for _ in range(101)][-2:])",
     "import asyncio\nprint([asyncio.run(may_log_in('ada')) for _ in range(6)].count(True))",
 )
 
 
-@pytest.mark.parametrize(("number", "printed"), [(0, "[200, 429]\n"), (1, "5\n")], ids=["slowapi", "asyncio"])
+@pytest.mark.parametrize(
+    ("number", "printed"), [(0, "[200, 429]\n"), (1, "[200, 429]\n"), (2, "5\n")], ids=["slowapi", "flask", "asyncio"]
+)
 def test_the_rate_limiters_count_in_the_cluster(cluster: Cluster, number: int, printed: str) -> None:
     Path("limited.py").write_text(blocks("rate-limits", "py")[number] + USES_OF_THE_LIMITERS[number])
 
@@ -133,3 +155,89 @@ def test_a_restore_chooses_the_boundaries_that_the_guide_says(cluster: Cluster, 
         ostraka(target, *restore)
         client = target.client(timeout=HANG_S)
         assert (len(client.shards().shards), client.count(prefix="orders/")) == (shards, 100)
+
+
+@pytest.mark.parametrize(("line", "restored"), [(0, "third"), (1, "second"), (2, "first")], ids=["latest", "at", "cut"])
+def test_a_restore_selects_the_cut_that_the_guide_says(cluster: Cluster, line: int, restored: str) -> None:
+    source = cluster.client(timeout=HANG_S)
+    source.put("state", "first")
+    ostraka(cluster, "backup", "create", "shop.db")
+    source.put("state", "second")
+    ostraka(cluster, "backup", "update", "shop.db")
+    before_the_third = datetime.now(UTC).isoformat()
+    source.put("state", "third")
+    ostraka(cluster, "backup", "update", "shop.db")
+
+    command = block_with("backup", "--cut 12").splitlines()[line]
+    command = command.replace("2026-12-24 18:00", before_the_third).replace("--cut 12", "--cut 1")
+    with Cluster(nodes=1, timeout=HANG_S) as target:
+        result = shell(target, command)
+        assert result.returncode == 0, result.stderr
+        assert ostraka(target, "get", "state") == f"{restored}\n"
+
+
+def test_a_backup_is_uploaded_with_rclone(cluster: Cluster) -> None:
+    # The remote named s3 is a local directory here. tests/deploy/test_chart_backups.py uploads to an S3 server.
+    remote = "export RCLONE_CONFIG=/dev/null RCLONE_CONFIG_S3_TYPE=local\n"
+    result = shell(cluster, remote + block_with("backup", "--upload").replace("rclone", tool("rclone")))
+
+    assert result.returncode == 0, result.stderr
+    assert Path("bucket/shop.db").read_bytes() == Path("shop.db").read_bytes()
+
+
+def test_the_crontab_line_skips_a_run_while_the_lock_is_held(cluster: Cluster) -> None:
+    _, entry = block_with("lock-command", "*/5").splitlines()
+    command = entry.split(maxsplit=5)[-1].replace("/opt/reports/run.sh", "echo ran")
+
+    with cluster.client(timeout=HANG_S).lock("reports"):
+        skipped = shell(cluster, command)
+    assert (skipped.returncode, skipped.stdout) == (3, "")
+    assert shell(cluster, command).stdout == "ran\n"
+
+
+def test_the_runbook_compares_the_keys_of_two_nodes(cluster: Cluster) -> None:
+    with Cluster(nodes=1, timeout=HANG_S) as diverged:  # A second cluster stands in for a replica that has diverged.
+        cluster.client(timeout=HANG_S).put_many({"same": "1", "differs": "majority"})
+        diverged.client(timeout=HANG_S).put_many({"same": "1", "differs": "minority"})
+        script = block_with("runbook", "diverged.db")
+        result = shell(cluster, script.replace("db3:7401", diverged.endpoints).replace("db1:7401", cluster.endpoints))
+
+    assert re.findall(r"^([<>]).*(m\w+ority)", result.stdout, re.MULTILINE) == [("<", "minority"), (">", "majority")]
+
+
+def test_a_move_prints_what_the_guide_shows() -> None:
+    command, printed = block_with("scaling", "ostraka move").removeprefix("$ ").splitlines()
+    with Cluster(nodes=4, replicas=3, timeout=HANG_S) as cluster:
+        (shard,) = cluster.client(timeout=HANG_S).shards().shards
+        source, *staying = sorted(shard.replica_nodes)
+        (target,) = {node.name for node in cluster.nodes} - {source, *staying}
+        result = shell(cluster, command.replace("n1 n3", f"{source} {target}"))
+
+    printed = printed.replace("n2, n3, n4", ", ".join(sorted([target, *staying])))
+    assert result.stdout == printed.replace("n1 to n3", f"{source} to {target}") + "\n", result.stderr
+
+
+@pytest.mark.parametrize("option", ["--dev", "--endpoints"])
+def test_verify_finds_no_violation_and_writes_its_report(cluster: Cluster, option: str) -> None:
+    command = block_with("verify", option).strip().replace("db1:7401", cluster.endpoints)
+    result = shell(cluster, f"unset OSTRAKA_ENDPOINTS; {command} --duration 3s")
+
+    # A run this short may be inconclusive. tests/verify checks that a longer one passes.
+    assert result.returncode in (0, 11), result.stdout + result.stderr
+    assert "linearizability" in Path("verify.html").read_text().lower()
+
+
+def test_a_client_authenticates_with_a_token_file_over_tls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    with in_foreground([OSTRAKA, "dev", "--nodes=1", "--base-port=0", "--tls"], tmp_path, environment()) as printed:
+        address = endpoints(printed)
+        Path("ca.crt").symlink_to("data/certs/ca.crt")
+        admin = (OSTRAKA, f"--endpoints={address}", f"--timeout={HANG_S}", "--ca=ca.crt")
+        for command in ("user add checkout", "token create checkout --output checkout.token"):
+            output(*admin, *command.split())
+
+        (line,) = blocks("clients", "py")
+        program = (
+            f"from ostraka import Client\n{line.replace('db1:7401', address)}print(client.access.whoami().user.name)"
+        )
+        assert output(sys.executable, "-c", program) == "checkout\n"

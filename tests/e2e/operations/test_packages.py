@@ -15,7 +15,7 @@ import pytest
 from tests.e2e.commands import output, run
 from tests.e2e.foreground import endpoints, in_foreground
 from tests.e2e.member import environment
-from tests.e2e.tools.packages import Built, Environment, build, export, tracked, wheel_of
+from tests.e2e.tools.packages import ISOLATED, Built, Environment, build, export, tracked, wheel_of
 from tests.repo.sources import ROOT
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
@@ -101,6 +101,17 @@ def test_the_sdist_contains_the_sources_of_the_wheel(built: Built) -> None:
 def test_the_sdist_builds_the_same_wheel(built: Built, tmp_path: Path) -> None:
     again = wheel_of(built.sdist, tmp_path)
     assert (again.name, again.read_bytes()) == (built.wheel.name, built.wheel.read_bytes())
+
+
+def test_the_guide_installs_from_a_git_url(tmp_path: Path) -> None:
+    git = ("git", "-C", str(export(tmp_path / "clone")), "-c", "user.name=Test", "-c", "user.email=test@example.com")
+    for command in ("init", "add --all", "commit --no-gpg-sign --message=export"):
+        output(*git, *command.split())
+
+    guide = (ROOT / "docs" / "installation.md").read_text()
+    (block,) = re.findall(r"```text\n(.*?)```", guide, flags=re.DOTALL)
+    script = block.replace("URL", f"file://localhost{tmp_path}/clone") + "venv/bin/ostraka version"
+    assert output(*ISOLATED, "env", "-C", str(tmp_path), "bash", "-euc", script).endswith(f"ostraka {VERSION}\n")
 
 
 def test_the_installed_command_shows_the_manual_without_a_checkout(cli: Environment, tmp_path: Path) -> None:
