@@ -36,24 +36,33 @@ def commands() -> str:
 def _sections(context: click.Context, global_options: set[str | None], described: dict[Option, str]) -> Iterator[str]:
     """Yield the section of the context's command, followed by those of its subcommands."""
     command, title = context.command, context.command_path.removeprefix("ostraka ")
-    usage = " ".join([context.command_path, *command.collect_usage_pieces(context)])
+    arguments = (piece for piece in command.collect_usage_pieces(context) if piece != command.options_metavar)
+    usage = " ".join([context.command_path, *arguments])
     options = [] if title == SETTINGS else _options(context, global_options)
-    parts = (f"{'#' * (2 + title.count(' '))} {title}", f"`{usage}`", *_paragraphs(command.help or ""))
+    parts = (f"{'#' * (2 + title.count(' '))} {title}", f"`{usage}`", *_paragraphs(command.help or "", usage))
     yield "\n\n".join(filter(None, (*parts, *_describe_once(options, title, described))))
     for name, subcommand in command.commands.items() if isinstance(command, click.Group) else ():
         yield from _sections(click.Context(subcommand, info_name=name, parent=context), global_options, described)
 
 
-def _paragraphs(help_text: str) -> Iterator[str]:
-    """Yield the paragraphs of a help text as Markdown. Preformatted paragraphs become code blocks."""
+def _paragraphs(help_text: str, usage: str) -> Iterator[str]:
+    """Yield the paragraphs of a help text as Markdown. Preformatted paragraphs become code blocks.
+
+    Examples need no label, and are omitted if they only repeat `usage`, with or without --json.
+    """
     for paragraph in re.split(r"\n\s*\n|\n(?=\x08\n)", inspect.cleandoc(help_text)):
         lines = [line.strip() for line in paragraph.split("\n")]
         if lines[0] != "\b":
             yield " ".join(lines)
             continue
+
         title, *block = paragraph.split("\n")[1:]
         indent = min((len(line) - len(line.lstrip()) for line in block), default=0)
-        yield f"{title.strip()}\n\n```text\n" + "\n".join(line[indent:] for line in block) + "\n```"
+        code = "```text\n" + "\n".join(line[indent:] for line in block) + "\n```"
+        if title.strip() not in ("Example:", "Examples:"):
+            yield f"{title.strip()}\n\n{code}"
+        elif {line.strip() for line in block} - {usage, f"{usage} --json"}:
+            yield code
 
 
 def _options(context: click.Context, excluded: set[str | None]) -> list[Option]:
@@ -61,7 +70,7 @@ def _options(context: click.Context, excluded: set[str | None]) -> list[Option]:
     for option in context.command.params:
         if not isinstance(option, click.Option) or option.hidden or option.name in excluded or option.name == "version":
             continue
-        value = "" if option.is_flag else f" {option.make_metavar(context)}"
+        value = "" if option.is_flag else f" {option.make_metavar(context).removesuffix(' RANGE')}"
         default = f" Default: {option.default}." if option.show_default and option.default is not None else ""
         rows.append((f"`{', '.join(option.opts)}{value}`", f"{option.help or ''}{default}"))
     return rows
@@ -78,5 +87,5 @@ def _describe_once(options: list[Option], title: str, described: dict[Option, st
     if new := by_command.pop(title, None):
         yield table(HEAD, new)
     for command, shared in by_command.items():
-        names = ", ".join(syntax for syntax, _ in shared)
+        names = ", ".join(re.sub(r" [^-].*", "`", syntax) for syntax, _ in shared)  # Without the names of values.
         yield f"Options shared with [{command}](#{command.replace(' ', '-')}): {names}."

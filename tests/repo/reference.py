@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import re
 from itertools import groupby
 
 from ostraka import aio
@@ -14,6 +15,10 @@ from scripts.documents import Block, table
 from tests.repo import api_reference
 
 UNITS = {"ms": {"h": 3_600_000, "min": 60_000, "s": 1000, "ms": 1}, "bytes": {"MiB": 1 << 20, "KiB": 1 << 10}}
+COMMON_RULES = re.compile(
+    r" Port 0 selects a free port\.| Required if \w+ is 0\.0\.0\.0 or \[::]\.| Write \S+ or, in the file, a list\."
+)
+"""The sentences that the help repeats for several settings, and that docs/configuration.md states once."""
 
 
 def exits() -> str:
@@ -33,9 +38,13 @@ def settings() -> str:
         parts.append(f"### `[{section}]`" if section else "### Top-level settings")
         if section == "limits":
             parts.append("[Limits](limits.md#settings) lists the other settings of this section.")
-        rows = [(f"`{each.key}`", _default(each), each.about.meaning) for each in group if not is_limit(each)]
+        rows = [(f"`{each.key}`", _default(each), _meaning(each)) for each in group if not is_limit(each)]
         parts.append(table(("Setting", "Default", "Description"), rows))
     return "\n\n".join(parts)
+
+
+def _meaning(setting: Setting) -> str:
+    return COMMON_RULES.sub("", setting.about.meaning)
 
 
 def _default(setting: Setting) -> str:
