@@ -10,6 +10,7 @@ from google.protobuf.message import DecodeError
 
 from ostraka.clock import Clock
 from ostraka.v1.exchange_pb2 import Command, Reply
+from ostraka.v1.kv_pb2 import GetRequest
 from ostraka_server.activity.records import Record, Write, deleted_keys, records_of
 from ostraka_server.activity.sampler import Sample, Sampler
 from ostraka_server.activity.slow_log import SlowLog
@@ -83,6 +84,8 @@ class Observer:
                 cost += len(reply.range.kvs) // ROWS_PER_COST
             elif not call.is_read:
                 self._examine_write(call, reply, now)
+        if not call.client.is_sampled:
+            return
 
         sampler = self._sampler
         sampler.gap -= cost
@@ -91,7 +94,7 @@ class Observer:
 
     def reject(self, client: Caller, command: bytes, rejection: Reply) -> None:
         """Note a command that was not admitted. It may be malformed, and is decoded only if it is sampled."""
-        if client is NODE:
+        if client is NODE or not client.is_sampled:
             return
         if rejection.error.detail.is_user_limit and self.incidents is not None:
             self.incidents.throttled(client, rejection)
@@ -106,6 +109,20 @@ class Observer:
             call = Call(command, parsed, now, lambda _: None, received_at=now)
             call.client = client
             self._sample(call, rejection, 1, now)
+
+    def note_request(self, client: Caller, key: bytes, size_bytes: int, rejection: Reply | None) -> None:
+        """Note a request for `key` that the node executes with commands of its own, such as the take of a job."""
+        if client is NODE:
+            return
+        if rejection is not None and rejection.error.detail.is_user_limit and self.incidents is not None:
+            self.incidents.throttled(client, rejection)
+
+        sampler, now, cost = self._sampler, self._clock.now(), 1 + (size_bytes >> 10)
+        sampler.gap -= cost
+        if sampler.gap <= 0.0 or now >= sampler.period_ends:
+            _, weight = sampler.choose(1, cost, now)
+            record = Record(*client.origin(0), table.GET, GetRequest(key=key), rejection or Reply(), size_bytes, 0.0)
+            sampler.add(record, weight, now)
 
     def _sample(self, call: Call, reply: Reply, cost: int, now: float) -> None:
         if not call.size:  # An empty batch has no operations.

@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
-from typing import Any, Final, Protocol, cast
+from typing import Any, ClassVar, Final, Protocol, cast
 
 from google.protobuf.message import Message
 
@@ -226,6 +226,9 @@ class Caller:
     """The source of a request. This base class may do everything, and its only instance is `NODE`."""
 
     __slots__ = ()
+
+    is_sampled: ClassVar[bool] = True
+    """Whether `ostraka top` counts the caller's commands. It does not if it has counted the request behind them."""
 
     @property
     def actor(self) -> Actor | None:

@@ -73,6 +73,8 @@ class _User(Caller):
 
     __slots__ = ("_actor",)
 
+    is_sampled = False
+
     def __init__(self, actor: Actor | None) -> None:
         self._actor = actor
 

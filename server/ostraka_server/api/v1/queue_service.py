@@ -65,6 +65,7 @@ class QueueService(QueueServicer):
         self._queues = queues
         self._clock = clock
         self._leases = Leases(gateway, clock)
+        self._observer = gateway.observer
 
     @_aborting
     async def Put(self, request: pb.PutJobRequest, context: Context) -> pb.PutJobResponse:
@@ -72,7 +73,7 @@ class QueueService(QueueServicer):
         job = messages.job_of(request)
         caller = client_caller()
         needs = to_produce(request.queue, caller.rights) if caller is not None and caller.is_checked else ()
-        _admit("put of a job", needs, request)
+        self._admit("put of a job", keys, needs, request)
         self._queues.check_available(keys)
 
         response = await self._queues.put(job)
@@ -101,7 +102,7 @@ class QueueService(QueueServicer):
             messages.check_take(request.next)
         if request.next.wait_ms:
             raise RequestFailed(errors.invalid("next.wait_ms must be 0: call Take to wait for a job"))
-        _admit("acknowledgement of a job", to_consume(receipt.queue), request)
+        self._admit("acknowledgement of a job", keys, to_consume(receipt.queue), request)
         self._queues.check_available(keys)
 
         tasks, variables = list[asyncio.Task[pb.AcknowledgeJobResponse]](), copy_context()
@@ -137,13 +138,13 @@ class QueueService(QueueServicer):
             keys = messages.check_take(request.take)
             if not request.take.id:
                 raise RequestFailed(errors.invalid("take.id is 0: only a take that has an id can be withdrawn"))
-            _admit("withdrawal of a take", to_consume(request.take.queue), request)
+            self._admit("withdrawal of a take", keys, to_consume(request.take.queue), request)
             self._queues.check_available(keys)
             response = await self._queues.withdraw(request.take, keys, current_caller().actor)
         else:
             receipt, keys = messages.parse_receipt(request.receipt)
             ending = messages.ending_of(request)
-            _admit("release of a job", to_consume(receipt.queue), request)
+            self._admit("release of a job", keys, to_consume(receipt.queue), request)
             self._queues.check_available(keys)
             response = await self._queues.release(receipt, keys, ending)
         response.header.MergeFrom(self._queues.header(keys))
@@ -165,7 +166,7 @@ class QueueService(QueueServicer):
         self, request: pb.TakeJobsRequest, context: Context, on_claim: Callable[[], object] = lambda: None
     ) -> pb.TakeJobsResponse:
         keys, needs = messages.check_take(request), to_consume(request.queue)
-        _admit("take of a job", needs, request)
+        self._admit("take of a job", keys, needs, request)
         self._queues.check_available(keys)
 
         if (caller := client_caller()) is None:
@@ -186,16 +187,17 @@ class QueueService(QueueServicer):
         response.header.MergeFrom(self._queues.header(keys))
         return response
 
+    def _admit(self, operation: str, keys: Keys, needs: Sequence[Need], request: Message) -> None:
+        """Count a request toward the caller's limits and load. Raises RequestFailed if it is not allowed."""
+        caller = client_caller()
+        rejection = None if caller is None else caller.admit_needs(operation, needs, request)
+        self._observer.note_request(current_caller(), keys.jobs, request.ByteSize(), rejection)
+        _raise_if(rejection)
+
     async def _execute(self, command: Command, context: Context) -> Reply:
         reply = await self._leases.execute(command, seconds_left(context))
         _raise_if(reply if reply.HasField("error") else None)
         return reply
-
-
-def _admit(operation: str, needs: Sequence[Need], request: Message) -> None:
-    """Count a request toward the caller's limits. Raises RequestFailed if it is not allowed."""
-    if (caller := client_caller()) is not None:
-        _raise_if(caller.admit_needs(operation, needs, request))
 
 
 def _raise_if(rejection: Reply | None) -> None:

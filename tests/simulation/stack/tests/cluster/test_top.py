@@ -119,3 +119,20 @@ def test_a_write_that_waits_for_the_followers_is_logged_as_slow_consensus(caplog
     run(scenario)
     line = lines(caplog, "slow request")[0]
     assert (line["operation"], line["key"]) == ("put", "k") and line["consensus_ms"] > 0.9 * line["total_ms"]
+
+
+def test_the_load_of_a_queue_belongs_to_the_user_and_the_host_of_its_worker() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await turn_on(cluster, *USERS)
+        queue = cluster.client(token=token_of("shop")).queue("mail")
+        await queue.put_many(["a", "b", "c"])
+        await cluster.sleep(11.0)
+        for _ in range(3):
+            job = await queue.take(timeout=1)
+            await job.ack()
+
+        seen = await call(cluster.nodes[0], TOP, TopRequest(), as_user("root"))
+        assert [(row.name, round(10 * row.rates.requests)) for row in seen.users] == [("shop", 6)]
+        assert [bool(row.name) for row in seen.hosts] == [True]
+
+    run(scenario, etcd=True)
