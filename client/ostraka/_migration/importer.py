@@ -238,10 +238,10 @@ def not_empty(prefix: bytes, state: RestoreResponse) -> ImportRejected:
     """Build the error for a shard that has data."""
     is_imported = state.backup.startswith(IMPORT_NAME) and state.backup != _ABANDONED
     earlier = f"the import of {state.backup} has completed, and " if is_imported else ""
+    leases = f", and has {counted(state.leases, 'lease')}" if state.leases else ""
     return ImportRejected(
-        f"{earlier}the prefix {shown(prefix)} is not empty. Its shard must have no keys, leases or locks, and has "
-        f"{counted(state.leases, 'lease')}: stop its clients, delete the keys and revoke the leases, if they may be "
-        "replaced"
+        f"{earlier}the prefix {shown(prefix)} is not empty. Its shard must have no keys, leases or locks{leases}: "
+        "stop its clients, delete the keys and revoke the leases, if they may be replaced"
     )
 
 
