@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
+from math import inf
 
 from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.kv_pb2 import DeleteRequest, Operation, TxnRequest
 from ostraka_server.calls.call import Call
 from ostraka_server.paxos import PaxosConfig
-from ostraka_server.shard.proposals import ENTRY_COMMANDS_MAX, REPLACED_BYTES_MAX, PendingWrites
+from ostraka_server.shard.proposals import BULK_LEASES_MAX, ENTRY_COMMANDS_MAX, REPLACED_BYTES_MAX, PendingWrites
 from ostraka_server.values import Ballot, Entry
 from ostraka_server.wire.entry_pb2 import Entry as EntryPayload
 from tests.machine.commands import delete, puts, txn
@@ -250,3 +251,31 @@ def test_a_lazy_write_is_due_with_the_next_write_or_after_its_delay() -> None:
     assert proposals.next_batch() == [lazy, next_write]
     proposals.add(RecordedCall(put()), due=5.0)
     assert proposals.due == 5.0
+
+
+def renewal(leases: int) -> RecordedCall:
+    return RecordedCall(Command(renew={"leases": range(1, leases + 1)}))
+
+
+def test_the_renewal_of_a_lock_overtakes_the_large_renewals_that_wait_for_their_turn() -> None:
+    proposals, large = pending(), [renewal(BULK_LEASES_MAX // 4) for _ in range(9)]
+    first = proposed(proposals, 1, *large)
+    assert list(proposals.unapplied()) == large[:4]
+    assert (proposals.queued, proposals.due) == (5, inf)
+
+    proposals.add(lock := renewal(1))
+    assert proposals.next_batch() == [lock]
+
+    proposals.settle(decided(1, first))
+    assert proposals.due == -inf
+    assert proposals.next_batch() == large[4:8]
+    assert proposals.take_queued() == large[8:]
+
+
+def test_large_renewals_that_end_without_being_applied_give_up_their_turn() -> None:
+    proposals, large = pending(), [renewal(BULK_LEASES_MAX // 4) for _ in range(6)]
+    proposed(proposals, 1, *large)
+    large[0].respond(Reply())
+    assert proposals.next_batch() == [large[4]]
+    assert proposals.forget(1) == large[:4]
+    assert proposals.next_batch() == [large[5]]

@@ -8,6 +8,8 @@ Rule 3. One replica may propose twice for the same slot. If it is elected again 
 proposal, it reuses the slot. A third leader may still find either entry and get it decided.
 Rule 4. Back-pressure comes before the log. While the replica is near its limit of unflushed changes, writes of data
 stay queued, and only those of leases and locks are proposed. Renewals and reads therefore never wait for a flush.
+Rule 5. Large renewals take turns. Only `BULK_LEASES_MAX` of their leases are ahead of any other write, so a client that
+renews many leases cannot delay the renewal of another client's lock.
 """
 
 from __future__ import annotations
@@ -53,6 +55,12 @@ LAZY_S = 0.01
 HELD_BACK_INTERVAL_S = 0.05
 """The time between two entries while writes of data are held back. It makes the remaining entries last."""
 
+SMALL_RENEWAL_MAX = 128
+"""A renewal of more leases is large (rule 5)."""
+
+BULK_LEASES_MAX = 16_384
+"""No large renewal is admitted while the admitted ones have this many leases, which take about 60 ms to renew."""
+
 _COORDINATION = frozenset({RENEW, GRANT, CREATE_LEASE, ACQUIRE, RELEASE, PROCLAIM, REGISTER, CLOSE})
 
 _COMMAND_FRAME_BYTES = 6
@@ -79,6 +87,8 @@ class PendingWrites:
         self._queued = DeadlineQueue[None](clock)
         self._deferred = DeadlineQueue[None](clock, phase=Phase.DISK)
         self._must_wait: Callable[[Call], bool] | None = None
+        self._bulk = DeadlineQueue[None](clock)  # The large renewals that wait for their turn.
+        self._admitted: list[Call] = []  # Those that have had their turn. Some may be finished.
         self._due = inf
         self._in_flight = DeadlineQueue[None](
             clock, lambda call: call.respond(errors.deadline(surely_not_done=False)), phase=Phase.CONSENSUS
@@ -88,17 +98,36 @@ class PendingWrites:
     @property
     def queued(self) -> int:
         """The number of writes that wait to be proposed."""
-        return len(self._queued) + len(self._deferred)
+        return len(self._queued) + len(self._deferred) + len(self._bulk)
 
     @property
     def due(self) -> float:
         """The time by which the queued writes should be proposed."""
+        if self._bulk and self._admitted_leases() < BULK_LEASES_MAX:
+            return -inf
         return self._due if self._queued else inf
 
     def add(self, call: Call, due: float = -inf) -> None:
         """Queue a write that should be proposed by `due`. The gateway limits the number of calls."""
-        self._due = min(self.due, due)
-        self._queued.add(call, None)
+        if call.spec is RENEW and len(call.parsed.renew.leases) > SMALL_RENEWAL_MAX:
+            self._bulk.add(call, None)
+        else:
+            self._due = min(self._due, due) if self._queued else due
+            self._queued.add(call, None)
+
+    def _admit_bulk(self) -> None:
+        """Queue the large renewals whose turn has come (rule 5)."""
+        leases = self._admitted_leases()
+        while self._bulk and leases < BULK_LEASES_MAX:
+            call = next(iter(self._bulk))
+            self._queued.add(call, None)
+            self._admitted.append(call)
+            self._due = -inf
+            leases += len(call.parsed.renew.leases)
+
+    def _admitted_leases(self) -> int:
+        self._admitted = [call for call in self._admitted if call in self._queued or call in self._in_flight]
+        return sum([len(call.parsed.renew.leases) for call in self._admitted])
 
     def hurry(self) -> None:
         """Make all queued writes due now."""
@@ -118,7 +147,9 @@ class PendingWrites:
                 self._deferred.add(call, None)
 
     def waiting(self) -> Iterable[Call]:
-        """Return the writes that are queued, and not set aside."""
+        """Return the writes that are queued, and neither set aside nor waiting for their turn."""
+        if self._bulk:
+            self._admit_bulk()
         return self._queued
 
     def unapplied(self) -> Iterator[Call]:
@@ -132,7 +163,7 @@ class PendingWrites:
         """
         calls: list[Call] = []
         size = replaced = 0
-        for call in list(self._queued if among is None else among):
+        for call in list(self.waiting() if among is None else among):
             if call not in self._queued:  # Rejecting an earlier write may have cancelled this one.
                 continue
             size += len(call.command) + _COMMAND_FRAME_BYTES
@@ -189,7 +220,7 @@ class PendingWrites:
 
     def take_queued(self) -> list[Call]:
         """Remove and return the writes that have not been proposed."""
-        return [*self._deferred.take(), *self._queued.take()]
+        return [*self._deferred.take(), *self._queued.take(), *self._bulk.take()]
 
     def _take_slot(self, slot: int) -> Sequence[_Proposed]:
         proposed = self._proposed.pop(slot, ())
