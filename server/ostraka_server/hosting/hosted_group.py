@@ -140,10 +140,12 @@ class NodeServices(Protocol):
 class HostedGroup:
     """Assembles a `Group` with its store, flusher and snapshot transfer, and connects them to the driver."""
 
-    def __init__(self, descriptor: Descriptor, factory: ConnectionFactory, node: NodeParts) -> None:
-        """Assemble a replica with its store, flusher and snapshot transfer.
+    def __init__(
+        self, descriptor: Descriptor, factory: ConnectionFactory, node: NodeParts, store: Store, machine: Machine
+    ) -> None:
+        """Assemble a replica with its flusher and snapshot transfer.
 
-        Callers use `open` instead, which verifies the store first.
+        Callers use `open` instead, which verifies the store and loads the machine first.
         """
         self._descriptor = descriptor
         self._factory = factory
@@ -152,10 +154,10 @@ class HostedGroup:
         self.is_unwanted = False
         """Whether the replica is about to be deleted."""
         self._owner = _owner(descriptor, node)
-        self.store = self._open_store()
+        self.store = store
         self.store.begin_scrub()
         self._is_parent_unconfirmed, self._opened_at = False, clock.now()
-        self.group = self._open_group(self._machine_over(self.store))
+        self.group = self._open_group(machine)
         self.check = DigestCheck(self.group, self._is_copy)
         # The margin keeps the log of a slow replica from filling the disk, which would stop all writes.
         self.catching_up = CatchingUp(clock, lambda: node.space.has_room(config.log.retain_bytes))
@@ -209,7 +211,9 @@ class HostedGroup:
         owner, damaged = _owner(descriptor, node), descriptor.was_damaged
         if damaged is None and factory.size:
             damaged = await node.snapshot_runner.run(lambda: set_aside_if_damaged(factory, owner))
-        hosted = cls(descriptor, factory, node)
+
+        store = Store.open(factory, owner, verified=True)
+        hosted = cls(descriptor, factory, node, store, await _load_machine(descriptor.group, node, store))
         hosted.group.stats.damaged_stores += bool(damaged)
         return hosted
 
@@ -531,30 +535,16 @@ class HostedGroup:
         return min((slot for slot in slots if slot is not None), default=None)
 
     def _open_store(self) -> Store:
-        """Open the store, which has already been verified at the start or when it was copied."""
+        """Open the store, which has already been verified when it was copied."""
         self.store = Store.open(self._factory, self._owner, verified=True)
         return self.store
-
-    def _machine_over(self, store: Store) -> Machine:
-        state, number = store.state() or EMPTY_STATE, self._descriptor.group
-        return Machine(store, state, group=number, cache=self._node.caches.begin(number), now=self._node.clock.now)
 
     async def load_machine(self, store: Store, inherited: Leases | None = None) -> Machine:
         """Create this group's state machine from a store that is not being flushed, without blocking the node.
 
         `inherited` is the result of the parent's `divide_leases`, which replaces the leases in the store.
         """
-        state, number = store.state() or EMPTY_STATE, self._descriptor.group
-        cache, without = self._node.caches.begin(number), () if inherited is None else (PREFIX, KEY_PREFIX)
-
-        def create(*, as_writer: bool = True) -> Machine:
-            records = store.records(as_writer=as_writer, without=without)
-            now = self._node.clock.now
-            return Machine(store, state, group=number, cache=cache, records=records, inherited=inherited, now=now)
-
-        if store.record_rows <= LOOP_RECORDS_MAX:
-            return create(as_writer=False)
-        return await self._node.store_runner.run(create)
+        return await _load_machine(self._descriptor.group, self._node, store, inherited)
 
     def _open_group(self, machine: Machine) -> Group:
         descriptor, node = self._descriptor, self._node
@@ -622,6 +612,19 @@ class HostedGroup:
         last = acceptor_log.read(number, decided_through, decided_through, 0) if decided_through > covered else ()
         is_sealed = any(entry.ballot.epoch >= recovered.promised.epoch and ends_epoch(entry) for entry in last)
         return Durable(recovered.promised, decided_through, entries, faulty, is_sealed, recovered.decided_through)
+
+
+async def _load_machine(group: int, node: NodeParts, store: Store, inherited: Leases | None = None) -> Machine:
+    state, cache = store.state() or EMPTY_STATE, node.caches.begin(group)
+    without = () if inherited is None else (PREFIX, KEY_PREFIX)
+
+    def create(*, as_writer: bool = True) -> Machine:
+        records = store.records(as_writer=as_writer, without=without)
+        return Machine(store, state, group=group, cache=cache, records=records, inherited=inherited, now=node.clock.now)
+
+    if store.record_rows <= LOOP_RECORDS_MAX:
+        return create(as_writer=False)
+    return await node.store_runner.run(create)
 
 
 def _faulty_above(logged: RecoveredGroup, slot: int) -> tuple[Faulty, ...]:

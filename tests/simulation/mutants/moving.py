@@ -97,7 +97,7 @@ def late_split_resets_child() -> Patches:
     async def start(self: ChildShards, parent: HostedGroup) -> None:
         child = await self._host(parent.group.machine.key_range.children[-1])
         if child is not None and child.has_own_store:
-            child.borrow_store(parent, child._machine_over(parent.store))
+            child.borrow_store(parent, await child.load_machine(parent.store))
         await original(self, parent)
 
     return [patch.object(ChildShards, "start", start)]

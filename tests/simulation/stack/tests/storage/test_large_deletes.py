@@ -305,7 +305,7 @@ def test_a_node_holds_the_large_delete_of_one_shard_at_a_time(monkeypatch) -> No
 
 
 @pytest.mark.long
-def test_many_leased_keys_are_loaded_outside_the_event_loop_after_a_split_and_a_snapshot(monkeypatch) -> None:
+def test_many_leased_keys_are_loaded_outside_the_event_loop_after_a_split_a_snapshot_and_a_restart(monkeypatch) -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client(timeout=20)
         lease = client.lease(600)
@@ -317,6 +317,11 @@ def test_many_leased_keys_are_loaded_outside_the_event_loop_after_a_split_and_a_
         cluster.followers[0].up.replicas.hosted[1].rebuild()
         await cluster.sleep(10)
         assert loads.count(True) == 4
+        follower = cluster.followers[0]
+        follower.kill()
+        follower.start()
+        await cluster.sleep(5)
+        assert loads.count(True) == 6
         for number in cluster.group_numbers[1:]:
             assert [len(group.machine.lessor.leases.attached) for group in cluster.groups(number)] == [30] * 3
         await lease.revoke()
