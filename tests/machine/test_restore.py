@@ -15,6 +15,7 @@ from ostraka_server.config import Limits
 from ostraka_server.disk.store import MemoryFactory, Owner, Store
 from ostraka_server.levels import HIGHEST, Level
 from ostraka_server.machine import Machine, restore
+from ostraka_server.machine.lease import lessor
 from ostraka_server.machine.mvcc import stepwise
 from ostraka_server.values import EMPTY_STATE, Row
 from tests import audit
@@ -197,7 +198,7 @@ def test_a_link_extends_a_copy_of_a_lease_but_does_not_create_one():
 
 
 def test_an_import_with_too_many_leases_changes_nothing(monkeypatch):
-    monkeypatch.setattr(restore, "LEASES_MAX", 1)
+    monkeypatch.setattr(lessor, "LEASES_MAX", 1)
     machine = after(begin())
     assert execute(machine, import_of(A, B, Z)) == [TOO_LARGE]
     assert stepwise.finish(machine.restore.is_empty(lambda: machine.rows))

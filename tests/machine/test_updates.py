@@ -245,6 +245,16 @@ def test_a_put_with_a_ttl_names_the_limit_of_leases_from_level_12_on(monkeypatch
     assert leases(shard) == {7: [b"a"]}
 
 
+@pytest.mark.parametrize(("level", "granted"), [(Level.RELEASE_0_4, 1), (Level.MANY_LEASES, 2)])
+def test_the_limit_of_leases_is_higher_from_level_12_on(monkeypatch, level, granted):
+    monkeypatch.setattr(lessor, "OLDER_LEASES_MAX", 1)
+    monkeypatch.setattr(lessor, "LEASES_MAX", 2)
+    shard = Shard(level=level)
+    *_, rejected = shard.apply(*(Command(grant={"lease": lease, "ttl_ms": TTL_MS}) for lease in (1, 2, 3)))
+    assert len(leases(shard)) == granted
+    assert rejected.message.startswith(f"the shard already has the maximum of {granted} leases: ")
+
+
 @pytest.mark.parametrize("together", [transact, stage])
 def test_the_values_that_a_transaction_keeps_are_limited(monkeypatch, together):
     shard = Shard(put(b"a", bytes(1000)), put(b"b", bytes(1000)))

@@ -12,6 +12,7 @@ from ostraka_server import machine
 LIMITS = {
     "lease.leases.CLAIMED_KEYS_MAX": 1,
     "lease.leases.LEASES_MAX": 4,
+    "lease.leases.OLDER_LEASES_MAX": 3,
     "lease.lessor.ENDED_MAX": 2,
     "lease.locks.FREE_MAX": 1,
     "lease.locks.PAST_MAX": 1,
@@ -39,6 +40,7 @@ LIMITS = {
 
 BUDGETS = {
     "lease.leases.STALE_MAX",
+    "lease.leases.UNENCODED_LEASES_MAX",
     "lease.leases.UNENCODED_MAX",
     "lease.leases.UNSORTED_KEYS_MAX",
     "mvcc.budget.BLOCK_COST_ROWS",

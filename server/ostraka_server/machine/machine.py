@@ -348,7 +348,7 @@ class Machine:
         self._layers.begin_entry()
         self._deleter.begin_entry(level, may_pause=self._may_pause)
         self.lessor.locks.changes.clear()
-        self.lessor.confirms_copies = level >= Level.RELEASE_0_4
+        self.lessor.level = level
 
         if level >= Level.TRANSACTIONS:
             self.staging.observe_ballot(entry.ballot)  # From here on, a deposed coordinator cannot commit.

@@ -15,7 +15,7 @@ from ostraka_server.commands.restore_validation import columns_of
 from ostraka_server.commands.results import NumbersResult, Rejected
 from ostraka_server.commands.validation import invalid
 from ostraka_server.machine.key_range import KeyRange
-from ostraka_server.machine.lease.leases import LEASES_MAX, Lease
+from ostraka_server.machine.lease.leases import Lease
 from ostraka_server.machine.lease.lessor import Applied, Lessor
 from ostraka_server.machine.mvcc.deleting import STEP_KEYS, Found, in_lease_steps
 from ostraka_server.machine.mvcc.layers import Layers
@@ -159,8 +159,8 @@ class Restore:
             return invalid("the restore has already finished, so nothing more can be imported"), revision
         rows, leases = (yield from self._new_rows(request)), self._lessor.leases
         new_leases = self._new_leases(request, rows)
-        if len(leases) + len(new_leases) > LEASES_MAX:
-            why = f"shard {self._key_range.group} would exceed the maximum of {LEASES_MAX} leases: split it"
+        if len(leases) + len(new_leases) > (leases_max := self._lessor.leases_max):
+            why = f"shard {self._key_range.group} would exceed the maximum of {leases_max} leases: split it"
             return Rejected(common_pb2.TOO_LARGE, f"{why}, and run the restore again"), revision
         for lease in new_leases:
             digest.lease(leases.insert(lease).id, lease.deadline_ms, lease.owner)

@@ -125,3 +125,15 @@ def test_the_leased_keys_of_a_split_are_dropped_in_steps_with_the_same_result(ha
         assert encoded.call_count == 70
     assert machine.apply(slot, b"") == reference.apply(slot, b"")
     assert machine.begin_flush() == reference.begin_flush() and len(machine.lessor.leases.attached) == 30
+
+
+def test_a_flush_does_not_have_to_encode_all_renewed_leases(monkeypatch):
+    monkeypatch.setattr(leases, "UNENCODED_LEASES_MAX", 4)
+    shard = Shard(*(Command(grant={"lease": lease, "ttl_ms": 60_000}) for lease in range(1, 31)))
+    shard.restart()
+    for lease in range(1, 31):
+        shard.apply(Command(renew={"leases": [lease]}), time_ms=1000)
+        assert len(shard.machine.lessor.leases._touched) <= 5
+
+    shard.restart()
+    assert [each.deadline_ms for each in shard.machine.lessor.leases.after(0)] == [61_000] * 30

@@ -29,8 +29,11 @@ from ostraka_server.machine.records import MalformedRecord, decoded, named
 from ostraka_server.wire.record_pb2 import GroupTime, Leased
 from ostraka_server.wire.record_pb2 import Lease as Record
 
-LEASES_MAX = 1_000_000
-"""The maximum number of leases in a shard."""
+LEASES_MAX = 2_000_000
+"""The maximum number of leases in a shard. A million keys with a TTL must leave room for locks and for more keys."""
+
+OLDER_LEASES_MAX = 1_000_000
+"""The same limit below feature level 12."""
 
 LEASE_BYTES, ATTACHED_KEY_BYTES = 400, 150
 """The estimated memory of a lease, and of each key that is attached to one."""
@@ -43,6 +46,9 @@ UNSORTED_KEYS_MAX = 256
 
 UNENCODED_MAX = 2048
 """The number of changed attachments or locks above which the next entry encodes them, instead of the next flush."""
+
+UNENCODED_LEASES_MAX = 16_384
+"""The same for leases. It is higher, because a lease that is renewed again before the flush is then encoded again."""
 
 STALE_MAX = 1000
 
@@ -277,7 +283,7 @@ class Leases:
         if time_ms > self.time_ms:
             self.time_ms = time_ms
             self._ticked = True
-        if len(self._touched_keys) > UNENCODED_MAX:
+        if len(self._touched_keys) > UNENCODED_MAX or len(self._touched) > UNENCODED_LEASES_MAX:
             self.encode_changes()
 
     @property

@@ -25,7 +25,7 @@ from ostraka_server.levels import Level
 from ostraka_server.machine.claims import Claim, Claims, of_lease
 from ostraka_server.machine.key_range import KeyRange
 from ostraka_server.machine.lease.division import Division
-from ostraka_server.machine.lease.leases import LEASES_MAX, Lease, Leases
+from ostraka_server.machine.lease.leases import LEASES_MAX, OLDER_LEASES_MAX, Lease, Leases
 from ostraka_server.machine.lease.locks import WAITERS_MAX, Contender, Lock, Locks, generation_at, token_base_at
 from ostraka_server.machine.lease.overdue import Overdue
 from ostraka_server.machine.lease.owners import has_no_owner, is_restricted, may_manage, may_use, not_the_owner
@@ -70,13 +70,23 @@ class Lessor:
         self.locks = Locks(self.leases)
         self.actor: Actor | None = None
         """The stamp of the command that is being executed, or None if it has none."""
-        self.confirms_copies = False
-        """Whether the entry that is being applied has the feature level at which `Lease.confirmed` is maintained."""
+        self.level: int = Level.FIRST
+        """The feature level of the entry that is being applied."""
         self.expired = 0
         """The number of leases that have expired since this replica loaded the shard's state."""
         self._key_range = key_range
         self._claims = claims
         self._division: Division | None = None
+
+    @property
+    def confirms_copies(self) -> bool:
+        """Whether `Lease.confirmed` is maintained."""
+        return self.level >= Level.RELEASE_0_4
+
+    @property
+    def leases_max(self) -> int:
+        """The maximum number of leases in the shard."""
+        return LEASES_MAX if self.level >= Level.MANY_LEASES else min(LEASES_MAX, OLDER_LEASES_MAX)
 
     def begin(self, level: int, wall_ms: int, digest: StateDigest) -> None:
         """Initialize leases and locks when the shard reaches the feature level that supports them."""
@@ -203,8 +213,8 @@ class Lessor:
         """Grant the lease of a put with a TTL, unless its id is in use. Return an error if there are too many."""
         if not self.leases.is_free(request.lease):
             return None
-        if len(self.leases) >= LEASES_MAX:
-            return _TOO_MANY_LEASES
+        if len(self.leases) >= self.leases_max:
+            return _too_many_leases(self.leases_max)
 
         lease = self.leases.grant(request.lease, request.ttl_ms, of_key=True, owner=self._user)
         digest.lease(lease.id, lease.deadline_ms, lease.owner)
@@ -287,10 +297,10 @@ class Lessor:
         """
         leases = self.leases
         taken = {lease.id for _, lease in pending if leases.is_free(lease.id)}
-        if len(leases) + len(taken) >= LEASES_MAX:
+        if len(leases) + len(taken) >= self.leases_max:
             replaced = leases.of(key)
             if replaced is None or not replaced.of_key or len(replaced.keys) > 1:
-                return _TOO_MANY_LEASES
+                return _too_many_leases(self.leases_max)
         seed, lease = _ID_SEED.pack(self._key_range.group, revision, leases.time_ms) + key, 0
         while not lease or lease in taken or not leases.is_free(lease):
             seed = blake2b(seed, digest_size=8).digest()
@@ -357,7 +367,7 @@ class Lessor:
                 common_pb2.INVALID,
                 f"lease id {lease} is in use or has just expired: choose another id for the lease or lock holder",
             )
-        return _TOO_MANY_LEASES if len(self.leases) >= LEASES_MAX else None
+        return _too_many_leases(self.leases_max) if len(self.leases) >= self.leases_max else None
 
     def renew(self, request: RenewRequest, revision: int, digest: StateDigest) -> Applied:
         """Renew leases. The result is the time left of each, the shards that they name, and their confirmed copies.
@@ -567,6 +577,14 @@ def no_such_lease(lease: int, *, has_owners: bool = False) -> Rejected:
     return Rejected(common_pb2.NO_SUCH_LEASE, f"lease {lease} {problem}. Grant a new lease")
 
 
+def _too_many_leases(leases_max: int) -> Rejected:
+    return Rejected(
+        common_pb2.TOO_LARGE,
+        f"the shard already has the maximum of {leases_max} leases: revoke unused leases, or attach several keys to "
+        "one lease",
+    )
+
+
 _TOO_MANY_KEYS = Rejected(
     common_pb2.TOO_LARGE,
     f"a lease can hold at most {DELETE_KEYS_MAX} keys in a shard (DELETE_KEYS_MAX), and a key of more than "
@@ -576,9 +594,4 @@ _TOO_MANY_BYTES = Rejected(
     common_pb2.TOO_LARGE,
     f"the keys attached to this lease would need more than {DELETE_BYTES_MAX} bytes of memory to delete when it "
     "ends (about 20,000 keys of 128 bytes): attach further keys to another lease",
-)
-_TOO_MANY_LEASES = Rejected(
-    common_pb2.TOO_LARGE,
-    f"the shard already has the maximum of {LEASES_MAX} leases: revoke unused leases, or attach several keys to one "
-    "lease",
 )
