@@ -14,6 +14,7 @@ LIMITS = {
     "lease.leases.LEASES_MAX": 4,
     "lease.leases.OLDER_LEASES_MAX": 3,
     "lease.lessor.ENDED_MAX": 2,
+    "lease.lessor.ENDED_PER_MS": 1,
     "lease.locks.FREE_MAX": 1,
     "lease.locks.PAST_MAX": 1,
     "lease.locks.WAITERS_MAX": 1,

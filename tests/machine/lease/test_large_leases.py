@@ -13,8 +13,9 @@ from ostraka_server.access.lease_needs import LeaseNeeds
 from ostraka_server.access.rights import Grant, Need, Rights
 from ostraka_server.calls import lease_responses
 from ostraka_server.commands.table import LEASE_KEYS
+from ostraka_server.levels import Level
 from ostraka_server.machine.key_range import KeyRange
-from ostraka_server.machine.lease import leases
+from ostraka_server.machine.lease import leases, lessor
 from ostraka_server.machine.lease.leases import Lease, Leases
 from ostraka_server.machine.mvcc import deleting
 from tests.machine.commands import delete
@@ -137,3 +138,16 @@ def test_a_flush_does_not_have_to_encode_all_renewed_leases(monkeypatch):
 
     shard.restart()
     assert [each.deadline_ms for each in shard.machine.lessor.leases.after(0)] == [61_000] * 30
+
+
+@pytest.mark.parametrize(
+    ("level", "ended"), [(Level.RELEASE_0_4, [20, 20, 20, 20]), (Level.MANY_LEASES, [20, 2, 4, 8])]
+)
+def test_entries_in_quick_succession_share_the_work_of_expiry(monkeypatch, level, ended):
+    monkeypatch.setattr(lessor, "ENDED_MAX", 20)
+    monkeypatch.setattr(lessor, "ENDED_PER_MS", 2)
+    shard = Shard(*(Command(grant={"lease": lease, "ttl_ms": 100}) for lease in range(1, 101)), level=level)
+    for time_ms, expected in zip((100, 100, 101, 104), ended, strict=True):
+        before = len(shard.machine.lessor.leases)
+        shard.apply(time_ms=time_ms)
+        assert before - len(shard.machine.lessor.leases) == expected

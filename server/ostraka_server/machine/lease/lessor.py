@@ -10,6 +10,7 @@ from collections.abc import Container, Iterable, Mapping, Sequence
 from functools import partial
 from hashlib import blake2b
 from itertools import filterfalse
+from math import inf
 from struct import Struct
 from typing import Any, NamedTuple
 
@@ -45,6 +46,13 @@ from ostraka_server.values import Row
 
 ENDED_MAX = 1000
 """The maximum number of leases that expire per log entry. Together, their keys must also fit in one delete."""
+
+ENDED_PER_MS = 32
+"""From feature level 12 on, an entry ends at most this many leases, plus as many for each millisecond since the last.
+
+A leader may have 64 entries in flight. If each of them ended `ENDED_MAX` leases, the last would wait for seconds. This
+rate is higher than that at which a shard can grant leases.
+"""
 
 POSTPONED_MS = 100
 """An expired lease is extended by this much, repeatedly, while a cross-shard transaction depends on it."""
@@ -177,10 +185,13 @@ class Lessor:
         Return the new revision.
         """
         leases = self.leases
+        elapsed_ms = max(0, time_ms - leases.time_ms)
+        paced_max = ENDED_PER_MS * (1 + elapsed_ms) if self.level >= Level.MANY_LEASES else inf
+
         leases.advance(time_ms)
         self.locks.encode_if_many()
         ended = size = units = 0
-        while (lease := leases.due()) is not None and ended < ENDED_MAX:
+        while (lease := leases.due()) is not None and ended < ENDED_MAX and ended < paced_max:
             size, units = size + lease.size, units + lease.units
             # Puts that were staged concurrently may have filled a lease beyond the limit.
             if ended and (units > DELETE_KEYS_MAX if self.deleter.allows_large else size > DELETE_BYTES_MAX):
