@@ -40,13 +40,15 @@ class SteadyLoad:
 
     @classmethod
     @asynccontextmanager
-    async def running(cls, endpoints: str, keys: int, puts_per_s: int) -> AsyncIterator[SteadyLoad]:
+    async def running(
+        cls, endpoints: str, keys: int, puts_per_s: int, lock_timeout_s: float = LOCK_TIMEOUT_S
+    ) -> AsyncIterator[SteadyLoad]:
         """Run the load during the block. The probes have their own client, so that they do not queue behind puts."""
         load = cls(keys, puts_per_s)
         async with Client(endpoints, timeout=_TIMEOUT_S) as writer, Client(endpoints, timeout=_TIMEOUT_S) as prober:
             lease = prober.lease(_TIMEOUT_S)
             await lease.grant(renew=False)
-            lock = prober.lock(f"lock/{random.getrandbits(64)}", timeout=LOCK_TIMEOUT_S, on_lost=load._on_lost)
+            lock = prober.lock(f"lock/{random.getrandbits(64)}", timeout=lock_timeout_s, on_lost=load._on_lost)
             await lock.acquire()
 
             tasks = [

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
 
-from bench import large_shard, python_clients, steady_load, watch_costs, watches
+from bench import large_shard, many_leases, operations, python_clients, steady_load, watch_costs, watches
 from bench.comparison import ETCD, OSTRAKA, P50, P99, RATE, Rounds, number, ratios, spread, verdict
 from bench.data_size import ETCD_BATCHED
 from bench.failover import FAULTS, PAUSE
@@ -70,7 +70,7 @@ def _provenance(*results: Result) -> str:
     """State the date, commit, machine and versions. Parts are named only if they come from different runs."""
     runs = dict[tuple[str, str, str], list[Result]]()
     for result in results:
-        if result.part != "large-shard":  # Its table is on another page, and states these itself.
+        if result.part not in ("large-shard", "many-leases"):  # Their tables are on another page, and state these.
             runs.setdefault((result.date, result.commit, result.machine), []).append(result)
     paragraphs = []
     for (date, commit, machine), of_run in runs.items():
@@ -217,7 +217,7 @@ def _large_shard(result: Result) -> str:
             return "not measured"
         return number(max(result.loads[row][OSTRAKA][figure][0] for figure in figures))
 
-    seconds, waits = large_shard.SECONDS, (steady_load.GET, steady_load.RENEWAL)
+    seconds, waits = operations.SECONDS, (steady_load.GET, steady_load.RENEWAL)
     replay = f"Replaying {large_shard.REPLAYED_CHANGES:,} changes in a watch"
     delete = f"a delete of {large_shard.DELETED_KEYS:,} keys"
     rows = (
@@ -239,7 +239,31 @@ def _large_shard(result: Result) -> str:
     lost = sum(figures[steady_load.LOCKS_LOST][0] for figures in running)
     return (
         f"{table((f'{result.setup[large_shard.KEYS]:,} keys', 'Time (s):'), rows)}\n\n"
-        f"Locks lost while the nodes were running: {lost:.0f}. "
+        f"Locks lost while the nodes were running: {lost:.0f}. {_measured_once(result)}"
+    )
+
+
+def _many_leases(result: Result) -> str:
+    keys = result.setup["keys"]
+    titles = {
+        "renewal": f"Renewing {int(many_leases.RENEWED_SHARE * keys):,} of the leases at the same time",
+        "expiry": "All keys expire at the same time",
+        "split": "`ostraka split`",
+    }
+    times = {"Time (s):": operations.SECONDS, "Longest get (s):": steady_load.GET}
+    times |= {"Longest renewal (s):": steady_load.RENEWAL, "Longest put (s):": steady_load.PUT}
+    counts = {"Locks lost:": steady_load.LOCKS_LOST, "Elections:": many_leases.ELECTIONS}
+
+    rows = []
+    for row, rounds in result.loads.items():
+        figures = {name: values[0] for name, values in rounds[OSTRAKA].items()}
+        cells = [number(figures[name]) for name in times.values()]
+        rows.append((titles[row], *cells, *(f"{figures[name]:.0f}" for name in counts.values())))
+    return f"{table((f'{keys:,} keys with a ttl', *times, *counts), rows)}\n\n{_measured_once(result)}"
+
+
+def _measured_once(result: Result) -> str:
+    return (
         f"Measured once on {result.date} with `python -m scripts.report {result.part}` at commit `{result.commit}`, "
         f"on {result.machine}."
     )
@@ -272,6 +296,7 @@ _TABLES = {
     "balance": _balance,
     "backup": _backup,
     "large-shard": _large_shard,
+    "many-leases": _many_leases,
 }
 
 BLOCKS = {

@@ -1,6 +1,6 @@
 """Runs the benchmarks, and updates the tables and plots in docs/performance.md, docs/capacity.md and the README.
 
-Without names, all benchmarks run except large-shard, which takes about as long as the others together.
+Without names, all benchmarks run except large-shard and many-leases, which take longer than the others together.
 
 A benchmark prints its result as one line of JSON, which is stored in bench/results/ before anything is rendered. A
 benchmark has no threshold to pass. If it fails, its previous result is kept, and the other benchmarks still run.
@@ -26,7 +26,7 @@ from scripts.results import Result
 
 RESULTS = ROOT / "bench" / "results"
 PAGE = "docs/performance.md"
-OTHER_PAGES = {"headlines": "README.md", "large-shard": "docs/capacity.md"}
+OTHER_PAGES = {"headlines": "README.md", "large-shard": "docs/capacity.md", "many-leases": "docs/capacity.md"}
 
 PARTS = (
     Part("python-clients", "bench.python_clients --json", "Compares the SDK with etcd's Python clients."),
@@ -43,6 +43,7 @@ PARTS = (
     Part("many-clients", "bench.many_clients --case=sdk --case=watch", "Measures the cost of 10,000 idle clients."),
     Part("backup", "bench.backup", "Measures backups and restores."),
     Part("large-shard", "bench.large_shard", "Times operations on a shard of 10,000,000 keys.", is_default=False),
+    Part("many-leases", "bench.many_leases", "Times operations on 1,000,000 keys with a TTL.", is_default=False),
 )
 
 

@@ -25,12 +25,12 @@ def test_the_soak_continues_after_a_failure_and_then_fails(
     assert capsys.readouterr().out.endswith("== works: Works.\n{}\n")
 
 
-def test_the_large_benchmark_runs_only_if_it_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_large_benchmarks_run_only_if_they_are_named(monkeypatch: pytest.MonkeyPatch) -> None:
     def selected(*names: str) -> list[str]:
         monkeypatch.setattr(sys, "argv", ["program", *names])
         return [part.name for part in parts.select(report.PARTS, parts.parser(report.PARTS, "report", ""))]
 
-    assert {part.name for part in report.PARTS} - {*selected()} == {"large-shard"}
+    assert {part.name for part in report.PARTS} - {*selected()} == {"large-shard", "many-leases"}
     assert selected("large-shard") == ["large-shard"]
 
 
