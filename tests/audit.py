@@ -60,7 +60,7 @@ def machine_differences(machine: Machine) -> list[str]:
     rebuilt = Machine(cast(Base, SimpleNamespace(records=lambda: stored)), state, group=machine.key_range.group)
     leases = machine.lessor.leases
     # The queue may have additional, stale entries.
-    unplaced = {(each.due_ms, each.id) for each in leases._table.values()} - set(leases._order)
+    unplaced = {(each.due_ms, each.id) for each in leases._table.values()} - {*leases._order, *leases._swept}
     drifted = differences(machine._records._parts, rebuilt._records._parts, "machine")
     return [*drifted, *(f"machine.leases: {lease} never expires" for _, lease in sorted(unplaced))]
 

@@ -13,8 +13,9 @@ LIMITS = {
     "lease.leases.CLAIMED_KEYS_MAX": 1,
     "lease.leases.LEASES_MAX": 4,
     "lease.leases.OLDER_LEASES_MAX": 3,
+    "lease.lessor.ENDED_ALONE_MAX": 2,
+    "lease.lessor.ENDED_BEFORE_COMMANDS_MAX": 1,
     "lease.lessor.ENDED_MAX": 2,
-    "lease.lessor.ENDED_PER_MS": 1,
     "lease.locks.FREE_MAX": 1,
     "lease.locks.PAST_MAX": 1,
     "lease.locks.WAITERS_MAX": 1,
@@ -41,6 +42,7 @@ LIMITS = {
 
 BUDGETS = {
     "lease.leases.STALE_MAX",
+    "lease.leases.SWEPT_MAX",
     "lease.leases.UNENCODED_LEASES_MAX",
     "lease.leases.UNENCODED_MAX",
     "lease.leases.UNSORTED_KEYS_MAX",

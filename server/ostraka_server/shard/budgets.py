@@ -113,6 +113,10 @@ class MemoryBudget:
         """Return whether a group with `own` unflushed bytes must stop proposing writes of data."""
         return self._exceeds(own, UNFLUSHED_BYTES_MAX)
 
+    def is_mostly_full(self, own: int) -> bool:
+        """Return whether a group with `own` unflushed bytes should leave the rest of the budget to clients' writes."""
+        return self._exceeds(own, UNFLUSHED_BYTES_MAX * 3 // 4)
+
     def is_urgent(self, own: int) -> bool:
         """Return whether a group with `own` unflushed bytes should be flushed now.
 
@@ -121,7 +125,7 @@ class MemoryBudget:
         """
         if not self._exceeds(own, UNFLUSHED_BYTES_MAX // 2):
             return False
-        return own >= max(self._sizes(), default=0) or self._exceeds(own, UNFLUSHED_BYTES_MAX * 3 // 4)
+        return own >= max(self._sizes(), default=0) or self.is_mostly_full(own)
 
     def _exceeds(self, own: int, bytes_max: int) -> bool:
         if own >= bytes_max:

@@ -115,7 +115,7 @@ class PendingWrites:
             self._due = min(self._due, due) if self._queued else due
             self._queued.add(call, None)
 
-    def _admit_bulk(self) -> None:
+    def admit_bulk(self) -> None:
         """Queue the large renewals whose turn has come (rule 5)."""
         leases = self._admitted_leases()
         while self._bulk and leases < BULK_LEASES_MAX:
@@ -148,8 +148,6 @@ class PendingWrites:
 
     def waiting(self) -> Iterable[Call]:
         """Return the writes that are queued, and neither set aside nor waiting for their turn."""
-        if self._bulk:
-            self._admit_bulk()
         return self._queued
 
     def unapplied(self) -> Iterator[Call]:
@@ -161,9 +159,12 @@ class PendingWrites:
 
         A range delete gets an entry of its own, so that the machine can wait for a flush before and after it.
         """
+        if self._bulk and among is None:
+            self.admit_bulk()
+
         calls: list[Call] = []
         size = replaced = 0
-        for call in list(self.waiting() if among is None else among):
+        for call in list(self._queued if among is None else among):
             if call not in self._queued:  # Rejecting an earlier write may have cancelled this one.
                 continue
             size += len(call.command) + _COMMAND_FRAME_BYTES

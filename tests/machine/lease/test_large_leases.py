@@ -140,14 +140,35 @@ def test_a_flush_does_not_have_to_encode_all_renewed_leases(monkeypatch):
     assert [each.deadline_ms for each in shard.machine.lessor.leases.after(0)] == [61_000] * 30
 
 
-@pytest.mark.parametrize(
-    ("level", "ended"), [(Level.RELEASE_0_4, [20, 20, 20, 20]), (Level.MANY_LEASES, [20, 2, 4, 8])]
-)
-def test_entries_in_quick_succession_share_the_work_of_expiry(monkeypatch, level, ended):
+def grants(ids, ttl_ms):
+    return [Command(grant={"lease": lease, "ttl_ms": ttl_ms}) for lease in ids]
+
+
+@pytest.mark.parametrize(("level", "ended"), [(Level.RELEASE_0_4, [20, 20, 20]), (Level.MANY_LEASES, [8, 2, 2 + 5])])
+def test_an_entry_with_commands_ends_few_more_leases_than_it_adds(monkeypatch, level, ended):
     monkeypatch.setattr(lessor, "ENDED_MAX", 20)
-    monkeypatch.setattr(lessor, "ENDED_PER_MS", 2)
-    shard = Shard(*(Command(grant={"lease": lease, "ttl_ms": 100}) for lease in range(1, 101)), level=level)
-    for time_ms, expected in zip((100, 100, 101, 104), ended, strict=True):
-        before = len(shard.machine.lessor.leases)
-        shard.apply(time_ms=time_ms)
-        assert before - len(shard.machine.lessor.leases) == expected
+    monkeypatch.setattr(lessor, "ENDED_ALONE_MAX", 8)
+    monkeypatch.setattr(lessor, "ENDED_BEFORE_COMMANDS_MAX", 2)
+    shard = Shard(*grants(range(1, 101), 100), level=level)
+    for commands, expected in zip(([], [delete(b"k")], grants(range(200, 205), 100)), ended, strict=True):
+        before = shard.machine.lessor.expired
+        shard.apply(*commands, time_ms=100)
+        assert shard.machine.lessor.expired - before == expected
+
+
+def test_no_change_examines_the_whole_expiry_heap_and_its_order_survives(monkeypatch):
+    monkeypatch.setattr(leases, "STALE_MAX", 0)
+    random, table = Random(1), Leases(lambda lease: False, {})
+    held = [table.grant(lease, 1_000_000) for lease in range(1, 501)]
+    with patch.object(Leases, "_is_valid", autospec=True, side_effect=Leases._is_valid) as is_valid:
+        for lease in random.choices(held, k=2000):
+            is_valid.reset_mock()
+            table.renew(lease, lease.ttl_ms - random.randint(1, 1000))
+            assert is_valid.call_count <= 2 * leases.SWEPT_MAX
+            assert len(table._order) + len(table._swept) < 3 * len(held)
+
+    table.advance(1_000_000)
+    for lease in sorted(held, key=lambda each: (each.deadline_ms, each.id)):
+        assert table.due() is lease
+        table.end(lease)
+    assert table.next_deadline_ms is None

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from copy import copy
-from heapq import heapify, heappop, heappush, heapreplace
+from heapq import heappop, heappush, heapreplace
 from sys import intern
 from typing import NamedTuple
 
@@ -51,6 +51,9 @@ UNENCODED_LEASES_MAX = 16_384
 """The same for leases. It is higher, because a lease that is renewed again before the flush is then encoded again."""
 
 STALE_MAX = 1000
+
+SWEPT_MAX = 16
+"""The number of items of the expiry heap that one change examines. Rebuilding a large heap would take too long."""
 
 PREFIX, KEY_PREFIX, TIME = b"lease/", b"leased/", b"group time"
 """The name prefixes of checkpoint records for leases and leased keys, and the record name of the lease clock."""
@@ -194,9 +197,11 @@ class Leases:
         self._order: list[tuple[int, int]] = []
         """A heap of (deadline, lease id) that orders the leases by expiry.
 
-        The first item always belongs to an existing lease. Others may be stale because their lease ended or was
-        shortened, up to the number of leases plus `STALE_MAX`.
+        Items may be stale because their lease ended or was shortened. If they exceed the number of leases plus
+        `STALE_MAX`, the heap becomes `_swept`.
         """
+        self._swept: list[tuple[int, int]] = []
+        """A previous heap, whose valid items move to `_order` a few at a time. None precedes the first of `_order`."""
         self._touched: dict[int, None] = {}
         self._touched_keys: dict[bytes, None] = {}
         self._ticked = False
@@ -306,6 +311,7 @@ class Leases:
                 heapreplace(order, (lease.due_ms, name))
                 if self._changes is not None:  # No record changes, but the heap of a half is now wrong.
                     self._changes.ids.add(name)
+            self._restore_first()
         self._drop_stale()
         return None
 
@@ -498,7 +504,8 @@ class Leases:
         """Replace the leases with those of a half. The records stay unchanged until `finish_division`."""
         assert self._shared is None, "the leases can be divided only once for each split"
         self._table, self._ids, self._ids_by_owner = half._table, half._ids, half._ids_by_owner
-        self._order, self._shared, self._left_out = half._order, half._shared, half._left_out
+        self._order, self._swept = half._order, half._swept
+        self._shared, self._left_out = half._shared, half._left_out
         self.attached.clear()  # The rows get their lease ids from this very dictionary.
         self.attached.update(half.attached)
         self._drop_stale()
@@ -534,15 +541,34 @@ class Leases:
         self._ids_by_owner[lease.owner].add(lease.id)
 
     def _drop_stale(self) -> None:
-        """Remove items for ended or shortened leases from the top of the expiry heap, and rebuild it if it has too
-        many.
-        """
-        order, table = self._order, self._table
-        if len(order) > 2 * len(table) + STALE_MAX:
-            order[:] = [(lease.due_ms, lease.id) for lease in table.values()]
-            heapify(order)
-        while order and ((lease := table.get(order[0][1])) is None or lease.due_ms != order[0][0]):
+        """Remove some items of ended or shortened leases, from the top of the expiry heap and from `_swept`."""
+        if not self._table:
+            self._order, self._swept = [], []
+            return
+        if not self._swept and len(self._order) > 2 * len(self._table) + STALE_MAX:
+            self._order, self._swept = [], self._order
+
+        order, swept = self._order, self._swept
+        if swept:
+            for item in filter(self._is_valid, swept[-SWEPT_MAX:]):
+                heappush(order, item)
+            del swept[-SWEPT_MAX:]  # A heap without its last items is still a heap.
+            self._restore_first()
+
+        dropped = 0
+        while dropped < SWEPT_MAX and not self._is_valid(order[0]):
             heappop(order)
+            self._restore_first()
+            dropped += 1
+
+    def _is_valid(self, item: tuple[int, int]) -> bool:
+        lease = self._table.get(item[1])
+        return lease is not None and lease.due_ms == item[0]
+
+    def _restore_first(self) -> None:
+        """Make the first item of `_order` the first of both heaps again."""
+        if self._swept and (not self._order or self._swept[0] < self._order[0]):
+            heappush(self._order, heappop(self._swept))
 
     def _attach(self, lease: Lease, key: bytes, size: int) -> None:
         self.attached[key] = lease.id

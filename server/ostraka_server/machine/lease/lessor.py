@@ -45,14 +45,13 @@ from ostraka_server.machine.state_digest import StateDigest
 from ostraka_server.values import Row
 
 ENDED_MAX = 1000
-"""The maximum number of leases that expire per log entry. Together, their keys must also fit in one delete."""
+"""The maximum number of leases that one call of `end_expired` ends. Their keys must also fit in one delete."""
 
-ENDED_PER_MS = 32
-"""From feature level 12 on, an entry ends at most this many leases, plus as many for each millisecond since the last.
+ENDED_ALONE_MAX = 256
+"""From feature level 12 on, the number of leases that an entry without commands ends. That takes about 30 ms."""
 
-A leader may have 64 entries in flight. If each of them ended `ENDED_MAX` leases, the last would wait for seconds. This
-rate is higher than that at which a shard can grant leases.
-"""
+ENDED_BEFORE_COMMANDS_MAX = 16
+"""The same before the commands of any other entry. It is low, because a leader may have 64 of those in flight."""
 
 POSTPONED_MS = 100
 """An expired lease is extended by this much, repeatedly, while a cross-shard transaction depends on it."""
@@ -179,19 +178,21 @@ class Lessor:
         if not (lease.of_key or loses_lock) and (has_keys_there or not lease.lock):
             self.leases.add_shards(lease, [key_range.sibling], confirm=True)
 
-    def advance_time(self, time_ms: int, revision: int, digest: StateDigest) -> Steps[int]:
-        """Advance the group time (the clock for leases) and end the leases that have expired.
+    def advance_time(self, time_ms: int, revision: int, digest: StateDigest, *, has_commands: bool) -> Steps[int]:
+        """Advance the group time (the clock for leases) and end some leases that have expired.
 
         Return the new revision.
         """
-        leases = self.leases
-        elapsed_ms = max(0, time_ms - leases.time_ms)
-        paced_max = ENDED_PER_MS * (1 + elapsed_ms) if self.level >= Level.MANY_LEASES else inf
-
-        leases.advance(time_ms)
+        self.leases.advance(time_ms)
         self.locks.encode_if_many()
+        paced_max = ENDED_BEFORE_COMMANDS_MAX if has_commands else ENDED_ALONE_MAX
+        return self.end_expired(paced_max if self.level >= Level.MANY_LEASES else inf, revision, digest)
+
+    def end_expired(self, count: float, revision: int, digest: StateDigest) -> Steps[int]:
+        """End up to `count` leases that have expired, and return the new revision."""
+        leases = self.leases
         ended = size = units = 0
-        while (lease := leases.due()) is not None and ended < ENDED_MAX and ended < paced_max:
+        while (lease := leases.due()) is not None and ended < ENDED_MAX and ended < count:
             size, units = size + lease.size, units + lease.units
             # Puts that were staged concurrently may have filled a lease beyond the limit.
             if ended and (units > DELETE_KEYS_MAX if self.deleter.allows_large else size > DELETE_BYTES_MAX):

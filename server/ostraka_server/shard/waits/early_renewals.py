@@ -11,6 +11,8 @@ A lease that a put has created, such as the claim of a job, ends with its last k
 such entry and no staged transaction writes.
 Rule 3. The response follows the decision under the leader's own ballot. The renewal is then durable, and commutes with
 the entries before it.
+Rule 4. Large renewals get their turns here only while no entry is applied. They could otherwise keep up a backlog that
+they have caused themselves, during which no other write is proposed.
 """
 
 from __future__ import annotations
@@ -34,6 +36,9 @@ from ostraka_server.shard.waits.lease_clock import LeaseClock
 
 INTERVAL_S: Final = 0.1
 """The time for which renewals wait for the backlog before they are proposed early, and between two such entries."""
+
+STUCK_S: Final = 0.5
+"""The time without an applied entry after which large renewals are proposed early too."""
 
 _HARMLESS: Final = frozenset(
     {
@@ -103,6 +108,9 @@ class EarlyRenewals:
         self._lease_clock = lease_clock
         self.next_at = inf
         """The earliest time of the next entry. It is infinite while there is no backlog."""
+        self._applied_slot = 0
+        self._stuck_at = inf
+        """The time from which large renewals are admitted, unless an entry after `_applied_slot` is applied first."""
         self._undecided: list[_Renewal] = []
         self._deadlines_ms: dict[int, int] = {}
         """The deadlines that the renewals in the backlog give to their leases."""
@@ -119,6 +127,11 @@ class EarlyRenewals:
             return self.reset()
 
         self._respond()
+        if self._applied_slot != (applied_slot := self._applier.machine.applied_slot) or self.next_at == inf:
+            self._applied_slot, self._stuck_at = applied_slot, now + STUCK_S
+        if now >= self._stuck_at:
+            self._proposer.writes.admit_bulk()
+
         if self.next_at == inf or (now >= self.next_at and self._replica.has_room and self._propose(now)):
             self.next_at = now + INTERVAL_S
 

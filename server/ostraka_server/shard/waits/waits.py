@@ -29,7 +29,7 @@ from ostraka_server.shard.waits.lease_clock import LeaseClock
 from ostraka_server.shard.waits.lock_waits import LockWaits
 
 HELD_BACK_EXPIRY_S = 0.25
-"""The time between two entries that only expire leases, while writes of data are held back."""
+"""The time between two entries that only expire leases, while the room for unflushed changes is running out."""
 
 log = logging.getLogger("ostraka.locks")
 
@@ -165,8 +165,10 @@ class Waits:
         due = min(self._lease_clock.due_at(machine.lessor.leases.next_deadline_ms), self._locks.next_eviction_at)
         if due == inf or not self._replica.has_room or self._own_slot > machine.applied_slot or self._applier.lags:
             return inf
-        # Expired keys use up the room for unflushed changes, like writes of data.
-        return max(due, self._own_at + HELD_BACK_EXPIRY_S) if self._proposer.is_holding_back else due
+
+        # Expired keys use up the room for unflushed changes, so they slow down before clients' writes have to.
+        is_short = self._proposer.is_holding_back or self._applier.memory.is_mostly_full(self._applier.budgeted_bytes)
+        return max(due, self._own_at + HELD_BACK_EXPIRY_S) if is_short else due
 
     @property
     def _may_start_clock(self) -> bool:

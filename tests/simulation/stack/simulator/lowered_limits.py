@@ -49,6 +49,7 @@ LOWERED: Mapping[str, tuple[int, int]] = {
     "ostraka_server.disk.store.past.RUN_ROWS_MAX": (4, 20),
     "ostraka_server.shard.proposals.SMALL_RENEWAL_MAX": (0, 1),
     "ostraka_server.shard.proposals.BULK_LEASES_MAX": (1, 3),
+    "ostraka_server.machine.lease.lessor.ENDED_BEFORE_COMMANDS_MAX": (0, 1),
 }
 """The range of each lowered value. Other limits are left out because they depend on each other or on the config."""
 
