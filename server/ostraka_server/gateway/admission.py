@@ -13,9 +13,12 @@ from itertools import repeat
 from math import inf
 from typing import Protocol
 
+from google.protobuf.message import DecodeError
+
 from ostraka.errors import Status
 from ostraka.v1.common_pb2 import Reason
-from ostraka.v1.exchange_pb2 import Reply
+from ostraka.v1.exchange_pb2 import Command, Reply
+from ostraka.v1.lease_pb2 import RenewRequest
 from ostraka_server.calls.call import Call
 from ostraka_server.calls.conditions import should_retry_separately
 from ostraka_server.commands.table import BATCH, CHANGES, CROSS_SHARD_TXNS, GETS, RESERVE, SPECS, TXNS, WAIT
@@ -45,6 +48,16 @@ DECODED_REJECTIONS_MAX = 5000
 """After this many calls were decoded and then rejected within one window, the node is flooded. It then saves the CPU
 time for decoding, and rejects calls regardless of their shard."""
 
+RENEWALS = -2
+"""Takes the place of a shard for renewals of leases, which are counted apart from all other calls."""
+
+RENEWAL_BYTES_MAX = 16 << 20
+"""The size of the renewals in flight, which is enough for 2,000,000 leases."""
+
+_RENEW_TAG = Command(renew=RenewRequest()).SerializeToString()[:-1]
+_TAG_OFFSET_MAX = 1024
+"""Only the session and the user precede the request in a serialized command."""
+
 OPERATIONS = tuple(spec.name for spec in SPECS.values() if spec is not BATCH and not spec.counted_as)
 """The values of the `operation` label. A command that carries several operations is counted as those operations."""
 
@@ -52,6 +65,16 @@ LONG_POLLS = frozenset((CHANGES.label, RESERVE.label, WAIT.label))
 """The operations that wait for an event. Their duration is not a latency, and their number is not a request rate."""
 
 _REASONS = frozenset(Reason.values())
+
+
+def is_renewal(command: bytes) -> bool:
+    """Return whether a serialized command is a renewal. Nearly all others are recognized without being decoded."""
+    if command.find(_RENEW_TAG, 0, _TAG_OFFSET_MAX) < 0:
+        return False
+    try:
+        return Command.FromString(command).HasField("renew")
+    except DecodeError:
+        return False
 
 
 class AdmissionLimits(Protocol):
@@ -81,6 +104,9 @@ class Admission:
         self._limits = limits
         self.in_flight = 0
         self.in_flight_bytes = 0
+        self.renewals = 0
+        self.renewal_bytes = 0
+        """The renewals in flight. They are not part of the other counts, and are never rejected for their delay."""
         self._parked = 0
         self._shards: defaultdict[int, _Usage] = defaultdict(_Usage)
         self._window_began = now
@@ -103,6 +129,12 @@ class Admission:
         if self._is_congested(now) and (not has_shards or self._decoded_rejections >= DECODED_REJECTIONS_MAX):
             return f"wait_ms_max ({limits.wait_ms_max})"
         return None
+
+    def check_renewal(self, size: int) -> str | None:
+        """Return the name and value of the limit that rejects a renewal of `size` bytes, or None."""
+        if self.renewals >= self._limits.calls_in_flight_max:
+            return f"calls_in_flight_max ({self._limits.calls_in_flight_max}) for renewals"
+        return f"RENEWAL_BYTES_MAX ({RENEWAL_BYTES_MAX})" if self.renewal_bytes + size > RENEWAL_BYTES_MAX else None
 
     def check_shard(self, shard: int, now: float) -> str | None:
         """Return the limit that rejects a call to one of several shards, or None. `check_node` must have passed.
@@ -138,6 +170,11 @@ class Admission:
 
     def admit(self, shard: int, size: int, calls: int = 1) -> None:
         """Count a command of `size` bytes that carries `calls` operations. It must be released exactly once."""
+        if shard == RENEWALS:
+            self.renewals += calls
+            self.renewal_bytes += size
+            return
+
         self.in_flight += calls
         self.in_flight_bytes += size
         usage = self._shards[shard]
@@ -147,14 +184,18 @@ class Admission:
     def release(self, shard: int, size: int, calls: int = 1) -> None:
         """Count the completion of a command."""
         self.admit(shard, -size, -calls)
+        if shard == RENEWALS:
+            return
+
         self._completed += calls
         if not self._shards[shard].calls:
             del self._shards[shard]
 
     def park(self, shard: int, calls: int) -> None:
         """Exclude calls that wait for a leader from the queueing delay. A negative number includes them again."""
-        self._parked += calls
-        self._shards[shard].parked += calls
+        if shard != RENEWALS:
+            self._parked += calls
+            self._shards[shard].parked += calls
 
     def _is_short(self, calls: int, size: int) -> bool:
         """Return whether a queue of calls is so short that its delay is not limited."""

@@ -8,7 +8,7 @@ is *parked*. The gateway never awaits; replies arrive through the call's callbac
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from math import inf
 from random import Random
 from typing import NamedTuple, Protocol
@@ -29,9 +29,9 @@ from ostraka_server.calls.phases import Phase
 from ostraka_server.calls.request_levels import has_unknown_fields
 from ostraka_server.commands.prefix_limits import validate
 from ostraka_server.commands.spec import CrossShard, Routing
-from ostraka_server.commands.table import AGE_LEASES, CHANGES, OUTCOME, RANGE
+from ostraka_server.commands.table import AGE_LEASES, CHANGES, OUTCOME, RANGE, RENEW
 from ostraka_server.commands.validation import Limits
-from ostraka_server.gateway.admission import Admission, AdmissionLimits, Tally
+from ostraka_server.gateway.admission import RENEWALS, Admission, AdmissionLimits, Tally, is_renewal
 from ostraka_server.gateway.feeds.feed import Feeds
 from ostraka_server.gateway.routing import FIRST_LAYOUT, SHARDS, SYSTEM_GROUP, Layout, RoutingTable, Shard
 from ostraka_server.gateway.shard_client import OnReply, ShardClient
@@ -133,12 +133,12 @@ class Gateway:
     @property
     def in_flight(self) -> int:
         """The number of admitted operations that have no reply yet."""
-        return self._admission.in_flight
+        return self._admission.in_flight + self._admission.renewals
 
     @property
     def in_flight_bytes(self) -> int:
         """The total size of the commands in flight."""
-        return self._admission.in_flight_bytes
+        return self._admission.in_flight_bytes + self._admission.renewal_bytes
 
     @property
     def default_timeout_ms(self) -> int:
@@ -227,7 +227,7 @@ class Gateway:
         """
         if caller is None:
             caller = current_caller()
-        if (rejection := self.precheck(1, len(command))) is not None:
+        if (rejection := self.precheck(1, len(command), (command,))) is not None:
             self.observer.reject(caller, command, rejection)
             on_reply(rejection)
             return None
@@ -292,15 +292,16 @@ class Gateway:
         self.begin(call)
         return call
 
-    def precheck(self, calls: int, first_bytes: int) -> Reply | None:
+    def precheck(self, calls: int, first_bytes: int, commands: Iterable[bytes] = ()) -> Reply | None:
         """Return the error for a batch of calls if not even its first call can be admitted now. Otherwise return None.
 
-        This does not decode the commands, so a rejection costs almost nothing.
+        A rejection costs almost nothing. The serialized `commands` are only searched for a renewal, which has its own
+        limits. If there is one, the result is None, and each call must be checked on its own.
         """
         rejection = self.rejection
         if rejection is None:
             limit = self._admission.check_node(first_bytes, self._clock.now(), has_shards=not self._table.has_one_shard)
-            if limit is None:
+            if limit is None or any(map(is_renewal, commands)):
                 return None
             rejection = errors.overloaded(f"node {self._node}'s {limit}")
         self.tally.count("unread", rejection, calls)
@@ -340,12 +341,14 @@ class Gateway:
 
     def _admit(self, call: Call, target: Target) -> Reply | None:
         """Count the call as in flight, or return the error that rejects it."""
-        shard = target if isinstance(target, int) and not call.is_cross_shard else SEVERAL_SHARDS
-        if (
-            not self._table.has_one_shard
-            and (limit := self._admission.check_shard(shard, call.received_at)) is not None
-        ):
+        if call.spec is RENEW:
+            shard, limit = RENEWALS, self._admission.check_renewal(len(call.command))
+        else:
+            shard = target if isinstance(target, int) and not call.is_cross_shard else SEVERAL_SHARDS
+            limit = None if self._table.has_one_shard else self._admission.check_shard(shard, call.received_at)
+        if limit is not None:
             return errors.overloaded(f"node {self._node}'s {limit}")
+
         self._admitted[call] = shard, (size_bytes := len(call.command))  # Access control may shorten the command.
         self._admission.admit(shard, size_bytes, call.size)
         self._idle.clear()

@@ -85,8 +85,8 @@ ENDINGS = (
 def held(rig: ScriptedNode, service: ExchangeService) -> dict[str, int]:
     admission = rig.gateway._admission
     return {
-        "calls": admission.in_flight,
-        "bytes of calls": admission.in_flight_bytes,
+        "calls": rig.gateway.in_flight,
+        "bytes of calls": rig.gateway.in_flight_bytes,
         "parked calls": admission._parked,
         "shards with calls": len(admission._shards),
         "streams": service.streams + len(service._open),

@@ -5,10 +5,11 @@ from __future__ import annotations
 import pytest
 
 from ostraka.v1.common_pb2 import Reason
-from ostraka.v1.exchange_pb2 import ExchangeRequest
+from ostraka.v1.exchange_pb2 import Command, ExchangeRequest
+from ostraka_server.levels import Level
 from tests.api.v1.exchange_streams import Stream, exchange_service, leading
 from tests.rigs.clocks import VirtualClock, turns, virtual_time
-from tests.rigs.node.stepped import LIMITS
+from tests.rigs.node.stepped import LIMITS, ScriptedNode
 from tests.shard.calls import put
 
 FULL = LIMITS.calls_in_flight_max
@@ -57,5 +58,40 @@ async def test_rejections_do_not_wait_for_the_intake(clock: VirtualClock) -> Non
         await late.send(put())
     await turns()
     assert late.replies[1].HasField("error")
+    await full.stop()
+    await late.stop()
+
+
+RENEWAL = Command(renew={"key": b"k", "leases": [7]})
+
+
+def with_leases(clock: VirtualClock) -> ScriptedNode:
+    rig = leading(clock)
+    assert rig.data.group.proposer.raise_level(Level.LEASES)
+    rig.data.accept()
+    return rig
+
+
+@virtual_time
+async def test_a_full_node_admits_renewals_and_still_rejects_the_rest_of_their_frame(clock: VirtualClock) -> None:
+    rig = with_leases(clock)
+    full, late = Stream(rig), Stream(rig)
+    await full.send(*[put()] * FULL)
+    await late.send(put(), RENEWAL, put(RENEWAL.SerializeToString()))
+    reasons = {call: reply.error.detail.reason for call, reply in late.replies.items()}
+    assert reasons == {1: Reason.OVERLOADED, 3: Reason.OVERLOADED}
+    assert rig.gateway.in_flight == FULL + 1
+    await full.stop()
+    await late.stop()
+
+
+@virtual_time
+async def test_renewals_have_a_limit_of_their_own_and_displace_no_other_call(clock: VirtualClock) -> None:
+    rig = with_leases(clock)
+    full, late = Stream(rig), Stream(rig)
+    await full.send(*[RENEWAL] * FULL)
+    await late.send(put(), RENEWAL)
+    assert list(late.replies) == [2]
+    assert "for renewals" in late.replies[2].error.message
     await full.stop()
     await late.stop()

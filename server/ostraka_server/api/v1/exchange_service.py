@@ -281,7 +281,8 @@ class _Stream:
         Return True if rejected.
         """
         calls = frame.calls
-        rejection = self._gateway.precheck(len(calls), len(calls[0].command)) if calls else None
+        commands = (call.command for call in calls)
+        rejection = self._gateway.precheck(len(calls), len(calls[0].command), commands) if calls else None
         if rejection is None:
             return False
         body = Reply(error=rejection.error).SerializeToString()  # The replies differ only in their id.

@@ -12,6 +12,7 @@ from ostraka_server.gateway.routing import FIRST_GROUP
 from ostraka_server.hosting import split_preparation, stragglers
 from ostraka_server.hosting.hosted_group import HostedGroup
 from ostraka_server.shard import budgets
+from ostraka_server.shard.applier import Applier
 from tests.simulation.network import Conditions
 from tests.simulation.stack.simulator.cluster import KiB, run
 from tests.simulation.stack.simulator.disk import PLENTY
@@ -207,3 +208,20 @@ def test_a_returning_replica_needs_one_snapshot_although_its_catch_up_outlasts_t
 
     monkeypatch.setattr(driver, "DECIDED_BYTES_MAX", 1)  # The replica fetches only twice as fast as the load writes.
     run(scenario, store=Store(flush_interval_ms=50), log=Log(segment_bytes=512 * KiB, retain_entries=40))
+
+
+def test_a_lock_survives_held_back_writes_that_overload_its_node(monkeypatch):
+    async def scenario(cluster):
+        lock = cluster.client().lock("leader", timeout=1)
+        await lock.acquire()
+        gateway = cluster.must_lead.up.gateway
+        with monkeypatch.context() as held_back:
+            held_back.setattr(Applier, "is_near_limit", True)
+            writer = cluster.client(timeout=20)
+            writes = asyncio.gather(*(writer.put(f"k{number}", bytes(16_000)) for number in range(100)))
+            await cluster.sleep(5.0)
+            assert gateway.precheck(1, 100) is not None
+        await writes
+        await lock.release()
+
+    run(scenario)
