@@ -266,7 +266,13 @@ _LEASE = _shared(uses_leases=always, check_limits=validation.limit_key, level=Le
 _LEASE_WRITE = _shared(**_LEASE, routing=Routing.PLACEMENT_KEY, batchable=always)
 GRANT = CommandSpec("grant", lease.GrantRequest, spans=spans.of_grant, check=validation.check_grant, **_LEASE_WRITE)
 RENEW = CommandSpec(
-    "renew", lease.RenewRequest, spans=spans.of_renew, growth=adds_nothing, check=validation.check_renew, **_LEASE_WRITE
+    "renew",
+    lease.RenewRequest,
+    spans=spans.of_renew,
+    custom_written_keys=lambda request: (),
+    growth=adds_nothing,
+    check=validation.check_renew,
+    **_LEASE_WRITE,
 )
 AGE_LEASES = CommandSpec(
     "age_leases",

@@ -59,7 +59,7 @@ SMALL_RENEWAL_MAX = 128
 """A renewal of more leases is large (rule 5)."""
 
 BULK_LEASES_MAX = 16_384
-"""No large renewal is admitted while the admitted ones have this many leases, which take about 60 ms to renew."""
+"""No large renewal is admitted while the admitted ones have this many leases, which take about 100 ms to renew."""
 
 _COORDINATION = frozenset({RENEW, GRANT, CREATE_LEASE, ACQUIRE, RELEASE, PROCLAIM, REGISTER, CLOSE})
 

@@ -257,12 +257,14 @@ class Leases:
             changed[TIME] = GroupTime(time_ms=self.time_ms, generation=self.generation).SerializeToString()
         # One message is reused, because tens of thousands of leases may be renewed per second.
         record, get = Record(), self._table.get
+        shards: tuple[tuple[int, ...], tuple[int, ...]] = (), ()
         for each in self._touched:
             lease, data = get(each), None
             if lease is not None:
                 record.ttl_ms, record.deadline_ms = lease.ttl_ms, lease.deadline_ms
                 record.lock, record.of_key, record.owner = lease.lock, lease.of_key, lease.owner
-                record.also[:], record.confirmed[:] = lease.also, lease.confirmed
+                if shards != (lease.also, lease.confirmed):  # These are slow to assign, and nearly always empty.
+                    record.also[:], record.confirmed[:] = shards = lease.also, lease.confirmed
                 data = record.SerializeToString()
             changed[PREFIX + each.to_bytes(8)] = data
         self._touched.clear()
