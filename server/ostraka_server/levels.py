@@ -96,7 +96,7 @@ class Level(IntEnum):
     """The command with which the test kit shortens leases."""
 
     MANY_LEASES = 12
-    """A limit on the leases of a shard that leaves room beside 1,000,000 keys with a TTL, and their paced expiry."""
+    """A limit on the leases of a shard that is well above 1,000,000 keys with a TTL, and their paced expiry."""
 
     CHECKSUM_HASHES = 12
     """Comparisons of replicas that hash the checksums of the values, which every voter must be able to do."""

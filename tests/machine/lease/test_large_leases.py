@@ -144,13 +144,15 @@ def grants(ids, ttl_ms):
     return [Command(grant={"lease": lease, "ttl_ms": ttl_ms}) for lease in ids]
 
 
-@pytest.mark.parametrize(("level", "ended"), [(Level.RELEASE_0_4, [20, 20, 20]), (Level.MANY_LEASES, [8, 2, 2 + 5])])
-def test_an_entry_with_commands_ends_few_more_leases_than_it_adds(monkeypatch, level, ended):
+@pytest.mark.parametrize(("level", "ended"), [(Level.RELEASE_0_4, [20] * 4), (Level.MANY_LEASES, [20, 8, 2, 2 + 5])])
+def test_during_a_mass_expiry_an_entry_with_commands_ends_few_more_leases_than_it_adds(monkeypatch, level, ended):
     monkeypatch.setattr(lessor, "ENDED_MAX", 20)
     monkeypatch.setattr(lessor, "ENDED_ALONE_MAX", 8)
     monkeypatch.setattr(lessor, "ENDED_BEFORE_COMMANDS_MAX", 2)
     shard = Shard(*grants(range(1, 101), 100), level=level)
-    for commands, expected in zip(([], [delete(b"k")], grants(range(200, 205), 100)), ended, strict=True):
+    for commands, expected in zip(
+        ([delete(b"k")], [], [delete(b"k")], grants(range(200, 205), 100)), ended, strict=True
+    ):
         before = shard.machine.lessor.expired
         shard.apply(*commands, time_ms=100)
         assert shard.machine.lessor.expired - before == expected

@@ -48,7 +48,7 @@ ENDED_MAX = 1000
 """The maximum number of leases that one call of `end_expired` ends. Their keys must also fit in one delete."""
 
 ENDED_ALONE_MAX = 256
-"""From feature level 12 on, the number of leases that an entry without commands ends. That takes about 30 ms."""
+"""From feature level 12 on, the number that an entry without commands ends if earlier entries have left some."""
 
 ENDED_BEFORE_COMMANDS_MAX = 16
 """The same before the commands of any other entry. It is low, because a leader may have 64 of those in flight."""
@@ -183,10 +183,13 @@ class Lessor:
 
         Return the new revision.
         """
+        count = inf
+        if self.level >= Level.MANY_LEASES and self.leases.due() is not None:  # This needs the previous time.
+            count = ENDED_BEFORE_COMMANDS_MAX if has_commands else ENDED_ALONE_MAX
+
         self.leases.advance(time_ms)
         self.locks.encode_if_many()
-        paced_max = ENDED_BEFORE_COMMANDS_MAX if has_commands else ENDED_ALONE_MAX
-        return self.end_expired(paced_max if self.level >= Level.MANY_LEASES else inf, revision, digest)
+        return self.end_expired(count, revision, digest)
 
     def end_expired(self, count: float, revision: int, digest: StateDigest) -> Steps[int]:
         """End up to `count` leases that have expired, and return the new revision."""
