@@ -16,6 +16,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import chain
 from math import inf
 from typing import NamedTuple
 
@@ -88,7 +89,6 @@ class PendingWrites:
         self._deferred = DeadlineQueue[None](clock, phase=Phase.DISK)
         self._must_wait: Callable[[Call], bool] | None = None
         self._bulk = DeadlineQueue[None](clock)  # The large renewals that wait for their turn.
-        self._admitted: list[Call] = []  # Those that have had their turn. Some may be finished.
         self._due = inf
         self._in_flight = DeadlineQueue[None](
             clock, lambda call: call.respond(errors.deadline(surely_not_done=False)), phase=Phase.CONSENSUS
@@ -109,7 +109,7 @@ class PendingWrites:
 
     def add(self, call: Call, due: float = -inf) -> None:
         """Queue a write that should be proposed by `due`. The gateway limits the number of calls."""
-        if call.spec is RENEW and len(call.parsed.renew.leases) > SMALL_RENEWAL_MAX:
+        if _is_large_renewal(call):
             self._bulk.add(call, None)
         else:
             self._due = min(self._due, due) if self._queued else due
@@ -117,17 +117,16 @@ class PendingWrites:
 
     def admit_bulk(self) -> None:
         """Queue the large renewals whose turn has come (rule 5)."""
-        leases = self._admitted_leases()
+        leases = self._admitted_leases() if self._bulk else 0
         while self._bulk and leases < BULK_LEASES_MAX:
             call = next(iter(self._bulk))
             self._queued.add(call, None)
-            self._admitted.append(call)
             self._due = -inf
             leases += len(call.parsed.renew.leases)
 
     def _admitted_leases(self) -> int:
-        self._admitted = [call for call in self._admitted if call in self._queued or call in self._in_flight]
-        return sum([len(call.parsed.renew.leases) for call in self._admitted])
+        calls = filter(_is_large_renewal, chain(self._queued, self._in_flight))
+        return sum([len(call.parsed.renew.leases) for call in calls])
 
     def hurry(self) -> None:
         """Make all queued writes due now."""
@@ -412,6 +411,10 @@ class Proposer:
         assert slot is not None, "the caller must check that the proposal window has room"
         self.writes.proposed(slot, payload, calls)
         return slot
+
+
+def _is_large_renewal(call: Call) -> bool:
+    return call.spec is RENEW and len(call.parsed.renew.leases) > SMALL_RENEWAL_MAX
 
 
 def _deletes_ranges(call: Call) -> bool:
