@@ -34,6 +34,7 @@ class WatchRpc:
         """The position after the events that have been taken."""
         self.error: OstrakaError | None = None
         """The error that has ended the RPC, unless a client would resume the watch on another node."""
+        self._has_begun = False
         self._responses = asyncio.Queue[tuple[list[Event], Position | None]](1)
         self._task = host.process.start(self._serve(host, _request_for(watched)))
 
@@ -54,7 +55,9 @@ class WatchRpc:
         self._task.cancel()
 
     async def abort(self, code: StatusCode, details: str = "", trailing_metadata: object = ()) -> NoReturn:
-        if code not in _RESUMABLE:
+        # An overloaded node may reject a new watch like any other request, but must not end a running one.
+        is_rejected = code is StatusCode.RESOURCE_EXHAUSTED and not self._has_begun
+        if code not in _RESUMABLE and not is_rejected:
             is_compacted = code is StatusCode.OUT_OF_RANGE and "compacted" in details
             self.error = Compacted(details) if is_compacted else ServerFault(f"{code}: {details}")
         raise _Aborted
@@ -68,6 +71,7 @@ class WatchRpc:
         with suppress(_Aborted):
             async with aclosing(stream):
                 async for response in stream:
+                    self._has_begun = True
                     batch = (
                         InitialPage(response.events, False) if response.initial else Batch(b"", b"", response.events, 0)
                     )
