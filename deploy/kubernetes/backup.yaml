@@ -72,7 +72,8 @@ spec:
                   - secret: {name: ostraka-backup, items: [{key: tls.crt, path: tls.crt}, {key: tls.key, path: tls.key}]}
                   - secret: {name: ostraka-node, items: [{key: ca.crt, path: ca.crt}]} # Excludes the nodes' private key.
 ---
-# A pod with the volume and the certificate of the CronJob. Scale it to 1 to list, copy or restore backups with `kubectl exec`.
+# A pod with the volume of the CronJob. Scale it to 1 to list, copy or restore backups with `kubectl exec`.
+# It has the admin's certificate, because the user of the CronJob may not restore.
 apiVersion: apps/v1
 kind: Deployment
 metadata: {name: ostraka-backup-shell, labels: {app.kubernetes.io/name: ostraka-backup}}
@@ -126,7 +127,7 @@ spec:
           projected:
             defaultMode: 0440
             sources:
-              - secret: {name: ostraka-backup, items: [{key: tls.crt, path: tls.crt}, {key: tls.key, path: tls.key}]}
+              - secret: {name: ostraka-admin, items: [{key: tls.crt, path: tls.crt}, {key: tls.key, path: tls.key}]}
               - secret: {name: ostraka-node, items: [{key: ca.crt, path: ca.crt}]} # Excludes the nodes' private key.
 ---
 # These pods can read all data. They accept no connections, and connect only to the nodes and to DNS.

@@ -80,7 +80,7 @@ spec:
   usages: [digital signature, client auth]
   issuerRef: {name: ostraka-client-ca, kind: Issuer}
 ---
-# The certificate of the pods in backup.yaml.
+# The certificate of the CronJob in backup.yaml.
 apiVersion: cert-manager.io/v1
 kind: Certificate
 metadata: {name: ostraka-backup, labels: {app.kubernetes.io/name: ostraka}}

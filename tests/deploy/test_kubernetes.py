@@ -85,9 +85,10 @@ def test_pods_are_scraped_and_backed_up_with_access_control_on(image: Image, tmp
             assert "hello" in shell.output("sh", "-c", "ostraka backup query /backups/*.db 'select * from kv_text'")
             assert shell.output("ostraka", "get", "greeting") == "hello\n"
 
-            assert "lacks the permission admin" in shell.run("ostraka", "user", "remove", "admin").stderr
+            assert "lacks the permission admin" in job.run("ostraka", "user", "remove", "admin").stderr
+            assert "backup" in shell.output("ostraka", "user", "list"), "a restore needs an admin"
             containers[0].output("ostraka", "role", "grant", "backups", "admin")
-            shell.output("ostraka", "user", "remove", "admin")
+            job.output("ostraka", "user", "remove", "admin")
             assert containers[0].run("ostraka", "user", "list").returncode != 0
             ((secret, key),) = re.findall(r"create secret generic (\S+) --from-file (\S+)=", README)
             pods.secrets.create(secret, key, "0123456789abcdef" * 4 + "\n")

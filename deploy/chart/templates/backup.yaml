@@ -1,6 +1,7 @@
-{{- /* The fields that the pods of the CronJob and of the shell share. Takes the context and the command. */ -}}
+{{- /* The fields that the pods of the CronJob and of the shell share. Takes the context, the command and the user. */ -}}
 {{- define "ostraka.backupPod" -}}
 {{- $command := index . 1 -}}
+{{- $user := index . 2 -}}
 {{- with index . 0 -}}
 {{- $name := include "ostraka.name" . -}}
 {{- $s3 := .Values.backup.s3 -}}
@@ -53,7 +54,7 @@ volumes:
     projected:
       defaultMode: 0440
       sources:
-        - secret: {name: {{ $name }}-backup, items: [{key: tls.crt, path: tls.crt}, {key: tls.key, path: tls.key}]}
+        - secret: {name: {{ $name }}-{{ $user }}, items: [{key: tls.crt, path: tls.crt}, {key: tls.key, path: tls.key}]}
         - secret: {name: {{ $name }}-node, items: [{key: ca.crt, path: ca.crt}]} # Excludes the nodes' private key.
         {{- if and $s3.bucket $s3.caSecret }}
         - secret: {name: {{ quote $s3.caSecret }}, items: [{key: ca.crt, path: s3-ca.crt}]}
@@ -100,9 +101,10 @@ spec:
         spec:
           restartPolicy: Never
           {{- $command := printf "[/opt/ostraka/backup.sh, /backups, \"%d\"] # The last argument is the number of backups to keep." (int $backup.keep) }}
-          {{- include "ostraka.backupPod" (list . $command) | nindent 10 }}
+          {{- include "ostraka.backupPod" (list . $command "backup") | nindent 10 }}
 ---
-# A pod with the volume and the certificate of the CronJob. Scale it to 1 to list, copy or restore backups with `kubectl exec`.
+# A pod with the volume of the CronJob. Scale it to 1 to list, copy or restore backups with `kubectl exec`.
+# It has the admin's certificate, because the user of the CronJob may not restore.
 apiVersion: apps/v1
 kind: Deployment
 {{ include "ostraka.metadata" (list . "-backup-shell" "-backup") }}
@@ -114,9 +116,9 @@ spec:
     metadata: {labels: {app.kubernetes.io/name: {{ $name }}-backup, app.kubernetes.io/component: shell}}
     spec:
       terminationGracePeriodSeconds: 1
-      {{- include "ostraka.backupPod" (list . "[sleep, infinity]") | nindent 6 }}
+      {{- include "ostraka.backupPod" (list . "[sleep, infinity]" "admin") | nindent 6 }}
 {{- if .Values.setup.enabled }}
-{{- $pod := include "ostraka.backupPod" (list . "[test, -w, /backups]") }}
+{{- $pod := include "ostraka.backupPod" (list . "[test, -w, /backups]" "backup") }}
 ---
 # Most storage classes bind a claim only when a pod uses it. Without this Job, `helm install --wait` would wait for the first backup.
 apiVersion: batch/v1

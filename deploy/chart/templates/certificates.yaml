@@ -70,7 +70,7 @@ spec:
 {{- if eq . "admin" }}
 # The certificate of commands that run in a node's pod, with `kubectl exec`. A node's own certificate identifies no user.
 {{- else if eq . "backup" }}
-# The certificate of the pods in backup.yaml.
+# The certificate of the CronJob in backup.yaml.
 {{- else }}
 # The certificate for one application. It needs tls.crt and tls.key from this Secret, and ca.crt from the Secret {{ $name }}-node.
 {{- end }}
