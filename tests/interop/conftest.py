@@ -9,7 +9,7 @@ from __future__ import annotations
 import subprocess
 import tempfile
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import pytest
@@ -69,7 +69,8 @@ def programs(installed: Path) -> Iterator[Programs]:
     """The programs of one check. pytest shows the ends of their logs if the check fails."""
     # Other users cannot enter pytest's temporary directories.
     with tempfile.TemporaryDirectory(prefix="ostraka-interop-") as directory:
-        with ExitStack() as cleanup:
+        # Closing the input of a program that has crashed fails, and its log then has the reason.
+        with suppress(BrokenPipeError), ExitStack() as cleanup:
             yield Programs(installed, Path(directory), cleanup)
         for log in sorted(Path(directory).glob("*.log")):
             lines = log.read_text(errors="replace").splitlines()
