@@ -252,7 +252,7 @@ def _many_leases(result: Result) -> str:
     }
     times = {"Time (s):": operations.SECONDS, "Longest get (s):": steady_load.GET}
     times |= {"Longest renewal (s):": steady_load.RENEWAL, "Longest put (s):": steady_load.PUT}
-    counts = {"Locks lost:": steady_load.LOCKS_LOST, "Elections:": many_leases.ELECTIONS}
+    counts = {"Locks lost:": steady_load.LOCKS_LOST, "Changes of leader:": many_leases.ELECTIONS}
 
     rows = []
     for row, rounds in result.loads.items():
