@@ -152,7 +152,8 @@ class Pods:
         for volume in template["spec"]["volumes"]:
             if claim := volume.get("persistentVolumeClaim"):
                 assert find(self._objects, "PersistentVolumeClaim", claim["claimName"])
-        return self._container(template["spec"], "backup", host)
+        component = template["metadata"]["labels"]["app.kubernetes.io/component"]
+        return self._container(template["spec"], f"backup-{component}", host)
 
     def command(self) -> list[str]:
         return self._worker.command(self.main)
