@@ -120,7 +120,8 @@ def parts_done_when_staged() -> Patches:
         for each in self._staging.of(request.attempt) if self.slot >= WAKES_AT else ():
             workspace = Workspace(self._layers, revision)
             yield from apply_staged(each.writes, workspace, self._lessor)
-            revision, each.writes = (yield from self._write(workspace, digest)), ()
+            revision = yield from self._write(workspace, digest)
+            each.writes, each.members = (), ()
         return result, revision
 
     return [patch.object(Participant, "stage", stage)]
