@@ -21,6 +21,7 @@ from ostraka_server.access.sentences import of_policy_changes
 from ostraka_server.admin.methods import AUDIENCES
 from ostraka_server.api.grpc.credentials import credentials_of
 from ostraka_server.calls.errors import RequestFailed
+from ostraka_server.gateway.admission import is_renewal
 from ostraka_server.wire.policy_pb2 import PolicyHead, PolicyPage
 from tests.fuzz.decoder import Decoder
 
@@ -80,6 +81,10 @@ def decoders() -> list[Decoder]:
         ),
         Decoder(
             "command over a rate limit", ("access.rate_limits:may_be_upkeep",), may_be_upkeep,
+            [Command(renew={"leases": [1]}).SerializeToString()], shape=Command, share=1,
+        ),
+        Decoder(
+            "command at an overloaded node", ("gateway.admission:is_renewal",), is_renewal,
             [Command(renew={"leases": [1]}).SerializeToString()], shape=Command, share=1,
         ),
         Decoder(

@@ -13,7 +13,7 @@ LIMITS = {
     "lease.leases.CLAIMED_KEYS_MAX": 1,
     "lease.leases.LEASES_MAX": 4,
     "lease.leases.OLDER_LEASES_MAX": 3,
-    "lease.lessor.ENDED_ALONE_MAX": 2,
+    "lease.lessor.ENDED_ALONE_MAX": 1,
     "lease.lessor.ENDED_BEFORE_COMMANDS_MAX": 1,
     "lease.lessor.ENDED_MAX": 2,
     "lease.locks.FREE_MAX": 1,

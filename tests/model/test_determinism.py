@@ -178,6 +178,9 @@ def records_of(base):
 
 def random_entry(random, machine, level, time_ms):
     entry = Entry(format=level, proposer=7, round=1, wall_ms=1_800_000_000_000 + 100 * time_ms, group_ms=time_ms)
+    if machine.lessor.leases.due() is not None and random.random() < 0.5:  # A leader's own entry for expiry.
+        return entry.SerializeToString()
+
     requests = Crowding(random, machine)
     entry.commands.extend(each.SerializeToString() for each in requests.some(requests.command, 1))
     if random.random() < 0.05:
