@@ -26,7 +26,18 @@ from time import perf_counter
 from bench import probe
 from bench.clusters import Cluster
 from bench.comparison import Sample
-from bench.operations import ROW_SECONDS_MAX, SECONDS, WARM_UP_S, Site, command, run_rows, settle, show, with_progress
+from bench.operations import (
+    ROW_SECONDS_MAX,
+    SECONDS,
+    WARM_UP_S,
+    Site,
+    command,
+    count_leaders,
+    run_rows,
+    settle,
+    show,
+    with_progress,
+)
 from bench.steady_load import VALUE_BYTES, SteadyLoad, key
 from ostraka.aio import Client
 
@@ -131,18 +142,12 @@ async def _restart(site: Site, cluster: Cluster) -> Sample:
     for pid in cluster.pids:
         os.kill(pid, signal.SIGKILL)
 
-    while not any(_names_a_leader(file, offset) for file, offset in logs.items()):
+    while not any(count_leaders(file, offset) for file, offset in logs.items()):
         await asyncio.sleep(0.1)
     elected_s = perf_counter() - began
 
     await probe.until_all_serve(cluster)
     return {ELECTED: elected_s, SECONDS: perf_counter() - began, **await _replay(site, cluster)}
-
-
-def _names_a_leader(log: Path, offset: int) -> bool:
-    with log.open("rb") as file:
-        file.seek(offset)
-        return any(b" leader " in line and b"group=1 node=n" in line for line in file)
 
 
 async def _restore(site: Site, cluster: Cluster) -> Sample:

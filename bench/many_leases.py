@@ -1,7 +1,8 @@
 """Measures how a shard with many leases treats other clients, on three nodes, under 1,000 puts/s and with a held lock.
 
-Each key has a TTL, and therefore a lease of its own. The keys are loaded once, and each row starts from a copy of that
-data in --directory. Repeating the command measures only the missing rows, and named rows are always measured.
+Each key has a TTL, and therefore a lease of its own. The keys are loaded once, and a copy of the data is kept in
+--directory. After an expiry or a split, the next row starts from that copy. Repeating the command measures only the
+missing rows, and named rows are always measured.
 
 The machine must be idle. 1,000,000 keys need about 4 GB of memory.
 
@@ -19,7 +20,18 @@ from time import perf_counter
 from bench import probe
 from bench.clusters import Cluster
 from bench.comparison import Sample
-from bench.operations import ROW_SECONDS_MAX, SECONDS, WARM_UP_S, Site, command, run_rows, settle, show, with_progress
+from bench.operations import (
+    ROW_SECONDS_MAX,
+    SECONDS,
+    WARM_UP_S,
+    Site,
+    command,
+    count_leaders,
+    run_rows,
+    settle,
+    show,
+    with_progress,
+)
 from bench.steady_load import VALUE_BYTES, SteadyLoad
 from ostraka.aio import Client
 from ostraka.v1.lease_pb2 import LeasesRequest, RenewRequest
@@ -116,8 +128,7 @@ ROWS: dict[str, Callable[[Cluster, Sequence[int]], Awaitable[Sample]]] = {
 
 def _leaders_seen(cluster: Cluster) -> int:
     """Return how often the nodes have logged a new leader of the first shard, at most."""
-    logs = [file.read_text().splitlines() for file in cluster.data.glob("n[0-9]/node.log")]
-    return max(sum(" leader " in line and "group=1 node=n" in line for line in lines) for lines in logs)
+    return max(map(count_leaders, cluster.data.glob("n[0-9]/node.log")))
 
 
 def _measure(name: str, site: Site, puts_per_s: int) -> Sample:

@@ -125,6 +125,13 @@ async def with_progress(name: str, work: Awaitable[Sample]) -> Sample:
     return task.result()
 
 
+def count_leaders(log: Path, offset: int = 0) -> int:
+    """Return how often a node's log names a new leader of the first shard, from a byte offset on."""
+    with log.open("rb") as file:
+        file.seek(offset)
+        return sum(b" leader " in line and b"group=1 node=n" in line for line in file)
+
+
 def show(text: str) -> None:
     print(text, file=sys.stderr, flush=True)
 
