@@ -303,12 +303,11 @@ class Machine:
             self.staging.finish_split()
 
         # Leases expire before the commands run, so a late renewal finds its lease gone.
-        lessor, has_commands = self.lessor, bool(entry.commands)
-        if entry.group_ms and not self.restore.is_closed:
-            self._revision = yield from lessor.advance_time(
-                entry.group_ms, self._revision, digest, has_commands=has_commands
+        expires = entry.group_ms and not self.restore.is_closed
+        if expires:
+            self._revision = yield from self.lessor.expire_before_commands(
+                entry.group_ms, self._revision, digest, has_commands=bool(entry.commands)
             )
-        leases_before = len(lessor.leases)
 
         results: list[Result] = []
         for data in entry.commands:
@@ -318,10 +317,8 @@ class Machine:
             if type(result) is Rejected:
                 digest.reject(result.reason)
 
-        # Expiry must keep up with the commands, however many leases they add.
-        added = len(lessor.leases) - leases_before
-        if added > 0 and self._level >= Level.MANY_LEASES and entry.group_ms and not self.restore.is_closed:
-            self._revision = yield from lessor.end_expired(added, self._revision, digest)
+        if expires and not self.restore.is_closed:  # A command may have begun a restore.
+            self._revision = yield from self.lessor.expire_after_commands(self._revision, digest)
 
         # These two examine all changes of the entry, including those of the expired leases.
         self.large_span = (yield from self._deleter.changed_span(before)) if self._deleter.has_removed_large else None

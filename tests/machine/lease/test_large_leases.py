@@ -158,6 +158,15 @@ def test_during_a_mass_expiry_an_entry_with_commands_ends_few_more_leases_than_i
         assert shard.machine.lessor.expired - before == expected
 
 
+def test_the_leases_that_expire_before_and_after_the_commands_fit_in_one_delete_together(monkeypatch):
+    puts = [leased(b"%d-%d" % (lease, number), lease) for lease in (1, 2, 3) for number in range(4)]
+    shard = Shard(*grants([1, 2, 3], 100), *puts, level=Level.MANY_LEASES)
+    monkeypatch.setattr(lessor, "DELETE_KEYS_MAX", 5)
+
+    shard.apply(*grants([11, 12], 60_000), time_ms=100)
+    assert shard.machine.lessor.expired == 1
+
+
 def test_no_change_examines_the_whole_expiry_heap_and_its_order_survives(monkeypatch):
     monkeypatch.setattr(leases, "STALE_MAX", 0)
     random, table = Random(1), Leases(lambda lease: False, {})

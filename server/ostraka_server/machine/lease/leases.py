@@ -300,13 +300,12 @@ class Leases:
 
     def due(self) -> Lease | None:
         """Return the next expired lease, or None."""
-        order, get, time_ms = self._order, self._table.get, self.time_ms
+        order, time_ms = self._order, self.time_ms
         while order and order[0][0] <= time_ms:
             due_ms, name = order[0]
-            lease = get(name)
-            if lease is None or lease.due_ms != due_ms:
+            if not self._is_valid(order[0]):
                 heappop(order)
-            elif lease.deadline_ms == due_ms:
+            elif (lease := self._table[name]).deadline_ms == due_ms:
                 return lease
             else:
                 lease.due_ms = lease.deadline_ms

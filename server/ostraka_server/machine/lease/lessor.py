@@ -7,10 +7,10 @@ lock is released under a single revision.
 from __future__ import annotations
 
 from collections.abc import Container, Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from functools import partial
 from hashlib import blake2b
 from itertools import filterfalse
-from math import inf
 from struct import Struct
 from typing import Any, NamedTuple
 
@@ -45,7 +45,7 @@ from ostraka_server.machine.state_digest import StateDigest
 from ostraka_server.values import Row
 
 ENDED_MAX = 1000
-"""The maximum number of leases that one call of `end_expired` ends. Their keys must also fit in one delete."""
+"""The maximum number of leases that an entry ends before its commands, and again after them."""
 
 ENDED_ALONE_MAX = 256
 """From feature level 12 on, the number that an entry without commands ends if earlier entries have left some."""
@@ -60,6 +60,16 @@ _ID_SEED = Struct("<IQQ")
 
 Applied = tuple[NumbersResult | Rejected, int]
 """The result of a lease or lock command, and the shard's revision after that command."""
+
+
+@dataclass(slots=True)
+class _Expiry:
+    """The expiry in the entry that is being applied. All leases that it ends must fit in one delete together."""
+
+    examined: int = 0
+    size: int = 0
+    units: int = 0
+    leases_before_commands: int = 0
 
 
 class Lessor:
@@ -84,6 +94,7 @@ class Lessor:
         self._key_range = key_range
         self._claims = claims
         self._division: Division | None = None
+        self._expiry = _Expiry()
 
     @property
     def confirms_copies(self) -> bool:
@@ -178,29 +189,42 @@ class Lessor:
         if not (lease.of_key or loses_lock) and (has_keys_there or not lease.lock):
             self.leases.add_shards(lease, [key_range.sibling], confirm=True)
 
-    def advance_time(self, time_ms: int, revision: int, digest: StateDigest, *, has_commands: bool) -> Steps[int]:
+    def expire_before_commands(
+        self, time_ms: int, revision: int, digest: StateDigest, *, has_commands: bool
+    ) -> Steps[int]:
         """Advance the group time (the clock for leases) and end some leases that have expired.
 
         Return the new revision.
         """
-        count = inf
+        count = ENDED_MAX
         if self.level >= Level.MANY_LEASES and self.leases.due() is not None:  # This needs the previous time.
             count = ENDED_BEFORE_COMMANDS_MAX if has_commands else ENDED_ALONE_MAX
 
         self.leases.advance(time_ms)
         self.locks.encode_if_many()
-        return self.end_expired(count, revision, digest)
+        self._expiry = _Expiry()
+        revision = yield from self._end_expired(count, revision, digest)
+        self._expiry.leases_before_commands = len(self.leases)
+        return revision
 
-    def end_expired(self, count: float, revision: int, digest: StateDigest) -> Steps[int]:
+    def expire_after_commands(self, revision: int, digest: StateDigest) -> Steps[int]:
+        """End as many expired leases as the commands have added, so that expiry keeps up. Return the new revision."""
+        added = len(self.leases) - self._expiry.leases_before_commands
+        if added > 0 and self.level >= Level.MANY_LEASES:
+            revision = yield from self._end_expired(added, revision, digest)
+        return revision
+
+    def _end_expired(self, count: int, revision: int, digest: StateDigest) -> Steps[int]:
         """End up to `count` leases that have expired, and return the new revision."""
-        leases = self.leases
-        ended = size = units = 0
-        while (lease := leases.due()) is not None and ended < ENDED_MAX and ended < count:
-            size, units = size + lease.size, units + lease.units
+        leases, expiry = self.leases, self._expiry
+        last = expiry.examined + min(count, ENDED_MAX)
+        while (lease := leases.due()) is not None and expiry.examined < last:
+            size, units = expiry.size + lease.size, expiry.units + lease.units
             # Puts that were staged concurrently may have filled a lease beyond the limit.
-            if ended and (units > DELETE_KEYS_MAX if self.deleter.allows_large else size > DELETE_BYTES_MAX):
+            if expiry.examined and (units > DELETE_KEYS_MAX if self.deleter.allows_large else size > DELETE_BYTES_MAX):
                 break
-            ended += 1
+            expiry.size, expiry.units = size, units
+            expiry.examined += 1
             if self._claims and self._claims.conflict_with(self.claims_of(lease)):
                 leases.renew(lease, POSTPONED_MS, add=True)
                 self.overdue.add(lease)
