@@ -48,9 +48,6 @@ DECODED_REJECTIONS_MAX = 5000
 """After this many calls were decoded and then rejected within one window, the node is flooded. It then saves the CPU
 time for decoding, and rejects calls regardless of their shard."""
 
-RENEWALS = -2
-"""Takes the place of a shard for renewals of leases, which are counted apart from all other calls."""
-
 RENEWAL_BYTES_MAX = 16 << 20
 """The size of the renewals in flight, which is enough for 2,000,000 leases."""
 
@@ -97,16 +94,38 @@ class _Usage:
     parked: int = 0
 
 
+class Renewals:
+    """Counts the renewals of leases in flight. They have their own limits, and are never rejected for their delay."""
+
+    def __init__(self, limits: AdmissionLimits) -> None:
+        self._limits = limits
+        self.in_flight = 0
+        self.in_flight_bytes = 0
+
+    def check(self, size: int) -> str | None:
+        """Return the name and value of the limit that rejects a renewal of `size` bytes, or None."""
+        if self.in_flight >= self._limits.calls_in_flight_max:
+            return f"calls_in_flight_max ({self._limits.calls_in_flight_max}) for renewals"
+        return f"RENEWAL_BYTES_MAX ({RENEWAL_BYTES_MAX})" if self.in_flight_bytes + size > RENEWAL_BYTES_MAX else None
+
+    def admit(self, size: int) -> None:
+        """Count a renewal of `size` bytes. It must be released exactly once."""
+        self.in_flight += 1
+        self.in_flight_bytes += size
+
+    def release(self, size: int) -> None:
+        """Count the completion of a renewal."""
+        self.in_flight -= 1
+        self.in_flight_bytes -= size
+
+
 class Admission:
-    """Counts the calls in flight on one node, in total and per shard. It has no clock; callers pass the time."""
+    """Counts a node's other calls in flight, in total and per shard. It has no clock; callers pass the time."""
 
     def __init__(self, limits: AdmissionLimits, now: float) -> None:
         self._limits = limits
         self.in_flight = 0
         self.in_flight_bytes = 0
-        self.renewals = 0
-        self.renewal_bytes = 0
-        """The renewals in flight. They are not part of the other counts, and are never rejected for their delay."""
         self._parked = 0
         self._shards: defaultdict[int, _Usage] = defaultdict(_Usage)
         self._window_began = now
@@ -129,12 +148,6 @@ class Admission:
         if self._is_congested(now) and (not has_shards or self._decoded_rejections >= DECODED_REJECTIONS_MAX):
             return f"wait_ms_max ({limits.wait_ms_max})"
         return None
-
-    def check_renewal(self, size: int) -> str | None:
-        """Return the name and value of the limit that rejects a renewal of `size` bytes, or None."""
-        if self.renewals >= self._limits.calls_in_flight_max:
-            return f"calls_in_flight_max ({self._limits.calls_in_flight_max}) for renewals"
-        return f"RENEWAL_BYTES_MAX ({RENEWAL_BYTES_MAX})" if self.renewal_bytes + size > RENEWAL_BYTES_MAX else None
 
     def check_shard(self, shard: int, now: float) -> str | None:
         """Return the limit that rejects a call to one of several shards, or None. `check_node` must have passed.
@@ -170,11 +183,6 @@ class Admission:
 
     def admit(self, shard: int, size: int, calls: int = 1) -> None:
         """Count a command of `size` bytes that carries `calls` operations. It must be released exactly once."""
-        if shard == RENEWALS:
-            self.renewals += calls
-            self.renewal_bytes += size
-            return
-
         self.in_flight += calls
         self.in_flight_bytes += size
         usage = self._shards[shard]
@@ -184,18 +192,14 @@ class Admission:
     def release(self, shard: int, size: int, calls: int = 1) -> None:
         """Count the completion of a command."""
         self.admit(shard, -size, -calls)
-        if shard == RENEWALS:
-            return
-
         self._completed += calls
         if not self._shards[shard].calls:
             del self._shards[shard]
 
     def park(self, shard: int, calls: int) -> None:
         """Exclude calls that wait for a leader from the queueing delay. A negative number includes them again."""
-        if shard != RENEWALS:
-            self._parked += calls
-            self._shards[shard].parked += calls
+        self._parked += calls
+        self._shards[shard].parked += calls
 
     def _is_short(self, calls: int, size: int) -> bool:
         """Return whether a queue of calls is so short that its delay is not limited."""

@@ -31,7 +31,7 @@ from ostraka_server.commands.prefix_limits import validate
 from ostraka_server.commands.spec import CrossShard, Routing
 from ostraka_server.commands.table import AGE_LEASES, CHANGES, OUTCOME, RANGE, RENEW
 from ostraka_server.commands.validation import Limits
-from ostraka_server.gateway.admission import RENEWALS, Admission, AdmissionLimits, Tally, is_renewal
+from ostraka_server.gateway.admission import Admission, AdmissionLimits, Renewals, Tally, is_renewal
 from ostraka_server.gateway.feeds.feed import Feeds
 from ostraka_server.gateway.routing import FIRST_LAYOUT, SHARDS, SYSTEM_GROUP, Layout, RoutingTable, Shard
 from ostraka_server.gateway.shard_client import OnReply, ShardClient
@@ -122,6 +122,7 @@ class Gateway:
         self._etcd_prefix = etcd_prefix
         self._clock = clock
         self._admission = Admission(limits, clock.now())
+        self._renewals = Renewals(limits)
         self._admitted: dict[Call, tuple[int, int]] = {}
         """The calls in flight, with the shard and the bytes that admission control has counted for each."""
         self._watches: dict[Call, None] = {}
@@ -133,12 +134,12 @@ class Gateway:
     @property
     def in_flight(self) -> int:
         """The number of admitted operations that have no reply yet."""
-        return self._admission.in_flight + self._admission.renewals
+        return self._admission.in_flight + self._renewals.in_flight
 
     @property
     def in_flight_bytes(self) -> int:
         """The total size of the commands in flight."""
-        return self._admission.in_flight_bytes + self._admission.renewal_bytes
+        return self._admission.in_flight_bytes + self._renewals.in_flight_bytes
 
     @property
     def default_timeout_ms(self) -> int:
@@ -341,16 +342,20 @@ class Gateway:
 
     def _admit(self, call: Call, target: Target) -> Reply | None:
         """Count the call as in flight, or return the error that rejects it."""
+        size_bytes = len(call.command)  # It is kept, because access control may shorten the command.
+        shard = target if isinstance(target, int) and not call.is_cross_shard else SEVERAL_SHARDS
         if call.spec is RENEW:
-            shard, limit = RENEWALS, self._admission.check_renewal(len(call.command))
+            limit = self._renewals.check(size_bytes)
         else:
-            shard = target if isinstance(target, int) and not call.is_cross_shard else SEVERAL_SHARDS
             limit = None if self._table.has_one_shard else self._admission.check_shard(shard, call.received_at)
         if limit is not None:
             return errors.overloaded(f"node {self._node}'s {limit}")
 
-        self._admitted[call] = shard, (size_bytes := len(call.command))  # Access control may shorten the command.
-        self._admission.admit(shard, size_bytes, call.size)
+        self._admitted[call] = shard, size_bytes
+        if call.spec is RENEW:
+            self._renewals.admit(size_bytes)
+        else:
+            self._admission.admit(shard, size_bytes, call.size)
         self._idle.clear()
         return None
 
@@ -371,7 +376,11 @@ class Gateway:
         if call.is_long_poll:
             self._watches.pop(call, None)
         elif (counted := self._admitted.pop(call, None)) is not None:
-            self._admission.release(*counted, call.size)
+            shard, size_bytes = counted
+            if call.spec is RENEW:
+                self._renewals.release(size_bytes)
+            else:
+                self._admission.release(shard, size_bytes, call.size)
             if not self._admitted:
                 self._idle.set()
         now = self._clock.now()
@@ -516,7 +525,7 @@ class Gateway:
         return call.received_at + self._limits.read_point_wait_ms / 1000 if call.can_redirect else inf
 
     def _count_parked(self, call: Call, sign: int) -> None:
-        if (counted := self._admitted.get(call)) is not None:
+        if call.spec is not RENEW and (counted := self._admitted.get(call)) is not None:
             self._admission.park(counted[0], sign * call.size)
 
     def _schedule_retry(self) -> None:
