@@ -94,14 +94,8 @@ class Observer:
 
     def reject(self, client: Caller, command: bytes, rejection: Reply) -> None:
         """Note a command that was not admitted. It may be malformed, and is decoded only if it is sampled."""
-        if client is NODE or not client.is_sampled:
-            return
-        if rejection.error.detail.is_user_limit and self.incidents is not None:
-            self.incidents.throttled(client, rejection)
-
-        sampler, now = self._sampler, self._clock.now()
-        sampler.gap -= 1
-        if sampler.gap <= 0.0 or now >= sampler.period_ends:
+        now = self._clock.now()
+        if client.is_sampled and self._count(client, rejection, 1, now):
             try:
                 parsed = Command.FromString(command)
             except DecodeError:
@@ -112,17 +106,21 @@ class Observer:
 
     def note_request(self, client: Caller, key: bytes, size_bytes: int, rejection: Reply | None) -> None:
         """Note a request for `key` that the node executes with commands of its own, such as the take of a job."""
+        now, cost = self._clock.now(), 1 + (size_bytes >> 10)
+        if self._count(client, rejection, cost, now):
+            _, weight = self._sampler.choose(1, cost, now)
+            record = Record(*client.origin(0), table.GET, GetRequest(key=key), rejection or Reply(), size_bytes, 0.0)
+            self._sampler.add(record, weight, now)
+
+    def _count(self, client: Caller, rejection: Reply | None, cost: int, now: float) -> bool:
+        """Count a request that has no admitted call, and return whether it must be sampled."""
         if client is NODE:
-            return
+            return False
         if rejection is not None and rejection.error.detail.is_user_limit and self.incidents is not None:
             self.incidents.throttled(client, rejection)
 
-        sampler, now, cost = self._sampler, self._clock.now(), 1 + (size_bytes >> 10)
-        sampler.gap -= cost
-        if sampler.gap <= 0.0 or now >= sampler.period_ends:
-            _, weight = sampler.choose(1, cost, now)
-            record = Record(*client.origin(0), table.GET, GetRequest(key=key), rejection or Reply(), size_bytes, 0.0)
-            sampler.add(record, weight, now)
+        self._sampler.gap -= cost
+        return self._sampler.gap <= 0.0 or now >= self._sampler.period_ends
 
     def _sample(self, call: Call, reply: Reply, cost: int, now: float) -> None:
         if not call.size:  # An empty batch has no operations.
