@@ -224,6 +224,18 @@ async def test_split_without_a_shard_number_in_time_is_definitely_not_applied(cl
 
 
 @virtual_time
+async def test_a_repeated_request_waits_only_for_the_flush_that_the_first_has_started(clock: VirtualClock) -> None:
+    splitting = Splitting(clock, b"a", b"z")
+    splitting.hosted[1].flushes = False
+    error = (await splitting.split(1, b"m")).error
+    assert (error.detail.reason, error.detail.surely_not_done, error.detail.key) == (Reason.DEADLINE, True, b"m")
+
+    splitting.node.flush(1)
+    splitting.node.submit(put(b"b"))
+    assert await splitting.split(1, b"m") == b"m"
+
+
+@virtual_time
 async def test_no_shard_is_split_below_the_feature_level_for_shards(clock: VirtualClock) -> None:
     splitting = Splitting(clock, b"a", b"z", level=Level.FIRST, split_at=(b"m",))
     reason, message = await splitting.rejected(1, b"m")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from typing import Final, TypeAlias
 
 from google.protobuf.message import Message
@@ -23,6 +24,8 @@ from ostraka.errors import (
     ChangeRejected,
     Compacted,
     DeadlineExceeded,
+    OstrakaError,
+    OutcomeUnknown,
     _EtcdChangeRejected,
 )
 from ostraka.parsing.numbers import TOKEN_FLOOR_LIMIT
@@ -210,7 +213,7 @@ class AdminMethods(BaseClient):
             key: The first key of the new shard. Nothing changes if a shard already starts there.
             shard: The number of a shard to split in the middle of its keys.
             timeout: The time limit in seconds. The default is the client's, and is extended for as long as the nodes
-                are preparing a shard that has many leases.
+                are preparing the split.
 
         Returns:
             The number and the first key of the new shard.
@@ -224,6 +227,7 @@ class AdminMethods(BaseClient):
                 "pass either key= (the first key of the new shard) or shard= (the number of the shard to split)"
             )
         request = cluster_pb2.SplitRequest(key=b"" if key is None else as_bytes(key), shard=shard or 0)
+        was_extended = False
         while True:
             try:
                 return await self._split(request, timeout)
@@ -231,6 +235,12 @@ class AdminMethods(BaseClient):
                 if timeout is not None or not error.detail.key:
                     raise
                 request = cluster_pb2.SplitRequest(key=error.detail.key)  # The nodes are preparing for this key.
+                was_extended = True
+            except OutcomeUnknown:
+                if was_extended:  # The preparation may have left the proposal very little of the timeout.
+                    with suppress(OstrakaError):
+                        return await self._split(request, timeout)
+                raise
 
     async def _split(self, request: cluster_pb2.SplitRequest, timeout: Duration | None) -> cluster_pb2.SplitResponse:
         action, since = "splitting a shard", "0.2"

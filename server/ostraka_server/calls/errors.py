@@ -245,9 +245,7 @@ def still_reserved(key: bytes) -> Reply:
 
 def still_preparing_split(key: bytes) -> Reply:
     """Build the error for a split at `key` whose deadline has passed while the replicas were making progress."""
-    message = (
-        "the replicas are still dividing the shard's leases: repeat the split to continue, or use a longer timeout"
-    )
+    message = "the nodes are still preparing the split: repeat it to continue, or use a longer timeout"
     return Condition.DEADLINE.reply(message, key=key)
 
 

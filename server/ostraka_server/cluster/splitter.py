@@ -27,7 +27,7 @@ from ostraka_server.config import Config
 from ostraka_server.disk.store import DamagedStore
 from ostraka_server.gateway.routing import SHARDS_MAX, SYSTEM_GROUP, RoutingTable
 from ostraka_server.hosting.hosted_group import HostedGroup
-from ostraka_server.hosting.split_preparation import SplitPreparation
+from ostraka_server.hosting.split_preparation import KEPT_S, SplitPreparation
 from ostraka_server.levels import Level
 from ostraka_server.logging_setup import fields
 from ostraka_server.machine import KeyRange
@@ -60,6 +60,15 @@ class _PausedSearch(NamedTuple):
     steps: Search
     hosted: HostedGroup
     key_range: tuple[bytes, bytes]
+    paused_at: float
+
+
+class _PausedFlush(NamedTuple):
+    """The flush for which a request was waiting when it timed out."""
+
+    slot: int
+    key: bytes | None
+    """The first key of the new shard, if it had been chosen."""
     paused_at: float
 
 
@@ -110,6 +119,7 @@ class Splitter:
         """Called after each automatic split with the parent shard, the new shard, the reason, and the duration."""
         self._splitting: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._searches: dict[int, _PausedSearch] = {}
+        self._flushes: dict[int, _PausedFlush] = {}
         self._led: dict[int, _LedShard] = {}
         self._automatic: set[int] = set()
         """The groups whose automatic split is in progress."""
@@ -139,7 +149,7 @@ class Splitter:
             await self._await_leader(number)
             return key
 
-        unfinished = None if was_proposed else self._preparation.unfinished(group)
+        unfinished = None if was_proposed else self._unfinished(group)
         if unfinished is not None and at in (None, unfinished):
             raise RequestFailed(errors.still_preparing_split(unfinished))
         raise RequestFailed(errors.deadline(surely_not_done=not was_proposed))
@@ -147,6 +157,11 @@ class Splitter:
     def waits_for(self, group: int) -> str:
         """Return why a shard that this node leads is not split although the configuration calls for it, or ""."""
         return "" if (led := self._led.get(group)) is None else led.waits_for
+
+    def _unfinished(self, group: int) -> bytes | None:
+        """Return the key of a split whose preparation continues after its request has timed out."""
+        paused = self._flushes.get(group)
+        return self._preparation.unfinished(group) or (None if paused is None else paused.key)
 
     async def run(self) -> None:
         """Split shards automatically until cancelled. This also updates the request rate of every replica.
@@ -167,8 +182,7 @@ class Splitter:
         """Measure every replica, and return the splits to start."""
         self._notice_splits()
         self._update_led_shards()
-        kept_since = self._clock.now() - SEARCH_KEPT_S
-        self._searches = {number: each for number, each in self._searches.items() if each.paused_at > kept_since}
+        self._forget_paused_requests()
 
         due = []
         for number, led in self._led.items():
@@ -187,6 +201,11 @@ class Splitter:
 
         # If the pace allows only one split, the first to be proposed gets it.
         return sorted(due, key=lambda each: each[0].present_bytes, reverse=True)
+
+    def _forget_paused_requests(self) -> None:
+        now = self._clock.now()
+        self._searches = {group: each for group, each in self._searches.items() if now < each.paused_at + SEARCH_KEPT_S}
+        self._flushes = {group: each for group, each in self._flushes.items() if now < each.paused_at + KEPT_S}
 
     def _update_led_shards(self) -> None:
         before = self._led
@@ -317,7 +336,7 @@ class Splitter:
         if not await until(self._clock, lambda: self._next_number(group) > 0, number_deadline, poll_s=POLL_S):
             raise RequestFailed(errors.no_shard_number(group))
         number = self._next_number(group)
-        await self._flush(hosted)  # Unflushed changes would delay the start of the new shard.
+        await self._flush(hosted, key)  # Unflushed changes would delay the start of the new shard.
         return number, key
 
     def _check(self, hosted: HostedGroup, at: bytes | None) -> None:
@@ -365,15 +384,25 @@ class Splitter:
     async def _await_leader(self, group: int, deadline: float = inf) -> None:
         await until(self._clock, lambda: self._table.leader_of(group) is not None, deadline, poll_s=POLL_S)
 
-    async def _flush(self, hosted: HostedGroup) -> None:
-        """Wait until all entries that have been applied so far are flushed, or the store has become unusable."""
-        group, slot = hosted.group, hosted.group.machine.applied_slot
+    async def _flush(self, hosted: HostedGroup, key: bytes | None = None) -> None:
+        """Wait until all entries that have been applied so far are flushed, or the store has become unusable.
+
+        After a timeout, the next request waits only for the same entries. Otherwise a busy shard whose flushes take
+        longer than the timeout could never be split.
+        """
+        group = hosted.group
+        paused = self._flushes.pop(group.id, None)
+        slot = group.machine.applied_slot if paused is None else paused.slot
 
         def is_flushed() -> bool:
             return group.lost or group.machine.applied_slot - group.machine.unflushed_entries >= slot
 
         hosted.flusher.hurry()
-        await until(self._clock, is_flushed, poll_s=POLL_S)
+        try:
+            await until(self._clock, is_flushed, poll_s=POLL_S)
+        except asyncio.CancelledError:
+            self._flushes[group.id] = _PausedFlush(slot, key, self._clock.now())
+            raise
 
     async def _middle_key(self, hosted: HostedGroup) -> bytes | None:
         """Return the approximate median key, or None if the shard has fewer than two keys or no usable store.

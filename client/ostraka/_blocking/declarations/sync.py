@@ -860,7 +860,7 @@ class ClientMethods:
                 key: The first key of the new shard. Nothing changes if a shard already starts there.
                 shard: The number of a shard to split in the middle of its keys.
                 timeout: The time limit in seconds. The default is the client's, and is extended for as long as the nodes
-                    are preparing a shard that has many leases.
+                    are preparing the split.
 
             Returns:
                 The number and the first key of the new shard.

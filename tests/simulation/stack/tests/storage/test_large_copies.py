@@ -5,7 +5,9 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from ostraka.errors import DeadlineExceeded, OstrakaError
+from ostraka.errors import DeadlineExceeded, OstrakaError, OutcomeUnknown
+from ostraka_server.calls import errors
+from ostraka_server.cluster.splitter import Splitter
 from ostraka_server.config import Log, Store
 from ostraka_server.driver import driver
 from ostraka_server.gateway.routing import FIRST_GROUP
@@ -112,7 +114,7 @@ def test_a_split_outlasts_the_default_timeout_while_it_is_being_prepared(monkeyp
     async def scenario(cluster):
         client = cluster.client(timeout=1)
         await asyncio.gather(*(client.put(f"{half}/{number}", "", ttl=60) for half in "az" for number in range(40)))
-        with pytest.raises(DeadlineExceeded, match="still dividing"):
+        with pytest.raises(DeadlineExceeded, match="still preparing"):
             await client.split(**where, timeout=0.5)
 
         began = cluster.now
@@ -121,6 +123,31 @@ def test_a_split_outlasts_the_default_timeout_while_it_is_being_prepared(monkeyp
 
     monkeypatch.setattr(split_preparation, "DIVIDED_LEASES_MAX", 2)
     monkeypatch.setattr(split_preparation, "PAUSE_S", 0.1)
+    run(scenario)
+
+
+@pytest.mark.parametrize("recovers", [True, False])
+def test_a_split_that_was_prepared_at_the_end_of_a_timeout_gets_one_more(monkeypatch, recovers):
+    async def scenario(cluster):
+        async def split(splitter, group, at, deadline):
+            requests.append(cluster.now)
+            if len(requests) == 1:
+                raise errors.RequestFailed(errors.still_preparing_split(at))
+            if cluster.now < requests[0] + 1:
+                raise errors.RequestFailed(errors.deadline(surely_not_done=False))
+            if not recovers:
+                raise errors.RequestFailed(errors.deadline(surely_not_done=True))
+            return await original(splitter, group, at, deadline)
+
+        requests, original = [], Splitter.split
+        monkeypatch.setattr(Splitter, "split", split)
+        client = cluster.client(timeout=1)
+        if recovers:
+            assert (await client.split("m")).shard == 2
+        else:
+            with pytest.raises(OutcomeUnknown):
+                await client.split("m")
+
     run(scenario)
 
 
