@@ -167,6 +167,22 @@ def test_the_leases_that_expire_before_and_after_the_commands_fit_in_one_delete_
     assert shard.machine.lessor.expired == 1
 
 
+@pytest.mark.parametrize(("level", "holder"), [(Level.RELEASE_0_4, 500), (Level.MANY_LEASES, 501)])
+def test_the_lock_of_a_crashed_holder_does_not_wait_for_a_mass_expiry(monkeypatch, level, holder):
+    monkeypatch.setattr(lessor, "ENDED_MAX", 8)
+    monkeypatch.setattr(lessor, "ENDED_ALONE_MAX", 8)
+    owners = ((b"crashed", 500, 200), (b"crashed", 501, 200), (b"alive", 502, 201), (b"alive", 503, 200))
+    acquires = [Command(acquire={"name": name, "owner": owner, "ttl_ms": ttl_ms}) for name, owner, ttl_ms in owners]
+    shard = Shard(*grants(range(1, 101), 100), *acquires, level=level)
+    shard.apply(time_ms=100)
+    shard.restart()
+
+    shard.apply(time_ms=200)
+    locks = shard.machine.lessor.locks
+    assert (locks.get(b"crashed").holder.owner, locks.get(b"alive").holder.owner) == (holder, 502)
+    assert shard.machine.lessor.expired == 8
+
+
 def test_no_change_examines_the_whole_expiry_heap_and_its_order_survives(monkeypatch):
     monkeypatch.setattr(leases, "STALE_MAX", 0)
     random, table = Random(1), Leases(lambda lease: False, {})

@@ -3,7 +3,7 @@
 Rule 1. Group time is the millisecond count with which a leader stamps its entries. It never decreases, and it stops
 while there is no leader. A lease may therefore expire late, but never early.
 Rule 2. Every command treats a lease as expired once its deadline is reached, even if `due` has not returned it yet.
-Rule 3. Expired leases are ended in order of deadline, then of id.
+Rule 3. Expired leases are ended in order of deadline, then of id. Only those of locks may overtake a mass expiry.
 Rule 4. A key is attached to the lease of the put that wrote its current row, or to no lease.
 Rule 5. A renewal never shortens the remaining time unless it sets a new TTL.
 Rule 6. A lease created by a put (`of_key`) ends when it has no keys, unless a transaction is about to attach one.

@@ -6,11 +6,11 @@ lock is released under a single revision.
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from hashlib import blake2b
-from itertools import filterfalse
+from itertools import chain, filterfalse
 from struct import Struct
 from typing import Any, NamedTuple
 
@@ -196,14 +196,21 @@ class Lessor:
 
         Return the new revision.
         """
-        count = ENDED_MAX
-        if self.level >= Level.MANY_LEASES and self.leases.due() is not None:  # This needs the previous time.
-            count = ENDED_BEFORE_COMMANDS_MAX if has_commands else ENDED_ALONE_MAX
-
+        has_backlog = self.level >= Level.MANY_LEASES and self.leases.due() is not None  # This needs the previous time.
         self.leases.advance(time_ms)
         self.locks.encode_if_many()
+
+        expired: Iterator[Lease] = iter(self.leases.due, None)
+        if not has_backlog:
+            count = ENDED_MAX
+        elif has_commands:
+            count = ENDED_BEFORE_COMMANDS_MAX
+        else:
+            count = ENDED_ALONE_MAX
+            expired = chain(self._expired_holders(count), expired)
+
         self._expiry = _Expiry()
-        revision = yield from self._end_expired(count, revision, digest)
+        revision = yield from self._end_expired(expired, count, revision, digest)
         self._expiry.leases_before_commands = len(self.leases)
         return revision
 
@@ -211,14 +218,23 @@ class Lessor:
         """End as many expired leases as the commands have added, so that expiry keeps up. Return the new revision."""
         added = len(self.leases) - self._expiry.leases_before_commands
         if added > 0 and self.level >= Level.MANY_LEASES:
-            revision = yield from self._end_expired(added, revision, digest)
+            revision = yield from self._end_expired(iter(self.leases.due, None), added, revision, digest)
         return revision
 
-    def _end_expired(self, count: int, revision: int, digest: StateDigest) -> Steps[int]:
-        """End up to `count` leases that have expired, and return the new revision."""
+    def _expired_holders(self, count: int) -> Iterator[Lease]:
+        """Yield the expired leases of the `count` most contended locks, which must not wait for a mass expiry."""
+        for lock in self.locks.most_contended(count):
+            lease = None if lock.holder is None else self.leases.find(lock.holder.owner)
+            if lease is not None and lease.deadline_ms <= self.leases.time_ms:
+                yield lease
+
+    def _end_expired(self, expired: Iterator[Lease], count: int, revision: int, digest: StateDigest) -> Steps[int]:
+        """End up to `count` of the leases that have expired, and return the new revision."""
         leases, expiry = self.leases, self._expiry
         last = expiry.examined + min(count, ENDED_MAX)
-        while (lease := leases.due()) is not None and expiry.examined < last:
+        for lease in expired:
+            if expiry.examined >= last:
+                break
             size, units = expiry.size + lease.size, expiry.units + lease.units
             # Puts that were staged concurrently may have filled a lease beyond the limit.
             if expiry.examined and (units > DELETE_KEYS_MAX if self.deleter.allows_large else size > DELETE_BYTES_MAX):
