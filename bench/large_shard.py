@@ -118,7 +118,7 @@ async def _split(site: Site, cluster: Cluster) -> Sample:
         return has_child and sum(sizes) <= RETURNED_SHARE * before[node] + RETURNED_SLACK_BYTES
 
     began = perf_counter()
-    figures = await command(cluster, "split", "k/8")
+    figures = await command(cluster, "split", "k/8", has_default_timeout=True)
     while not all(map(has_returned_space, before)):
         await asyncio.sleep(0.5)
     return {**figures, SPACE_RETURNED: perf_counter() - began}

@@ -101,10 +101,11 @@ def settle(cluster: Cluster) -> None:
         show(f"waiting for the nodes' background work, which uses {cores:.1f} cores")
 
 
-async def command(cluster: Cluster, *arguments: str) -> Sample:
+async def command(cluster: Cluster, *arguments: str, has_default_timeout: bool = False) -> Sample:
     """Run a command of `ostraka`, and return its duration. Raises RuntimeError if it fails."""
     began = perf_counter()
-    words = COMMAND, f"--endpoints={cluster.endpoints}", f"--timeout={REQUEST_SECONDS_MAX}", *arguments
+    timeout = () if has_default_timeout else (f"--timeout={REQUEST_SECONDS_MAX}",)
+    words = COMMAND, f"--endpoints={cluster.endpoints}", *timeout, *arguments
     process = await asyncio.create_subprocess_exec(*words, stdin=asyncio.subprocess.DEVNULL, stdout=sys.stderr)
     try:
         if status := await process.wait():
