@@ -48,7 +48,10 @@ DELETED_KEYS = 250_000
 FLUSH_INTERVAL_S = 10.0
 
 RETURNED_SHARE, RETURNED_SLACK_BYTES = 1.1, 64 << 20
-"""The space of a split counts as returned when a node's stores exceed their earlier size by no more than this."""
+"""The space of a split counts as returned when the parent's store exceeds the child's by no more than this.
+
+The size before the split is no measure, because the load adds history to both stores meanwhile.
+"""
 
 
 async def _fill(cluster: Cluster, keys: int) -> None:
@@ -109,13 +112,13 @@ async def _replace(site: Site, cluster: Cluster) -> Sample:
 
 
 async def _split(site: Site, cluster: Cluster) -> Sample:
-    """Split the shard in the middle, and wait until every node has two stores that are as large as the one before."""
+    """Split the shard in the middle, and wait until every node has two stores of about the same size."""
     before = {node: sum(_store_sizes(node)) for node in cluster.data.glob("n[0-9]")}
 
     def has_returned_space(node: Path) -> bool:
-        sizes = _store_sizes(node)
-        has_child = sizes[-2] > before[node] / 4
-        return has_child and sum(sizes) <= RETURNED_SHARE * before[node] + RETURNED_SLACK_BYTES
+        *others, smaller, larger = _store_sizes(node)
+        has_child = smaller > before[node] / 4
+        return has_child and larger + sum(others) <= RETURNED_SHARE * smaller + RETURNED_SLACK_BYTES
 
     began = perf_counter()
     figures = await command(cluster, "split", "k/8", has_default_timeout=True)
