@@ -35,7 +35,7 @@ from tests.simulation.mutants import (
 )
 from tests.simulation.mutants.mutant import Mutant, Patches
 from tests.simulation.stack.scenarios import deletions
-from tests.simulation.stack.scenarios.lost_commits import lose_responses_to_commits
+from tests.simulation.stack.scenarios.lost_commits import leave_coordinators_in_doubt, lose_responses_to_commits
 from tests.simulation.stack.scenarios.missed_split import crash_after_the_parents_snapshot
 from tests.simulation.stack.scenarios.resent_increments import resend_increments
 from tests.simulation.stack.scenarios.slow_child import seal_before_the_copy
@@ -263,7 +263,7 @@ MUTANTS: dict[str, Mutant] = {
     "staged parts forgotten": _committing(None, committing.staged_parts_forgotten),
     "forgotten after one resolve": _committing(None, committing.forgotten_after_one_resolve, Fault.WITHHELD),
     "aborted without an outcome": _committing(20, committing.aborted_without_an_outcome, Fault.WITHHELD),
-    "aborted in doubt": _committing(20, committing.aborted_in_doubt, Fault.WITHHELD),
+    "aborted in doubt": replace(_committing(20, committing.aborted_in_doubt), script=leave_coordinators_in_doubt),
     "last role wins": _committing(22, committing.last_role_wins, Fault.WITHHELD),
     "weaker reads pass claims": _committing(22, committing.weaker_reads_pass_claims, Fault.WITHHELD),
     "skipped members applied": _committing(None, batching.skipped_members_applied),
