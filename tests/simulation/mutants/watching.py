@@ -11,7 +11,7 @@ from ostraka.cache import Mirror
 from ostraka.position import Position
 from ostraka.v1.common_pb2 import SERIALIZABLE
 from ostraka.v1.exchange_pb2 import Command
-from ostraka.v1.watch_pb2 import ChangesResponse
+from ostraka.v1.watch_pb2 import ChangesRequest, ChangesResponse
 from ostraka.watches import Delivery
 from ostraka_server.calls import responses
 from ostraka_server.gateway.feeds import feed
@@ -20,6 +20,7 @@ from ostraka_server.gateway.feeds.inbox import Inbox
 from ostraka_server.machine import ChangePage, ChangeQuery, ChangeScan, Machine
 from ostraka_server.machine.mvcc.layers import Layers
 from ostraka_server.shard.group import Group
+from ostraka_server.shard.watches import replay, watches
 from ostraka_server.shard.watches.buffer import ChangeBuffer, ChangeBuffers
 from ostraka_server.shard.watches.watches import Watches
 from tests.simulation.mutants.mutant import Patches
@@ -87,13 +88,13 @@ def fragment_ends_revision() -> Patches:
 
 
 def split_not_reported() -> Patches:
-    """A response does not say that the rest of the requested range is in another shard."""
-    original = responses.fill_changes
+    """A shard neither notices nor reports that the rest of the requested range is in another shard."""
+    original = watches.query_of
 
-    def fill_changes(response: ChangesResponse, query: ChangeQuery, page: ChangePage) -> None:
-        original(response, query._replace(is_clipped=False), page)
+    def query_of(request: ChangesRequest, machine: Machine) -> ChangeQuery:
+        return original(request, machine)._replace(is_clipped=False)
 
-    return [patch.object(responses, "fill_changes", fill_changes)]
+    return [patch.object(module, "query_of", query_of) for module in (watches, replay)]
 
 
 def lagging_replica_serves_watches() -> Patches:
