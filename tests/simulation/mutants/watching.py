@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from copy import deepcopy
 from typing import Any
 from unittest.mock import patch
 
@@ -10,7 +11,7 @@ from ostraka._feed.feed import Feed
 from ostraka.cache import Mirror
 from ostraka.position import Position
 from ostraka.v1.common_pb2 import SERIALIZABLE
-from ostraka.v1.exchange_pb2 import Command
+from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.watch_pb2 import ChangesRequest, ChangesResponse
 from ostraka.watches import Delivery
 from ostraka_server.calls import responses
@@ -145,8 +146,17 @@ def cancelled_poll_not_replaced() -> Patches:
 
 def feed_ignores_split() -> Patches:
     """A feed continues after its shard has clipped the range, so the watches beyond the split miss their events."""
-    original = feed._changes_in
-    return [patch.object(feed, "_changes_in", lambda reply: reply.changes if reply.changes.end else original(reply))]
+    original = feed.Feed._send
+
+    async def send(self: Any, *arguments: Any) -> Reply:
+        reply = await original(self, *arguments)
+        if reply.changes.end:
+            await self._clock.sleep(0.01)  # The shard does not hold such a request, and a busy loop would end the run.
+            reply = deepcopy(reply)  # The shard may send the same object to other watchers.
+            reply.changes.end = b""
+        return reply
+
+    return [patch.object(feed.Feed, "_send", send)]
 
 
 def coverage_never_grows() -> Patches:
