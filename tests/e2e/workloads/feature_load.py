@@ -8,7 +8,7 @@ import asyncio
 import time
 from collections import Counter
 
-from ostraka import InvalidRequest, NotUpgraded
+from ostraka import InvalidRequest, NotUpgraded, OutcomeUnknown
 
 TIMEOUT_S = 30.0
 PAUSE_S = 0.05
@@ -98,7 +98,14 @@ class FeatureLoad:
         """Split between the accounts once the other operations are running. Repeating a split changes nothing."""
         while self.completed["transfer"] < ROUNDS_BEFORE_SPLIT and not self._stopping:
             await asyncio.sleep(PAUSE_S)
-        await self._client.split(f"{self._prefix}account/m", timeout=TIMEOUT_S)
+        key = f"{self._prefix}account/m"
+        try:
+            await self._client.split(key, timeout=TIMEOUT_S)
+        except OutcomeUnknown as error:
+            # A split has no session. If its node is stopped and the retry is rejected, the SDK cannot know more.
+            if "then not upgraded" not in str(error):
+                raise
+            await self._client.split(key, timeout=TIMEOUT_S)
 
     async def _accounts(self, position):
         prefix, deadline = f"{self._prefix}account/", time.monotonic() + TIMEOUT_S
