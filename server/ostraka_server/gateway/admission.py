@@ -94,6 +94,19 @@ class _Usage:
     parked: int = 0
 
 
+class CallCounter(Protocol):
+    """Counts admitted calls while they are in flight."""
+
+    def admit(self, shard: int, size: int, calls: int = 1) -> None:
+        """Count a command of `size` bytes that carries `calls` operations. It must be released exactly once."""
+
+    def release(self, shard: int, size: int, calls: int = 1) -> None:
+        """Count the completion of a command."""
+
+    def park(self, shard: int, calls: int) -> None:
+        """Exclude calls that wait for a leader from the queueing delay. A negative number includes them again."""
+
+
 class Renewals:
     """Counts the renewals of leases in flight. They have their own limits, and are never rejected for their delay."""
 
@@ -108,15 +121,15 @@ class Renewals:
             return f"calls_in_flight_max ({self._limits.calls_in_flight_max}) for renewals"
         return f"RENEWAL_BYTES_MAX ({RENEWAL_BYTES_MAX})" if self.in_flight_bytes + size > RENEWAL_BYTES_MAX else None
 
-    def admit(self, size: int) -> None:
-        """Count a renewal of `size` bytes. It must be released exactly once."""
-        self.in_flight += 1
+    def admit(self, shard: int, size: int, calls: int = 1) -> None:
+        self.in_flight += calls
         self.in_flight_bytes += size
 
-    def release(self, size: int) -> None:
-        """Count the completion of a renewal."""
-        self.in_flight -= 1
-        self.in_flight_bytes -= size
+    def release(self, shard: int, size: int, calls: int = 1) -> None:
+        self.admit(shard, -size, -calls)
+
+    def park(self, shard: int, calls: int) -> None:
+        """Do nothing, because the queueing delay of renewals is not measured."""
 
 
 class Admission:
@@ -182,7 +195,6 @@ class Admission:
         )
 
     def admit(self, shard: int, size: int, calls: int = 1) -> None:
-        """Count a command of `size` bytes that carries `calls` operations. It must be released exactly once."""
         self.in_flight += calls
         self.in_flight_bytes += size
         usage = self._shards[shard]
@@ -190,14 +202,12 @@ class Admission:
         usage.size += size
 
     def release(self, shard: int, size: int, calls: int = 1) -> None:
-        """Count the completion of a command."""
         self.admit(shard, -size, -calls)
         self._completed += calls
         if not self._shards[shard].calls:
             del self._shards[shard]
 
     def park(self, shard: int, calls: int) -> None:
-        """Exclude calls that wait for a leader from the queueing delay. A negative number includes them again."""
         self._parked += calls
         self._shards[shard].parked += calls
 

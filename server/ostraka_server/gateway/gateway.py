@@ -31,7 +31,7 @@ from ostraka_server.commands.prefix_limits import validate
 from ostraka_server.commands.spec import CrossShard, Routing
 from ostraka_server.commands.table import AGE_LEASES, CHANGES, OUTCOME, RANGE, RENEW
 from ostraka_server.commands.validation import Limits
-from ostraka_server.gateway.admission import Admission, AdmissionLimits, Renewals, Tally, is_renewal
+from ostraka_server.gateway.admission import Admission, AdmissionLimits, CallCounter, Renewals, Tally, is_renewal
 from ostraka_server.gateway.feeds.feed import Feeds
 from ostraka_server.gateway.routing import FIRST_LAYOUT, SHARDS, SYSTEM_GROUP, Layout, RoutingTable, Shard
 from ostraka_server.gateway.shard_client import OnReply, ShardClient
@@ -123,8 +123,8 @@ class Gateway:
         self._clock = clock
         self._admission = Admission(limits, clock.now())
         self._renewals = Renewals(limits)
-        self._admitted: dict[Call, tuple[int, int]] = {}
-        """The calls in flight, with the shard and the bytes that admission control has counted for each."""
+        self._admitted: dict[Call, tuple[CallCounter, int, int]] = {}
+        """The calls in flight, each with its counter and the shard and bytes under which it is counted."""
         self._watches: dict[Call, None] = {}
         self._parked: dict[int, DeadlineQueue[None]] = {}
         self._is_retry_scheduled = False
@@ -344,18 +344,18 @@ class Gateway:
         """Count the call as in flight, or return the error that rejects it."""
         size_bytes = len(call.command)  # It is kept, because access control may shorten the command.
         shard = target if isinstance(target, int) and not call.is_cross_shard else SEVERAL_SHARDS
+        counter: CallCounter
         if call.spec is RENEW:
+            counter = self._renewals
             limit = self._renewals.check(size_bytes)
         else:
+            counter = self._admission
             limit = None if self._table.has_one_shard else self._admission.check_shard(shard, call.received_at)
         if limit is not None:
             return errors.overloaded(f"node {self._node}'s {limit}")
 
-        self._admitted[call] = shard, size_bytes
-        if call.spec is RENEW:
-            self._renewals.admit(size_bytes)
-        else:
-            self._admission.admit(shard, size_bytes, call.size)
+        self._admitted[call] = counter, shard, size_bytes
+        counter.admit(shard, size_bytes, call.size)
         self._idle.clear()
         return None
 
@@ -376,11 +376,8 @@ class Gateway:
         if call.is_long_poll:
             self._watches.pop(call, None)
         elif (counted := self._admitted.pop(call, None)) is not None:
-            shard, size_bytes = counted
-            if call.spec is RENEW:
-                self._renewals.release(size_bytes)
-            else:
-                self._admission.release(shard, size_bytes, call.size)
+            counter, shard, size_bytes = counted
+            counter.release(shard, size_bytes, call.size)
             if not self._admitted:
                 self._idle.set()
         now = self._clock.now()
@@ -525,8 +522,9 @@ class Gateway:
         return call.received_at + self._limits.read_point_wait_ms / 1000 if call.can_redirect else inf
 
     def _count_parked(self, call: Call, sign: int) -> None:
-        if call.spec is not RENEW and (counted := self._admitted.get(call)) is not None:
-            self._admission.park(counted[0], sign * call.size)
+        if (counted := self._admitted.get(call)) is not None:
+            counter, shard, _ = counted
+            counter.park(shard, sign * call.size)
 
     def _schedule_retry(self) -> None:
         if self._parked and not self._is_retry_scheduled:
