@@ -387,7 +387,9 @@ async def test_a_request_continues_the_search_of_one_that_has_timed_out(clock: V
 
     splitting = Splitting(clock)
     with patch.multiple("ostraka_server.cluster.splitter", find_middle=long_search, next_turn=slow_iteration):
-        assert (await splitting.rejected(1))[0] == Reason.DEADLINE
+        detail = (await splitting.split(1)).error.detail
+        assert (detail.reason, detail.surely_not_done, detail.key) == (Reason.DEADLINE, True, b"")
+        assert detail.retry_after_ms, "the SDK repeats the request only if the error has a retry delay"
         assert await splitting.split(1, within_s=2.0) == b"m"
 
 

@@ -227,17 +227,18 @@ class AdminMethods(BaseClient):
                 "pass either key= (the first key of the new shard) or shard= (the number of the shard to split)"
             )
         request = cluster_pb2.SplitRequest(key=b"" if key is None else as_bytes(key), shard=shard or 0)
-        was_extended = False
+        was_preparing_key = False
         while True:
             try:
                 return await self._split(request, timeout)
             except DeadlineExceeded as error:
-                if timeout is not None or not error.detail.key:
+                if timeout is not None or not error.detail.retry_after_ms:
                     raise
-                request = cluster_pb2.SplitRequest(key=error.detail.key)  # The nodes are preparing for this key.
-                was_extended = True
+                if error.detail.key:  # Otherwise the leader is still searching for the middle key.
+                    request = cluster_pb2.SplitRequest(key=error.detail.key)
+                    was_preparing_key = True
             except OutcomeUnknown:
-                if was_extended:  # The preparation may have left the proposal very little of the timeout.
+                if was_preparing_key:  # The preparation may have left the proposal very little of the timeout.
                     with suppress(OstrakaError):
                         return await self._split(request, timeout)
                 raise

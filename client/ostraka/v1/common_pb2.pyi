@@ -360,7 +360,8 @@ class ErrorDetail(_message.Message):
     original_message: _builtins.str
     key: _builtins.bytes
     """For RESERVED, a key that the transaction would write, unless a whole batch was rejected. For the DEADLINE of a
-    request to reserve keys, the key for which it was waiting. Since 0.5.
+    request to reserve keys, the key for which it was waiting. For the DEADLINE of a split that is still being prepared,
+    which also has `retry_after_ms`, the key with which to repeat it, if one has been chosen. Since 0.5.
     """
     is_user_limit: _builtins.bool
     """For OVERLOADED, whether the user has reached a limit of its own. The node itself may be idle. Since 0.5."""

@@ -244,9 +244,16 @@ def still_reserved(key: bytes) -> Reply:
 
 
 def still_preparing_split(key: bytes) -> Reply:
-    """Build the error for a split at `key` whose deadline has passed while the replicas were making progress."""
+    """Build the error for a split that timed out while making progress. `key` is empty until it has been chosen."""
     message = "the nodes are still preparing the split: repeat it to continue, or use a longer timeout"
-    return Condition.DEADLINE.reply(message, key=key)
+    return Condition.SPLIT_PREPARING.reply(message, key=key)
+
+
+def split_cannot_flush(node: str) -> Reply:
+    """Build the error for a split that timed out while its leader's disk was hung or full."""
+    return Condition.DEADLINE.reply(
+        f"the split must flush the shard first, but node {node} cannot write to its stores: check the node's disk"
+    )
 
 
 def still_claimed() -> Reply:

@@ -70,6 +70,7 @@ class ControlPlane:
             etcd_prefix,
             self.upgrade.rejection,
             lambda: {number: group.size_bytes for number, group in self.view().groups.items()},
+            replicas.can_flush,
         )
         own_nodes, election_timeout_s = OneCluster(clients, replicas.cluster), config.paxos.election_timeout_ms / 1000
         self.balancer = LeaderBalancer(replicas, own_nodes, roster, board, clock, election_timeout_s)

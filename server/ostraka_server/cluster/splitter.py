@@ -17,6 +17,7 @@ from typing import NamedTuple
 from ostraka._shared.etcd_prefix import is_inside
 from ostraka._shared.waiting import until, within
 from ostraka.clock import Clock, interruptible, next_turn
+from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.calls import errors
 from ostraka_server.calls.errors import RequestFailed
 from ostraka_server.cluster import split_policy
@@ -67,8 +68,8 @@ class _PausedFlush(NamedTuple):
     """The flush for which a request was waiting when it timed out."""
 
     slot: int
-    key: bytes | None
-    """The first key of the new shard, if it had been chosen."""
+    key: bytes
+    """The first key of the new shard, or empty if it had not been chosen."""
     paused_at: float
 
 
@@ -99,12 +100,14 @@ class Splitter:
         etcd_prefix: Callable[[], bytes | None] = lambda: None,
         rejection: errors.LevelRejection = errors.needs_upgrade,
         reported_sizes: Callable[[], Mapping[int, int]] = dict,
+        can_flush: Callable[[], bool] = lambda: True,
     ) -> None:
         """Create the component that decides when to split a shard.
 
         `next_number` returns the number that is reserved for a group's next child shard, or 0 if there is none.
         `etcd_prefix` returns the prefix of etcd's API, which no split may divide, or None.
         `reported_sizes` returns the size of each group's store according to the notices of all nodes.
+        `can_flush` returns whether this node's disk lets a flush finish.
         """
         self._config = config
         self._hosted = hosted
@@ -115,6 +118,7 @@ class Splitter:
         self._etcd_prefix = etcd_prefix
         self._rejection = rejection
         self._reported_sizes = reported_sizes
+        self._can_flush = can_flush
         self.listeners: list[Callable[[int, int, str, float], object]] = []
         """Called after each automatic split with the parent shard, the new shard, the reason, and the duration."""
         self._splitting: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
@@ -149,19 +153,23 @@ class Splitter:
             await self._await_leader(number)
             return key
 
-        unfinished = None if was_proposed else self._unfinished(group)
-        if unfinished is not None and at in (None, unfinished):
-            raise RequestFailed(errors.still_preparing_split(unfinished))
-        raise RequestFailed(errors.deadline(surely_not_done=not was_proposed))
+        raise RequestFailed(errors.deadline(surely_not_done=False) if was_proposed else self._timed_out(group, at))
 
     def waits_for(self, group: int) -> str:
         """Return why a shard that this node leads is not split although the configuration calls for it, or ""."""
         return "" if (led := self._led.get(group)) is None else led.waits_for
 
-    def _unfinished(self, group: int) -> bytes | None:
-        """Return the key of a split whose preparation continues after its request has timed out."""
-        paused = self._flushes.get(group)
-        return self._preparation.unfinished(group) or (None if paused is None else paused.key)
+    def _timed_out(self, group: int, at: bytes | None) -> Reply:
+        """Build the error for a request that timed out before its proposal. It says whether to repeat the request."""
+        flush = self._flushes.get(group)
+        if flush is not None and not self._can_flush():
+            return errors.split_cannot_flush(self._config.node)
+
+        key = self._preparation.unfinished(group) or (b"" if flush is None else flush.key)
+        is_unfinished = bool(key) or flush is not None or group in self._searches
+        if is_unfinished and at in (None, key):
+            return errors.still_preparing_split(key)
+        return errors.deadline(surely_not_done=True)
 
     async def run(self) -> None:
         """Split shards automatically until cancelled. This also updates the request rate of every replica.
@@ -384,7 +392,7 @@ class Splitter:
     async def _await_leader(self, group: int, deadline: float = inf) -> None:
         await until(self._clock, lambda: self._table.leader_of(group) is not None, deadline, poll_s=POLL_S)
 
-    async def _flush(self, hosted: HostedGroup, key: bytes | None = None) -> None:
+    async def _flush(self, hosted: HostedGroup, key: bytes = b"") -> None:
         """Wait until all entries that have been applied so far are flushed, or the store has become unusable.
 
         After a timeout, the next request waits only for the same entries. Otherwise a busy shard whose flushes take

@@ -172,6 +172,10 @@ class Replicas:
         """Return whether writes on this node would be rejected or stall because its disk is full."""
         return self.reserve.refusal is not None or bool(self._children.uncopied)
 
+    def can_flush(self) -> bool:
+        """Return whether flushes can finish. A hung disk stops them, and so does a failed copy after a split."""
+        return not (self.disk.store_hangs or self._children.uncopied)
+
     def notices(self) -> Notices:
         """Return the current state of all replicas on this node, to be sent to the other nodes."""
         revisions = {shard.group: shard.revision for shard in self.local.table.layout.shards}

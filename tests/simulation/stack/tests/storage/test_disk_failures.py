@@ -6,7 +6,7 @@ import pytest
 
 from ostraka._health.verdict import Health
 from ostraka.cli.survey import survey
-from ostraka.errors import Overloaded
+from ostraka.errors import DeadlineExceeded, Overloaded
 from ostraka.txn import Delete, Put, exists
 from ostraka_server.config import KiB, Log, Store
 from ostraka_server.hosting.disk_monitor import HUNG_STORE_S
@@ -309,6 +309,23 @@ def test_a_long_job_of_the_store_counts_as_a_hung_disk_only_once_it_stops_advanc
         await cluster.until(lambda: host.up.replicas.disk.store_hangs, HUNG_STORE_S + 1)
 
     run(scenario, size=1, store=Store(flush_interval_ms=200))
+
+
+@pytest.mark.parametrize("where", [{"key": "m"}, {"shard": 1}])
+def test_a_split_stops_waiting_for_a_flush_once_the_disk_counts_as_hung(where):
+    async def scenario(cluster):
+        client = cluster.client(timeout=1)
+        await client.finish_upgrade()
+        await cluster.sleep(2.0)
+        hang(cluster, cluster.must_lead, 120, "store")
+        await asyncio.gather(client.put("a", ""), client.put("z", ""))
+
+        began = cluster.now
+        with pytest.raises(DeadlineExceeded, match="cannot write to its stores"):
+            await client.split(**where)
+        assert HUNG_STORE_S - 1 < cluster.now - began < HUNG_STORE_S + 5
+
+    run(scenario, size=1)
 
 
 def test_a_pause_of_the_process_during_a_sync_is_not_a_hung_disk():

@@ -151,6 +151,20 @@ def test_a_split_that_was_prepared_at_the_end_of_a_timeout_gets_one_more(monkeyp
     run(scenario)
 
 
+def test_a_split_without_a_key_is_repeated_during_the_search_but_not_after_an_unknown_outcome(monkeypatch):
+    async def scenario(cluster):
+        async def split(splitter, group, at, deadline):
+            raise errors.RequestFailed(replies.pop(0))
+
+        replies = [errors.still_preparing_split(b""), errors.deadline(surely_not_done=False), errors.invalid("unused")]
+        monkeypatch.setattr(Splitter, "split", split)
+        with pytest.raises(OutcomeUnknown):
+            await cluster.client(timeout=1).split(shard=1)
+        assert len(replies) == 1, "a third request could split the shard twice"
+
+    run(scenario)
+
+
 def leave_free(node, size):
     node.disk.free_bytes = node.up.replicas.reserve.needed_bytes + size
 
