@@ -138,7 +138,10 @@ class LeaseLoad(LockLoad):
             await client.process.clock.sleep(random.uniform(0, 0.6))
             with suppress(TransportError):
                 await lease.renew()
-        if lease.lost and self._is_only_split():
+
+        # This holder renews only between its other requests, which a very slow node can delay beyond the TTL.
+        has_slow_node = self._cluster.trace.counts["healed with one node slow"]
+        if lease.lost and self._is_only_split() and not has_slow_node:
             self._violated("L6", f"{lease} was lost")
         if lease.lost and is_judged and (missing := await lease.renew_late(random.uniform(0, 2))):
             self._violated("L8", f"{lease} was renewed, although {missing[0]} had expired")
