@@ -53,7 +53,7 @@ def measure(endpoints: str, seconds: float, balancer: Name) -> Sample:
 
 
 def main() -> None:
-    options = comparison.parser("balance", __doc__, rounds=3, seconds=2.0).parse_args()
+    options = comparison.parser("balance", __doc__, rounds=5, seconds=4.0).parse_args()
     load, sides = "Slow follower", dict[str, Name]({name: name for name in BALANCERS})
     with clusters.temporary() as cluster, throttled(cluster.pid_of(cluster.leader_and_follower()[1])):
         rounds = comparison.alternate(load, sides, partial(measure, cluster.endpoints, options.seconds), options.rounds)

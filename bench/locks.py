@@ -74,7 +74,7 @@ def _redis(server: str, data: Path) -> Iterator[Connect]:
 
 
 def main() -> None:
-    options = comparison.parser("locks", __doc__, rounds=5, seconds=1.0).parse_args()
+    options = comparison.parser("locks", __doc__, rounds=5, seconds=4.0).parse_args()
     server = _redis_server()
     (version,) = re.findall(r" v=(\S+)", subprocess.check_output([server, "--version"], text=True))
     with (

@@ -112,7 +112,7 @@ def tables(loads: Mapping[str, Rounds]) -> str:
 
 
 def main() -> None:
-    parser = comparison.parser("python_clients", __doc__, rounds=5, seconds=1.0)
+    parser = comparison.parser("python_clients", __doc__, rounds=5, seconds=4.0)
     parser.add_argument("--json", action="store_true", help="also print the figures as one line of JSON")
     options = parser.parse_args()
     print(machine.describe(), file=sys.stderr)

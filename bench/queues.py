@@ -29,8 +29,8 @@ ENQUEUED_TOGETHER = 100
 
 
 def main() -> None:
-    parser = comparison.parser("queues", __doc__, rounds=3, seconds=0.5)
-    parser.add_argument("--jobs", type=int, default=3000, help="jobs for 100 tasks; default: %(default)s")
+    parser = comparison.parser("queues", __doc__, rounds=3, seconds=4.0)
+    parser.add_argument("--jobs", type=int, default=6000, help="jobs for 100 tasks; default: %(default)s")
     parser.add_argument("--backlog", type=int, default=100_000, help="jobs that wait; default: %(default)s")
     options = parser.parse_args()
     loads: dict[str, Rounds] = {}

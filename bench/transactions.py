@@ -36,7 +36,7 @@ def measure(endpoints: str, callers: int, keys: int, seconds: float, second_pref
 
 
 def main() -> None:
-    options = comparison.parser("transactions", __doc__, rounds=5, seconds=1.0).parse_args()
+    options = comparison.parser("transactions", __doc__, rounds=5, seconds=4.0).parse_args()
     with clusters.temporary(clusters.flushing_often(clusters.ostraka())) as cluster:
         with ostraka.Client(cluster.endpoints, timeout=30.0) as client:
             client.split(SPLIT_KEY)

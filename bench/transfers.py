@@ -68,7 +68,7 @@ def _start_clients(cluster: clusters.Cluster, endpoint: str, stack: ExitStack) -
 
 
 def main() -> None:
-    options = comparison.parser("transfers", __doc__, rounds=3, seconds=3.0).parse_args()
+    options = comparison.parser("transfers", __doc__, rounds=3, seconds=6.0).parse_args()
     with ExitStack() as stack:
         ours = stack.enter_context(clusters.temporary(clusters.flushing_often(clusters.ostraka())))
         with ostraka.Client(ours.endpoints, timeout=30.0) as client:

@@ -34,7 +34,7 @@ def measure(trial: Trial, cluster: Cluster) -> Sample:
 
 
 def main() -> None:
-    options = comparison.parser("unary", __doc__, rounds=5, seconds=1.0).parse_args()
+    options = comparison.parser("unary", __doc__, rounds=5, seconds=4.0).parse_args()
     etcd = clusters.etcd()
     systems = {
         ETCD: etcd,

@@ -43,7 +43,7 @@ def _watching(cluster: Cluster, *arguments: object) -> AbstractContextManager[Cl
 
 
 def main() -> None:
-    options = comparison.parser("watches", __doc__, rounds=5, seconds=1.0).parse_args()
+    options = comparison.parser("watches", __doc__, rounds=5, seconds=4.0).parse_args()
     measurements = {
         AT_LEADER: partial(latency, at_follower=False, seconds=options.seconds),
         AT_FOLLOWER: partial(latency, at_follower=True, seconds=options.seconds),
