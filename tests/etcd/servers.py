@@ -50,14 +50,14 @@ def _serves(address: str) -> bool:
 
 
 @contextmanager
-def running_etcd(directory: Path, *options: str) -> Iterator[str]:
-    """Run a single etcd node, and yield its address."""
+def running_etcd(directory: Path, *options: str, tls_port: int | None = None) -> Iterator[str]:
+    """Run a single etcd node, and yield its address. It also listens with TLS on `tls_port`, if that is given."""
     with reserved(2) as ports:
         client, peer = (f"http://{HOST}:{port}" for port in ports)
         settings = {
             "data-dir": directory / "data",
             "initial-cluster": f"default={peer}",
-            "listen-client-urls": client,
+            "listen-client-urls": client if tls_port is None else f"{client},https://{HOST}:{tls_port}",
             "advertise-client-urls": client,
             "listen-peer-urls": peer,
             "initial-advertise-peer-urls": peer,

@@ -22,17 +22,12 @@ from ostraka.testing import Cluster
 from tests.e2e.commands import OSTRAKA, output, run
 from tests.e2e.foreground import endpoints, in_foreground
 from tests.e2e.harness import tool
+from tests.e2e.manual import block_with, blocks
 from tests.e2e.member import KILL_WITH_PARENT, environment
-from tests.repo.sources import ROOT
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
 HANG_S = 120
-
-
-def blocks(page: str, language: str) -> list[str]:
-    """Return the code blocks of a page that have this language."""
-    return re.findall(rf"```{language}\n(.*?)```", (ROOT / "docs" / f"{page}.md").read_text(), flags=re.DOTALL)
 
 
 def commands_with(page: str, text: str) -> list[list[str]]:
@@ -43,12 +38,6 @@ def commands_with(page: str, text: str) -> list[list[str]]:
 
 def ostraka(cluster: Cluster, *arguments: str) -> str:
     return output(OSTRAKA, f"--endpoints={cluster.endpoints}", f"--timeout={HANG_S}", *arguments)
-
-
-def block_with(page: str, text: str) -> str:
-    """Return the only plain block of a page that contains `text`."""
-    (block,) = (block for block in blocks(page, "text") if text in block)
-    return block
 
 
 def shell(cluster: Cluster, script: str) -> subprocess.CompletedProcess[str]:

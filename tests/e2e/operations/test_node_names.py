@@ -15,6 +15,7 @@ from ostraka.transport.grpc import GrpcTransport
 from ostraka.transport.statuses import original_status
 from tests.e2e.commands import OSTRAKA, run
 from tests.e2e.harness import HOST, Cluster, configured, until
+from tests.e2e.manual import block_with
 from tests.tls.organization import NODE_NAMES, Organization
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
@@ -37,7 +38,7 @@ def ostraka(
 
 
 def test_another_service_can_neither_join_nor_use_the_client_ports(organization: Organization, tmp_path: Path) -> None:
-    settings = f'{NAMES}client_ca = "{organization.crt("clients")}"\n[placement]\nadmit = "auto"\n'
+    settings = f'{NAMES}client_ca = "{organization.crt("clients")}"\n{block_with("nodes", "admit =")}'
     with configured(tmp_path / "cluster", size=1, settings=settings, certs=tmp_path, etcd=True) as cluster:
         node, file = cluster["n1"], cluster["n1"].node.config_file
         file.write_text(f'join = ["{HOST}:{node.node.replica_port}"]\n{file.read_text()}')

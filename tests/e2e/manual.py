@@ -1,0 +1,18 @@
+"""Reads the code blocks of the manual, for the tests that run them."""
+
+from __future__ import annotations
+
+import re
+
+from tests.repo.sources import ROOT
+
+
+def blocks(page: str, language: str) -> list[str]:
+    """Return the code blocks of a page that have this language."""
+    return re.findall(rf"```{language}\n(.*?)```", (ROOT / "docs" / f"{page}.md").read_text(), flags=re.DOTALL)
+
+
+def block_with(page: str, text: str) -> str:
+    """Return the only plain block of a page that contains `text`."""
+    (block,) = (block for block in blocks(page, "text") if text in block)
+    return block
