@@ -117,7 +117,7 @@ mutants: $(DEV) ## Check that the simulator finds seeded bugs (20 to 50 minutes)
 bench: $(RUN) ## Benchmark a temporary cluster; LOAD=--help lists the options, and PEERS=etcd compares it with etcd
 	$(BIN)/python -m $(if $(PEERS),bench.python_clients,bench.load) $(LOAD)
 
-report: $(DEV) ## Run the benchmarks (25 minutes) and update the figures in docs/; select with PARTS="unary locks"
+report: $(DEV) ## Run the benchmarks (55 minutes) and update the figures in docs/; select with PARTS="unary locks"
 	$(BIN)/python -m scripts.report $(PARTS)
 
 docs: $(DOCS_ENV)/.installed ## Build the manual and the API reference as a site, in build/site
