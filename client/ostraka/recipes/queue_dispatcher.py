@@ -22,6 +22,8 @@ from ostraka.values import TxnResult
 
 SERVICE_RETRY_S: Final = 60.0
 """The time for which a queue object claims its jobs itself after a node or a proxy has not offered the service."""
+UPGRADE_LAG_S: Final = 1.0
+"""The same time after a node has lacked the feature level that another has reported. A level is never lowered."""
 LAYOUT_WAIT_S: Final = 0.5
 """The longest time for which a new client's `take` waits to learn the feature level."""
 COMBINED_ACKS_MAX: Final = 4
@@ -59,10 +61,11 @@ class Dispatcher:
                 claims = await line.wait(taker, max(0.0, deadline - leasing.clock.now()))
             except _ServiceIsOffered:
                 continue
-            except (Unsupported, NotUpgraded):
+            except (Unsupported, NotUpgraded) as error:
                 if line is self._own:
                     raise
-                self._service.avoided_until = leasing.clock.now() + SERVICE_RETRY_S
+                pause_s = SERVICE_RETRY_S if isinstance(error, Unsupported) else UPGRADE_LAG_S
+                self._service.avoided_until = leasing.clock.now() + pause_s
                 continue
             if not claims:
                 raise QueueEmpty(f"{self._keys} had no available job within the timeout")

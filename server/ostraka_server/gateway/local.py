@@ -86,6 +86,12 @@ class LocalReplicas:
             self.learn([reported.shard])
         self._update(number)
 
+    def feature_level(self, number: int) -> int:
+        """Return the highest level that a group is known to have, or 0. Its descriptor may lag behind its replica."""
+        descriptor, group = self.table.descriptor(number), self.groups.get(number)
+        described = 0 if descriptor is None else descriptor.feature_level
+        return described if group is None or group.lost else max(described, group.machine.level)
+
     def try_execute(self, number: int, call: Call, submit: Submit, *, reaches_leader: bool) -> bool:
         """Execute a call at the local replica of a group. Return False if there is none or it cannot serve the call.
 

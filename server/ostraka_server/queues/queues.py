@@ -26,6 +26,7 @@ from ostraka.v1.exchange_pb2 import Actor, Command, Reply
 from ostraka_server.calls import errors
 from ostraka_server.calls.errors import RequestFailed
 from ostraka_server.gateway.gateway import Gateway
+from ostraka_server.gateway.local import LocalReplicas
 from ostraka_server.gateway.routing import RoutingTable
 from ostraka_server.levels import Level
 from ostraka_server.peers.unary import PeerTransport
@@ -69,6 +70,7 @@ class Queues:
         self._addresses = addresses
         self._clock = clock
         self._table = RoutingTable()
+        self._level_of: Callable[[int], int] = lambda group: 0
         self._cluster = 0
         self._leaders: tuple[tuple[int, str | None], ...] = ()
         self._recent = RecentTakes()
@@ -78,11 +80,12 @@ class Queues:
         """The takes in progress, each with its queue and the node that dispatches it."""
         self._rejection: Reply | None = None
 
-    def open(self, table: RoutingTable, cluster: int) -> None:
+    def open(self, local: LocalReplicas, cluster: int) -> None:
         """Start to follow the leaders of the shards. Call this when the gateway opens."""
-        self._table = table
+        self._table = local.table
+        self._level_of = local.feature_level
         self._cluster = cluster
-        table.subscribe(self._on_descriptor)
+        local.table.subscribe(self._on_descriptor)
 
     async def run(self) -> None:
         """Free the queues and clients that are no longer used, until cancelled."""
@@ -110,10 +113,10 @@ class Queues:
         """Raise the error for a request if this node does not serve, or the queue's shard has not been upgraded."""
         if (rejection := self._rejection or self._gateway.rejection) is not None:
             raise RequestFailed(rejection)
-        descriptor = self._table.descriptor(group := self._table.layout.shard_of(keys.jobs).group)
-        if descriptor is None or not descriptor.feature_level:
+        group = self._table.layout.shard_of(keys.jobs).group
+        if not (level := self._level_of(group)):
             raise RequestFailed(errors.no_leader(group))
-        if descriptor.feature_level < Level.RELEASE_0_5:
+        if level < Level.RELEASE_0_5:
             raise RequestFailed(errors.needs_upgrade("the Queue service", Level.RELEASE_0_5))
 
     def header(self, keys: Keys) -> ResponseHeader:

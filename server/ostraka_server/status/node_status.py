@@ -279,9 +279,7 @@ class NodeStatus:
                 shard.leader_node = descriptor.leader or ""
                 shard.leader_address = addresses.get(shard.leader_node, "")
                 shard.replica_nodes.extend(descriptor.replicas)
-                shard.feature_level = descriptor.feature_level
-            if (group := self.groups.get(each.group)) is not None and not group.lost:
-                shard.feature_level = max(shard.feature_level, group.machine.level)
+            shard.feature_level = serving.replicas.local.feature_level(each.group)
         return response
 
     def report(self, *, with_samples: bool = False, with_keys: bool = False) -> pb.StatusResponse:

@@ -27,9 +27,12 @@ from ostraka.recipes.queue_producer import PUT
 from ostraka.recipes.queue_remote import ACKNOWLEDGE, RELEASE, TAKE
 from ostraka.transport import Method, TransportError
 from ostraka.v1 import queue_pb2 as pb
+from ostraka_server.calls import errors
 from ostraka_server.gateway.gateway import Gateway
+from ostraka_server.levels import Level
 from ostraka_server.queues import hosted, messages
 from ostraka_server.queues.census import INTERVAL_S, QueueCount
+from ostraka_server.queues.queues import Queues
 from tests.simulation.stack.helpers.lease_owners import copies, secure, users
 from tests.simulation.stack.helpers.rpcs import Rpc
 from tests.simulation.stack.simulator.cluster import LIMITS, run
@@ -477,6 +480,36 @@ def test_the_service_needs_the_feature_level():
             await Stub(cluster.client(), cluster.must_lead).take()
 
     run(scenario, older_releases=True)
+
+
+def test_a_node_offers_the_service_as_soon_as_it_reports_the_feature_level():
+    async def scenario(cluster):
+        for host in cluster.nodes:
+            host.kill()
+            host.older_release = False
+            host.start()
+        await cluster.sleep(5)
+
+        leader = cluster.must_lead
+        client = cluster.client(leader.address)
+        await client.finish_upgrade()
+        assert (await Stub(client, leader).put()).is_new
+
+    run(scenario, older_releases=True)
+
+
+def test_the_sdk_soon_returns_to_the_service_after_a_node_has_lagged_behind_the_upgrade():
+    async def scenario(cluster):
+        _, queue, _ = await prepared(cluster, "first", "second")
+        lagging = errors.RequestFailed(errors.needs_upgrade("the Queue service", Level.RELEASE_0_5))
+        with patch.object(Queues, "check_available", side_effect=lagging):
+            first = await queue.take(0)
+
+        await cluster.sleep(2)
+        second = await queue.take(0)
+        assert [bool(take_id_of(job._claim.owner)) for job in (first, second)] == [False, True]
+
+    run(scenario, size=1)
 
 
 def forged(**fields):
