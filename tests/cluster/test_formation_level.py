@@ -1,13 +1,16 @@
-"""A new cluster serves before its groups have reached the feature level of its formation. That is not `NotUpgraded`."""
+"""A new or restarted cluster serves before its replicas have reached its feature level. That is not `NotUpgraded`."""
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any
 
 import pytest
 from google.protobuf.message import Message
 
 from ostraka import NotUpgraded
+from ostraka.recipes.queue_producer import PUT
+from ostraka.recipes.queue_remote import TAKE
 from ostraka.transport import (
     COMPARE_RANGE,
     CONFIGURE_PLACEMENT,
@@ -26,6 +29,7 @@ from ostraka.v1.check_pb2 import CompareRangeRequest, HashRangeRequest
 from ostraka.v1.cluster_pb2 import ConfigurePlacementRequest, SplitRequest
 from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.events_pb2 import EventsRequest
+from ostraka.v1.queue_pb2 import PutJobRequest, TakeJobsRequest
 from ostraka.v1.quota_pb2 import ListQuotasRequest
 from ostraka.v1.restore_pb2 import RestoreSettingsRequest
 from ostraka_server.cluster.upgrade import Upgrade
@@ -41,8 +45,10 @@ REQUESTS: dict[Method[Any], Message] = {
     EVENTS: EventsRequest(),
     HASH_RANGE: HashRangeRequest(shard=1),
     LIST_QUOTAS: ListQuotasRequest(),
+    PUT: PutJobRequest(queue=b"work"),
     RECORD_BACKUP: RecordBackupRequest(),
     SPLIT: SplitRequest(key=b"m"),
+    TAKE: TakeJobsRequest(queue=b"work"),
     WRITE_SETTINGS: RestoreSettingsRequest(run=1),
 }
 
@@ -106,4 +112,38 @@ def test_a_restart_does_not_leave_a_group_behind_the_others(monkeypatch: pytest.
 
     raise_if_due = Upgrade._raise_if_due
     monkeypatch.setattr(Upgrade, "_raise_if_due", lambda self, group: group.id and raise_if_due(self, group))
+    run(scenario)
+
+
+@pytest.mark.parametrize("restarted", [1, 2, 3])
+def test_a_restarted_node_that_has_missed_the_new_level_does_not_demand_an_upgrade(
+    restarted: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.until_caught_up()
+        cluster.nodes[0].kill()
+        monkeypatch.undo()
+        await cluster.until(lambda: {g.machine.level for n in (0, 1) for g in cluster.groups(n)} == {HIGHEST}, 5.0)
+        for host in cluster.nodes[1:]:
+            host.kill()
+        for host in cluster.nodes[:restarted]:
+            host.start()
+
+        wire, found, was_behind = cluster.client().wire, set[tuple[str, str]](), False
+
+        async def send(address: str, method: Method[Any]) -> None:
+            try:
+                await method.call(wire, address, REQUESTS[method], 0.05)
+            except TransportError as failed:
+                found.add((method.path, Reason.Name(failed.error.detail.reason)))
+
+        for _ in range(40):
+            was_behind |= any(group.machine.level < HIGHEST for group in cluster.groups(0))
+            hosts = cluster.nodes[:restarted]
+            await asyncio.gather(cluster.sleep(0.05), *(send(h.address, each) for h in hosts for each in REQUESTS))
+
+        assert was_behind
+        assert [path for path, reason in sorted(found) if reason == "NOT_UPGRADED"] == []
+
+    monkeypatch.setattr(Upgrade, "_raise_if_due", lambda self, group: None)
     run(scenario)

@@ -248,6 +248,7 @@ def test_a_request_may_be_retried_if_its_level_has_been_decided(
     @virtual_time
     async def test(clock: VirtualClock) -> None:
         node = Node(clock, NEW, NEW)
+        node.script.lead()
         if is_new:
             node.levels.form()
         if is_finishing:
@@ -257,6 +258,29 @@ def test_a_request_may_be_retried_if_its_level_has_been_decided(
 
         assert node.upgrade.rejection("a feature", HIGHEST).error.detail.reason == of_rpc
         assert node.upgrade.command_rejection("a feature", HIGHEST).error.detail.reason == of_command
+        await node.stop()
+
+    test()
+
+
+@pytest.mark.parametrize(
+    ("third", "notice", "reason"),
+    [
+        (NEW, Notice(feature_level=Level.FIRST), Reason.NOT_READY),
+        (OLD, Notice(feature_level=Level.FIRST), Reason.NOT_UPGRADED),
+        (NEW, Notice(feature_level=Level.FIRST, serving=True), Reason.NOT_UPGRADED),
+        (NEW, Notice(feature_level=Level.FIRST, serving=True, decided_through=9), Reason.NOT_READY),
+        (NEW, Notice(feature_level=HIGHEST, serving=True), Reason.NOT_READY),
+    ],
+    ids=["no leader", "older node", "current leader", "replaying leader", "upgraded leader"],
+)
+def test_a_follower_demands_an_upgrade_only_if_it_knows_the_level(third: Hello, notice: Notice, reason: int) -> None:
+    @virtual_time
+    async def test(clock: VirtualClock) -> None:
+        node = Node(clock, NEW, third)
+        node.board.post(2, Notices(replicas=[notice]))
+
+        assert node.upgrade.rejection("a feature", HIGHEST).error.detail.reason == reason
         await node.stop()
 
     test()

@@ -9,13 +9,14 @@
    supported it for `upgrade.finish_after_ms`.
 3. Raising the level is final. From then on, a release that does not support the level cannot take part.
 4. A request that needs a level which its group lacks may be retried if rule 2 raises the group to that level without
-   waiting. Otherwise it fails with `NotUpgraded`. Every check of a request's level gets its error from `rejection`.
+   waiting, or if this node cannot tell the cluster's level. Otherwise it fails with `NotUpgraded`. Every check of a
+   request's level gets its error from `rejection`.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import partial
 from math import inf
 
@@ -33,6 +34,7 @@ from ostraka_server.membership.roster import Roster
 from ostraka_server.peers.admission.member_levels import Known, MemberLevels
 from ostraka_server.peers.connections import Peers
 from ostraka_server.shard.group import Group
+from ostraka_server.wire.membership_pb2 import Notice
 
 CHECK_INTERVAL_S = 1.0
 """How often a leader checks whether it can raise its group's feature level."""
@@ -144,10 +146,19 @@ class Upgrade:
     def rejection(self, what: str, level: int) -> Reply:
         """Return the error for a request that needs a feature level that its group has not reached.
 
-        The request may be retried if the groups are being raised to that level without any further action.
+        The request may be retried if the groups are being raised to that level without any further action, or if this
+        node may have missed the upgrade.
         """
-        if self._decided_level < level:
-            return errors.needs_upgrade(what, level)
+        notices = [notice for _, each in self._board.current() for notice in each.replicas]
+        reached = [notice.feature_level for notice in notices] + [each.machine.level for each in self._groups.values()]
+        if max([self._decided_level, *reached]) < level:
+            if self._has_older_node(level) or self._has_current_leader(notices):
+                return errors.needs_upgrade(what, level)
+            return Condition.LOADING.reply(
+                f"node {self._own} cannot tell whether {what} is available until it has contact with a leader: "
+                "try again, or use another node"
+            )
+
         obstacles = f" ({'; '.join(missing)})" if (missing := self.missing) else ""
         return Condition.FORMING.reply(
             f"{what} is available since {RELEASES[level]}, and the upgrade is still being finished{obstacles}: "
@@ -198,6 +209,15 @@ class Upgrade:
     def _due_at(self) -> float:
         """The time at which the upgrade is finished automatically, provided that all nodes support the same level."""
         return max(known.since for known in self._known) + self._finish_after_s
+
+    def _has_older_node(self, level: int) -> bool:
+        """Return whether a node is known not to support this level. Release 0.1 sends no notices when it leads."""
+        return any(0 < known.level < level for known in self._known)
+
+    def _has_current_leader(self, notices: Iterable[Notice]) -> bool:
+        """Return whether this node knows the level of a leader that has applied the entries of earlier leaders."""
+        is_here = any(group.replica.has_applied_barrier for group in self._groups.values())
+        return is_here or any(each.serving and each.applied_slot >= each.decided_through for each in notices)
 
     def _is_connected(self, node: str) -> bool:
         return node == self._own or self._peers.hears(node)

@@ -117,7 +117,7 @@ class LocalReplicas:
         """Return the error for a call that the replica must not execute, or None."""
         level = group.machine.level
         if level < HIGHEST and (feature := missing_feature(call, level)) is not None:
-            is_new_leader = group.leads and (group.has_changed or not group.replica.serving)
+            is_new_leader = group.leads and (group.has_changed or not group.replica.has_applied_barrier)
             if is_new_leader or group.proposer.is_raising_to(feature.level):
                 return errors.no_leader(group.shard)  # Entries that are not applied yet may raise the level.
             return self.level_rejection(feature.description, feature.level)

@@ -298,7 +298,7 @@ class Node:
             board=board,
             etcd_prefix=self.etcd_setting.get,
         )
-        self.queues.open(replicas.local, replicas.cluster)
+        self.queues.open(replicas.local, replicas.cluster, control.upgrade.rejection)
         return Serving(
             replicas=replicas,
             transactions=open_gateway(

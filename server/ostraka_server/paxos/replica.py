@@ -135,6 +135,12 @@ class Replica:
         return self.leadership is not None and self.leadership.serving
 
     @property
+    def has_applied_barrier(self) -> bool:
+        """Whether this replica serves, and its state machine has applied the entries of all earlier leaders."""
+        leadership = self.leadership
+        return leadership is not None and leadership.serving and self.lag.applied_through() >= leadership.barrier
+
+    @property
     def leader(self) -> ReplicaId | None:
         """The leader of the highest ballot seen, or None if no replica is currently known to lead."""
         return self._leader

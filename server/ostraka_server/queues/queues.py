@@ -71,6 +71,7 @@ class Queues:
         self._clock = clock
         self._table = RoutingTable()
         self._level_of: Callable[[int], int] = lambda group: 0
+        self._level_rejection: errors.LevelRejection = errors.needs_upgrade
         self._cluster = 0
         self._leaders: tuple[tuple[int, str | None], ...] = ()
         self._recent = RecentTakes()
@@ -80,10 +81,11 @@ class Queues:
         """The takes in progress, each with its queue and the node that dispatches it."""
         self._rejection: Reply | None = None
 
-    def open(self, local: LocalReplicas, cluster: int) -> None:
+    def open(self, local: LocalReplicas, cluster: int, level_rejection: errors.LevelRejection) -> None:
         """Start to follow the leaders of the shards. Call this when the gateway opens."""
         self._table = local.table
         self._level_of = local.feature_level
+        self._level_rejection = level_rejection
         self._cluster = cluster
         local.table.subscribe(self._on_descriptor)
 
@@ -117,7 +119,7 @@ class Queues:
         if not (level := self._level_of(group)):
             raise RequestFailed(errors.no_leader(group))
         if level < Level.RELEASE_0_5:
-            raise RequestFailed(errors.needs_upgrade("the Queue service", Level.RELEASE_0_5))
+            raise RequestFailed(self._level_rejection("the Queue service", Level.RELEASE_0_5))
 
     def header(self, keys: Keys) -> ResponseHeader:
         """Return a header that names the shard of a queue, and the node that dispatches it."""

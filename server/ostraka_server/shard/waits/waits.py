@@ -173,13 +173,8 @@ class Waits:
     @property
     def _may_start_clock(self) -> bool:
         """Whether this replica leads a shard that may have leases, and has applied all entries of earlier leaders."""
-        leadership = self._replica.leadership
-        if leadership is None:
-            return False
-
         machine = self._applier.machine
-        has_applied_barrier = leadership.serving and machine.applied_slot >= leadership.barrier
-        return has_applied_barrier and machine.level >= Level.LEASES and not machine.restore.is_closed
+        return self._replica.has_applied_barrier and machine.level >= Level.LEASES and not machine.restore.is_closed
 
     def lead(self, now: float) -> None:
         """Advance the clock for leases, and evict the lock waiters that have stopped polling.
