@@ -30,7 +30,19 @@ def claimed_by(request, monkeypatch):
     """Run each test with the nodes' service, and as on a cluster of an earlier release."""
     if request.param == "client":
         monkeypatch.setattr(queue_dispatcher, "SERVICE_LEVEL", math.inf)
-    return request.param
+        yield request.param
+        return
+
+    # The SDK falls back silently, so a test would otherwise pass without using the service.
+    levels, wait = [], queue_dispatcher._OwnLine.wait
+
+    async def recorded(line, taker, seconds):
+        levels.append(line._leasing.caller.router.feature_level)
+        return await wait(line, taker, seconds)
+
+    monkeypatch.setattr(queue_dispatcher._OwnLine, "wait", recorded)
+    yield request.param
+    assert not any(levels), "a client that knew the feature level did not use the service"
 
 
 async def filled(cluster, count, **options):
@@ -140,15 +152,22 @@ def test_an_exception_returns_the_job_to_its_place():
     run(scenario)
 
 
-def test_a_waiting_take_does_not_poll_and_ends_at_its_timeout():
+def test_a_waiting_take_does_not_poll_and_ends_at_its_timeout(claimed_by):
     async def scenario(cluster):
         _, queue = await filled(cluster, 0)
         await queue.size()
         began = cluster.now
-        with counting_requests() as counts, pytest.raises(QueueEmpty):
-            await queue.take(timedelta(seconds=8))
+        with counting_requests() as counts:
+            taking = asyncio.ensure_future(queue.take(timedelta(seconds=8)))
+            await cluster.sleep(0.2)
+            at_first = counts.copy()
+            await cluster.sleep(7.7)
+            assert counts == at_first
+
+            with pytest.raises(QueueEmpty):
+                await taking
         assert 8 <= cluster.now - began < 8.1
-        assert counts["range"] == 2
+        assert counts["Take" if claimed_by == "node" else "range"] == 2
 
     run(scenario)
 
@@ -260,9 +279,12 @@ def test_closing_the_client_releases_its_jobs_and_ends_its_waits():
     run(scenario)
 
 
-def test_an_outage_is_not_reported_as_an_empty_queue():
+@pytest.mark.parametrize("knows_the_level", [False, True])
+def test_an_outage_is_not_reported_as_an_empty_queue(knows_the_level):
     async def scenario(cluster):
         _, queue = await filled(cluster, 1)
+        if knows_the_level:
+            await (await queue.take(0)).release()
         for node in cluster.nodes:
             node.kill()
         patient, began = asyncio.create_task(queue.take()), cluster.now
