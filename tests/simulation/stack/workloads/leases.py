@@ -11,6 +11,7 @@ Each client holds leases through the SDK, and one more through the unary RPCs of
 
 from contextlib import suppress
 from itertools import count
+from math import inf
 
 from ostraka._leases.validity import DRIFT
 from ostraka.errors import OstrakaError
@@ -49,6 +50,11 @@ class LeaseById:
         sent_at = self._clock.now()
         response = await self._call("Grant", lease_pb2.GrantRequest(ttl_ms=int(ttl_s * 1000)), lease_pb2.GrantResponse)
         self._id, self._valid_until = response.lease, sent_at + ttl_s * (1 - DRIFT)
+
+        # The grant may have waited for the first election. Only a renewal shows how much of the TTL is left.
+        if self._clock.now() > sent_at + ttl_s / 4:
+            self._valid_until = inf
+            await self.renew()
 
     async def put(self, key):
         await self._call("Put", kv_pb2.LeasedPutRequest(put={"key": key.encode()}, lease=self._id), kv_pb2.PutResponse)
