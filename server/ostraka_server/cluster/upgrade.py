@@ -9,7 +9,7 @@
    supported it for `upgrade.finish_after_ms`.
 3. Raising the level is final. From then on, a release that does not support the level cannot take part.
 4. A request that needs a level which its group lacks may be retried if rule 2 raises the group to that level without
-   waiting, or if this node cannot tell the cluster's level. Otherwise it fails with `NotUpgraded`. Every check of a
+   waiting, or if this node does not know the cluster's level. Otherwise it fails with `NotUpgraded`. Every check of a
    request's level gets its error from `rejection`.
 """
 
@@ -155,7 +155,7 @@ class Upgrade:
             if self._has_older_node(level) or self._has_current_leader(notices):
                 return errors.needs_upgrade(what, level)
             return Condition.LOADING.reply(
-                f"node {self._own} cannot tell whether {what} is available until it has contact with a leader: "
+                f"node {self._own} cannot offer {what} until a leader has confirmed the feature level: "
                 "try again, or use another node"
             )
 
