@@ -23,8 +23,6 @@ SLACK_S: Final = 0.25
 FIRST_REQUEST_S: Final = 1.0
 """The minimum timeout of the first request for a lock, so that a very short `blocking_timeout` can still acquire a free
 lock."""
-CONFIRMED_BELOW: Final = 0.5
-"""A newly acquired lock is renewed before use if less than this fraction of its TTL is known to remain."""
 
 
 async def release(leasing: Leasing, name: bytes, owner: int, reason: str = "", timeout: float | None = None) -> bool:
@@ -152,7 +150,7 @@ class Acquisition(ABC, Generic[Won]):
         A response counts only the wait at the latest leader, and the margin for clock drift grows with the wait."""
         held = HeldLease(self._owner, self._name, self._ttl)
         held.renewed(sent_at, left)
-        if not held.is_valid(self._clock.now() + self._ttl * CONFIRMED_BELOW):
+        if held.needs_renewal_before_use(self._clock.now()):
             await self._renew_once(held)
         return held
 

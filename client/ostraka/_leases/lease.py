@@ -11,7 +11,7 @@ import socket
 import weakref
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from types import TracebackType
@@ -376,6 +376,10 @@ class Lease:
         if held is None or not await call.renew(held, ms_of(self._ttl)):
             held = HeldLease(self.id, before.key, self._ttl)
             await call.grant(held)
+        if held.needs_renewal_before_use(leasing.clock.now()):
+            with suppress(OstrakaError):  # The grant has been applied, so the call must not fail.
+                await call.renew(held)
+
         leasing.keeper.drop(before)
         held.on_lost = leasing.reporter(self._on_lost, self, f"lease {self.id}", is_renewed=renew)
         held.in_use, held.holder = site.is_open or held.in_use, site

@@ -17,6 +17,8 @@ from typing import Final
 
 RENEW_AFTER_SHARE: Final = 1 / 3
 """The fraction of its TTL after which a lease is renewed. This leaves time for two more attempts."""
+CONFIRMED_BELOW: Final = 0.5
+"""A new lease, lock or claim is renewed before use if less than this fraction of its TTL is known to remain."""
 DRIFT: Final = 0.01
 """The fraction by which a node's clock may run faster than this process's clock."""
 
@@ -94,6 +96,10 @@ class HeldLease:
         if self.secondaries and min(part.valid_until for part in self.secondaries) <= now:
             return False
         return not self.is_lost and self.valid_until > now
+
+    def needs_renewal_before_use(self, now: float) -> bool:
+        """Return whether a new lease took so long to grant, as during an election, that little is known to remain."""
+        return not self.is_valid(now + self.ttl * CONFIRMED_BELOW)
 
     def renewed(self, sent_at: float, remaining_s: float, *, added: bool = False) -> None:
         """Record a successful renewal, which was sent at `sent_at` and left the lease with `remaining_s` seconds.

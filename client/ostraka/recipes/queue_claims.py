@@ -11,7 +11,6 @@ from typing import Any, cast
 
 from ostraka._client.base import core_of
 from ostraka._codec import Duration, key_value, ms_of
-from ostraka._leases.acquisition import CONFIRMED_BELOW
 from ostraka._leases.validity import HeldLease
 from ostraka.errors import AnswerLost, JobLost, OstrakaError, OutcomeUnknown, Permanent, Retryable
 from ostraka.recipes import queue_puts
@@ -83,7 +82,7 @@ class Claim:
     async def confirm(self) -> None:
         """Renew a new claim if little of its TTL is known to remain. If that fails, the claim may be lost."""
         held = self.held
-        if not held.is_valid(self._leasing.clock.now() + held.ttl * CONFIRMED_BELOW):
+        if held.needs_renewal_before_use(self._leasing.clock.now()):
             with suppress(OstrakaError):
                 await self._leasing.call(held.ttl).renew(held)
 

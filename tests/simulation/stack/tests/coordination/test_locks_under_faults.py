@@ -401,3 +401,21 @@ def test_a_put_copies_its_lease_itself_if_the_put_that_it_waited_for_is_cancelle
             assert (await client.read("z")).lease == lease.id
 
     run(scenario)
+
+
+@pytest.mark.parametrize("outage_s", [1.0, 4.0])
+def test_a_lease_whose_grant_has_waited_for_a_leader_is_not_lost(outage_s):
+    async def scenario(cluster):
+        client = cluster.client(timeout=20)
+        await client.put("warm", "")
+        for host in cluster.nodes:
+            host.kill()
+            cluster.after(outage_s, host.start)
+
+        async with client.lease(ttl=1) as lease:
+            assert not lease.lost
+            await client.put("key", "", lease=lease)
+            await cluster.sleep(3)
+            assert not lease.lost and await client.get("key") is not None
+
+    run(scenario)
