@@ -98,7 +98,7 @@ class HeldLease:
         return not self.is_lost and self.valid_until > now
 
     def needs_renewal_before_use(self, now: float) -> bool:
-        """Return whether a new lease took so long to grant, as during an election, that little is known to remain."""
+        """Return whether little of a new lease's TTL is known to remain, because its grant was slow."""
         return not self.is_valid(now + self.ttl * CONFIRMED_BELOW)
 
     def renewed(self, sent_at: float, remaining_s: float, *, added: bool = False) -> None:
