@@ -42,10 +42,10 @@ async def fill(cluster, release, backup):
     await ostraka("backup", "create", str(backup))
     async with cluster.client(timeout=20.0, token=tokens["checkout"]) as client:
         await _fill_queue(client.queue("shop/jobs"))
-    await _etcd(cluster, tokens, "Lease/LeaseGrant", etcd.LeaseGrantRequest(ID=ETCD_LEASE, TTL=YEAR_S))
-    await _etcd(cluster, tokens, "KV/Put", etcd.PutRequest(key=b"/leased", value=b"up", lease=ETCD_LEASE))
+    await call_etcd(cluster, tokens, "Lease/LeaseGrant", etcd.LeaseGrantRequest(ID=ETCD_LEASE, TTL=YEAR_S))
+    await call_etcd(cluster, tokens, "KV/Put", etcd.PutRequest(key=b"/leased", value=b"up", lease=ETCD_LEASE))
     for value in (b"first", b"second"):
-        await _etcd(cluster, tokens, "KV/Put", etcd.PutRequest(key=b"/registry/pod", value=value))
+        await call_etcd(cluster, tokens, "KV/Put", etcd.PutRequest(key=b"/registry/pod", value=value))
     await ostraka("backup", "update", str(backup))
     async with cluster.client(timeout=20.0, token=tokens["ada"]) as client:
         nodes = await _node_ids(client)
@@ -85,14 +85,15 @@ async def _node_ids(client):
     return {node.node: node.id for node in report.nodes if node.node in voters}
 
 
-async def _etcd(cluster, tokens, method, request):
+async def call_etcd(cluster, tokens, method, request):
+    """Call a method of etcd's API as the admin, and return the serialized response."""
     async with grpc.aio.insecure_channel(next(iter(cluster)).node.etcd_address) as channel:
         call = channel.unary_unary(f"/etcdserverpb.{method}")
         return await call(request.SerializeToString(), timeout=20, metadata=[("token", tokens["ada"])])
 
 
 async def _etcd_rows(cluster, tokens):
-    response = await _etcd(cluster, tokens, "KV/Range", etcd.RangeRequest(key=b"\0", range_end=b"\0"))
+    response = await call_etcd(cluster, tokens, "KV/Range", etcd.RangeRequest(key=b"\0", range_end=b"\0"))
     kvs = etcd.RangeResponse.FromString(response).kvs
     return [[kv.key.decode(), kv.value.decode(), kv.create_revision, kv.mod_revision, kv.lease] for kv in kvs]
 
@@ -107,7 +108,7 @@ async def verify_data(cluster, contents):
     """Check that a cluster has the stored keys, jobs and users, and that they still work."""
     tokens = contents["tokens"]
     assert await _etcd_rows(cluster, tokens) == contents["etcd"]
-    await _etcd(cluster, tokens, "Lease/LeaseRevoke", etcd.LeaseId(ID=ETCD_LEASE))
+    await call_etcd(cluster, tokens, "Lease/LeaseRevoke", etcd.LeaseId(ID=ETCD_LEASE))
     assert [key for key, *_ in await _etcd_rows(cluster, tokens)] == ["/registry/pod"]
 
     async with cluster.client(timeout=30.0, token=tokens["checkout"]) as client:

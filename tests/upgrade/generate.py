@@ -25,7 +25,7 @@ from tests.e2e.harness import Cluster, configured, data_replica, until
 from tests.e2e.member import Member
 from tests.e2e.tools.packages import build
 from tests.repo.sources import ROOT
-from tests.upgrade import administered, releases, sharded, upgraded
+from tests.upgrade import administered, batched, releases, sharded, upgraded
 from tests.upgrade.api import Api
 from tests.upgrade.contents import Json, fill, normalized, seen, stage
 from tests.upgrade.sessions import commands
@@ -51,6 +51,7 @@ def main() -> None:
         archives.append(asyncio.run(_archive_sharded(directory / "sharded", prefix)))
         archives += asyncio.run(_archive_administered(directory / "administered", prefix))
         archives += asyncio.run(_archive_upgraded(directory / "upgraded", directory / "installed"))
+        archives += asyncio.run(_archive_batched(directory / "batched", directory / "installed"))
         folder = releases.folder(releases.level_of(directory / "stopped-1" / "n1" / "data"))
         folder.mkdir()
         for file in (wheel, *archives):
@@ -167,11 +168,46 @@ async def _archive_upgraded(directory: Path, installed: Path) -> list[Path]:
     return [converting, killed, stopped, backup]
 
 
+async def _archive_batched(directory: Path, installed: Path) -> list[Path]:
+    """Return the archives of a node with the contents of `batched.py`: killed, stopped, and its backup."""
+    killed, stopped, backup = map(directory.with_name, (*batched.ARCHIVES, batched.BACKUP))
+    stalled = directory / "stalled"
+    stalled.mkdir(parents=True)
+    (stalled / "sitecustomize.py").write_text(batched.NO_RESOLUTION)
+    (directory / "backup").mkdir()
+    prefix = ("env", f"PYTHONPATH={installed}")
+
+    async def ostraka(user: str, *arguments: str) -> None:
+        command = (*prefix, f"OSTRAKA_TOKEN={contents['tokens'][user]}", sys.executable, "-m", "ostraka.cli")
+        await asyncio.to_thread(output, *command, "--endpoints", cluster.endpoints[0], *arguments)
+
+    with configured(directory / "cluster", size=1, wrapper=lambda node: prefix, etcd=True) as cluster:
+        data = {member.name: member.node.directory / "data" for member in cluster}
+        async with _started(cluster) as client:
+            contents = await batched.fill(cluster, client)
+        await ostraka("ada", "access", "on")
+        await ostraka("nightly", "backup", "create", str(directory / "backup" / "backup.db"))
+        cluster.kill()
+
+        prefix = ("env", f"PYTHONPATH={stalled}:{installed}")
+        async with _started(cluster, contents["tokens"]["ada"]) as client:
+            await batched.commit_batch(client)
+            cluster.kill()  # The client is still open, so its session keeps the result of the batch.
+        releases.pack(killed, data, contents)
+
+        async with _started(cluster, contents["tokens"]["ada"]):
+            assert set(cluster.terminate().values()) == {0}
+        assert batched.staged_members(data["n1"]) > 1, "the batch must still be staged"
+        releases.pack(stopped, data, contents)
+    releases.pack(backup, {"backup": directory / "backup"}, contents)
+    return [killed, stopped, backup]
+
+
 @asynccontextmanager
-async def _started(cluster: Cluster) -> AsyncIterator[Client]:
+async def _started(cluster: Cluster, token: str | None = None) -> AsyncIterator[Client]:
     """Start a cluster, and yield a client once it is ready."""
     cluster.start()
-    async with cluster.client(timeout=20.0) as client:
+    async with cluster.client(timeout=20.0, token=token) as client:
         await cluster.until_ready(client)
         yield client
 

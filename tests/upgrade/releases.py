@@ -21,7 +21,7 @@ from tests.tiers import short_and_long
 
 HERE = Path(__file__).parent
 CONTENTS = "contents.json"
-RELEASED = (4, 9, 10, 11)
+RELEASED = (4, 9, 10, 11, 12)
 """The feature levels that were released."""
 BY_TIER = short_and_long(RELEASED[-1:], RELEASED[:-1])
 """The same levels as test parameters. Only the latest release is in the short tier."""

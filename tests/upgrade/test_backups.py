@@ -19,7 +19,7 @@ from tests.backup.files import append, create, delete, sql, verified_cuts
 from tests.e2e.harness import configured
 from tests.repo.sources import ROOT
 from tests.simulation.stack.simulator.cluster import run
-from tests.upgrade import administered, backups, releases, upgraded
+from tests.upgrade import administered, backups, batched, releases, upgraded
 
 
 @pytest.fixture(params=range(1, FORMAT + 1))
@@ -64,11 +64,17 @@ def test_a_stored_backup_can_be_restored(stored):
 
 
 @pytest.mark.e2e
-@pytest.mark.parametrize("level", releases.since(Level.BACKUPS))
-def test_the_backup_of_a_release_restores_its_users_queues_and_etcd_keys(level, tmp_path):
-    contents = releases.unpack(releases.folder(level) / administered.BACKUP, tmp_path)
+@pytest.mark.parametrize(
+    ("level", "kind", "cuts"),
+    [
+        *((level, administered, 2) for level in releases.RELEASED if level >= Level.BACKUPS),
+        *((level, batched, 1) for level in releases.RELEASED if level >= Level.CROSS_SHARD_BATCHES),
+    ],
+)
+def test_the_backup_of_a_release_restores_its_users_queues_and_keys(level, kind, cuts, tmp_path):
+    contents = releases.unpack(releases.folder(level) / kind.BACKUP, tmp_path)
     path = tmp_path / "backup" / "backup.db"
-    assert len(verified_cuts(path)) == 2
+    assert len(verified_cuts(path)) == cuts
 
     async def restore_and_verify(cluster):
         async with cluster.client(timeout=30.0) as client:
@@ -76,7 +82,7 @@ def test_the_backup_of_a_release_restores_its_users_queues_and_etcd_keys(level, 
         async with cluster.client(timeout=30.0, token=contents["tokens"]["ada"]) as client:
             with BackupReader(path) as backup:
                 await restore(client, backup, wall=SimpleNamespace(unix_ms=lambda: backup.latest.time_ms))
-        await administered.verify_data(cluster, contents)
+        await kind.verify_data(cluster, contents)
 
     with configured(tmp_path / "cluster", size=1, etcd=True) as cluster:
         cluster.start()

@@ -15,7 +15,7 @@ from tests.e2e.harness import configured, until
 from tests.e2e.scenarios.upgrade import replicas_agree
 from tests.repo.sources import ROOT
 from tests.tiers import short_and_long
-from tests.upgrade import administered, releases, sharded, upgraded
+from tests.upgrade import administered, batched, releases, sharded, upgraded
 from tests.upgrade.api import Api
 from tests.upgrade.contents import Stage, normalized, seen
 
@@ -163,6 +163,27 @@ def test_quotas_events_delayed_jobs_and_a_conversion_in_progress_survive(level, 
         asyncio.run(verify(cluster))
         assert not list(cluster.directory.rglob("*.damaged"))
         assert not any("snapshot installed" in member.log_text() for member in cluster)
+
+
+@pytest.mark.e2e
+@pytest.mark.long
+@pytest.mark.parametrize("archive", batched.ARCHIVES)
+@pytest.mark.parametrize("level", [level for level in releases.RELEASED if level >= Level.CROSS_SHARD_BATCHES])
+def test_an_unresolved_batch_typed_values_permissions_and_passwords_survive(level, archive, tmp_path):
+    contents = releases.unpack(releases.folder(level) / archive, tmp_path / "kept")
+
+    async def verify(cluster):
+        async with cluster.client(timeout=30.0, token=contents["tokens"]["ada"]) as client:
+            await cluster.until_ready(client)
+            await batched.verify_batch(client)
+            await upgraded.verify_events(client, contents)
+            assert await client.finish_upgrade() == HIGHEST
+        await batched.verify_data(cluster, contents)
+
+    with configured(tmp_path / "cluster", size=1, settings=ALL_HISTORY, etcd=True) as cluster:
+        (tmp_path / "kept" / "n1").rename(cluster["n1"].node.directory / "data")
+        cluster.start()
+        asyncio.run(verify(cluster))
 
 
 async def _until_ready(cluster):
