@@ -81,7 +81,7 @@ class Level(IntEnum):
     """Storage quotas, and the meters with which each shard counts their usage."""
 
     RELEASE_0_5 = 12
-    """The level that all features of release 0.5 share. Each feature adds its own name for it."""
+    """The level that all features of release 0.5 share."""
 
     EXEMPT_SINGLE_DELETES = 12
     """A delete of one key never counts toward the limits of `prev_kv`."""
@@ -106,6 +106,9 @@ class Level(IntEnum):
 
     REQUEST_EVENTS = 12
     """Events that name the keys and addresses of clients, which older nodes would not hide from monitors."""
+
+    RELEASE_0_6 = 13
+    """The level that all features of release 0.6 share. Each feature adds its own name for it."""
 
 
 SUPPORTED: Final = frozenset(Level)

@@ -52,7 +52,10 @@ def test_store_of_another_owner_is_rejected(path: Path, owner: Owner, message: s
 @pytest.mark.parametrize(
     ("change", "message"),
     [
-        ("UPDATE meta SET value = '2' WHERE name = 'format'", "store format 2; .* 4, 9, 10, 11, 12: install a release"),
+        (
+            "UPDATE meta SET value = '2' WHERE name = 'format'",
+            "store format 2; .* 4, 9, 10, 11, 12, 13: install a release",
+        ),
         (
             "UPDATE meta SET value = '99' WHERE name = 'format'",
             "store format 99; .* install a release that supports the data's level. The data",
