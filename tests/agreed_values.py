@@ -28,11 +28,11 @@ from ostraka_server.placement.planner import plan
 from ostraka_server.recovery.plan import confirmed_directory, make_plan
 from ostraka_server.shard.group import Group
 from ostraka_server.wire.entry_pb2 import Entry
-from tests.access.test_changes import commit, random_change
+from tests.access.random_policies import commit, random_change
 from tests.machine.bases import DictBase, apply, flush, ranged
-from tests.machine.test_all_kinds_at_random import Requests, comparable
+from tests.machine.random_requests import Requests, comparable
 from tests.placement.random_views import random_model
-from tests.recovery.test_plan import copy, inventory
+from tests.recovery.inventories import copy, inventory
 
 NODES = [f"node-{number}" for number in range(7)]
 

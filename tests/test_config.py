@@ -11,6 +11,7 @@ import pytest
 from ostraka.transport.connection import COMMAND_BYTES_MAX
 from ostraka_server.config import SEGMENT_OVERHEAD_BYTES, Address, Config, ConfigError, Limits, Member, Paxos
 from ostraka_server.disk.log import LogConfig
+from tests.config_flags import FLAGS
 
 MINIMAL = """
 cluster = "dev"
@@ -21,8 +22,6 @@ node = "n1"
 replica_address = "127.0.0.1:7501"
 client_address = "127.0.0.1:7401"
 """
-
-FLAGS = {"cluster": "dev", "node": "n1", "data_dir": "/d/n1", "members": "n1=127.0.0.1:7501/127.0.0.1:7401"}
 
 
 @pytest.fixture

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from tests.node.test_metric_definitions import exposed
+from tests.node.exposed_metrics import exposed
 from tests.repo.sources import ROOT
 
 DOCUMENT = (ROOT / "docs" / "metrics.md").read_text()

@@ -39,6 +39,7 @@ from ostraka.v1.reservation_pb2 import ReservationRequest, ReserveRequest
 from ostraka.v1.top_pb2 import TopRequest
 from ostraka.v1.watch_pb2 import ChangesRequest, WatchRequest
 from ostraka_server.commands.table import request_in
+from tests.access import request_cases as cases
 from tests.access.request_fields import FIELDS, NEUTRAL
 from tests.simulation.stack.helpers.rpcs import EXCHANGE, method_at
 
@@ -349,3 +350,25 @@ def _samples(kind: type[Message], field: FieldDescriptor) -> Iterator[Message]:
         samples = {field.TYPE_BYTES: b"e", field.TYPE_STRING: "e", field.TYPE_BOOL: True, field.TYPE_FIXED64: NEW_ID}
         values = [samples.get(field.type, TTL_MS if field.name.endswith("_ms") else 1)]
     return (kind(**{field.name: [value] if field.is_repeated else value}) for value in values)
+
+
+EVERYTHING_BUT_ADMIN = frozenset(map(Grant, (access.READ, access.WRITE, access.LOCK, access.MONITOR)))
+
+
+def lacking(needs: frozenset[Grant]) -> Iterator[frozenset[Grant]]:
+    """Yield sets of grants that have everything except `admin` and one key at either boundary of one need."""
+    for permission, start, end in sorted(needs):
+        others = EVERYTHING_BUT_ADMIN - {Grant(permission)}
+        if permission in (access.WRITE, access.LOCK, access.ADMIN):
+            others |= cases.BACKUP
+        if permission in (access.MONITOR, access.BACKUP, access.ADMIN):
+            yield others
+            continue
+        if start == cases.QUEUE:  # A worker may also produce.
+            lacked = access.WRITE if permission == access.PRODUCE else permission
+            around = (b"", b"_recipes/"), (b"_recipes0", start), (end, b"")
+            yield others - {Grant(lacked)} | {Grant(each, *keys) for each in (permission, lacked) for keys in around}
+            continue
+        last = end[:-1] if end.endswith(b"\0") else (end[:-1] + bytes((end[-1] - 1,)) if end else b"") + b"\xff" * 4
+        for key in sorted({start or b"\0", last}):
+            yield others | {Grant(permission, b"", key), Grant(permission, key + b"\0")}

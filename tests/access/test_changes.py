@@ -3,40 +3,19 @@
 from __future__ import annotations
 
 from copy import deepcopy
-from hashlib import sha256
 from random import Random
 from typing import Any
 
 import pytest
 
-from ostraka.v1.access_pb2 import ACCESS_ON, ADMIN, MONITOR, READ, PolicyChange
+from ostraka.v1.access_pb2 import ACCESS_ON, ADMIN, MONITOR, READ
 from ostraka.v1.common_pb2 import ChangeAuthor
 from ostraka_server.access import pages
-from ostraka_server.access.changes import CREDENTIALS_MAX, STEPS_MAX, ChangeError, Draft, check_lockout
+from ostraka_server.access.changes import CREDENTIALS_MAX, STEPS_MAX, ChangeError, check_lockout
 from ostraka_server.access.pages import POLICY_BYTES_MAX, StoredPolicy
 from ostraka_server.access.policy import LOCAL_ADMIN, Policy
 from ostraka_server.access.rights import Grant, Rights
-from tests.access.test_rights import keys_of, random_grant
-
-NOW_MS = 1000
-NAMES = ["a", "b\n", "<ü>", "\0"]
-
-
-def hashed(name: object) -> bytes:
-    return sha256(repr(name).encode()).digest()
-
-
-def commit(stored: StoredPolicy, *changes: dict[str, Any], now_ms: int = NOW_MS) -> tuple[StoredPolicy, int]:
-    """Return the next version, and the number of bytes that it writes."""
-    draft = Draft(stored.policy, now_ms)
-    draft.apply([PolicyChange(**change) for change in changes])
-    changed = stored.changed_pages(draft)
-    head = stored.next_head(draft, stored.policy.version + 1, changed)
-    return stored.updated(head, changed), head.ByteSize() + sum(map(len, changed.values()))
-
-
-def grants_of(*grants: Grant) -> list[Any]:
-    return [each.to_message() for each in grants]
+from tests.access.random_policies import NAMES, NOW_MS, commit, grants_of, hashed, keys_of, random_change
 
 
 class Model:
@@ -92,16 +71,6 @@ class Model:
             assert (by_token and by_token[0].name) == self.owners.get(hashed(name))
             assert (by_certificate and by_certificate.name) == self.owners.get(name)
             assert policy.with_token(hashed(name)[:-1] + b"?") is None
-
-
-def random_change(random: Random) -> dict[str, Any]:
-    name, other = random.choices(NAMES, k=2)
-    role = {"name": name, "grants": grants_of(*(random_grant(random) for _ in range(random.randrange(3))))}
-    lists = ("add_roles", "remove_roles", "add_certificates", "remove_certificates")
-    edit = {"edit_user": {"name": name, **{each: random.sample(NAMES, random.randrange(2)) for each in lists}}}
-    removals = [{"remove_role": name}, {"remove_user": name}, {"remove_token": hashed(name)[:8]}]
-    token = {"add_token": {"user": name, "hash": hashed(other)}}
-    return random.choice([*[{"grant": role}, {"revoke": role}, edit, token] * 2, *removals])
 
 
 @pytest.mark.parametrize("pages_used", ["home", "spread"])

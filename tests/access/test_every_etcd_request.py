@@ -19,8 +19,7 @@ from ostraka_server.api.etcd.auth import AUTHENTICATE, authorization_of
 from ostraka_server.api.etcd.errors import Known
 from ostraka_server.api.etcd.methods import _ALTERNATIVES
 from ostraka_server.wire import etcd_pb2 as etcd
-from tests.access.request_cases import ADMIN, BACKUP, NOTHING, Grant, Probe, read, write
-from tests.access.test_every_request import lacking
+from tests.access.request_cases import ADMIN, BACKUP, NOTHING, Grant, Probe, lacking, read, write
 from tests.simulation.stack.helpers.access_setup import ROOT, as_user, change, new_user, token_of, turn_on
 from tests.simulation.stack.helpers.etcd_rpcs import ANONYMOUS, enable, etcd_call, is_error
 from tests.simulation.stack.helpers.rpcs import Rpc, is_etcd

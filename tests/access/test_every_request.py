@@ -7,7 +7,7 @@ tests until it is in the permission table, in `request_fields.py` and, if it aff
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from itertools import count
 from pathlib import Path
@@ -28,7 +28,7 @@ from ostraka_server.admin.methods import AUDIENCES
 from ostraka_server.api.grpc.interceptor import Interceptor
 from ostraka_server.node.endpoints import MachinePorts
 from tests.access import request_cases as cases
-from tests.access.request_cases import Grant, Probe, messages_in
+from tests.access.request_cases import EVERYTHING_BUT_ADMIN, Grant, Probe, lacking, messages_in
 from tests.access.request_fields import FIELDS, NEUTRAL, NODES, PUBLIC
 from tests.rigs.node.listening import guarded_node, real_node
 from tests.simulation.stack.helpers.access_setup import (
@@ -45,7 +45,6 @@ from tests.simulation.stack.simulator.streams import Credentials, RpcContext
 
 pytestmark = pytest.mark.simulation
 
-EVERYTHING_BUT_ADMIN = frozenset(map(Grant, (access.READ, access.WRITE, access.LOCK, access.MONITOR)))
 USERS_PER_CHANGE = 20
 REAL_WAIT_S = 60.0
 
@@ -116,25 +115,6 @@ def test_the_probes_use_every_rpc_and_every_field(guarded: list[str]) -> None:
 
 
 # The node enforces them
-
-
-def lacking(needs: frozenset[Grant]) -> Iterator[frozenset[Grant]]:
-    """Yield sets of grants that have everything except `admin` and one key at either boundary of one need."""
-    for permission, start, end in sorted(needs):
-        others = EVERYTHING_BUT_ADMIN - {Grant(permission)}
-        if permission in (access.WRITE, access.LOCK, access.ADMIN):
-            others |= cases.BACKUP
-        if permission in (access.MONITOR, access.BACKUP, access.ADMIN):
-            yield others
-            continue
-        if start == cases.QUEUE:  # A worker may also produce.
-            lacked = access.WRITE if permission == access.PRODUCE else permission
-            around = (b"", b"_recipes/"), (b"_recipes0", start), (end, b"")
-            yield others - {Grant(lacked)} | {Grant(each, *keys) for each in (permission, lacked) for keys in around}
-            continue
-        last = end[:-1] if end.endswith(b"\0") else (end[:-1] + bytes((end[-1] - 1,)) if end else b"") + b"\xff" * 4
-        for key in sorted({start or b"\0", last}):
-            yield others | {Grant(permission, b"", key), Grant(permission, key + b"\0")}
 
 
 def is_batch(request: Any) -> bool:

@@ -10,19 +10,7 @@ import pytest
 from ostraka.v1.access_pb2 import ADMIN, LOCK, MONITOR, READ, WRITE
 from ostraka_server.access.rights import Grant, Need, Rights
 from ostraka_server.access.text import SHOWN_MAX, show
-
-BOUNDS = sorted(bytes(each) for length in range(3) for each in product(b"\0a\xff", repeat=length))
-KEYS = sorted({*BOUNDS, *(bound + b"\0" for bound in BOUNDS)})
-"""Any range between two bounds that is not empty contains one of these keys."""
-
-
-def random_grant(random: Random) -> Grant:
-    start, end = sorted(random.sample(BOUNDS, 2))
-    return Grant(random.choice((READ, WRITE)), start, b"" if random.random() < 0.15 else end)
-
-
-def keys_of(*grants: Grant) -> set[tuple[int, bytes]]:
-    return {(kind, key) for kind, start, end in grants for key in KEYS if start <= key and (not end or key < end)}
+from tests.access.random_policies import keys_of, random_grant
 
 
 def test_rights_cover_and_overlap_a_range_exactly_as_the_sets_of_keys_do() -> None:

@@ -10,14 +10,16 @@ from functools import partial
 from ostraka.checking import Operation, check_linearizable
 from ostraka.checking.transactions import Order, Transaction, check_lists, check_registers
 from ostraka.checking.witness import Keyspace, check_witness
-from tests.checking import reference, test_linearizability
+from tests.checking import reference
 from tests.checking.histories import get, mutated, put, simulated
+from tests.checking.known_histories import BAD, GOOD
 from tests.checking.transactions import classics
 from tests.checking.transactions import reference as transactions_reference
 from tests.checking.transactions.corrupt import spoiled as spoiled_transactions
 from tests.checking.transactions.executor import Isolation, Shape, executed
 from tests.checking.witness import reference as witness_reference
-from tests.checking.witness import test_witness
+from tests.checking.witness.known_runs import BAD as BAD_RUNS
+from tests.checking.witness.known_runs import GOOD as GOOD_RUNS
 from tests.checking.witness.stores import Run, served, spoiled
 
 
@@ -57,9 +59,9 @@ def names(case: classics.Case) -> frozenset[str]:
 
 def classic() -> Iterator[Specimen]:
     """Yield the handwritten cases: one for each anomaly, and near misses."""
-    for name, history in test_linearizability.GOOD.items():
+    for name, history in GOOD.items():
         yield Specimen(f"linearizable: {name}", partial(linearizable, history), True)
-    for name, history in test_linearizability.BAD.items():
+    for name, history in BAD.items():
         yield Specimen(f"not linearizable: {name}", partial(linearizable, history), False)
     two_keys = [
         put(0, 1, b"a", 2),
@@ -70,9 +72,9 @@ def classic() -> Iterator[Specimen]:
     yield Specimen("linearizable: two keys", partial(linearizable, two_keys), True)
     many = [put(0, 10, b"%d" % number) for number in range(5)]
     yield Specimen("not decided within the budget", lambda: check_linearizable(many, max_steps=3).ok, False)
-    for name, run in test_witness.GOOD.items():
+    for name, run in GOOD_RUNS.items():
         yield Specimen(f"explained: {name}", partial(explained, run), True)
-    for name, (run, _) in test_witness.BAD.items():
+    for name, (run, _) in BAD_RUNS.items():
         yield Specimen(f"not explained: {name}", partial(explained, run), False)
     for name, case in classics.CASES.items():
         yield Specimen(f"transactions, {name}", partial(names, case), case.names)

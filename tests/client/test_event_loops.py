@@ -6,7 +6,6 @@ import logging
 import threading
 import weakref
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
 
 import pytest
 import uvloop
@@ -17,6 +16,7 @@ from ostraka._client.visits import visiting
 from ostraka._shared.tokens import Secret
 from ostraka.transport import process
 from ostraka.transport.credentials import TokenSource
+from tests.client.loops import running_loop
 from tests.client.sync.threads import needs_fork, printed
 from tests.rigs.transport.grpc_servers import WAIT_S, ServedCluster
 
@@ -55,20 +55,6 @@ def run_on_a_new_thread(coroutine):
     """Run a coroutine as Django does for an async view."""
     with ThreadPoolExecutor(1) as pool:
         return pool.submit(asyncio.run, coroutine).result()
-
-
-@contextmanager
-def running_loop():
-    """Run a loop on another thread, and yield a function that runs a coroutine there."""
-    with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
-        loop = runner.get_loop()
-        thread = threading.Thread(target=loop.run_forever)
-        thread.start()
-        try:
-            yield lambda coroutine: asyncio.run_coroutine_threadsafe(coroutine, loop).result(WAIT_S)
-        finally:
-            loop.call_soon_threadsafe(loop.stop)
-            thread.join()
 
 
 def collect_garbage():

@@ -16,11 +16,10 @@ from ostraka.cache import DENIED_PAUSE_S
 from ostraka.errors import Status
 from ostraka.v1 import common_pb2 as pb
 from ostraka.v1.exchange_pb2 import Command
-from tests.client.calls.test_failover import Faulty
-from tests.client.calls.test_shared_addresses import FAULTS as USELESS_NODES
-from tests.client.calls.test_shared_addresses import Balanced
-from tests.client.watches.test_recovery import DENIAL, OUTAGE, fail_requests
-from tests.client.watches.watching import set_behavior, with_client
+from tests.client.calls.balanced_nodes import FAULTS as USELESS_NODES
+from tests.client.calls.balanced_nodes import Balanced
+from tests.client.calls.faulty_nodes import Faulty
+from tests.client.watches.watching import DENIAL, OUTAGE, fail_requests, set_behavior, with_client
 from tests.rigs.clocks import VirtualClock, virtual_time
 from tests.rigs.transport.cluster import FakeCluster, FakeNode
 from tests.rigs.transport.locks import Locks

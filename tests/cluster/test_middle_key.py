@@ -15,7 +15,7 @@ from ostraka_server.disk.store import MemoryFactory, Store
 from ostraka_server.levels import Level
 from ostraka_server.machine import Machine
 from ostraka_server.values import EMPTY_STATE, Delta, Row
-from tests.disk.store.test_upkeep import OWNER
+from tests.disk.store.filled_stores import OWNER
 
 KEYS = [b"%05d" % number for number in range(6000)]
 

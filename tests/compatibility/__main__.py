@@ -17,7 +17,7 @@ from tests.compatibility import (
     server_process,
 )
 from tests.compatibility.comparison import save
-from tests.node.test_metric_definitions import exposed
+from tests.node.exposed_metrics import exposed
 from tests.repo.sources import ROOT
 
 

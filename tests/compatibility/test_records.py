@@ -19,7 +19,7 @@ from tests.compatibility import (
     server_process,
 )
 from tests.compatibility.comparison import Offer, broken, load
-from tests.node.test_metric_definitions import exposed
+from tests.node.exposed_metrics import exposed
 from tests.repo.sources import ROOT
 from tests.tiers import short_and_long
 

@@ -21,7 +21,7 @@ from ostraka_server.wire.membership_pb2 import SetAlarmRequest, SetAlarmResponse
 from ostraka_server.wire.policy_pb2 import ChangeAccountsRequest, ChangeAccountsResponse
 from tests.fuzz.mutation import mutate
 from tests.fuzz.shapes import fill
-from tests.peers.test_unary import responder, send
+from tests.peers.whole_nodes import responder, send
 from tests.simulation.stack.helpers.rpcs import Rpc
 from tests.simulation.stack.simulator.cluster import Cluster, run
 from tests.simulation.stack.simulator.host import Host

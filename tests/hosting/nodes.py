@@ -6,14 +6,19 @@ import asyncio
 from contextlib import asynccontextmanager
 from dataclasses import replace
 
+from ostraka.clock import Clock
+from ostraka_server.disk.directory.storage import Storage
 from ostraka_server.driver import codec
 from ostraka_server.epochs import encode_voters
 from ostraka_server.gateway.routing import FIRST_GROUP
+from ostraka_server.hosting.replicas import Replicas
 from ostraka_server.levels import Level
 from ostraka_server.membership.directory import Directory, NodeRecord
 from ostraka_server.membership.roster import Roster
 from ostraka_server.paxos.formation import Announcement, Identity, Stage
 from ostraka_server.wire.membership_pb2 import Move
+from tests.rigs.clocks import ManualClock
+from tests.rigs.node import base
 from tests.rigs.node.hosted import CONFIG, HostedNode, until
 
 NOTICE_INTERVAL_S = 0.1
@@ -138,3 +143,8 @@ async def started(clock, founders=3, level=Level.MEMBERSHIP):
         exchanging.cancel()
         for node in nodes.running:
             await node.kill()
+
+
+def replicas_of(storage: Storage, clock: Clock | None = None) -> Replicas:
+    """Return the replicas of the only node of a cluster."""
+    return HostedNode(clock or ManualClock(), storage, config=base.CONFIG).create_replicas()

@@ -9,27 +9,22 @@ from pathlib import Path
 
 import pytest
 
-from ostraka.clock import BootClock, Clock
+from ostraka.clock import BootClock
 from ostraka_server.disk.directory.data_directory import cluster_id
-from ostraka_server.disk.directory.storage import FileStorage, Storage, open_log
+from ostraka_server.disk.directory.storage import FileStorage, open_log
 from ostraka_server.disk.store import MemoryFactory, Owner, Store, complete, take
 from ostraka_server.disk.store.verification import verify
 from ostraka_server.gateway.routing import FIRST_GROUP, SHARDS
-from ostraka_server.hosting.replicas import Replicas
 from ostraka_server.levels import HIGHEST
 from ostraka_server.machine import UnknownEntry
 from ostraka_server.status.readiness import node_problems
 from ostraka_server.values import NO_BALLOT
 from ostraka_server.wire.entry_pb2 import Entry
 from tests.disk.store.histories import some_delta
+from tests.hosting.nodes import replicas_of
 from tests.rigs.clocks import ManualClock, turns
 from tests.rigs.node.base import CONFIG, FORMED
 from tests.rigs.node.hosted import HostedNode
-
-
-def replicas_of(storage: Storage, clock: Clock | None = None) -> Replicas:
-    """Return the replicas of the only node of a cluster."""
-    return HostedNode(clock or ManualClock(), storage, config=CONFIG).create_replicas()
 
 
 def test_stores_are_verified_once_and_off_the_event_loop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -16,7 +16,7 @@ from ostraka_server.disk.store.verification import verify
 from ostraka_server.gateway.routing import FIRST_GROUP, SHARDS, SYSTEM_GROUP
 from ostraka_server.hosting.verification import verify_large_stores
 from tests.disk.store.histories import some_delta
-from tests.hosting.test_replicas import replicas_of
+from tests.hosting.nodes import replicas_of
 from tests.rigs.node.base import CONFIG, FORMED
 
 CLUSTER = cluster_id(FORMED.members)

@@ -15,7 +15,7 @@ from ostraka_server.machine.mvcc import deleting
 from ostraka_server.values import EMPTY_STATE
 from ostraka_server.wire.entry_pb2 import Entry
 from ostraka_server.wire.quota_pb2 import Meter, Metering, Meters
-from tests.disk.store.test_damage import OWNER
+from tests.disk.store.filled_stores import OWNER
 from tests.machine.bases import DictBase, apply, empty, flush
 from tests.machine.commands import delete, entry, put, puts, txn
 from tests.machine.splitting import split_shard

@@ -5,35 +5,22 @@ from __future__ import annotations
 import asyncio
 import re
 import subprocess
-from collections.abc import Sequence
-from types import SimpleNamespace
-from typing import cast
 
 import pytest
 from prometheus_client.core import CounterMetricFamily
 
 from ostraka.v1.exchange_pb2 import Command
-from ostraka.v1.kv_pb2 import GetRequest, PutRequest
-from ostraka.v1.quota_pb2 import Quota
+from ostraka.v1.kv_pb2 import GetRequest
 from ostraka_server.disk.log import FaultySlot, RecoveredGroup
 from ostraka_server.disk.store import DamagedStore
 from ostraka_server.metrics.registry import Metric
-from ostraka_server.node import metric_definitions
-from ostraka_server.queues.census import QueueCount
 from ostraka_server.shard.divergence import Mismatch
 from tests.e2e.harness import tool
+from tests.node.exposed_metrics import DECLARED, NO_KEY, PUT, exposed
 from tests.rigs.node.disk import FREE
 from tests.rigs.node.metered import NEEDED, SYNC_S, MeteredNode
 
-DECLARED = [
-    declared
-    for name, table in vars(metric_definitions).items()
-    if name.startswith("OF_")
-    for declared in cast(Sequence[Metric[object]], table)
-]
-PUT = Command(put=PutRequest(key=b"k", value=b"v"))
 GET = Command(get=GetRequest(key=b"k"))
-NO_KEY = Command(get=GetRequest())
 
 
 @pytest.fixture
@@ -246,20 +233,6 @@ def test_names_follow_the_conventions(declared: Metric[object]) -> None:
     assert re.fullmatch(r"(ostraka|grpc)_[a-z_]+", declared.name)
     assert declared.name.endswith("_total") == (declared.family is CounterMetricFamily)
     assert all(re.fullmatch(r"[a-z_]+", label) for label in declared.labels)
-
-
-def exposed() -> str:
-    """Return a node's exposition, with a sample of every declared metric."""
-    node = MeteredNode()
-    node.serve()
-    node.execute(PUT, NO_KEY)
-    node.group.replica.ignored["late promise"] += 1
-    node.rpcs.handled[0] += 1
-    node.serving.quotas.describe = lambda: [Quota(prefix=prefix) for prefix in (b"", b'""', b"\xff", b"\\xff")]
-    object.__setattr__(node.serving, "census", SimpleNamespace(counts={b"mail": QueueCount(1, 2, 3, 4, 5.5)}))
-    text = node.metrics.exposition().decode()
-    assert [declared.name for declared in DECLARED if f"\n# TYPE {declared.name} " not in f"\n{text}"] == []
-    return text
 
 
 def test_a_queue_has_a_series_for_each_state() -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from ostraka_server.epochs import ROUNDS_PER_EPOCH, Configuration, encode_seal, ends_epoch, next_configuration
-from ostraka_server.paxos import Durable, PaxosConfig, Replica
+from ostraka_server.paxos import Durable
 from ostraka_server.paxos.messages import (
     Accepted,
     Decided,
@@ -24,32 +24,12 @@ from ostraka_server.paxos.messages import (
 )
 from ostraka_server.values import Ballot, Entry, Faulty
 from ostraka_server.wire import entry_pb2
-from tests.paxos.member import SteadyRandom
+from tests.paxos.epoch_replicas import FIRST, OLD, sent, start
 from tests.paxos.script import Script, play, play_on
 
-FIRST = Configuration(1, {1: "n1", 2: "n2", 3: "n3"})
 SECOND = Configuration(2, {1: "n1", 2: "n2", 4: "n4"}, began=5)
 SEAL = encode_seal(1, SECOND.voters)
-OLD = Ballot(1, 7, 2)
 OPENING = Ballot(2, ROUNDS_PER_EPOCH, 0)
-
-
-def start(configuration: Configuration, durable: Durable, replica: int = 1) -> Replica:
-    started = Replica(
-        replica=replica,
-        configuration=configuration,
-        config=PaxosConfig(),
-        random=SteadyRandom(0.0),
-        durable=durable,
-        now=0.0,
-    )
-    started.set_peers((1, 2, 3, 4))
-    return started
-
-
-def sent(replica: Replica) -> list[Send]:
-    ready = replica.ready()
-    return ready.before_sync + ready.after_sync
 
 
 def led(voters: int = 3, learners: str = "4") -> Script:

@@ -8,7 +8,7 @@ from ostraka_server.paxos import Durable, PaxosConfig
 from ostraka_server.paxos.lag import Lag
 from ostraka_server.paxos.messages import Heartbeat, HeartbeatAck, Prepare, PrePrepare, PrePromise, TakeOver
 from ostraka_server.values import Ballot
-from tests.paxos.test_replica import replica
+from tests.paxos.replicas import replica
 
 CONFIG = PaxosConfig()
 LEADER = Ballot(1, 1, 2)

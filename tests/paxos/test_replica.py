@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from ostraka_server.epochs import Configuration
 from ostraka_server.paxos import Durable, PaxosConfig, Replica
 from ostraka_server.paxos.acceptor import AHEAD_ENTRIES_MAX, PROMISE_BYTES_MAX
 from ostraka_server.paxos.epoch import ROUND_MAX
@@ -22,18 +21,8 @@ from ostraka_server.paxos.messages import (
     TakeOver,
 )
 from ostraka_server.values import NO_BALLOT, Ballot, Entry, Faulty
-from tests.paxos.member import SteadyRandom
+from tests.paxos.replicas import DEFAULTS, FOUNDERS, replica
 from tests.paxos.script import play, play_on
-
-FOUNDERS = Configuration(1, {1: "n1", 2: "n2", 3: "n3"})
-EMPTY, DEFAULTS = Durable(), PaxosConfig()
-
-
-def replica(durable: Durable = EMPTY, config: PaxosConfig = DEFAULTS) -> Replica:
-    """Replica 1 of three."""
-    random = SteadyRandom(0.0)
-    return Replica(replica=1, configuration=FOUNDERS, config=config, random=random, durable=durable, now=0.0)
-
 
 LEADER_OVERTAKEN = """
     group 5

@@ -16,8 +16,7 @@ from ostraka.v1.recovery_pb2 import RecoverRequest
 from ostraka_server.commands import table
 from ostraka_server.commands.spec import CommandSpec
 from ostraka_server.status.readiness import node_problems
-from tests.peers.test_joining import readyz, scenario
-from tests.peers.test_operator_mistakes import status_page
+from tests.peers.whole_nodes import readyz, scenario, status_page
 from tests.simulation.stack.simulator.cluster import Cluster
 
 pytestmark = pytest.mark.simulation

@@ -13,7 +13,7 @@ from ostraka.errors import ChangeRejected, Retryable
 from ostraka_server.config import Address, Member
 from ostraka_server.levels import HIGHEST, Level
 from ostraka_server.paxos.formation import Stage
-from tests.peers.test_joining import readyz, scenario
+from tests.peers.whole_nodes import readyz, scenario
 from tests.simulation.stack.checkers.observer import Watch
 from tests.simulation.stack.simulator.cluster import Cluster
 from tests.simulation.stack.simulator.host import Host

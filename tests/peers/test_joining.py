@@ -13,47 +13,13 @@ from ostraka_server.membership.directory import NodeRecord
 from ostraka_server.paxos.formation import Stage
 from ostraka_server.peers.admission import applicants
 from ostraka_server.peers.admission.standing import NodeRemoved
-from ostraka_server.status.readiness import node_problems
+from tests.peers.whole_nodes import admit, are_linked, problems, readyz, scenario
 from tests.simulation.stack.simulator.cluster import Cluster, run
 from tests.simulation.stack.simulator.host import Host
 
 
-def scenario(test: Any) -> Any:
-    """Run the test in a cluster of three nodes that has stored its first directory."""
-
-    async def prepared(cluster: Cluster) -> None:
-        await cluster.until(lambda: all(host.up.node.roster.directory.version for host in cluster.nodes), 10.0)
-        await test(cluster)
-
-    def wrapper() -> None:
-        run(prepared)
-
-    return wrapper
-
-
-def readyz(host: Host) -> str:
-    return "; ".join(node_problems(host.up.gateway, host.up.node.links.problems))
-
-
-def problems(host: Host) -> dict[str, str]:
-    return {name: each.problem for name, each in host.up.node.roster.applicants.items()}
-
-
 def own(host: Host) -> NodeRecord:
     return host.up.node.roster.own
-
-
-async def admit(cluster: Cluster, host: Host) -> None:
-    """Add a pending node, and wait until it has opened its replicas."""
-    await cluster.until(lambda: f"`ostraka node add {host.name}`" in readyz(host), 5.0)
-    await cluster.sleep(2.0)  # Every node lists it by then.
-    await cluster.client().add_node(host.name)
-    await cluster.until_serves(host)
-
-
-def are_linked(*hosts: Host) -> bool:
-    pairs = [(one.up.node.peers, other.name) for one in hosts for other in hosts if one is not other]
-    return all(peers.is_reachable(name) and peers.hears(name) for peers, name in pairs)
 
 
 @scenario

@@ -13,17 +13,9 @@ from ostraka.cli.node_status import request_with_shards
 from ostraka.cli.survey import survey
 from ostraka.errors import ChangeRejected
 from ostraka_server.config import Address, Member
-from ostraka_server.status.overview import Overview
-from tests.peers.test_joining import admit, are_linked, problems, readyz, scenario
+from tests.peers.whole_nodes import admit, are_linked, problems, readyz, scenario, status_page
 from tests.simulation.stack.checkers.observer import Watch
 from tests.simulation.stack.simulator.cluster import Cluster
-from tests.simulation.stack.simulator.host import Host
-
-
-async def status_page(host: Host) -> dict[str, object]:
-    node, process = host.up.node, host.process
-    assert process is not None
-    return await process.start(Overview(node.status, node.rpcs, process.clock).document())
 
 
 @scenario

@@ -18,9 +18,9 @@ from ostraka_server.peers.connections import Peers
 from ostraka_server.peers.resolver import SLOW_LOOKUP_S, Resolver
 from ostraka_server.peers.sockets import CONNECT_TIMEOUT_S, TLS_TIMEOUT_S, TcpSockets
 from tests.certificates import create_certs
-from tests.peers.test_connections import Handler, listening, no_requests
+from tests.peers.listeners import Handler, listening, no_requests
 from tests.rigs.clocks import ManualClock, VirtualClock, turns, virtual_time
-from tests.tls.test_listening import LOOPS, certificates_of
+from tests.tls.listeners import LOOPS, certificates_of
 
 
 class NameServer:

@@ -8,12 +8,12 @@ from typing import Any
 import pytest
 
 from ostraka.errors import Status
-from ostraka.transport import CONFIGURE_PLACEMENT, STATUS, TransportError
-from ostraka.v1.cluster_pb2 import ConfigurePlacementRequest, StatusResponse
+from ostraka.transport import CONFIGURE_PLACEMENT, STATUS
+from ostraka.v1.cluster_pb2 import ConfigurePlacementRequest
 from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Error
 from ostraka_server.peers.unary import HEALTH_CHECK
-from tests.peers.test_joining import scenario
+from tests.peers.whole_nodes import responder, scenario, send
 from tests.simulation.stack.simulator.cluster import Cluster, run
 from tests.simulation.stack.simulator.host import Host
 
@@ -32,25 +32,6 @@ def record_client_port_calls(cluster: Cluster) -> list[str]:
 
         wire.unary = unary
     return methods
-
-
-def send(source: Host, target: Host, method: str = STATUS.path, request: bytes = b"") -> asyncio.Task[bytes | Error]:
-    """Start an RPC from one node to another, with a timeout of 2 s."""
-
-    async def call() -> bytes | Error:
-        try:
-            return await source.up.node.rpcs.unary(target.address, method, request, 2.0)
-        except TransportError as failed:
-            return failed.error
-
-    assert source.process is not None
-    return source.process.start(call())
-
-
-async def responder(source: Host, target: Host) -> str:
-    result = await send(source, target)
-    assert isinstance(result, bytes), result
-    return StatusResponse.FromString(result).header.node
 
 
 def block(host: Host) -> list[str]:

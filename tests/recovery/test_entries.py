@@ -15,7 +15,7 @@ from ostraka_server.wire import entry_pb2
 from tests.machine.bases import DictBase, apply, flush
 from tests.machine.commands import entry, numbered, put, txn
 from tests.machine.splitting import split_entry
-from tests.paxos.test_epochs import FIRST, OLD, sent, start
+from tests.paxos.epoch_replicas import FIRST, OLD, sent, start
 
 PLAN = RecoveryPlan(epoch=1001, revision=5000)
 ALONE = {1: "n1"}

@@ -14,7 +14,7 @@ from ostraka.v1.exchange_pb2 import Reply
 from ostraka.v1.load_pb2 import LoadReport
 from ostraka_server.api.grpc.interceptor import MethodStats, RpcStats
 from ostraka_server.status.node_load import MEASURE_INTERVAL_S, OrcaLoad
-from tests.api.grpc.test_orca import METHOD, adding
+from tests.api.grpc.load_reports import METHOD, adding
 from tests.api.loads import SteadyLoad
 from tests.api.serving import serving
 from tests.rigs.engines import both_engines

@@ -3,7 +3,7 @@
 import pytest
 
 from ostraka.testing import Cluster
-from tests.testing.test_plugin import run
+from tests.testing.projects import run
 
 __all__ = ["run"]
 

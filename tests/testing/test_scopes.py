@@ -8,7 +8,7 @@ from contextlib import closing
 import pytest
 
 from ostraka.testing import Cluster, _pool
-from tests.testing.test_plugin import run
+from tests.testing.projects import run
 
 __all__ = ["run"]
 

@@ -10,14 +10,10 @@ from pathlib import Path
 import pytest
 
 from ostraka.tls import CertificateError
-from ostraka_server.config import Tls
 from ostraka_server.tls.certificates import Certificates, names_in
 from tests.certificates import create_certs
 from tests.e2e.harness import tool
-
-
-def settings(certs: Path, node: str = "n1", **others: Path) -> Tls:
-    return Tls(ca=certs / "ca.crt", cert=certs / f"{node}.crt", key=certs / f"{node}.key", **others)
+from tests.tls.listeners import settings
 
 
 def test_whether_a_client_certificate_is_required_depends_on_the_port(tmp_path: Path) -> None:

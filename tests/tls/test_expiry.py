@@ -11,8 +11,8 @@ from ostraka_server.status.forecasts import of_cas_and_clients
 from ostraka_server.tls import expiry
 from ostraka_server.tls.certificates import Certificates
 from tests.rigs.engines import both_engines
+from tests.tls.handshakes import grpc_status, handshake
 from tests.tls.organization import NODE_NAMES, Organization
-from tests.tls.test_node_names import grpc_status, handshake
 
 
 @pytest.fixture

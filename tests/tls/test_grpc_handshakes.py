@@ -28,8 +28,8 @@ from ostraka_server.tls.certificates import Certificates
 from tests.certificates import create_certs, node_ca
 from tests.e2e.harness import tool
 from tests.rigs.engines import both_engines
+from tests.tls.handshakes import EC, issue
 
-EC = "ec -pkeyopt ec_paramgen_curve:"
 NEW_KEY = {
     "RSA": "rsa:2048",
     "ECDSA P-256": EC + "P-256",
@@ -46,15 +46,6 @@ NEW_KEY = {
 TYPES = list(NEW_KEY)
 FOR_HANDSHAKES, FOR_CAS = TYPES[:3], TYPES[:6]
 GRPC_ROOTS = "GRPC_DEFAULT_SSL_ROOTS_FILE_PATH"
-
-
-def issue(directory: Path, name: str, new_key: str) -> None:
-    """Write NAME.crt and NAME.key. The name "ca" gives a root CA, which signs all others."""
-    command = f"{tool('openssl')} req -x509 -newkey {new_key} -nodes -subj /CN={name}"
-    command += f" -keyout {name}.key -out {name}.crt"
-    if name != "ca":
-        command += " -CA ca.crt -CAkey ca.key -addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:FALSE"
-    subprocess.run(command.split(), cwd=directory, check=True, capture_output=True)
 
 
 def node(certs: Path, **others: Path) -> Certificates:

@@ -12,30 +12,16 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import uvloop
 
 from ostraka._shared.waiting import within
 from ostraka.clock import BootClock
-from ostraka_server.config import Address, Tls
+from ostraka_server.config import Address
 from ostraka_server.tls.certificates import Certificates
 from ostraka_server.tls.listening import HANDSHAKES_MAX, listen
 from tests.certificates import EXPIRED, create_certs
+from tests.tls.listeners import LOOPS, Echo, certificates_of
 
-LOOPS = pytest.mark.parametrize("loop", [asyncio.new_event_loop, uvloop.new_event_loop])
 TIMEOUT_S = 10.0
-
-
-class Echo(asyncio.Protocol):
-    """A protocol that only echoes the data that it receives."""
-
-    def __init__(self) -> None:
-        self.transport: Any = None
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self.transport = transport
-
-    def data_received(self, data: bytes) -> None:
-        self.transport.write(data)
 
 
 def run(loop: Callable[[], asyncio.AbstractEventLoop], test: Coroutine[Any, Any, None]) -> None:
@@ -54,10 +40,6 @@ async def listening(certificates: Certificates) -> AsyncIterator[tuple[str, int]
         yield server.sockets[0].getsockname()
     finally:
         server.close()
-
-
-def certificates_of(certs: Path, node: str) -> Certificates:
-    return Certificates(Tls(ca=certs / "ca.crt", cert=certs / f"{node}.crt", key=certs / f"{node}.key"))
 
 
 async def echoed(address: tuple[str, int], context: ssl.SSLContext | None) -> bytes:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import ssl
 from collections.abc import Callable
-from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -13,62 +12,20 @@ import pytest
 
 from ostraka.clock import BootClock
 from ostraka.errors import Status
-from ostraka.tls import CertificateError, MadeOfFiles, Tls, client_contexts
-from ostraka.transport import TransportError
-from ostraka.transport.grpc import GrpcTransport
-from ostraka_server.api.grpc.health import Health
-from ostraka_server.api.grpc.server import listen, new_server
-from ostraka_server.config import Address, Config, ConfigError, Limits
+from ostraka.tls import CertificateError, client_contexts
+from ostraka_server.config import Address, Config, ConfigError
 from ostraka_server.peers.sockets import TcpSockets
 from ostraka_server.tls.certificates import Certificates, shared_ca_problem
 from ostraka_server.tls.node_names import NameCheck
 from tests.certificates import create_certs
 from tests.rigs.engines import both_engines
+from tests.tls.handshakes import Contexts, grpc_status, handshake
 from tests.tls.organization import NODE_NAMES, Organization
-
-Contexts = MadeOfFiles[ssl.SSLContext]
 
 
 @pytest.fixture
 def organization(tmp_path: Path) -> Organization:
     return Organization(tmp_path)
-
-
-def handshake(server: Contexts, client: ssl.SSLContext, session: ssl.SSLSession | None = None) -> ssl.SSLObject:
-    """Complete a handshake in memory, and return the client's end. Raises the error of the side that rejects it."""
-    there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
-    dialed = client.wrap_bio(back, there, server_hostname="127.0.0.1", session=session)
-    for side in 3 * (dialed, server.get().wrap_bio(there, back, server_side=True)):
-        with suppress(ssl.SSLWantReadError):
-            side.do_handshake()
-    with suppress(ssl.SSLWantReadError):
-        dialed.read()  # This receives any session tickets.
-    return dialed
-
-
-def grpc_status(certificates: Certificates, client: Tls) -> int:
-    """Return the status of a health check, which needs no permission."""
-
-    async def check() -> int:
-        health = Health([], lambda: True)
-        server = new_server(
-            Limits(), lambda each: each.add_generic_rpc_handlers((health.handler(),)), certificates=certificates
-        )
-        address, transport = (
-            listen(server, Address("127.0.0.1", 0), certificates=certificates),
-            GrpcTransport(tls=client),
-        )
-        await server.start()
-        try:
-            await transport.unary(str(address), "/grpc.health.v1.Health/Check", b"", 30.0)
-        except TransportError as failed:
-            return failed.error.code
-        finally:
-            await transport.close()
-            await server.stop(None)
-        return 0
-
-    return asyncio.run(check())
 
 
 @pytest.mark.parametrize("ca", ["root", "nodes"])

@@ -24,7 +24,7 @@ from ostraka_server.tls import listening
 from ostraka_server.tls.certificates import Certificates
 from tests.certificates import create_certs
 from tests.rigs.engines import both_engines
-from tests.tls.test_listening import Echo
+from tests.tls.listeners import Echo
 
 HOST = "127.0.0.1"
 METHOD = "/test.Echo/Echo"

@@ -11,7 +11,7 @@ from ostraka_server.config import Address
 from ostraka_server.tls.certificates import replica_port_problem
 from tests.certificates import create_certs
 from tests.rigs.node.base import CONFIG
-from tests.tls.test_certificates import settings
+from tests.tls.listeners import settings
 
 
 @pytest.mark.parametrize("setting", ["client_ca", "http_ca"])

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from tests.e2e.clients.test_leases_by_id import with_stubs
+from tests.e2e.clients.stub_calls import with_stubs
 from tests.e2e.commands import output
 from tests.e2e.harness import running
 from tests.upgrade.conftest import Release

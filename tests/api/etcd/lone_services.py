@@ -90,3 +90,7 @@ async def lease_ids(leases: Iterable[int]) -> AsyncIterator[etcd.LeaseId]:
     """Yield the requests of a keep-alive stream that is then half-closed."""
     for lease in leases:
         yield etcd.LeaseId(ID=lease)
+
+
+async def renewed(services: Services, requests: AsyncIterator[etcd.LeaseId]) -> list[tuple[int, int]]:
+    return [(each.ID, each.TTL) async for each in services.leases.keep_alive(requests, Rpc())]

@@ -11,21 +11,19 @@ import pytest
 
 from ostraka.errors import Status
 from ostraka.v1.common_pb2 import Reason
-from ostraka.v1.exchange_pb2 import Command, Reply
+from ostraka.v1.exchange_pb2 import Command
 from ostraka_server.api.etcd.errors import EtcdError, Known
 from ostraka_server.api.etcd.http.encoding import encode
 from ostraka_server.api.etcd.keyspace import Rpc
 from ostraka_server.api.etcd.large.parts import Parted, whole
-from ostraka_server.calls import errors
 from ostraka_server.calls.call import NODE, acting_as
 from ostraka_server.commands import prefix_limits
 from ostraka_server.wire import etcd_pb2 as etcd
 from tests.access.guarded_node import GuardedNode
+from tests.api.etcd.large_responses import KEYS, MIB, TOO_LARGE, after_each_command, filled
 from tests.api.etcd.lone_services import ALL, Services, error_of
-from tests.api.etcd.test_ranges import KEYS, MIB, after_each_command, filled
 from tests.rigs.clocks import VirtualClock, virtual_time
 
-TOO_LARGE: Reply = errors.too_large("the response is too large")
 LEASE = 7
 
 

@@ -16,14 +16,10 @@ from ostraka_server.calls import errors
 from ostraka_server.calls.call import acting_as
 from ostraka_server.wire import etcd_pb2 as etcd
 from tests.access.guarded_node import GuardedNode
-from tests.api.etcd.lone_services import ALL, Services, error_of, lease_ids
+from tests.api.etcd.lone_services import ALL, Services, error_of, lease_ids, renewed
 from tests.rigs.clocks import VirtualClock, virtual_time
 
 LOST = errors.connection_lost("n2", surely_not_done=False)
-
-
-async def renewed(services: Services, requests: AsyncIterator[etcd.LeaseId]) -> list[tuple[int, int]]:
-    return [(each.ID, each.TTL) async for each in services.leases.keep_alive(requests, Rpc())]
 
 
 async def listed(services: Services) -> list[int]:

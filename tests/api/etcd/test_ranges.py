@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from itertools import product
-from random import Random
 from typing import Any
 
 import pytest
@@ -17,37 +16,11 @@ from ostraka_server.api.etcd.keyspace import Rpc
 from ostraka_server.api.etcd.large.memory import BUILDERS_MAX
 from ostraka_server.api.etcd.large.parts import whole
 from ostraka_server.calls.call import NODE, acting_as
-from ostraka_server.config import Limits
 from ostraka_server.wire import etcd_pb2 as etcd
 from tests.access.guarded_node import GuardedNode
+from tests.api.etcd.large_responses import KEYS, MIB, after_each_command, filled
 from tests.api.etcd.lone_services import ALL, Services, error_of
 from tests.rigs.clocks import VirtualClock, virtual_time
-from tests.rigs.node.stepped import SteppedNode
-
-KEYS = 30
-MIB = 1 << 20
-
-
-async def filled(clock: VirtualClock, page_bytes: int = 500, **limits: int) -> Services:
-    """Return services with `KEYS` keys of about 100 bytes, whose order differs for each sort target."""
-    node = SteppedNode(clock, Limits(key_bytes_max=100, value_bytes_max=100, range_response_bytes_max=page_bytes))
-    services = Services(clock, node=node, **limits)
-    random = Random(1)
-    for number in random.sample(range(KEYS), KEYS) + random.choices(range(KEYS), k=KEYS):
-        await services.put(b"%02d" % number, bytes([random.randrange(9)]) * 100)
-    return services
-
-
-def after_each_command(services: Services, action: Callable[[], object]) -> None:
-    """Call `action` between the pages of a read."""
-    execute = services.keyspace.execute
-
-    async def execute_and_act(*arguments: Any, **options: Any) -> Any:
-        reply = await execute(*arguments, **options)
-        action()
-        return reply
-
-    services.keyspace.execute = execute_and_act
 
 
 @virtual_time

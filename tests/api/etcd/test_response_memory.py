@@ -12,14 +12,13 @@ import pytest
 from ostraka.clock import next_turn
 from ostraka.errors import Status
 from ostraka_server.api.etcd.errors import Known
-from ostraka_server.api.etcd.keyspace import Keyspace, Rpc
+from ostraka_server.api.etcd.keyspace import Rpc
 from ostraka_server.api.etcd.large import memory
 from ostraka_server.api.etcd.large.parts import Parted, whole
 from ostraka_server.api.etcd.watch import WatchService
 from ostraka_server.wire import etcd_pb2 as etcd
+from tests.api.etcd.large_responses import KEYS, TOO_LARGE, after_each_command, filled, is_unused
 from tests.api.etcd.lone_services import ALL, Services, error_of
-from tests.api.etcd.test_large_writes import TOO_LARGE
-from tests.api.etcd.test_ranges import KEYS, after_each_command, filled
 from tests.rigs.clocks import VirtualClock, virtual_time
 
 RESPONSE_BYTES = 3420
@@ -42,11 +41,6 @@ class Reads:
     def start(self, copies: int = 1, **fields: Any) -> asyncio.Task[Any]:
         rpc = Rpc(when_sent=self.unsent.append, copies=copies)
         return asyncio.create_task(self._services.kv.range(etcd.RangeRequest(**ALL, **fields), rpc))
-
-
-def is_unused(keyspace: Keyspace) -> bool:
-    pools = keyspace.memory.ordinary, keyspace.memory.huge
-    return all(pool.free == pool.capacity and not pool.waiting for pool in pools)
 
 
 @virtual_time

@@ -7,33 +7,14 @@ from typing import Any
 
 import pytest
 
-from ostraka.v1.exchange_pb2 import Command
 from ostraka_server.api.etcd.grpc_port import services_of
-from ostraka_server.calls.call import NODE
 from ostraka_server.config import Limits
 from ostraka_server.wire import etcd_pb2 as etcd
-from tests.api.etcd.http.json_node import JsonNode
-from tests.api.etcd.lone_services import ALL
-from tests.api.etcd.test_response_memory import is_unused
+from tests.api.etcd.large_responses import is_unused
+from tests.api.etcd.response_parts import EVERYTHING, MIB, RANGE, VALUES, filled, values_in
 from tests.rigs.clocks import VirtualClock, virtual_time
 from tests.rigs.http2_client import CANCEL, INITIAL_WINDOW_SIZE, message, reset
 from tests.rigs.memory_port import MemoryPort
-
-MIB = 1 << 20
-RANGE = "/etcdserverpb.KV/Range"
-EVERYTHING = etcd.RangeRequest(**ALL).SerializeToString()
-VALUES = [bytes([number]) * MIB for number in range(4)]
-
-
-def filled(clock: VirtualClock) -> JsonNode:
-    node = JsonNode(clock)
-    for number, value in enumerate(VALUES):
-        node.send(NODE, Command(put={"key": b"%d" % number, "value": value}))
-    return node
-
-
-def values_in(encoded: bytes) -> list[bytes]:
-    return [each.value for each in etcd.RangeResponse.FromString(encoded).kvs]
 
 
 @pytest.mark.parametrize("end", ["read", "cancel", "deadline"])

@@ -18,10 +18,10 @@ from ostraka_server.wire import etcd_pb2 as etcd
 from tests.api.etcd.http.client import b64
 from tests.api.etcd.http.client import request as http_request
 from tests.api.etcd.http.json_node import JsonNode
-from tests.api.etcd.http.test_shared_port import begin, post, shared_port
-from tests.api.etcd.test_response_memory import is_unused
-from tests.api.etcd.test_sending_parts import EVERYTHING, MIB, RANGE, VALUES, filled, values_in
-from tests.api.grpc.builtin.test_unread import request, with_closed_streams, with_open_windows
+from tests.api.etcd.http.shared_ports import begin, post, shared_port
+from tests.api.etcd.large_responses import is_unused
+from tests.api.etcd.response_parts import EVERYTHING, MIB, RANGE, VALUES, filled, values_in
+from tests.api.grpc.builtin.stalled_clients import request, with_closed_streams, with_open_windows
 from tests.rigs.clocks import VirtualClock, virtual_time
 from tests.rigs.memory_port import MemoryPort
 

@@ -19,6 +19,8 @@ from ostraka_server.api.grpc.policy import native_policy
 from ostraka_server.api.grpc.server import listen, new_server
 from ostraka_server.config import Address, Limits
 from ostraka_server.tls.certificates import Certificates
+from tests.rigs import http2_client as h2
+from tests.rigs.http2_client import Http2Client, message
 
 UNARY, HOLD, FAIL, INSPECT, COLLECT, REPEAT, CHAT, DEAF = (
     f"/test.Echo/{name}" for name in ("Unary", "Hold", "Fail", "Inspect", "Collect", "Repeat", "Chat", "Deaf")
@@ -139,3 +141,9 @@ async def echo_server(
         yield echo
     finally:
         await echo.server.stop(None)
+
+
+async def call_compressed(client: Http2Client, encoding: str, compressed: bytes) -> h2.Response:
+    stream = client.start(UNARY, [("grpc-encoding", encoding)])
+    await client.send_body(stream, message(compressed, is_compressed=True))
+    return await client.response(stream)

@@ -26,7 +26,7 @@ from ostraka_server.api.http2.protocol import OUTPUT_BYTES_MAX
 from ostraka_server.calls.unsent import WRITE_TIMEOUT_MS
 from ostraka_server.config import Limits
 from tests.api.grpc.echo import on_new_loop
-from tests.api.grpc.test_tls import context_of
+from tests.api.grpc.tls_clients import context_of
 from tests.api.serving import serving
 from tests.rigs import http2_client as h2
 from tests.rigs.clocks import VirtualClock, virtual_time

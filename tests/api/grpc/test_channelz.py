@@ -17,7 +17,7 @@ from ostraka.v1.kv_pb2_grpc import KVStub
 from ostraka_server.api import PortTaken
 from ostraka_server.api.grpc.channelz import channelz_server
 from ostraka_server.config import Address, Limits
-from tests.api.grpc.test_reflection import add_all, grpcurl
+from tests.api.grpc.reflected_services import add_all, grpcurl
 from tests.api.serving import serving
 from tests.rigs.engines import both_engines
 

@@ -10,9 +10,8 @@ from pathlib import Path
 import pytest
 
 from ostraka_server.config import Address
-from tests.api.grpc.echo import UNARY, echo_server, noise, on_new_loop
-from tests.api.grpc.test_rpcs import call_compressed
-from tests.api.grpc.test_tls import VERSIONS, context_of
+from tests.api.grpc.echo import UNARY, call_compressed, echo_server, noise, on_new_loop
+from tests.api.grpc.tls_clients import VERSIONS, context_of
 from tests.rigs import http2_client as h2
 from tests.rigs.engines import both_engines
 from tests.rigs.http2_client import connect, frame, message

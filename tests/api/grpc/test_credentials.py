@@ -18,7 +18,7 @@ from ostraka_server.api.grpc.server import listen, new_server
 from ostraka_server.tls.certificates import Certificates
 from tests.access.guarded_node import GuardedNode, token_of
 from tests.rigs.engines import both_engines
-from tests.tls.test_grpc_handshakes import EC, issue
+from tests.tls.handshakes import EC, issue
 
 BEARER = "authorization", f"Bearer {token_of('b')}"
 

@@ -10,31 +10,15 @@ import pytest
 from ostraka.clock import BootClock
 from ostraka_server.api.grpc.policy import PING_INTERVAL_MIN_MS, PING_STRIKES_MAX
 from ostraka_server.config import Limits
-from tests.api.grpc.echo import CHAT, HOLD, NEVER_MS, UNARY, Echo, echo_server, noise, on_new_loop
+from tests.api.grpc.draining import expect_first_step, hold, pings
+from tests.api.grpc.echo import CHAT, NEVER_MS, UNARY, Echo, echo_server, noise, on_new_loop
 from tests.rigs import http2_client as h2
 from tests.rigs.engines import both_engines
-from tests.rigs.http2_client import ACK, NO_ERROR, NUMBER_MAX, PING, Http2Client, connect, frame, message
+from tests.rigs.http2_client import ACK, NO_ERROR, PING, Http2Client, connect, frame, message
 
 pytestmark = both_engines
 
 SOON_MS = 50
-
-
-def pings(client: Http2Client, flags: int = 0) -> list[bytes]:
-    """Return the payloads of the pings, or of their acknowledgements, that the client has received."""
-    return [each.payload for each in client.frames if (each.kind, each.flags) == (PING, flags)]
-
-
-async def hold(client: Http2Client, echo: Echo) -> int:
-    await client.send_body(stream := client.start(HOLD), message(b"held"))
-    await echo.held.acquire()
-    return stream
-
-
-async def expect_first_step(client: Http2Client) -> None:
-    """Wait for the GOAWAY that still allows new streams, and for the ping that follows it."""
-    await client.until(lambda: client.goaways and client.frames[-1].kind == PING)
-    assert [each[:2] for each in client.goaways] == [(NUMBER_MAX, NO_ERROR)]
 
 
 async def expect_second_step(client: Http2Client, echo: Echo, held: int) -> None:

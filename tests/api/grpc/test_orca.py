@@ -4,38 +4,23 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Callable
 from contextlib import AsyncExitStack
 from types import SimpleNamespace
 
 import grpc
 import pytest
 
-from ostraka.clock import BootClock
 from ostraka.v1.load_pb2 import LoadReport, LoadReportRequest
 from ostraka_server.api.grpc.interceptor import RpcStats
-from ostraka_server.api.grpc.orca import SERVICE, TRAILER, TRAILERS_MAX, LoadService, Trailers
+from ostraka_server.api.grpc.orca import SERVICE, TRAILER, TRAILERS_MAX, Trailers
+from tests.api.grpc.load_reports import METHOD, adding
 from tests.api.loads import SteadyLoad
 from tests.api.serving import serving
 from tests.rigs.engines import both_engines
 
 UTILIZATIONS = (0.9, 0.1, 0.3)
-METHOD = "/test.Service/Echo"
 SETTLED = 20
 """The required number of consecutive weighted rounds, because a channel learns the nodes' weights one at a time."""
-
-
-async def _echo(request: bytes, context: object) -> bytes:
-    return request
-
-
-def adding(load: SteadyLoad) -> Callable[[grpc.aio.Server], None]:
-    def add(server: grpc.aio.Server) -> None:
-        echo = {"Echo": grpc.unary_unary_rpc_method_handler(_echo)}
-        handlers = grpc.method_handlers_generic_handler("test.Service", echo), LoadService(load, BootClock()).handler()
-        server.add_generic_rpc_handlers(handlers)
-
-    return add
 
 
 async def shares(config: dict[str, object], calls: int = 600) -> list[float]:

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from random import Random
 from typing import Any
-from unittest.mock import Mock
 
 import grpc
 import pytest
@@ -15,46 +13,15 @@ from google.protobuf.descriptor_pool import DescriptorPool
 from google.protobuf.message_factory import GetMessageClass
 from grpc_reflection.v1alpha import reflection_pb2 as v1alpha
 
-from ostraka_server.api.grpc.health import Health
-from ostraka_server.api.grpc.orca import LoadService
-from ostraka_server.api.grpc.services import add_services, service_names
-from ostraka_server.api.v1.services import Services
-from ostraka_server.config import Limits
-from ostraka_server.status.node_load import NodeLoad
-from tests.api.cluster_node import ClusterNode
+from tests.api.grpc.reflected_services import SERVICES, add_all, grpcurl
 from tests.api.serving import serving
-from tests.e2e.harness import tool
 from tests.rigs.engines import both_engines
-from tests.rigs.node.base import hosting
-from tests.rigs.node.stepped import Cluster
 
 pytestmark = both_engines
 
 V1 = "grpc.reflection.v1.ServerReflection"
 V1ALPHA = "grpc.reflection.v1alpha.ServerReflection"
-SERVICES = service_names(Services)
 LISTED = {*SERVICES, "grpc.health.v1.Health", V1, V1ALPHA}
-
-
-def add_all(server: grpc.aio.Server, *, reflection: bool = True) -> None:
-    cluster = Cluster(1)
-    cluster.elect("n1")
-    node = ClusterNode(cluster, "n1")
-    health = Health(SERVICES)
-    health.serve(hosting(cluster.nodes["n1"]).table)
-    load = NodeLoad(node.gateway, cluster.clock, float, lambda: None)
-    services = Services(node.gateway, node.admin, Mock(), load, Limits(), cluster.clock, Random(0))
-    add_services(server, services, health, LoadService(load, cluster.clock), reflection=reflection)
-
-
-async def grpcurl(*arguments: str) -> str:
-    """Run grpcurl and return its output."""
-    process = await asyncio.create_subprocess_exec(
-        tool("grpcurl"), "-plaintext", *arguments, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT
-    )
-    output, _ = await process.communicate()
-    assert process.returncode == 0, output.decode()
-    return output.decode()
 
 
 @pytest.mark.long

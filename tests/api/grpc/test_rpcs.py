@@ -19,6 +19,7 @@ from tests.api.grpc.echo import (
     INSPECT,
     REPEAT,
     UNARY,
+    call_compressed,
     echo_server,
     noise,
     on_new_loop,
@@ -34,12 +35,6 @@ COMPRESS = {"gzip": gzip.compress, "deflate": zlib.compress}
 async def inspected(client: Http2Client, headers: Headers = ()) -> Any:
     (response,) = (await client.call(INSPECT, b"", headers)).messages
     return json.loads(response)
-
-
-async def call_compressed(client: Http2Client, encoding: str, compressed: bytes) -> h2.Response:
-    stream = client.start(UNARY, [("grpc-encoding", encoding)])
-    await client.send_body(stream, message(compressed, is_compressed=True))
-    return await client.response(stream)
 
 
 # Statuses and metadata

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 import ssl
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from pathlib import Path
 
@@ -19,33 +19,16 @@ from ostraka_server.api.grpc.builtin.turns import ITERATION_COST_MAX
 from ostraka_server.config import Limits
 from ostraka_server.tls.listening import HANDSHAKES_MAX
 from tests.api.grpc.echo import HOLD, INSPECT, UNARY, Echo, echo_server, noise, on_new_loop
+from tests.api.grpc.tls_clients import VERSIONS, context_of
 from tests.rigs import http2_client as h2
 from tests.rigs.engines import both_engines
 from tests.rigs.http2_client import Http2Client, connect, message
 from tests.tls.organization import Organization
 
-VERSIONS = ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3
-
 
 @pytest.fixture
 def organization(tmp_path: Path) -> Organization:
     return Organization(tmp_path)
-
-
-def context_of(
-    organization: Organization,
-    name: str | None = None,
-    version: ssl.TLSVersion = ssl.TLSVersion.TLSv1_3,
-    protocols: Sequence[str] = ("h2",),
-) -> ssl.SSLContext:
-    """Return the TLS context of a client that presents the certificate `name`."""
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.load_verify_locations(organization.crt("root"))
-    context.maximum_version = version
-    context.set_alpn_protocols(protocols)
-    if name is not None:
-        context.load_cert_chain(organization.crt(name), organization.key(name))
-    return context
 
 
 async def names_of(client: Http2Client) -> list[str]:

@@ -18,6 +18,7 @@ from ostraka_server.config import Limits
 from tests.api.loads import SteadyLoad
 from tests.rigs.clocks import VirtualClock, turns
 from tests.rigs.node.stepped import ScriptedNode
+from tests.shard.calls import put
 
 
 def exchange_service(rig: ScriptedNode, limits: Limits | None = None) -> ExchangeService:
@@ -98,3 +99,11 @@ def leading(clock: VirtualClock) -> ScriptedNode:
     rig = ScriptedNode(clock)
     rig.data.lead()
     return rig
+
+
+async def with_a_large_value(rig: ScriptedNode, size: int = 1000) -> None:
+    stream = Stream(rig)
+    await stream.send(put(b"k", bytes(size)))
+    rig.data.turn()
+    rig.data.accept()
+    await stream.stop()

@@ -10,8 +10,7 @@ import pytest
 from ostraka.v1.exchange_pb2 import Command, ExchangeRequest
 from ostraka_server.api.v1.exchange_service import FRAME_CALLS_MAX, ExchangeService
 from ostraka_server.config import Limits
-from tests.api.v1.exchange_streams import Stream, exchange_service, leading
-from tests.api.v1.test_exchange_service import with_a_large_value
+from tests.api.v1.exchange_streams import Stream, exchange_service, leading, with_a_large_value
 from tests.rigs.clocks import VirtualClock, turns, virtual_time
 from tests.rigs.node.stepped import ScriptedNode
 from tests.shard.calls import get, local_get, put

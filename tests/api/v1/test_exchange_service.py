@@ -19,7 +19,7 @@ from ostraka_server.api.v1 import exchange_service as module
 from ostraka_server.calls.unsent import STALLED_S, WRITE_TIMEOUT_MS, Delay, Ending, UnsentResponses
 from ostraka_server.config import Limits
 from tests.api.serving import serving
-from tests.api.v1.exchange_streams import Stream, exchange_service, leading
+from tests.api.v1.exchange_streams import Stream, exchange_service, leading, with_a_large_value
 from tests.rigs.clocks import VirtualClock, turns, virtual_time
 from tests.rigs.engines import both_engines
 from tests.rigs.node.stepped import ScriptedNode
@@ -224,14 +224,6 @@ SMALL_BUFFERS = Limits(unsent_bytes_per_stream_max=4000)
 """Limits that allow one reply of 1000 bytes per stream."""
 
 RENEW = Command(renew={"key": b"k", "leases": [7]})
-
-
-async def with_a_large_value(rig: ScriptedNode, size: int = 1000) -> None:
-    stream = Stream(rig)
-    await stream.send(put(b"k", bytes(size)))
-    rig.data.turn()
-    rig.data.accept()
-    await stream.stop()
 
 
 @virtual_time

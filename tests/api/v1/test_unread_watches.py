@@ -11,7 +11,7 @@ from ostraka_server.api.v1.watch_service import WatchService
 from ostraka_server.calls.call import NODE
 from ostraka_server.config import Limits
 from tests.api.etcd.http.json_node import JsonNode
-from tests.api.grpc.builtin.test_unread import request, with_closed_streams
+from tests.api.grpc.builtin.stalled_clients import request, with_closed_streams
 from tests.rigs.clocks import VirtualClock, virtual_time
 from tests.rigs.memory_port import MemoryPort
 

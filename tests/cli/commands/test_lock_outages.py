@@ -13,6 +13,7 @@ from ostraka.cli.process import child
 from ostraka.cli.session import Failure, Session, exit_code_of
 from ostraka.errors import OstrakaError, Status
 from ostraka.v1.common_pb2 import OVERLOADED
+from tests.cli.commands.scripted_process import ExitsWith7
 from tests.rigs.clocks import VirtualClock, virtual_time
 from tests.rigs.transport.cluster import FakeCluster, client_of
 from tests.rigs.transport.replies import failing
@@ -49,19 +50,6 @@ class Outage(Session):
         except OstrakaError as error:
             raise Failure(str(error), exit_code_of(error)) from error
         return results[0]
-
-
-class ExitsWith7(child.Child):
-    """A command that has already exited."""
-
-    def __init__(self, *_: object) -> None:
-        super().__init__()
-        self.code = 7
-        for event in (self.started, self.exited, self.ended):
-            event.set()
-
-    def close(self) -> None:
-        pass
 
 
 @pytest.fixture(autouse=True)

@@ -8,12 +8,11 @@ from collections.abc import Callable
 
 import pytest
 
-from ostraka.aio import Client
 from ostraka.cli.app import run
-from ostraka.cli.session import Session
 from ostraka.errors import Status, to_wire
 from ostraka.v1.cluster_pb2 import Node
 from ostraka.v1.common_pb2 import CHANGE_REJECTED
+from tests.cli.commands.scripted_cluster import session_of
 from tests.cli.fakes import Outcome, Runner
 from tests.rigs.transport.cluster import FakeCluster
 
@@ -23,10 +22,6 @@ NodeCommand = Callable[..., Outcome]
 @pytest.fixture
 def cluster() -> FakeCluster:
     return FakeCluster(4, has_membership=True)
-
-
-def session_of(cluster: FakeCluster) -> Session:
-    return Session(connect=lambda _, timeout: Client("a1:1", timeout=timeout, _transport=cluster))
 
 
 @pytest.fixture

@@ -10,7 +10,7 @@ import pytest
 from ostraka.cli.app import run
 from ostraka.cli.output.placement import map_lines
 from ostraka.v1.cluster_pb2 import ConfigurePlacementRequest, ShardMove
-from tests.cli.commands.test_node import session_of
+from tests.cli.commands.scripted_cluster import session_of
 from tests.cli.fakes import Outcome
 from tests.rigs.transport.cluster import FakeCluster
 

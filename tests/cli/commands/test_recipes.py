@@ -5,7 +5,7 @@ import os
 import pytest
 
 from ostraka.cli.process import child
-from tests.cli.commands.test_lock_outages import ExitsWith7
+from tests.cli.commands.scripted_process import ExitsWith7
 
 
 @pytest.fixture

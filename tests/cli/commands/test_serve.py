@@ -10,7 +10,7 @@ import pytest
 from ostraka.cli.commands.serve import serve
 from ostraka_server.config import Config
 from tests.cli.fakes import Runner
-from tests.test_config import FLAGS
+from tests.config_flags import FLAGS
 
 ARGUMENTS = [part for key, text in FLAGS.items() for part in ("--" + key.replace("_", "-"), text)]
 

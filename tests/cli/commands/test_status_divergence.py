@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from tests.cli.commands.test_cluster import cluster
+from tests.cli.commands.scripted_cluster import cluster
 
 __all__ = ["cluster"]
 

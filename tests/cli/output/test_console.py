@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import io
 import json
 from contextlib import redirect_stdout
 
@@ -10,24 +9,9 @@ import pytest
 
 from ostraka.cli.output.console import printable, write_json, write_table
 from tests.cli.fakes import Runner
+from tests.cli.output.screens import Screen
 
 CONTROL_CHARACTERS = "\x1b[2J\x07\x7f\x9b\u202e\u2028\ufeff\U000e0041"
-
-
-class TerminalBytes(io.BytesIO):
-    def isatty(self) -> bool:
-        return True
-
-
-class Screen(io.TextIOWrapper):
-    """Standard output that is a terminal, or a file in some encoding."""
-
-    def __init__(self, encoding: str = "utf-8", terminal: bool = True) -> None:
-        super().__init__(TerminalBytes() if terminal else io.BytesIO(), encoding=encoding)
-
-    def shown(self) -> str:
-        self.flush()
-        return self.buffer.getvalue().decode(self.encoding)  # type: ignore[attr-defined]
 
 
 @pytest.fixture

@@ -4,7 +4,7 @@ from contextlib import redirect_stdout
 
 from ostraka.cli.output.printer import Note, Table
 from ostraka.cli.session import Session
-from tests.cli.output.test_console import Screen
+from tests.cli.output.screens import Screen
 
 REPORT = ["first", b"\xff\n", Table(("A", "B", "N"), [("a", "b", 10)], hidden=("B",)), Note("a \x1b note"), "last"]
 

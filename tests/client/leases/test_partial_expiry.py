@@ -9,8 +9,7 @@ from ostraka.errors import NoSuchLease
 from ostraka.v1.common_pb2 import NO_SUCH_LEASE
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.lock_pb2 import AcquireRequest
-from tests.api.etcd.lone_services import Services, lease_ids
-from tests.api.etcd.test_leases import renewed
+from tests.api.etcd.lone_services import Services, lease_ids, renewed
 from tests.api.v1.command_calls import Context
 from tests.api.v1.lease_services import TTL_MS, Node, failure, on_a_node
 from tests.client.leases.holding import TTL_S, holding

@@ -1,7 +1,7 @@
 """An error about an unreachable cluster begins with the addresses that the application has configured."""
 
 from ostraka._routing.failures import no_node
-from tests.client.routing.test_nodes import nodes_of, refuse
+from tests.client.routing.known_nodes import nodes_of, refuse
 
 
 def test_the_configured_addresses_precede_the_advertised_ones() -> None:

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.client.sync.test_reentrant_calls import cluster
-from tests.client.sync.threads import printed
+from tests.client.sync.threads import cluster, printed
 
 __all__ = ["cluster"]
 

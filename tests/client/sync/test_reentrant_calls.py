@@ -17,16 +17,10 @@ import pytest
 from ostraka import Client, errors
 from ostraka._blocking import loop_thread
 from ostraka._blocking.logs import LOGGERS
+from tests.client.sync.threads import cluster as cluster
 from tests.client.sync.threads import loop_threads, printed, started
 from tests.rigs.transport.cluster import FakeCluster
-from tests.rigs.transport.grpc_servers import WAIT_S, ServedCluster
-
-
-@pytest.fixture
-def cluster():
-    cluster = ServedCluster(1)
-    yield cluster
-    cluster.stop()
+from tests.rigs.transport.grpc_servers import WAIT_S
 
 
 @pytest.fixture

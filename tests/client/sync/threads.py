@@ -13,6 +13,7 @@ import pytest
 
 from ostraka._blocking.loop_thread import THREAD_NAME
 from tests.repo.sources import ROOT
+from tests.rigs.transport.grpc_servers import ServedCluster
 
 
 def loop_threads() -> list[threading.Thread]:
@@ -58,3 +59,10 @@ def printed(program: str) -> list[str]:
 
 
 needs_fork = pytest.mark.skipif(not hasattr(os, "fork"), reason="this platform has no fork")
+
+
+@pytest.fixture
+def cluster():
+    cluster = ServedCluster(1)
+    yield cluster
+    cluster.stop()

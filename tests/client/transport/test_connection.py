@@ -18,30 +18,13 @@ from ostraka.transport.connection import (
     OVERLOAD_RETRY_MS,
     QUEUED_BYTES_MAX,
     UNANSWERED_CALLS_MAX,
-    Connection,
 )
 from ostraka.v1 import common_pb2 as pb
-from ostraka.v1.exchange_pb2 import Command, Reply
+from ostraka.v1.exchange_pb2 import Reply
 from ostraka.v1.kv_pb2 import PutResponse
+from tests.client.transport.connections import calling, connect, put
 from tests.rigs.clocks import VirtualClock, turns, virtual_time
-from tests.rigs.transport.cluster import FakeCluster, FakeNode
 from tests.rigs.transport.replies import silent
-
-
-def put(key: bytes, size: int = 1) -> bytes:
-    command = Command()
-    command.put.key = key
-    command.put.value = b"v" * size
-    return command.SerializeToString()
-
-
-def connect(clock: VirtualClock) -> tuple[FakeNode, Connection]:
-    cluster = FakeCluster(1)
-    return cluster.nodes[0], Connection(cluster, "a1:1", clock)
-
-
-def calling(connection: Connection, count: int, timeout: float = 5.0) -> list[asyncio.Task[Reply]]:
-    return [asyncio.create_task(connection.call(put(b"k%d" % i), timeout)) for i in range(count)]
 
 
 @virtual_time

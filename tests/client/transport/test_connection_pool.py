@@ -8,7 +8,7 @@ from ostraka.transport.connection import ConnectionPool
 from ostraka.v1 import common_pb2 as pb
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka.v1.kv_pb2 import PutResponse
-from tests.client.transport.test_connection import calling, connect, put
+from tests.client.transport.connections import calling, connect, put
 from tests.rigs.clocks import VirtualClock, turns, virtual_time
 from tests.rigs.transport.cluster import FakeCluster
 from tests.rigs.transport.replies import silent

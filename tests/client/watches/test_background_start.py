@@ -9,9 +9,7 @@ import threading
 import pytest
 
 from ostraka import Client, errors
-from tests.client.watches.test_in_threads import HANG_S
-from tests.client.watches.test_recovery import DENIAL, OUTAGE
-from tests.client.watches.test_with_asyncio import set_behavior, with_client
+from tests.client.watches.watching import DENIAL, HANG_S, OUTAGE, set_behavior, with_client
 from tests.rigs.transport.cluster import FakeCluster
 
 

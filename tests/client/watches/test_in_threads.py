@@ -20,11 +20,8 @@ from ostraka.v1.common_pb2 import KeyValue
 from ostraka.v1.watch_pb2 import Event
 from ostraka.watches import Delivery
 from tests.client.sync.threads import needs_fork, printed
-from tests.client.watches.watching import WATCHED_SETTING
+from tests.client.watches.watching import HANG_S, WATCHED_SETTING
 from tests.rigs.transport.cluster import FakeCluster
-
-HANG_S = 30
-"""A wait that takes this long has hung."""
 
 
 @pytest.fixture

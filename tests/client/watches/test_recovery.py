@@ -9,26 +9,21 @@ import pytest
 from ostraka import errors
 from ostraka._feed.feed import Batch
 from ostraka.cache import DENIED_PAUSE_S, INHERITED_WAIT_S
-from ostraka.errors import Status
-from ostraka.v1.common_pb2 import NO_LEADER, PERMISSION_DENIED
 from ostraka.v1.watch_pb2 import Event
 from ostraka.watches import BUSY_S_MAX
 from tests.client.leases.holding import holding
 from tests.client.sync.threads import needs_fork, printed
-from tests.client.watches.watching import SETTLED, WATCHED_SETTING, put_all, set_behavior, with_client
+from tests.client.watches.watching import (
+    DENIAL,
+    OUTAGE,
+    SETTLED,
+    WATCHED_SETTING,
+    fail_requests,
+    put_all,
+    set_behavior,
+    with_client,
+)
 from tests.rigs.clocks import turns, virtual_time
-from tests.rigs.transport.replies import failing
-
-OUTAGE = failing(Status.UNAVAILABLE, NO_LEADER)
-DENIAL = failing(Status.PERMISSION_DENIED, PERMISSION_DENIED)
-
-
-def fail_requests(cluster, behavior) -> None:
-    """Fail all further requests, and those that are waiting for a change."""
-    set_behavior(cluster, behavior)
-    cluster.watches.changes = lambda request: behavior(None)
-    cluster.watches.wake()
-    del cluster.watches.changes
 
 
 class Iterations:

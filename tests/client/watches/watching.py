@@ -7,9 +7,18 @@ import functools
 import inspect
 
 from ostraka.aio import Client
+from ostraka.errors import Status
+from ostraka.v1.common_pb2 import NO_LEADER, PERMISSION_DENIED
 from tests.client.sync.threads import SETTING
 from tests.rigs.clocks import VirtualClock, turns, virtual_time
 from tests.rigs.transport.cluster import FakeCluster, client_of
+from tests.rigs.transport.replies import failing
+
+OUTAGE = failing(Status.UNAVAILABLE, NO_LEADER)
+DENIAL = failing(Status.PERMISSION_DENIED, PERMISSION_DENIED)
+
+HANG_S = 30
+"""A wait that takes this long has hung."""
 
 WATCHED_SETTING = f"""{SETTING}
 client = Client("a1:1", _transport=(cluster := FakeCluster()))
@@ -46,3 +55,11 @@ def set_behavior(cluster: FakeCluster, behavior) -> None:
 async def put_all(client: Client, *keys: str) -> None:
     for key in keys:
         await client.put(key, "")
+
+
+def fail_requests(cluster, behavior) -> None:
+    """Fail all further requests, and those that are waiting for a change."""
+    set_behavior(cluster, behavior)
+    cluster.watches.changes = lambda request: behavior(None)
+    cluster.watches.wake()
+    del cluster.watches.changes

@@ -10,7 +10,7 @@ from ostraka.v1 import common_pb2
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import Compare, TxnRequest
 from ostraka_server.levels import Level
-from tests.coordination.txn.test_cross_shard import comparable
+from tests.coordination.txn.responses import comparable
 from tests.machine.commands import numbered, put, register, scan, txn
 from tests.rigs.clocks import turns, virtual_time
 from tests.rigs.node.stepped import SteppedNode

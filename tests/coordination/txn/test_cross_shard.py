@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 from random import Random
-from typing import Any
 
 import pytest
-from google.protobuf.message import Message
 
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.kv_pb2 import (
@@ -21,6 +19,7 @@ from ostraka.v1.kv_pb2 import (
     RangeRequest,
     TxnRequest,
 )
+from tests.coordination.txn.responses import comparable
 from tests.machine.commands import scan
 from tests.rigs.clocks import turns, virtual_time
 from tests.rigs.node.stepped import SteppedNode
@@ -28,8 +27,6 @@ from tests.rigs.node.stepped import SteppedNode
 KEYS = (b"a", b"b", b"bb", b"c", b"d", b"dd")
 CUTS = (b"b", b"c", b"d")
 ENDS = (b"", b"", b"c", b"d", b"e", b"\0")
-LAYOUT_DEPENDENT = {"header", "read_revision", "create_revision", "mod_revision", "position"}
-"""The response fields that depend on how the keys are divided among shards."""
 
 
 def transaction(random: Random, depth: int = 1) -> TxnRequest:
@@ -71,23 +68,6 @@ def _operation(random: Random, depth: int) -> Operation:
             keys_only=random.random() < 0.2,
         )
     )
-
-
-def comparable(message: Message) -> Any:
-    """Return the fields of a response that do not depend on the layout."""
-    fields = {}
-    for field, value in message.ListFields():
-        if field.name not in LAYOUT_DEPENDENT:
-            has_messages = field.message_type is not None
-            multiple = field.is_repeated if hasattr(field, "is_repeated") else field.label == field.LABEL_REPEATED
-            fields[field.name] = (
-                [comparable(each) if has_messages else each for each in value]
-                if multiple
-                else comparable(value)
-                if has_messages
-                else value
-            )
-    return fields
 
 
 async def _execute(node: SteppedNode, command: Command) -> Reply:

@@ -17,7 +17,6 @@ from ostraka_server.disk.store import (
     DamagedStore,
     FileFactory,
     MemoryFactory,
-    Owner,
     Store,
     StoreError,
     UnknownStore,
@@ -27,11 +26,11 @@ from ostraka_server.disk.store import (
 from ostraka_server.disk.store.factory import PAGE_BYTES
 from ostraka_server.disk.store.verification import verify_file
 from ostraka_server.values import Delta, MachineState, Row
+from tests.disk.store.filled_stores import OWNER
 from tests.disk.store.histories import History
 from tests.machine.bases import stored_at
 from tests.past_rows import PastRow
 
-OWNER = Owner("c", "n1", 1)
 TABLES = ("kv", "past", "record")
 
 SIZES = (0, 3, 20, 100, 300, 6000)

@@ -11,7 +11,7 @@ from ostraka_server.disk.store import FileFactory, Store
 from ostraka_server.disk.store.layout import Thresholds
 from ostraka_server.levels import Level
 from ostraka_server.values import Delta, MachineState, Row
-from tests.disk.store.test_snapshot import RECEIVER, SENDER, transfer
+from tests.disk.store.snapshot_transfers import RECEIVER, SENDER, transfer
 
 
 def filled(path: Path, value: bytes) -> FileFactory:

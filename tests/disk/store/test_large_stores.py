@@ -15,7 +15,7 @@ from ostraka_server.disk.store.verification import verify
 from ostraka_server.levels import Level
 from ostraka_server.machine import Machine, read
 from ostraka_server.values import Delta, MachineState, Row
-from tests.disk.store.test_upkeep import OWNER, filled
+from tests.disk.store.filled_stores import OWNER, filled
 from tests.machine.bases import DictBase, apply, flush
 from tests.machine.commands import entry, puts
 

@@ -6,7 +6,7 @@ import pytest
 
 from ostraka_server.disk.store import FileFactory, Store, past
 from tests.disk.store.histories import History
-from tests.disk.store.test_snapshot import SENDER, write
+from tests.disk.store.snapshot_transfers import SENDER, write
 
 
 @pytest.mark.parametrize("is_full", [False, True])

@@ -29,8 +29,7 @@ from ostraka_server.disk.store import (
 )
 from ostraka_server.levels import HIGHEST
 from ostraka_server.values import Delta, MachineState, Row
-
-SENDER, RECEIVER = Owner("c", "n1", 7), Owner("c", "n2", 7)
+from tests.disk.store.snapshot_transfers import RECEIVER, SENDER, transfer, write
 
 Factories = Callable[[str], ConnectionFactory]
 
@@ -42,26 +41,9 @@ def factories(request: pytest.FixtureRequest, tmp_path: Path) -> Factories:
     return lambda name: FileFactory(tmp_path / f"{name}.db")
 
 
-def write(store: Store, slot: int, **rows: bytes) -> None:
-    changes = {key.encode(): Row(key.encode(), value, 2, 2, 1) for key, value in rows.items()}
-    store.write(Delta(changes, (), {}, MachineState(slot, slot + 1, bytes(16))))
-
-
 def slot_of(store: Store) -> int:
     state = store.state()
     return state.applied_slot if state else 0
-
-
-def transfer(sender: ConnectionFactory, receiver: ConnectionFactory, owner: Owner = RECEIVER) -> bool:
-    """Transfer a snapshot in pieces, the last one shorter, and return whether it arrived intact."""
-    _, digest, image = take(sender)
-    received = receiver.receive()
-    for offset in range(0, image.size, 3000):
-        received.write(offset, image.read(offset, 3000))
-    whole = complete(received, digest, owner)
-    if whole:
-        receiver.replace(received)
-    return whole
 
 
 def test_opening_an_installed_snapshot_writes_nothing(tmp_path: Path) -> None:

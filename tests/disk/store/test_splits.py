@@ -10,17 +10,13 @@ from ostraka_server.disk.store import (
     FileFactory,
     ForeignStore,
     MemoryFactory,
-    Owner,
     Store,
     copy_for_child,
     records_in,
 )
 from ostraka_server.disk.store.verification import verify
-from ostraka_server.values import Delta, MachineState, Row
+from tests.disk.store.split_stores import CHILD, KEYS, PARENT, delete_all_outside, filled, keys_in, write
 from tests.past_rows import PastRow
-
-PARENT, CHILD = Owner("c", "n1", 2), Owner("c", "n1", 3)
-KEYS = [b"a", b"c", b"c\0", b"l\xff", b"m", b"m\0", b"z", b"\xff\xff"]
 
 
 @pytest.fixture(params=["file", "memory"])
@@ -28,31 +24,6 @@ def factories(request, tmp_path: Path):
     if request.param == "memory":
         return lambda name: MemoryFactory(name=name)
     return lambda name: FileFactory(tmp_path / f"{name}.db")
-
-
-def write(store, slot, keys, records=None, past=()):
-    changes = {key: Row(key, b"of " + key, 2, 2, 1) for key in keys}
-    store.write(Delta(changes, past, records or {}, MachineState(slot, slot + 1, bytes(16))))
-
-
-def keys_in(store):
-    with store.scan(b"", None, values=False) as batches:
-        return [row[0] for rows in batches for row in rows]
-
-
-def filled(factory=None, keys=KEYS):
-    store = Store.open(factory or MemoryFactory(), PARENT)
-    write(store, 5, keys)
-    return store
-
-
-def delete_all_outside(store, start, end, rows_max=64):
-    """Delete all rows outside the range, and return the number of steps that it took."""
-    steps = 1
-    while store.delete_outside(start, end, rows_max):
-        steps += 1
-        assert steps < 50, "the deletion did not end"
-    return steps
 
 
 # Deleting rows outside the shard's range

@@ -10,24 +10,13 @@ from ostraka_server.disk.store import (
     DiskFull,
     FileFactory,
     MemoryFactory,
-    Owner,
-    Store,
     child_bytes,
     copy_for_child,
     sweeping,
 )
 from ostraka_server.levels import Level
-from ostraka_server.values import EMPTY_STATE, Delta, Row
-
-OWNER = Owner("c", "n1", 1)
-
-
-def filled(factory, level=Level.INDEXED_STORE):
-    """Return a store with 1,000 small values in the keys before "5", and 1,000 large ones in the others."""
-    store, keys = Store.open(factory, OWNER), [b"%04d" % number for number in range(4000, 6000)]
-    rows = {key: Row(key, bytes(100 if key < b"5" else 400), 2, 2, 1) for key in keys}
-    store.write(Delta(rows, (), {}, EMPTY_STATE._replace(applied_slot=1, revision=2, level=level)))
-    return store
+from ostraka_server.values import Delta
+from tests.disk.store.filled_stores import OWNER, filled
 
 
 @pytest.mark.parametrize("level", [Level.FIRST, Level.INDEXED_STORE])

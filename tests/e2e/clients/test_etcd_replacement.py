@@ -14,7 +14,7 @@ from ostraka_server.wire import etcd_pb2 as etcd
 from tests.e2e.commands import OSTRAKA, output
 from tests.e2e.foreground import START_SECONDS_MAX, endpoints, in_foreground
 from tests.e2e.member import environment
-from tests.etcd.clients.test_etcdctl import Etcdctl
+from tests.etcd.clients.etcdctl import Etcdctl
 from tests.etcd.differential.connection import TIMEOUT_S, Connection
 from tests.etcd.servers import wait_for
 

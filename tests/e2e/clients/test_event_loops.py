@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from ostraka.testing import Cluster
-from tests.client.test_event_loops import running_loop
+from tests.client.loops import running_loop
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
 

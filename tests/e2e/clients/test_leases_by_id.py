@@ -7,12 +7,9 @@ from base64 import b64encode
 from contextlib import suppress
 from itertools import cycle
 
-import grpc
 import pytest
-from google.protobuf.json_format import MessageToDict, ParseDict
 
-from ostraka.v1 import kv_pb2, lease_pb2
-from ostraka.v1.lease_pb2_grpc import LeaseStub
+from tests.e2e.clients.stub_calls import RpcFailed, with_stubs
 from tests.e2e.commands import run
 from tests.e2e.harness import running, tool, until
 
@@ -23,31 +20,12 @@ TTL_MS = 600_000
 """The lease cannot expire during the test, however slow the machine is."""
 
 
-class RpcFailed(Exception):
-    """An RPC ended with an error status."""
-
-
 async def with_grpcurl(endpoint, method, request):
     call = tool("grpcurl"), "-plaintext", "-d", json.dumps(request), endpoint, f"ostraka.v1.Lease/{method}"
     done = await asyncio.to_thread(run, *call)
     if done.returncode:
         raise RpcFailed(done.stderr)
     return json.loads(done.stdout)
-
-
-async def with_stubs(endpoint, method, request):
-    types = {"Put": kv_pb2.LeasedPutRequest, "KeepAlive": lease_pb2.RenewRequest, "Describe": lease_pb2.LeasesRequest}
-    message = ParseDict(request, (types.get(method) or getattr(lease_pb2, f"{method}Request"))())
-
-    def call():
-        with grpc.insecure_channel(endpoint, [("grpc.enable_http_proxy", 0)]) as channel:
-            rpc = getattr(LeaseStub(channel), method)
-            return list(rpc(iter([message] * 2)))[1] if method == "KeepAlive" else rpc(message)
-
-    try:
-        return MessageToDict(await asyncio.to_thread(call), preserving_proto_field_name=True)
-    except grpc.RpcError as error:
-        raise RpcFailed(error) from None
 
 
 @pytest.mark.parametrize("send", [with_grpcurl, with_stubs])

@@ -14,7 +14,7 @@ from ostraka._devcluster.ports import HOST
 from tests.e2e.commands import run
 from tests.e2e.harness import GROUP, configured, tool, until
 from tests.e2e.tools.prometheus import OFFERED, prometheus
-from tests.node.test_metric_definitions import exposed
+from tests.node.exposed_metrics import exposed
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
 

@@ -19,18 +19,14 @@ from selenium.webdriver.common.by import By
 from selenium.webdriver.common.keys import Keys
 
 from ostraka._devcluster.ports import HOST
-from tests.e2e.harness import Cluster, running, until
+from tests.e2e.harness import running, until
+from tests.e2e.operations.pages import HARMFUL, address
 from tests.e2e.tools.browser import browser
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
 BYTES_MAX = 100_000
-HARMFUL = "<img src=x onerror=document.title='broken'>\n\x1b[31m"
 PHONE = (390, 800)
-
-
-def address(cluster: Cluster, node: str = "n1") -> str:
-    return f"http://{HOST}:{cluster[node].node.http_port}/"
 
 
 async def until_shown(page: Chrome, text: str) -> None:

@@ -9,7 +9,7 @@ import pytest
 from selenium.webdriver.common.by import By
 
 from tests.e2e.harness import running, until
-from tests.e2e.operations.test_status_page import HARMFUL, address
+from tests.e2e.operations.pages import HARMFUL, address
 from tests.e2e.tools.browser import browser
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]

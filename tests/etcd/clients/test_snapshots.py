@@ -29,7 +29,7 @@ from ostraka.testing import Cluster
 from ostraka_server.api.etcd.snapshots import DIRECTORY
 from ostraka_server.wire import etcd_pb2 as pb
 from tests.e2e.commands import OSTRAKA, output, run
-from tests.etcd.clients.test_etcdctl import Etcdctl
+from tests.etcd.clients.etcdctl import Etcdctl
 from tests.etcd.differential.connection import TIMEOUT_S, Connection
 from tests.etcd.servers import DevCluster, running_ostraka, wait_for
 

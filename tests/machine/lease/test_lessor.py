@@ -12,8 +12,8 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, ru
 from ostraka.v1 import common_pb2
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import LeasedPutRequest, Operation, PutRequest, TxnRequest
-from ostraka.v1.lease_pb2 import GrantRequest, RenewRequest, RevokeRequest
-from ostraka.v1.lock_pb2 import AcquireRequest, Fence, FencedRequest, ProclaimRequest, ReleaseRequest
+from ostraka.v1.lease_pb2 import GrantRequest, RevokeRequest
+from ostraka.v1.lock_pb2 import Fence, FencedRequest, ProclaimRequest
 from ostraka_server.commands.results import (
     BatchResult,
     DeleteResult,
@@ -30,19 +30,12 @@ from ostraka_server.machine.lease.locks import PAST_MAX
 from tests import audit
 from tests.machine.bases import DictBase, apply, empty, flush
 from tests.machine.commands import batch, delete, entry, numbered, put, puts, register, scan
+from tests.machine.lease.lock_commands import acquire, release, renew
 from tests.machine.lease_model import Model
 
 START_MS = 1_000
 KEYS, NAMES = st.sampled_from([b"a", b"b", b"c"]), st.sampled_from([b"door", b"gate"])
 LEASES, TTLS = st.integers(1, 5), st.sampled_from([100, 250, 1000])
-
-
-def acquire(name: bytes, owner: int, ttl_ms: int = 1000, no_wait: bool = False) -> Command:
-    return Command(acquire=AcquireRequest(name=name, owner=owner, ttl_ms=ttl_ms, no_wait=no_wait))
-
-
-def release(name: bytes, owner: int, only_waiting: bool = False) -> Command:
-    return Command(release=ReleaseRequest(name=name, owner=owner, force=not owner, only_waiting=only_waiting))
 
 
 def leased(key: bytes, lease: int, ttl_ms: int = 0) -> Command:
@@ -51,10 +44,6 @@ def leased(key: bytes, lease: int, ttl_ms: int = 0) -> Command:
 
 def fenced(key: bytes, name: bytes, token: int) -> Command:
     return Command(fenced=FencedRequest(fences=[Fence(name=name, token=token)], put=PutRequest(key=key)))
-
-
-def renew(leases: list[int], ttl_ms: int, add: bool) -> Command:
-    return Command(renew=RenewRequest(leases=leases, ttl_ms=ttl_ms, add=add))
 
 
 COMMANDS = st.one_of(

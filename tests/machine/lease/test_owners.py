@@ -18,7 +18,7 @@ from ostraka_server.levels import Level
 from ostraka_server.machine.lease.leases import Leases
 from tests import audit
 from tests.machine.commands import batch, delete, get, operation, put, puts, txn
-from tests.machine.lease.test_lessor import acquire, release, renew
+from tests.machine.lease.lock_commands import acquire, release, renew
 from tests.machine.txn.staging import CHILD, Shard, commit, leased, resolve, stage
 
 ANN, BOB = Actor(user="ann", enforced=True), Actor(user="bob", enforced=True)

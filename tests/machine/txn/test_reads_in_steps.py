@@ -17,7 +17,7 @@ from ostraka_server.shard.reads.local_reads import TransactionRead
 from ostraka_server.wire.entry_pb2 import Entry
 from tests.machine.commands import compact, delete, put, txn
 from tests.machine.mvcc.change_model import grant, large_replica, numbered
-from tests.machine.mvcc.test_walk import KEYS, Meter
+from tests.machine.mvcc.meter import KEYS, Meter
 from tests.machine.txn.staging import leased
 from tests.shard.calls import RecordedCall
 from tests.shard.script import REPLIES

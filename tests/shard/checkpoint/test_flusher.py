@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from queue import SimpleQueue
-from typing import TypeVar
 
 import pytest
 
@@ -17,9 +15,8 @@ from ostraka_server.values import Ballot, Delta, Entry
 from tests.machine.bases import DictBase
 from tests.machine.commands import entry, put
 from tests.rigs.clocks import VirtualClock, turns, virtual_time
+from tests.shard.checkpoint.slow_runner import SlowRunner
 from tests.shard.script import new_group
-
-T = TypeVar("T")
 
 INTERVAL_S = 0.2
 URGENT = 10
@@ -38,26 +35,6 @@ class CountingBase(DictBase):
             raise self.failure
         super().write(delta)
         self.written.append(delta.state.applied_slot)
-
-
-class SlowRunner:
-    """Runs work once the gate is open. Like a thread, it continues even if its caller is cancelled."""
-
-    def __init__(self) -> None:
-        self.gate = asyncio.Event()
-        self.gate.set()
-        self.in_flight = 0
-
-    async def run(self, work: Callable[[], T]) -> T:
-        return await asyncio.shield(asyncio.create_task(self._work(work)))
-
-    async def _work(self, work: Callable[[], T]) -> T:
-        self.in_flight += 1
-        await self.gate.wait()
-        self.in_flight -= 1
-        return work()
-
-    def close(self) -> None: ...
 
 
 class FlushedGroup:

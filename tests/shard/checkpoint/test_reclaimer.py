@@ -21,7 +21,7 @@ from ostraka_server.shard.checkpoint.reclaimer import (
 from tests.machine.bases import DictBase
 from tests.machine.commands import entry, put
 from tests.rigs.clocks import VirtualClock, turns, virtual_time
-from tests.shard.checkpoint.test_flusher import SlowRunner
+from tests.shard.checkpoint.slow_runner import SlowRunner
 from tests.shard.script import new_group
 
 

@@ -19,34 +19,18 @@ from ostraka_server.config import Address, Limits
 from ostraka_server.node import etcd_ports
 from tests.access.guarded_node import token_of
 from tests.api.etcd.http.client import b64, request
-from tests.api.etcd.http.json_node import METRICS, JsonNode
+from tests.api.etcd.http.json_node import METRICS
+from tests.api.etcd.http.shared_ports import KEY, begin, post, shared_port
 from tests.rigs import http2_client as h2
 from tests.rigs.clocks import VirtualClock, virtual_time
 from tests.rigs.http2_client import Http2Client, Response
-from tests.rigs.memory_port import UNARY, MemoryPort
+from tests.rigs.memory_port import UNARY
 
-KEY = {"key": b64(b"a/1")}
 PUT = request("/v3/kv/put", KEY)
-
-
-def shared_port(clock: VirtualClock, limits: Limits | None = None) -> tuple[JsonNode, MemoryPort]:
-    node = JsonNode(clock, limits)
-    return node, MemoryPort(clock, limits, node.new_guest())
-
-
-def begin(client: Http2Client, path: str, headers: h2.Headers = (), method: str = "POST") -> int:
-    """Send the headers of a request that is not gRPC. Only a POST has a body."""
-    return client.start(path, [(":method", method), ("content-type", None), *headers], end=method != "POST")
 
 
 async def get(client: Http2Client, path: str, method: str = "GET") -> Response:
     return await client.response(begin(client, path, method=method))
-
-
-async def post(client: Http2Client, path: str, body: object, headers: h2.Headers = ()) -> tuple[int, Any]:
-    await client.send_body(stream := begin(client, path, headers), json.dumps(body).encode())
-    response = await client.response(stream)
-    return int(response.blocks[0][":status"]), json.loads(response.body)
 
 
 async def watch(client: Http2Client) -> int:

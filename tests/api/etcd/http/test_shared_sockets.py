@@ -18,9 +18,9 @@ from ostraka_server.config import Address, Limits
 from ostraka_server.tls.certificates import Certificates
 from tests.api.etcd.http.client import b64, request
 from tests.api.etcd.http.json_node import JsonNode
-from tests.api.etcd.http.test_shared_port import KEY, post
+from tests.api.etcd.http.shared_ports import KEY, post
 from tests.api.grpc.echo import on_new_loop
-from tests.api.grpc.test_tls import VERSIONS, context_of
+from tests.api.grpc.tls_clients import VERSIONS, context_of
 from tests.rigs.http2_client import connect
 from tests.rigs.memory_port import UNARY, Service
 from tests.tls.organization import NODE_NAMES, Organization

@@ -8,8 +8,8 @@ import pytest
 
 from ostraka_server.api.grpc.policy import DEAD_AFTER_IDLE_MS, DEAD_UNANSWERED_MS
 from ostraka_server.config import Limits
+from tests.api.grpc.draining import expect_first_step, hold, pings
 from tests.api.grpc.echo import CHAT, echo_server, on_new_loop
-from tests.api.grpc.test_lifetime import expect_first_step, hold, pings
 from tests.rigs.clocks import ManualClock
 from tests.rigs.http2_client import connect
 

@@ -13,9 +13,10 @@ from ostraka_server.api.grpc.builtin import connection
 from ostraka_server.api.grpc.policy import DEAD_AFTER_IDLE_MS, DEAD_UNANSWERED_MS
 from ostraka_server.calls.unsent import STALLED_S, WRITE_TIMEOUT_MS, Delay, Ending
 from ostraka_server.config import Limits
+from tests.api.grpc.builtin.stalled_clients import request, with_closed_streams, with_open_windows
 from tests.rigs import http2_client as h2
 from tests.rigs.clocks import VirtualClock, virtual_time
-from tests.rigs.http2_client import END_STREAM, Http2Client, message
+from tests.rigs.http2_client import Http2Client, message
 from tests.rigs.memory_port import CHAT, DOWNLOAD, UNARY, MemoryPort
 
 KIB = 1 << 10
@@ -23,28 +24,6 @@ TIMEOUT_S = WRITE_TIMEOUT_MS / 1000
 DEAD_S = (DEAD_AFTER_IDLE_MS + DEAD_UNANSWERED_MS) / 1000
 READ, WRITE, LARGE_BYTES = b"k\xff", b"w\xff", 255 * KIB
 RENEW = "/t.Lease/Renew"
-
-
-def request(client: Http2Client, body: bytes, path: str = UNARY, headers: h2.Headers = ()) -> int:
-    stream = client.start(path, headers)
-    client.send_data(stream, message(body), END_STREAM)
-    return stream
-
-
-async def with_closed_streams(port: MemoryPort) -> Http2Client:
-    """Connect a client that reads its socket, but gives its streams no window unless the test does."""
-    client = await port.client({h2.INITIAL_WINDOW_SIZE: 0})
-    client.opens_windows = False
-    client.grant(0, 1 << 30)
-    return client
-
-
-async def with_open_windows(port: MemoryPort) -> Http2Client:
-    """Connect a client that relies on TCP for back-pressure and has nothing to send, like nginx."""
-    client = await port.client({h2.INITIAL_WINDOW_SIZE: 1 << 30})
-    client.opens_windows = False
-    client.grant(0, 1 << 30)
-    return client
 
 
 async def stay_connected(port: MemoryPort, client: Http2Client, seconds: float) -> None:

@@ -4,7 +4,7 @@ import pytest
 
 from ostraka.errors import LockError
 from tests.simulation.stack.simulator.cluster import run
-from tests.simulation.stack.tests.coordination.test_permits_and_barriers import keys, started
+from tests.simulation.stack.tests.coordination.recipe_steps import keys, started
 
 pytestmark = pytest.mark.simulation
 

@@ -7,19 +7,9 @@ import pytest
 
 from ostraka.errors import ClientClosed, Fenced, LockError, LockNotOwnedError, OutcomeUnknown, WaitCancelled
 from tests.simulation.stack.simulator.cluster import run
+from tests.simulation.stack.tests.coordination.recipe_steps import keys, started
 
 pytestmark = pytest.mark.simulation
-
-
-async def started(cluster, coroutine):
-    """Start a call, and give it the virtual time to reach its wait."""
-    task = asyncio.create_task(coroutine)
-    await cluster.sleep(0.3)
-    return task
-
-
-async def keys(client):
-    return [each.key async for each in client.range(prefix="_recipes/")]
 
 
 @pytest.mark.long

@@ -14,7 +14,7 @@ from ostraka.recipes.queue_moves import ERROR_CHARACTERS_MAX, INTERRUPTIONS_MAX,
 from ostraka.txn import Enqueue, Increment
 from tests.simulation.stack.helpers.lease_owners import secure
 from tests.simulation.stack.simulator.cluster import run
-from tests.simulation.stack.tests.coordination.test_queue import (
+from tests.simulation.stack.tests.coordination.recipe_steps import (
     claimed_by,  # noqa: F401
     counting_requests,
     drain,

@@ -37,7 +37,7 @@ from tests.simulation.stack.helpers.lease_owners import copies, secure, users
 from tests.simulation.stack.helpers.rpcs import Rpc
 from tests.simulation.stack.simulator.cluster import LIMITS, run
 from tests.simulation.stack.simulator.streams import Credentials
-from tests.simulation.stack.tests.coordination.test_queue import counting_requests, drain, expire
+from tests.simulation.stack.tests.coordination.recipe_steps import counting_requests, drain, expire
 
 pytestmark = pytest.mark.simulation
 

@@ -11,7 +11,7 @@ from ostraka.errors import ClientClosed, JobLost, OutcomeUnknown, PermissionDeni
 from ostraka.recipes import worker
 from ostraka.txn import Enqueue, Increment
 from tests.simulation.stack.simulator.cluster import run
-from tests.simulation.stack.tests.coordination.test_queue import counting_requests, losing_one_response
+from tests.simulation.stack.tests.coordination.recipe_steps import counting_requests, losing_one_response
 
 pytestmark = pytest.mark.simulation
 

@@ -12,7 +12,7 @@ from ostraka_server.machine import sessions
 from ostraka_server.machine.txn import participant
 from tests.simulation.stack.injectors.leaderless import without_a_leader
 from tests.simulation.stack.simulator.cluster import LIMITS, run
-from tests.simulation.stack.tests.shards.test_shard_isolation import ELECTIONS_S, failing, three_shards
+from tests.simulation.stack.tests.shards.failing_shards import ELECTIONS_S, failing, three_shards
 
 pytestmark = pytest.mark.simulation
 

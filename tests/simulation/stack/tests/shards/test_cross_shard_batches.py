@@ -13,7 +13,7 @@ from ostraka.txn import Get, Increment, Put, version
 from tests.simulation.stack.helpers.transactions import nothing_is_left, three_shards
 from tests.simulation.stack.injectors.messages import CLEANUP_S, Withholder
 from tests.simulation.stack.simulator.cluster import run
-from tests.simulation.stack.tests.shards.test_withheld_messages import CASES
+from tests.simulation.stack.tests.shards.withheld_cases import CASES
 from tests.simulation.stack.workloads.cross_shard_transactions import KINDS
 from tests.simulation.subject import Subject
 

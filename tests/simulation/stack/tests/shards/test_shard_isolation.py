@@ -1,7 +1,6 @@
 """A failure of one shard or one node does not affect calls to the others."""
 
 import asyncio
-from contextlib import suppress
 
 import pytest
 
@@ -9,34 +8,15 @@ from ostraka.errors import OstrakaError
 from ostraka.txn import Put
 from tests.simulation.stack.injectors.leaderless import without_a_leader
 from tests.simulation.stack.simulator.cluster import run
+from tests.simulation.stack.tests.shards.failing_shards import ELECTIONS_S, failing, three_shards
 
 pytestmark = pytest.mark.simulation
 
 QUICK_S = 0.4
-ELECTIONS_S = 4.0
-"""After this time, no node relies on a leader from which it receives no messages."""
-
-
-async def three_shards(cluster):
-    """Return a client of the shards 1 (key "a"), 2 (key "i") and a third (key "z"), which have different leaders."""
-    client = cluster.client()
-    for key in "hp":
-        await client.split(key)
-    numbers = cluster.group_numbers[1:]
-    await cluster.until(lambda: len({cluster.groups(n)[0].leader_node for n in numbers} - {None}) == 3, 60)
-    for key in "aiz" * 2:  # Afterwards, the client knows the layout and has a session in each shard.
-        await cluster.sleep(0.3)
-        await client.put(key, "0")
-    return client
 
 
 def leader_of(cluster, number):
     return next(node for node in cluster.nodes if node.name == cluster.groups(number)[0].leader_node)
-
-
-async def failing(call):
-    with suppress(OstrakaError):
-        await call
 
 
 @pytest.mark.long

@@ -13,29 +13,13 @@ from tests.simulation.mutants.registry import MUTANTS
 from tests.simulation.stack.helpers.transactions import nothing_is_left, three_shards
 from tests.simulation.stack.injectors.messages import CLEANUP_S, Withholder
 from tests.simulation.stack.simulator.cluster import Cluster, run
+from tests.simulation.stack.tests.shards.withheld_cases import CASES
 from tests.simulation.subject import Subject
 
 pytestmark = [pytest.mark.simulation, pytest.mark.long]
 
 KEYS = "a", "i", "z"
 """One key in each shard. The first is the anchor."""
-
-CASES = {
-    "stage": [("stage", b"z", False)],
-    "stage reply": [("stage", b"z", True)],
-    "commit": [("commit", b"a", False)],
-    "commit reply": [("commit", b"a", True)],
-    "commit reply and resolve": [("commit", b"a", True), ("resolve", b"z", False)],
-    "abort": [("commit", b"a", False), ("abort", b"z", False)],
-    "abort reply": [("commit", b"a", False), ("abort", b"z", True)],
-    "resolve": [("resolve", b"z", False)],
-    "resolve reply": [("resolve", b"z", True)],
-    "outcome": [("resolve", b"z", False), ("outcome", b"a", False)],
-    "outcome reply": [("resolve", b"z", False), ("outcome", b"a", True)],
-    "forget": [("forget", b"a", False)],
-    "forget reply": [("forget", b"a", True)],
-}
-"""The messages to withhold: their kind, a key of the shard, and whether it is the replies."""
 
 
 def withhold_and_check(case: str, *, deliver: bool = False, restart: bool = False) -> None:

@@ -1,0 +1,18 @@
+"""A substitute for the child process of `lock` and `elect`."""
+
+from __future__ import annotations
+
+from ostraka.cli.process import child
+
+
+class ExitsWith7(child.Child):
+    """A command that has already exited."""
+
+    def __init__(self, *_: object) -> None:
+        super().__init__()
+        self.code = 7
+        for event in (self.started, self.exited, self.ended):
+            event.set()
+
+    def close(self) -> None:
+        pass

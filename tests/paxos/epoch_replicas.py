@@ -1,0 +1,30 @@
+"""Starts replicas in a given epoch, and collects their messages."""
+
+from __future__ import annotations
+
+from ostraka_server.epochs import Configuration
+from ostraka_server.paxos import Durable, PaxosConfig, Replica
+from ostraka_server.paxos.messages import Send
+from ostraka_server.values import Ballot
+from tests.paxos.member import SteadyRandom
+
+FIRST = Configuration(1, {1: "n1", 2: "n2", 3: "n3"})
+OLD = Ballot(1, 7, 2)
+
+
+def start(configuration: Configuration, durable: Durable, replica: int = 1) -> Replica:
+    started = Replica(
+        replica=replica,
+        configuration=configuration,
+        config=PaxosConfig(),
+        random=SteadyRandom(0.0),
+        durable=durable,
+        now=0.0,
+    )
+    started.set_peers((1, 2, 3, 4))
+    return started
+
+
+def sent(replica: Replica) -> list[Send]:
+    ready = replica.ready()
+    return ready.before_sync + ready.after_sync
