@@ -1,4 +1,7 @@
-"""Functions stay small enough to be read in one sitting. Comments, docstrings and blank lines do not count."""
+"""Functions stay small enough to be read in one sitting. Comments, docstrings and blank lines do not count.
+
+Constructors are exempt, because they list an object's parts, and compressing that list makes it harder to read.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,7 @@ FUNCTION_LINES_MAX = 60
 def _oversized(path: Path) -> Iterator[str]:
     lines = path.read_text().split("\n")
     for function in _functions(sources.parsed(path)):
-        if len(_line_numbers(function)) <= FUNCTION_LINES_MAX:
+        if function.name == "__init__" or len(_line_numbers(function)) <= FUNCTION_LINES_MAX:
             continue
         count = _count_code(function, lines)
         if count > FUNCTION_LINES_MAX:
@@ -55,6 +58,7 @@ def test_the_failure_lists_every_function_with_too_much_code(tmp_path: Path, mon
     monkeypatch.setattr(sources, "ROOT", tmp_path)
     (tmp_path / "function.py").write_text("def f():\n" + " pass  # A comment after code.\n" * 61)
     (tmp_path / "method.py").write_text("class A:\n async def f():\n" + "  pass\n" * 60)
+    (tmp_path / "constructor.py").write_text("class A:\n def __init__():\n" + "  pass\n" * 100)
     (tmp_path / "module.py").write_text("pass\n" * 1000)
     (tmp_path / "explained.py").write_text('def f():\n """One.\n Two."""\n' + " # A comment.\n pass\n\n" * 59)
 

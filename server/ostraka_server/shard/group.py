@@ -87,11 +87,6 @@ class Group:
     is_stalled = False
     """Whether the replica has withdrawn because its disk hangs. Its requests then go to the other voters."""
 
-    _inbox_bytes = 0
-    _has_new_voters = False
-    _has_postponed_leading = False  # Whether the last step left out a leader's work because of a backlog.
-    _leadership: object = None  # The replica's leadership in the last step.
-
     def __init__(
         self,
         *,
@@ -117,16 +112,22 @@ class Group:
 
         See `ReadIndex` for `first_nonce`, `LocalReads` for `step_rows`, and `Applier` for `unflushed_max` and `base`.
         """
-        self.id, self.shard = group, shard
+        self.id = group
+        self.shard = shard
         self.replica = replica
         self.names = names
         """The node of every replica that can be reached, including this one. The mapping is live."""
-        self.stats, self.holds, self.wall = GroupStats(), Holds(clock), wall
+        self.stats = GroupStats()
+        self.holds = Holds(clock)
+        self.wall = wall
         self.requests = RequestSample()
         """The keys of some recent requests. The splitter collects them while the shard is busy."""
         self.listeners: list[Callable[[], None]] = []
         """Called when the known leader or the voters change, or this replica starts or stops serving as the leader."""
-        self._host, self._replies, self._clock = host, replies, clock
+        self._host = host
+        self._replies = replies
+        self._clock = clock
+
         self.applier = Applier(
             group,
             machine,
@@ -146,18 +147,29 @@ class Group:
         self.read_index = ReadIndex(replica, first_nonce, host.send, clock)
         reserved = reserved_memory or ReservedMemory()
         self._waits = Waits(replica, self.applier, self.proposer, reserved, replies, clock, host.reroute, host.wake)
-        reads, buffers = self.read_index.pending, change_buffers or ChangeBuffers()
-        take_read = self._waits.take_read
-        self._local = LocalReads(replies, reads, replica, clock, wall, step_rows, take_read, self.stats, self.requests)
+
+        reads = self.read_index.pending
+        buffers = change_buffers or ChangeBuffers()
+        self._local = LocalReads(
+            replies, reads, replica, clock, wall, step_rows, self._waits.take_read, self.stats, self.requests
+        )
         self.watches = Watches(replica, self.applier, reads, replies, buffers, clock, self._confirm)
+
         replica.may_lead = not self.lost
         replica.lag.applied_through = lambda: self.applier.machine.applied_slot
+
         self._postponed = DeadlineQueue[None](clock)  # The reads that wait for a large delete.
         self._slow_reads = Duty("slow reads", lambda: bool(self._local or self._postponed))
-        duties = self.proposer.duty, self.read_index.duty, self._waits.expiry, self._waits.blocked, self._slow_reads
-        self.agenda = Agenda(*duties)
+        self.agenda = Agenda(
+            self.proposer.duty, self.read_index.duty, self._waits.expiry, self._waits.blocked, self._slow_reads
+        )
+
+        self._leadership: object = None  # The replica's leadership in the last step.
         self._inbox: list[tuple[ReplicaId, Message]] = []
+        self._inbox_bytes = 0
         self._announced = (replica.leader, replica.serving)
+        self._has_new_voters = False
+        self._has_postponed_leading = False  # Whether the last step left out a leader's work because of a backlog.
         self._is_restoring = machine.restore.is_closed
 
     @property
