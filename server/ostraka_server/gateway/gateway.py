@@ -391,6 +391,11 @@ class Gateway:
         if not call.is_done:
             self._dispatch(call, self._locate(call))
 
+    def count_watch_events(self, shard: int, events: int) -> None:
+        """Add the events that a feed has delivered to the statistics of this node's replica, if there is one."""
+        if self.backend is not None and (group := self.backend.shards.local.groups.get(shard)):
+            group.stats.watch_events += events
+
     def begin_changes(self, command: Command, on_reply: OnReply) -> Call:
         """Route a feed's request. It needs no admission, because the feed's subscriptions have been admitted."""
         now = self._clock.now()

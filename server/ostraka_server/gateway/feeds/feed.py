@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Hashable, Iterator
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from ostraka._shared.background import Background
 from ostraka._shared.waiting import Backoff
@@ -20,12 +20,10 @@ from ostraka_server.calls.change_responses import is_near_compaction
 from ostraka_server.calls.conditions import Condition, is_temporary
 from ostraka_server.calls.intake import Intake
 from ostraka_server.gateway.feeds.coverage import Coverage
+from ostraka_server.gateway.feeds.source import ChangeSource
 from ostraka_server.gateway.feeds.subscription import Changes, Subscription
 from ostraka_server.gateway.routing import Shard
 from ostraka_server.shard.watches.index import RangeIndex
-
-if TYPE_CHECKING:
-    from ostraka_server.gateway.gateway import Gateway
 
 RETRY_BACKOFF: Final = Backoff(0.1)
 
@@ -51,7 +49,7 @@ class _FeedFailed(Exception):
 class Feeds:
     """The feeds of one node. A shard has a feed only while it has subscriptions."""
 
-    def __init__(self, gateway: Gateway, clock: Clock) -> None:
+    def __init__(self, gateway: ChangeSource, clock: Clock) -> None:
         self.gateway = gateway
         self.clock = clock
         self.intake = Intake()
@@ -265,8 +263,7 @@ class Feed:
                     delivered += len(changes.response.events)
         self.through = page.through
 
-        if self._gateway.backend is not None and (group := self._gateway.backend.shards.local.groups.get(self._shard)):
-            group.stats.watch_events += delivered
+        self._gateway.count_watch_events(self._shard, delivered)
 
     def _match(self, page: ChangesResponse) -> Iterator[tuple[list[Subscription], list[int]]]:
         """Yield the subscriptions of each range that has events in a page, and the indexes of those events."""
