@@ -82,7 +82,7 @@ if TYPE_CHECKING:
         WrongShard,
     )
     from ostraka.position import Position
-    from ostraka.recipes.queue_inspection import JobInfo, QueueStats
+    from ostraka.recipes.queue.inspection import JobInfo, QueueStats
     from ostraka.sync import Client, Rows
     from ostraka.values import DeleteResult, Event, KeyValue, PutResult, RangeResult, Read, TxnResult
 
@@ -184,8 +184,8 @@ _HOMES = {
     "Semaphore": "ostraka._blocking.recipes",
     "Job": "ostraka._blocking.queue",
     "Queue": "ostraka._blocking.queue",
-    "JobInfo": "ostraka.recipes.queue_inspection",
-    "QueueStats": "ostraka.recipes.queue_inspection",
+    "JobInfo": "ostraka.recipes.queue.inspection",
+    "QueueStats": "ostraka.recipes.queue.inspection",
     "Client": "ostraka.sync",
     "Rows": "ostraka._blocking.rows",
     "Transaction": "ostraka._blocking.transactions",

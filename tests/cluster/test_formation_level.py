@@ -9,8 +9,8 @@ import pytest
 from google.protobuf.message import Message
 
 from ostraka import NotUpgraded
-from ostraka.recipes.queue_producer import PUT
-from ostraka.recipes.queue_remote import TAKE
+from ostraka.recipes.queue.producer import PUT
+from ostraka.recipes.queue.remote import TAKE
 from ostraka.transport import (
     COMPARE_RANGE,
     CONFIGURE_PLACEMENT,

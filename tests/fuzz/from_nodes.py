@@ -19,7 +19,7 @@ from ostraka._routing.router import Router
 from ostraka.aio import Client
 from ostraka.errors import OstrakaError, Status, from_wire, to_wire
 from ostraka.recipes.queue import Job
-from ostraka.recipes.queue_inspection import JobInfo
+from ostraka.recipes.queue.inspection import JobInfo
 from ostraka.transport import DETAIL_KEY, EXCHANGE, TransportError
 from ostraka.transport.http2 import Http2, status_of
 from ostraka.v1.cluster_pb2 import MembersResponse, ShardsResponse, StatusResponse
@@ -60,10 +60,10 @@ def decoders(traffic: Traffic) -> list[Decoder]:
         Decoder("HTTP/2 from a node", frames, _http2, _http2_samples()),
         Decoder("value as JSON", ("ostraka.values:_json",), _value_as_json, documents, (ValueError,), share=1),
         Decoder(
-            "job as JSON", ("ostraka.recipes.queue_job:Job.json",), _job_as_json, documents, (ValueError,), share=1
+            "job as JSON", ("ostraka.recipes.queue.job:Job.json",), _job_as_json, documents, (ValueError,), share=1
         ),
         Decoder(
-            "listed job as JSON", ("ostraka.recipes.queue_inspection:JobInfo.json",), _listed_job_as_json, documents,
+            "listed job as JSON", ("ostraka.recipes.queue.inspection:JobInfo.json",), _listed_job_as_json, documents,
             (ValueError,), share=1,
         ),
     ]  # fmt: skip

@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from ostraka import NotUpgraded
-from ostraka.recipes.queue_keys import take_id_of
+from ostraka.recipes.queue.keys import take_id_of
 from ostraka.txn import Enqueue
 from tests.e2e.commands import output
 from tests.e2e.harness import running, until

@@ -19,9 +19,9 @@ from ostraka._blocking.wrapping import Wrapper, blocking_method, documented_like
 from ostraka._codec import Bytes, Duration, Fence, delay_of
 from ostraka.errors import ClientClosed
 from ostraka.recipes import queue as aio
-from ostraka.recipes import queue_puts
-from ostraka.recipes.queue_moves import Ending
-from ostraka.recipes.worker import SHUTDOWN_TIMEOUT_S, Handler, Settings, Worker, routes_of
+from ostraka.recipes.queue import puts as queue_puts
+from ostraka.recipes.queue.moves import Ending
+from ostraka.recipes.queue.worker import SHUTDOWN_TIMEOUT_S, Handler, Settings, Worker, routes_of
 
 __all__ = ["Job", "Queue"]
 

@@ -16,7 +16,7 @@ from ostraka._typed.codec import Codec
 from ostraka._typed.jobs import INVALID_JOB_DELAY_S, BaseTypedJob, Take, skipping
 from ostraka._typed.options import EnqueueOptions, GetOrPutOptions, JobOptions, ManyJobsOptions, RunOptions
 from ostraka.errors import InvalidValue
-from ostraka.recipes.worker import Handler, routes_of
+from ostraka.recipes.queue.worker import Handler, routes_of
 from ostraka.txn import Operation
 from ostraka.values import TxnResult
 

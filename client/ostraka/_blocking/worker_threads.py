@@ -18,7 +18,7 @@ from typing import NamedTuple
 from ostraka._blocking.loop_thread import Portal
 from ostraka.errors import ClientClosed
 from ostraka.recipes.queue import Job
-from ostraka.recipes.worker import Worker, check_has_run
+from ostraka.recipes.queue.worker import Worker, check_has_run
 
 
 class _Work(NamedTuple):

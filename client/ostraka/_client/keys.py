@@ -43,7 +43,7 @@ from ostraka._codec import (
 from ostraka._shared.deprecation import deprecated, warns_of_positional_end
 from ostraka.errors import AnswerLost, OutcomeUnknown
 from ostraka.position import Position
-from ostraka.recipes import queue_puts
+from ostraka.recipes.queue import puts as queue_puts
 from ostraka.txn import Compare, Delete, Expire, Get, Increment, Operation, Put, Txn
 from ostraka.v1 import kv_pb2
 from ostraka.v1.exchange_pb2 import Command, Reply

@@ -14,7 +14,7 @@ from ostraka._typed.jobs import INVALID_JOB_DELAY_S, BaseTypedJob, Take, skippin
 from ostraka._typed.options import EnqueueOptions, GetOrPutOptions, JobOptions, ManyJobsOptions, RunOptions
 from ostraka.errors import InvalidValue
 from ostraka.recipes.queue import Job, Queue
-from ostraka.recipes.worker import Handler, routes_of
+from ostraka.recipes.queue.worker import Handler, routes_of
 from ostraka.transactions import Transaction
 from ostraka.txn import Operation
 from ostraka.values import TxnResult

@@ -11,8 +11,8 @@ from ostraka._leases import keepalive
 from ostraka._shared.recipe_keys import QUEUES
 from ostraka.backup import source
 from ostraka.backup.hold import shard_starts
-from ostraka.recipes import queue_inspection
-from ostraka.recipes.queue_keys import CLAIM, Keys
+from ostraka.recipes.queue import inspection as queue_inspection
+from ostraka.recipes.queue.keys import CLAIM, Keys
 from ostraka.txn import Delete, Put, version
 from ostraka.v1.exchange_pb2 import AgeLeasesRequest, Command
 from ostraka.v1.lease_pb2 import LeaseInfo

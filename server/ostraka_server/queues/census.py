@@ -10,7 +10,7 @@ from urllib.parse import unquote_to_bytes
 from ostraka._codec import next_key, prefix_end
 from ostraka._shared.recipe_keys import QUEUES
 from ostraka.clock import Clock, next_turn
-from ostraka.recipes.queue_keys import CLAIM, Keys
+from ostraka.recipes.queue.keys import CLAIM, Keys
 from ostraka.v1.common_pb2 import SERIALIZABLE
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.kv_pb2 import RangeRequest, RangeResponse

@@ -14,7 +14,7 @@ from ostraka._client.keys import KeyMethods
 from ostraka._client.watches import WatchMethods
 from ostraka.clock import Clock
 from ostraka.errors import Status, to_wire
-from ostraka.recipes.queue_combiner import Combiner
+from ostraka.recipes.queue.combiner import Combiner
 from ostraka.transport import TransportError
 from ostraka.transport.frames_pb2 import ExchangeRequest, ExchangeResponse
 from ostraka.v1.exchange_pb2 import Actor, Reply

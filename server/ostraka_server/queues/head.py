@@ -8,8 +8,8 @@ from ostraka._client.base import core_of
 from ostraka._codec import position_of
 from ostraka.errors import Compacted, FutureRevision, InvalidRequest
 from ostraka.position import Position
-from ostraka.recipes.queue_head import Head
-from ostraka.recipes.queue_keys import CLAIM, Keys
+from ostraka.recipes.queue.head import Head
+from ostraka.recipes.queue.keys import CLAIM, Keys
 from ostraka.v1.common_pb2 import SERIALIZABLE
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import RangeRequest

@@ -11,11 +11,11 @@ from ostraka._client.base import core_of
 from ostraka._shared.background import ignore_outcome, shielded
 from ostraka.clock import Interrupt, interruptible
 from ostraka.errors import OstrakaError, Retryable
-from ostraka.recipes.queue_claims import Claim, Claimant, claim_again
-from ostraka.recipes.queue_keys import CLAIM, Keys, take_id_of
-from ostraka.recipes.queue_line import Taker
-from ostraka.recipes.queue_matcher import Matcher
-from ostraka.recipes.queue_moves import UNUSED, Mover, Policy, all_of
+from ostraka.recipes.queue.claims import Claim, Claimant, claim_again
+from ostraka.recipes.queue.keys import CLAIM, Keys, take_id_of
+from ostraka.recipes.queue.line import Taker
+from ostraka.recipes.queue.matcher import Matcher
+from ostraka.recipes.queue.moves import UNUSED, Mover, Policy, all_of
 from ostraka_server.queues.clients import LocalClient
 from ostraka_server.queues.head import CursorHead
 

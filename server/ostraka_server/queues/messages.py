@@ -10,12 +10,12 @@ from ostraka._codec import delay_of, ttl_of
 from ostraka._leases.lease import DEFAULT_TTL_S
 from ostraka._shared.unix_time import datetime_of
 from ostraka.errors import ClientClosed, Compacted, OstrakaError, Overloaded, Permanent, Retryable, TooLarge
-from ostraka.recipes import queue_messages
-from ostraka.recipes.queue_claims import Claim, Claimant
-from ostraka.recipes.queue_keys import CLAIM, Keys
-from ostraka.recipes.queue_line import JOBS_PER_ROUND_MAX
-from ostraka.recipes.queue_messages import policy_of, receipt_of
-from ostraka.recipes.queue_moves import Ending, Mover, describe
+from ostraka.recipes.queue import messages as queue_messages
+from ostraka.recipes.queue.claims import Claim, Claimant
+from ostraka.recipes.queue.keys import CLAIM, Keys
+from ostraka.recipes.queue.line import JOBS_PER_ROUND_MAX
+from ostraka.recipes.queue.messages import policy_of, receipt_of
+from ostraka.recipes.queue.moves import Ending, Mover, describe
 from ostraka.txn import Enqueue
 from ostraka.v1 import queue_pb2 as pb
 from ostraka_server.calls import errors

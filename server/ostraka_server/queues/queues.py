@@ -12,12 +12,12 @@ from google.protobuf.message import DecodeError
 from ostraka._leases.lease import DEFAULT_TTL_S
 from ostraka._shared.background import shielded
 from ostraka.clock import Clock, Interrupt, interruptible
-from ostraka.recipes import queue_puts
-from ostraka.recipes.queue_claims import Claim, Claimant
-from ostraka.recipes.queue_keys import Keys
-from ostraka.recipes.queue_line import LAST_ATTEMPT_S, Taker
-from ostraka.recipes.queue_messages import claim_of, policy_of
-from ostraka.recipes.queue_moves import Ending, Mover
+from ostraka.recipes.queue import puts as queue_puts
+from ostraka.recipes.queue.claims import Claim, Claimant
+from ostraka.recipes.queue.keys import Keys
+from ostraka.recipes.queue.line import LAST_ATTEMPT_S, Taker
+from ostraka.recipes.queue.messages import claim_of, policy_of
+from ostraka.recipes.queue.moves import Ending, Mover
 from ostraka.transport import Method, Response, TransportError
 from ostraka.txn import Enqueue
 from ostraka.v1 import queue_pb2 as pb

@@ -24,7 +24,7 @@ LOCK_KEYS_FACTOR = 2
 """The keys with which clients join a lock are accepted until the usage is this multiple of the quota."""
 
 _is_job = re.compile(QUEUES + rb"[^/]+/(jobs|later|failed)/.*(?<!/claim)", re.DOTALL).fullmatch
-"""Matches the key of a job in the SDK's queue (`ostraka/recipes/QUEUE.md`)."""
+"""Matches the key of a job in the SDK's queue (`ostraka/recipes/queue/DESIGN.md`)."""
 
 
 class Exceeded(NamedTuple):

@@ -15,7 +15,7 @@ import uvloop
 
 from ostraka import Client, JobLost
 from ostraka.errors import ClientClosed
-from ostraka.recipes.worker_signals import on_sigterm
+from ostraka.recipes.queue.worker_signals import on_sigterm
 from ostraka.txn import Enqueue, Increment
 from tests.e2e.clients.queue_fixtures import HANG_S, LONG_TTL_S, client, cluster  # noqa: F401
 from tests.e2e.member import KILL_WITH_PARENT, environment

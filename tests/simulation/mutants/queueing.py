@@ -6,8 +6,10 @@ from typing import Any
 from unittest.mock import patch
 
 from ostraka._client.core import Core
-from ostraka.recipes import queue_claims, queue_moves, queue_puts
-from ostraka.recipes.queue_keys import Keys
+from ostraka.recipes.queue import claims as queue_claims
+from ostraka.recipes.queue import moves as queue_moves
+from ostraka.recipes.queue import puts as queue_puts
+from ostraka.recipes.queue.keys import Keys
 from ostraka.transactions import Transaction
 from ostraka.txn import Compare, Delete, Txn, exists
 from tests.simulation.mutants.mutant import Patches

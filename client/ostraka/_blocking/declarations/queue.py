@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from typing import Any, Literal
 
     from ostraka._codec import Bytes, Duration, Fence
-    from ostraka.recipes.queue_inspection import JobInfo, QueueStats
+    from ostraka.recipes.queue.inspection import JobInfo, QueueStats
     from ostraka.txn import Operation
     from ostraka.values import TxnResult
 

@@ -35,7 +35,7 @@ from ostraka.cli.session import Failure, Session, exit_code_of, pass_session
 
 if TYPE_CHECKING:
     from ostraka.aio import Client
-    from ostraka.recipes.queue_inspection import Inspector, JobInfo, QueueStats, State
+    from ostraka.recipes.queue.inspection import Inspector, JobInfo, QueueStats, State
 
 T = TypeVar("T")
 
@@ -174,7 +174,7 @@ def work(
 
     from ostraka import sync
     from ostraka.errors import OstrakaError
-    from ostraka.recipes.worker import StuckHandlers
+    from ostraka.recipes.queue.worker import StuckHandlers
 
     sys.path.insert(0, os.getcwd())
     handler = _imported(function)
@@ -228,7 +228,7 @@ def list_queues(session: Session, names: Sequence[str]) -> None:
     OLDEST is the time since the oldest unfinished job became due. Without a NAME, the user needs the permission to
     read _recipes/queue/.
     """
-    from ostraka.recipes import queue_inspection
+    from ostraka.recipes.queue import inspection as queue_inspection
 
     async def count(client: Client) -> list[tuple[bytes, QueueStats]]:
         chosen = [os.fsencode(name) for name in names] or await queue_inspection.names(client)
@@ -362,7 +362,7 @@ def _imported(path: str) -> Any:
 
 def _inspect(session: Session, name: str, label: str, work: Callable[[Inspector], Awaitable[T]]) -> T:
     """Run `work` on a queue, with a progress bar."""
-    from ostraka.recipes.queue_inspection import Inspector
+    from ostraka.recipes.queue.inspection import Inspector
 
     with progress(label, None, "jobs", 1) as advance:
         return session.run(lambda client: work(Inspector(client, os.fsencode(name), advance)))

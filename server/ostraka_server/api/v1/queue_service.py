@@ -32,7 +32,7 @@ from ostraka_server.queues import messages
 from ostraka_server.queues.queues import Queues
 
 if TYPE_CHECKING:
-    from ostraka.recipes.queue_keys import Keys
+    from ostraka.recipes.queue.keys import Keys
 
 ACK_DELAY_S_MAX: Final = 0.05
 """The time for which an acknowledgement waits for the claim of the next job."""

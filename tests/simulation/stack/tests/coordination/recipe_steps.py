@@ -10,7 +10,7 @@ import pytest
 
 from ostraka._calls.writer import Writer
 from ostraka.errors import OutcomeUnknown, QueueEmpty
-from ostraka.recipes import queue_dispatcher
+from ostraka.recipes.queue import dispatcher as queue_dispatcher
 from ostraka.transport.connection import Connection
 from ostraka.v1.exchange_pb2 import Command
 from tests.simulation.stack.simulator.streams import ClientWire

@@ -10,7 +10,7 @@ import pytest
 
 from ostraka import QueueStats
 from ostraka.errors import OstrakaError, QueueEmpty, WaitCancelled
-from ostraka.recipes.queue_moves import ERROR_CHARACTERS_MAX, INTERRUPTIONS_MAX, Policy, describe
+from ostraka.recipes.queue.moves import ERROR_CHARACTERS_MAX, INTERRUPTIONS_MAX, Policy, describe
 from ostraka.txn import Enqueue, Increment
 from tests.simulation.stack.helpers.lease_owners import secure
 from tests.simulation.stack.simulator.cluster import run

@@ -7,7 +7,7 @@ from unittest.mock import patch
 import pytest
 
 from ostraka.errors import JobLost, OutcomeUnknown
-from ostraka.recipes.queue_puts import Call
+from ostraka.recipes.queue.puts import Call
 from ostraka.txn import Enqueue, Get, Put, Txn, absent, exists
 from tests.simulation.stack.simulator.cluster import run
 from tests.simulation.stack.tests.coordination.recipe_steps import drain, expire, losing_one_response

@@ -21,10 +21,10 @@ from ostraka.errors import (
     TooLarge,
     to_wire,
 )
-from ostraka.recipes import queue_dispatcher
-from ostraka.recipes.queue_keys import Keys, take_id_of
-from ostraka.recipes.queue_producer import PUT
-from ostraka.recipes.queue_remote import ACKNOWLEDGE, RELEASE, TAKE
+from ostraka.recipes.queue import dispatcher as queue_dispatcher
+from ostraka.recipes.queue.keys import Keys, take_id_of
+from ostraka.recipes.queue.producer import PUT
+from ostraka.recipes.queue.remote import ACKNOWLEDGE, RELEASE, TAKE
 from ostraka.transport import Method, TransportError
 from ostraka.v1 import queue_pb2 as pb
 from ostraka_server.calls import errors

@@ -8,7 +8,7 @@ from contextlib import suppress
 import pytest
 
 from ostraka.errors import ClientClosed, JobLost, OutcomeUnknown, PermissionDenied, Retryable
-from ostraka.recipes import worker
+from ostraka.recipes.queue import worker
 from ostraka.txn import Enqueue, Increment
 from tests.simulation.stack.simulator.cluster import run
 from tests.simulation.stack.tests.coordination.recipe_steps import counting_requests, losing_one_response

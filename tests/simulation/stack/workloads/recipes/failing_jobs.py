@@ -17,7 +17,7 @@ from random import Random
 
 from ostraka.errors import OstrakaError, Permanent, QueueEmpty, Retryable
 from ostraka.recipes.queue import Job, Queue
-from ostraka.recipes.queue_keys import Keys
+from ostraka.recipes.queue.keys import Keys
 from ostraka.transactions import Transaction
 from ostraka.txn import Enqueue, Increment, Operation, Put
 from tests.simulation.stack.simulator.cluster import SimulatedClient

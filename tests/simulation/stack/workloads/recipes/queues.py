@@ -19,7 +19,7 @@ from random import Random
 
 from ostraka.errors import OstrakaError, Permanent, QueueEmpty, Retryable
 from ostraka.recipes.queue import Job, Queue
-from ostraka.recipes.queue_keys import Entry, Keys, take_id_of
+from ostraka.recipes.queue.keys import Entry, Keys, take_id_of
 from ostraka.txn import Increment, Put
 from tests.simulation.stack.simulator.cluster import SimulatedClient
 from tests.simulation.stack.workloads.recipes.context import Scene

@@ -11,8 +11,8 @@ from ostraka._codec import Duration, delay_of
 from ostraka._leases.lease import logging_failure
 from ostraka._shared.background import shielded
 from ostraka.errors import JobLost
-from ostraka.recipes.queue_claims import Claim
-from ostraka.recipes.queue_moves import UNUSED, Ending
+from ostraka.recipes.queue.claims import Claim
+from ostraka.recipes.queue.moves import UNUSED, Ending
 from ostraka.transport import process
 from ostraka.txn import Operation
 from ostraka.values import TxnResult

@@ -10,13 +10,13 @@ from typing import Final
 from ostraka._client.base import core_of
 from ostraka._leases.lease import Leasing
 from ostraka.errors import NotUpgraded, OstrakaError, OutcomeUnknown, QueueEmpty, Retryable, Unsupported
-from ostraka.recipes.queue_claims import Claim, Claimant
-from ostraka.recipes.queue_combiner import Combiner
-from ostraka.recipes.queue_head import FloorHead
-from ostraka.recipes.queue_line import Line, Taker
-from ostraka.recipes.queue_matcher import Matcher
-from ostraka.recipes.queue_moves import UNUSED, Mover
-from ostraka.recipes.queue_remote import SERVICE_LEVEL, RemoteLine, RemoteTake
+from ostraka.recipes.queue.claims import Claim, Claimant
+from ostraka.recipes.queue.combiner import Combiner
+from ostraka.recipes.queue.head import FloorHead
+from ostraka.recipes.queue.line import Line, Taker
+from ostraka.recipes.queue.matcher import Matcher
+from ostraka.recipes.queue.moves import UNUSED, Mover
+from ostraka.recipes.queue.remote import SERVICE_LEVEL, RemoteLine, RemoteTake
 from ostraka.v1.queue_pb2 import AcknowledgeJobResponse
 from ostraka.values import TxnResult
 

@@ -18,11 +18,11 @@ from ostraka._shared.recipe_keys import QUEUES
 from ostraka._shared.unix_time import datetime_of
 from ostraka.errors import AnswerLost, NotUpgraded, OutcomeUnknown, Retryable
 from ostraka.position import Position
-from ostraka.recipes.queue_combiner import Combiner
-from ostraka.recipes.queue_keys import CLAIM, ID_DIGITS, Entry, Keys
-from ostraka.recipes.queue_moves import Mover, Policy, all_of
-from ostraka.recipes.queue_puts import Call
-from ostraka.recipes.queue_time import estimate_ms, read_ms
+from ostraka.recipes.queue.cluster_time import estimate_ms, read_ms
+from ostraka.recipes.queue.combiner import Combiner
+from ostraka.recipes.queue.keys import CLAIM, ID_DIGITS, Entry, Keys
+from ostraka.recipes.queue.moves import Mover, Policy, all_of
+from ostraka.recipes.queue.puts import Call
 from ostraka.recipes.store import Store
 from ostraka.txn import Delete, Txn, absent, version
 from ostraka.values import KeyValue, _unpickled_with_defaults

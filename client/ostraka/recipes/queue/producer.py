@@ -9,8 +9,8 @@ from typing import Final, TypeVar
 from ostraka._client.base import core_of
 from ostraka._codec import Duration, at_ms_of, delay_of, ms_of
 from ostraka.errors import OstrakaError, OutcomeUnknown, PermissionDenied
-from ostraka.recipes.queue_keys import Keys
-from ostraka.recipes.queue_remote import SERVICE_LEVEL
+from ostraka.recipes.queue.keys import Keys
+from ostraka.recipes.queue.remote import SERVICE_LEVEL
 from ostraka.recipes.store import Store
 from ostraka.transport import Method
 from ostraka.txn import Enqueue

@@ -9,9 +9,9 @@ from google.protobuf.message import DecodeError
 
 from ostraka._codec import ms_of
 from ostraka._leases.validity import HeldLease
-from ostraka.recipes.queue_claims import Claim, Claimant
-from ostraka.recipes.queue_keys import CLAIM, Keys
-from ostraka.recipes.queue_moves import Policy
+from ostraka.recipes.queue.claims import Claim, Claimant
+from ostraka.recipes.queue.keys import CLAIM, Keys
+from ostraka.recipes.queue.moves import Policy
 from ostraka.v1.queue_pb2 import JobReceipt, RetryPolicy
 from ostraka.values import KeyValue
 

@@ -15,12 +15,12 @@ from typing import Final, NamedTuple
 from ostraka._client.base import core_of
 from ostraka.errors import NotUpgraded, Permanent, Retryable
 from ostraka.position import Position
-from ostraka.recipes.queue_claims import Claim, claim_first
-from ostraka.recipes.queue_head import Head
-from ostraka.recipes.queue_keys import CLAIM
-from ostraka.recipes.queue_line import JOBS_PER_ROUND_MAX, SUSPECT_CHECK_S, Line, Taker
-from ostraka.recipes.queue_moves import Mover, Policy, Promotion
-from ostraka.recipes.queue_time import estimate_ms, read_ms
+from ostraka.recipes.queue.claims import Claim, claim_first
+from ostraka.recipes.queue.cluster_time import estimate_ms, read_ms
+from ostraka.recipes.queue.head import Head
+from ostraka.recipes.queue.keys import CLAIM
+from ostraka.recipes.queue.line import JOBS_PER_ROUND_MAX, SUSPECT_CHECK_S, Line, Taker
+from ostraka.recipes.queue.moves import Mover, Policy, Promotion
 from ostraka.values import Event, KeyValue
 from ostraka.watches import Watch
 

@@ -13,8 +13,8 @@ from typing import Any, Final, Literal, NamedTuple, TypeVar
 from ostraka._client.base import core_of
 from ostraka._codec import Duration, delay_of
 from ostraka.errors import AnswerLost, OutcomeUnknown, Retryable
-from ostraka.recipes.queue_keys import CLAIM, Entry, Keys
-from ostraka.recipes.queue_time import after_ms, estimate_ms, read_ms
+from ostraka.recipes.queue.cluster_time import after_ms, estimate_ms, read_ms
+from ostraka.recipes.queue.keys import CLAIM, Entry, Keys
 from ostraka.recipes.store import Store
 from ostraka.txn import Compare, Delete, Operation, Put, absent, version
 from ostraka.values import KeyValue

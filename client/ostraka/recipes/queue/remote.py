@@ -11,10 +11,10 @@ from ostraka._codec import ms_of
 from ostraka._leases.validity import DRIFT
 from ostraka.clock import Interrupt, interruptible
 from ostraka.errors import OstrakaError, ServerFault
-from ostraka.recipes.queue_claims import Claim, Claimant
-from ostraka.recipes.queue_line import JOBS_PER_ROUND_MAX, SUSPECT_CHECK_S, Line
-from ostraka.recipes.queue_messages import claim_of, parse_receipt, receipt_of, retry_of
-from ostraka.recipes.queue_moves import UNUSED, all_of
+from ostraka.recipes.queue.claims import Claim, Claimant
+from ostraka.recipes.queue.line import JOBS_PER_ROUND_MAX, SUSPECT_CHECK_S, Line
+from ostraka.recipes.queue.messages import claim_of, parse_receipt, receipt_of, retry_of
+from ostraka.recipes.queue.moves import UNUSED, all_of
 from ostraka.transport import Method
 from ostraka.v1 import queue_pb2 as pb
 

@@ -16,9 +16,9 @@ from ostraka._calls.reservations import CommitCompares
 from ostraka._client.base import core_of
 from ostraka._codec import Bytes, Duration, Fence, at_ms_of, delay_of
 from ostraka.errors import AnswerLost, OstrakaError, OutcomeUnknown, Retryable, TooLarge
-from ostraka.recipes.queue_keys import Entry, Keys
-from ostraka.recipes.queue_moves import all_of
-from ostraka.recipes.queue_time import after_ms, estimate_ms
+from ostraka.recipes.queue.cluster_time import after_ms, estimate_ms
+from ostraka.recipes.queue.keys import Entry, Keys
+from ostraka.recipes.queue.moves import all_of
 from ostraka.recipes.store import KeyStore
 from ostraka.txn import Compare, Enqueue, Operation, Put, Txn, absent, exists, value
 from ostraka.values import TxnResult

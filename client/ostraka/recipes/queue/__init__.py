@@ -25,16 +25,16 @@ from ostraka._client.base import core_of
 from ostraka._codec import Bytes, Duration, Fence, seconds_of, ttl_of
 from ostraka._leases.waits import Waits
 from ostraka.errors import WaitCancelled
-from ostraka.recipes import queue_puts
-from ostraka.recipes.queue_claims import Claim
-from ostraka.recipes.queue_dispatcher import Dispatcher
-from ostraka.recipes.queue_inspection import Inspector, JobInfo, QueueStats
-from ostraka.recipes.queue_job import Job
-from ostraka.recipes.queue_keys import CLAIM, Keys
-from ostraka.recipes.queue_moves import Mover, Policy
-from ostraka.recipes.queue_producer import Producer
+from ostraka.recipes.queue import puts
+from ostraka.recipes.queue.claims import Claim
+from ostraka.recipes.queue.dispatcher import Dispatcher
+from ostraka.recipes.queue.inspection import Inspector, JobInfo, QueueStats
+from ostraka.recipes.queue.job import Job
+from ostraka.recipes.queue.keys import CLAIM, Keys
+from ostraka.recipes.queue.moves import Mover, Policy
+from ostraka.recipes.queue.producer import Producer
+from ostraka.recipes.queue.worker import SHUTDOWN_TIMEOUT_S, Settings, Worker, routes_of, start_task
 from ostraka.recipes.store import Store
-from ostraka.recipes.worker import SHUTDOWN_TIMEOUT_S, Settings, Worker, routes_of, start_task
 from ostraka.transport import process
 from ostraka.txn import Enqueue, Txn
 
@@ -134,8 +134,8 @@ class Queue:
 
     async def _put(self, job: Enqueue, fence: Fence | Iterable[Fence] | None, timeout: Duration | None) -> int:
         if job.key is not None:
-            return (await queue_puts.execute(self._client, Txn(then=[job]), fence, timeout))[job]
-        call = queue_puts.Call(self._client, timeout)  # A plain put is batched more cheaply than a transaction.
+            return (await puts.execute(self._client, Txn(then=[job]), fence, timeout))[job]
+        call = puts.Call(self._client, timeout)  # A plain put is batched more cheaply than a transaction.
         place = await call.place(self._keys, job, job_id := await call.assign(self._keys, 1))
         await self._client.put(place, job.value, fence=fence, timeout=call.left())
         return job_id
@@ -162,7 +162,7 @@ class Queue:
             job_id, is_new = await queue.get_or_put("ada@example.com", key="welcome/ada")
         """
         job = Enqueue(self._keys.raw_name, value, delay=delay, at=at, key=key)
-        directly = partial(queue_puts.get_or_put, self._client, job, fence, timeout)
+        directly = partial(puts.get_or_put, self._client, job, fence, timeout)
         return await self._producer.add([job], fence, timeout, directly, lambda added: (added[0].id, added[0].is_new))
 
     async def put_many(
@@ -195,13 +195,13 @@ class Queue:
         Example:
             ids = await queue.put_many(["ada@example.com", "grace@example.com"])
         """
-        jobs = queue_puts.jobs_of(self._keys.raw_name, values, keys, delay, at)
+        jobs = puts.jobs_of(self._keys.raw_name, values, keys, delay, at)
         return await self._put_many(jobs, fence, timeout)
 
     async def _put_many(
         self, jobs: list[Enqueue], fence: Fence | Iterable[Fence] | None, timeout: Duration | None
     ) -> list[int]:
-        directly = partial(queue_puts.put_many, self._client, jobs, fence, timeout)
+        directly = partial(puts.put_many, self._client, jobs, fence, timeout)
         return await self._producer.add(jobs, fence, timeout, directly, lambda added: [each.id for each in added])
 
     def take(self, timeout: Duration | None = None) -> PendingJob:

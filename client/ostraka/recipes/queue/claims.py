@@ -1,4 +1,4 @@
-"""The transactions that claim, acknowledge and release the jobs of a work queue. QUEUE.md lists the invariants."""
+"""The transactions that claim, acknowledge and release the jobs of a work queue. DESIGN.md lists the invariants."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from ostraka._client.base import core_of
 from ostraka._codec import Duration, key_value, ms_of
 from ostraka._leases.validity import HeldLease
 from ostraka.errors import AnswerLost, JobLost, OstrakaError, OutcomeUnknown, Permanent, Retryable
-from ostraka.recipes import queue_puts
-from ostraka.recipes.queue_combiner import Combiner
-from ostraka.recipes.queue_keys import CLAIM, owner_of, take_id_of
-from ostraka.recipes.queue_moves import CLOSED, UNUSED, Ending, Mover, describe
+from ostraka.recipes.queue import puts
+from ostraka.recipes.queue.combiner import Combiner
+from ostraka.recipes.queue.keys import CLAIM, owner_of, take_id_of
+from ostraka.recipes.queue.moves import CLOSED, UNUSED, Ending, Mover, describe
 from ostraka.recipes.store import Store
 from ostraka.txn import Compare, Delete, Expire, Get, Operation, Txn, absent, exists, value, version
 from ostraka.v1 import kv_pb2
@@ -152,14 +152,14 @@ class Claim:
         self, operations: Sequence[Operation[Any]], otherwise: Sequence[Operation[Any]], timeout: Duration | None
     ) -> TxnResult:
         client, keys, key = self._mover.client, self._mover.keys, self.entry.key
-        successors = queue_puts.enqueued(operations) if key else ()
+        successors = puts.enqueued(operations) if key else ()
         passes_key_on = any((each.queue, each.key) == (keys.raw_name, key) for each in successors)
         txn = self.acknowledging(operations, frees_key=not passes_key_on)
         if otherwise:
             txn = Txn(txn.compares, then=txn.then, otherwise=otherwise)
 
         if passes_key_on:
-            return await queue_puts.execute(client, txn, None, timeout, freed=keys.marker(key))
+            return await puts.execute(client, txn, None, timeout, freed=keys.marker(key))
         if operations or timeout is not None:
             return await client.txn(txn.compares, then=txn.then, otherwise=otherwise, timeout=timeout)
         return await self.claimant.combiner.execute(txn, self.job.key)

@@ -13,8 +13,8 @@ from typing import Any, Final, NamedTuple, Protocol
 from ostraka._client.base import core_of
 from ostraka._shared.waiting import within
 from ostraka.errors import OstrakaError, OutcomeUnknown, Permanent, QueueEmpty, Retryable, WaitCancelled
-from ostraka.recipes.queue_job import Job
-from ostraka.recipes.queue_moves import UNUSED, Mover
+from ostraka.recipes.queue.job import Job
+from ostraka.recipes.queue.moves import UNUSED, Mover
 from ostraka.recipes.store import Store
 
 PROBE_INTERVAL_S: Final = 10.0

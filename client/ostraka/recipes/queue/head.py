@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 from ostraka._calls.scan import Scan
 from ostraka._codec import prefix_end
 from ostraka.position import Position
-from ostraka.recipes.queue_keys import CLAIM, ID_DIGITS, Keys
+from ostraka.recipes.queue.keys import CLAIM, ID_DIGITS, Keys
 from ostraka.recipes.store import Store
 from ostraka.txn import Get, Range
 from ostraka.values import KeyValue

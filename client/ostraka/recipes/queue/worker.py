@@ -17,10 +17,10 @@ from ostraka._shared.background import ignore_outcome
 from ostraka._shared.phrases import counted
 from ostraka._shared.waiting import within
 from ostraka.errors import ClientClosed, OstrakaError, OutcomeUnknown, Retryable
-from ostraka.recipes.queue_job import Job
-from ostraka.recipes.queue_moves import UNUSED, Ending, describe
-from ostraka.recipes.worker_signals import on_sigterm
-from ostraka.recipes.worker_sources import Delivery, Picker, Queue, Source, Start
+from ostraka.recipes.queue.job import Job
+from ostraka.recipes.queue.moves import UNUSED, Ending, describe
+from ostraka.recipes.queue.worker_signals import on_sigterm
+from ostraka.recipes.queue.worker_sources import Delivery, Picker, Queue, Source, Start
 from ostraka.transport import process
 
 SHUTDOWN_TIMEOUT_S: Final = 25.0

@@ -12,8 +12,8 @@ from typing import Final
 from ostraka._client.base import core_of
 from ostraka._leases.lease import RETRY_PAUSE_S
 from ostraka.errors import Compacted, OstrakaError, Retryable
-from ostraka.recipes.queue_claims import Claim, Claimant
-from ostraka.recipes.queue_keys import Keys
+from ostraka.recipes.queue.claims import Claim, Claimant
+from ostraka.recipes.queue.keys import Keys
 from ostraka.recipes.store import Store
 
 LAST_ATTEMPT_S: Final = 1.0

@@ -1,4 +1,4 @@
-"""The keys of a work queue. QUEUE.md describes them."""
+"""The keys of a work queue. DESIGN.md describes them."""
 
 from __future__ import annotations
 

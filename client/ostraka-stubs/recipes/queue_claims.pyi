@@ -1,0 +1,1 @@
+from ostraka.recipes.queue.claims import *  # noqa: F403

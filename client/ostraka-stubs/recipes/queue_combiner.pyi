@@ -1,0 +1,1 @@
+from ostraka.recipes.queue.combiner import *  # noqa: F403

@@ -1,0 +1,1 @@
+from ostraka.recipes.queue.dispatcher import *  # noqa: F403

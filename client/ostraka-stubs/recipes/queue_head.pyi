@@ -1,0 +1,1 @@
+from ostraka.recipes.queue.head import *  # noqa: F403

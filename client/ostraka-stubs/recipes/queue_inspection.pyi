@@ -1,0 +1,1 @@
+from ostraka.recipes.queue.inspection import *  # noqa: F403

@@ -1,0 +1,1 @@
+from ostraka.recipes.queue.job import *  # noqa: F403

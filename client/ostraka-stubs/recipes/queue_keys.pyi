@@ -1,0 +1,1 @@
+from ostraka.recipes.queue.keys import *  # noqa: F403

@@ -1,0 +1,1 @@
+from ostraka.recipes.queue.line import *  # noqa: F403

@@ -1,0 +1,1 @@
+from ostraka.recipes.queue.matcher import *  # noqa: F403

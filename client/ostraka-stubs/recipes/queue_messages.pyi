@@ -1,0 +1,1 @@
+from ostraka.recipes.queue.messages import *  # noqa: F403

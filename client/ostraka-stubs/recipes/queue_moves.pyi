@@ -1,0 +1,1 @@
+from ostraka.recipes.queue.moves import *  # noqa: F403

@@ -1,0 +1,1 @@
+from ostraka.recipes.queue.producer import *  # noqa: F403

@@ -1,0 +1,1 @@
+from ostraka.recipes.queue.puts import *  # noqa: F403

@@ -1,0 +1,1 @@
+from ostraka.recipes.queue.remote import *  # noqa: F403

@@ -1,0 +1,1 @@
+from ostraka.recipes.queue.cluster_time import *  # noqa: F403

@@ -1,0 +1,1 @@
+from ostraka.recipes.queue.worker import *  # noqa: F403

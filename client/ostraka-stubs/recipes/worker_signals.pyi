@@ -1,0 +1,1 @@
+from ostraka.recipes.queue.worker_signals import *  # noqa: F403

@@ -1,0 +1,1 @@
+from ostraka.recipes.queue.worker_sources import *  # noqa: F403
