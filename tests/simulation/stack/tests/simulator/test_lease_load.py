@@ -1,7 +1,8 @@
 """The invariants of cross-shard leases hold, and each of them detects a seeded bug."""
 
-from contextlib import ExitStack
+import asyncio
 from dataclasses import replace
+from itertools import count
 from unittest.mock import AsyncMock, patch
 
 import pytest
@@ -10,9 +11,12 @@ from ostraka._leases.copies import LeaseCall
 from ostraka._leases.keepalive import LeaseKeeper
 from ostraka._leases.protocol import FIRST_KEY
 from ostraka.v1.exchange_pb2 import Command
+from tests.simulation.stack.simulator.cluster import run
 from tests.simulation.stack.tiers.stack import LeasesTier
+from tests.simulation.stack.workloads.leases import LeaseLoad
+from tests.simulation.violation import Violation
 
-pytestmark = [pytest.mark.simulation, pytest.mark.long]
+pytestmark = pytest.mark.simulation
 
 
 async def revoke_in_first_shard(call, held):
@@ -29,36 +33,73 @@ async def pretend_to_renew(call, request):
 
 
 BUGS = {
-    "L4": (
-        patch.object(LeaseKeeper, "name_shards", lambda *_: ()),
-        patch("tests.simulation.stack.workloads.leases.STEPS", (20,)),  # Otherwise L5 would detect it first.
-    ),
-    "L5": (patch.object(LeaseCall, "revoke", revoke_in_first_shard),),
-    "L5 by id": (patch("ostraka_server.gateway.leases._LeaseCall.revoke", revoke_by_id_in_first_shard),),
-    "L4 by id": (
-        patch("ostraka_server.gateway.leases._LeaseCall.renew", pretend_to_renew),
-        patch("tests.simulation.stack.workloads.leases.STEPS", (20,)),
-    ),
-    "L6": (patch.object(LeaseKeeper, "_renew", AsyncMock(return_value=False)),),
+    "L4": patch.object(LeaseKeeper, "name_shards", lambda *_: ()),
+    "L5": patch.object(LeaseCall, "revoke", revoke_in_first_shard),
+    "L5 by id": patch("ostraka_server.gateway.leases._LeaseCall.revoke", revoke_by_id_in_first_shard),
+    "L4 by id": patch("ostraka_server.gateway.leases._LeaseCall.renew", pretend_to_renew),
+    "L6": patch.object(LeaseKeeper, "_renew", AsyncMock(return_value=False)),
 }
-SEEDS = {"L4 by id": 9}  # With many other seeds, another invariant or none detects this bug.
 
 
-def run(seed=1):
-    """Run a plan with one node and no faults other than splits."""
+class Script:
+    """Replaces a holder's random source. The holder puts two ascending keys, and then reads the second for 9 s."""
+
+    def __init__(self):
+        self._numbers = count()
+
+    def randrange(self, stop):
+        return next(self._numbers)
+
+    def choice(self, options):
+        return options[-1]
+
+    def random(self):
+        return 0.4
+
+    def uniform(self, low, high):
+        return 0.5
+
+    def expovariate(self, rate):
+        return 0.5
+
+
+class IdleLoad(LeaseLoad):
+    """The workload's holders and checks, without clients of its own."""
+
+    extra_clients = 0
+
+
+def hold_across_a_split(*, by_id):
+    """Hold one lease for more than twice its TTL, while a split moves its second key to another shard."""
+
+    async def scenario(cluster):
+        load = IdleLoad(replace(LeasesTier().draw(0), clients=0, lasting=frozenset(), injections=()), cluster)
+        hold = load._hold_by_id if by_id else load._hold
+
+        async def split():
+            await cluster.sleep(1.2)
+            await cluster.client().split("key 001")
+
+        await asyncio.gather(hold(cluster.client(), Script()), split())
+
+    return run(scenario, size=1)
+
+
+@pytest.mark.parametrize(("by_id", "ending"), [(False, "lease revoked"), (True, "lease revoked by id")])
+def test_the_invariants_hold_across_a_split(by_id, ending):
+    assert hold_across_a_split(by_id=by_id).counts[ending] == 1
+
+
+@pytest.mark.parametrize("bug", BUGS)
+def test_a_seeded_bug_breaks_its_invariant(bug):
+    with BUGS[bug], pytest.raises(Violation) as violation:
+        hold_across_a_split(by_id=bug.endswith("by id"))
+    assert violation.value.invariant == bug.split()[0]
+
+
+@pytest.mark.long
+def test_the_invariants_hold_under_a_random_load():
     tier = LeasesTier()
-    return tier.run(replace(tier.draw(seed), members=1, clients=1, keys=30, duration_s=10.0))
-
-
-def test_the_invariants_hold():
-    outcome = run()
+    outcome = tier.run(replace(tier.draw(1), members=1, clients=1, keys=30, duration_s=10.0))
     assert outcome.failure is None and outcome.counts["lease revoked"] and outcome.counts["split"]
     assert outcome.counts["lease revoked by id"]
-
-
-@pytest.mark.parametrize("rule", BUGS)
-def test_a_seeded_bug_breaks_its_invariant(rule):
-    with ExitStack() as stack:
-        for each in BUGS[rule]:
-            stack.enter_context(each)
-        assert run(SEEDS.get(rule, 1)).failure.invariant == rule.split()[0]
