@@ -19,9 +19,11 @@ from ostraka._shared.waiting import within
 from ostraka.errors import ClientClosed, OstrakaError, OutcomeUnknown, Retryable
 from ostraka.recipes.queue.job import Job
 from ostraka.recipes.queue.moves import UNUSED, Ending, describe
+from ostraka.recipes.queue.worker_executors import ExecutorCalls
 from ostraka.recipes.queue.worker_signals import on_sigterm
 from ostraka.recipes.queue.worker_sources import Delivery, Picker, Queue, Source, Start
 from ostraka.transport import process
+from ostraka.txn import Get, Range
 
 SHUTDOWN_TIMEOUT_S: Final = 25.0
 """The default wait for running jobs. Kubernetes kills a process 30 seconds after SIGTERM."""
@@ -33,7 +35,11 @@ FAILURE_PAUSE_S: Final = 1.0
 """The pause of a slot after a job has failed again in a queue that would redeliver it immediately and forever."""
 STUCK_HANDLERS_MAX: Final = 100
 """The number of handlers, in addition to `concurrency`, that may still run after their time limit."""
+BLOCKED_S_MAX: Final = 60.0
+"""The time for which a slot waits until stuck calls free a thread in an executor of the application."""
 INTERRUPTED: Final = Ending("interrupted", "the worker was stopped before the job had finished")
+BLOCKED: Final = "calls that have exceeded their time limit block an executor that the handler needs"
+RESTART: Final = "restart the process, and give the calls in the handler a timeout"
 AFTER_FINISHING: Final = "%s was already acknowledged or released, but then: %s"
 """The log message for a problem that can no longer affect the job."""
 
@@ -144,6 +150,18 @@ def _report_late(job: Job, problem: str) -> bool:
     return False
 
 
+async def _is_gone(queue: Queue, job: Job) -> bool:
+    """Return whether a job that has been delivered is known to exist in no state, so that it cannot run again."""
+    keys = queue._mover.keys
+    ready_or_running = Range(prefix=keys.job(job.id), keys_only=True)
+    delayed_or_failed = Get(keys.error(job.id))
+    try:
+        found = await queue._client.txn(then=[ready_or_running, delayed_or_failed])
+    except OstrakaError:
+        return False
+    return not found[ready_or_running].kvs and found[delayed_or_failed] is None
+
+
 class Worker:
     """One call of `Queue.run`. Any thread can create and stop it, and `run` runs on the client's event loop."""
 
@@ -169,6 +187,7 @@ class Worker:
         """The acknowledgements and releases that are in flight. They continue if their slot is cancelled."""
         self._stuck: set[asyncio.Future[Any]] = set()
         """The handlers that still run although their jobs were taken away."""
+        self._calls = ExecutorCalls(settings.concurrency)
 
     def stop(self) -> None:
         """Begin a graceful shutdown. This is safe in any thread or signal handler."""
@@ -210,6 +229,7 @@ class Worker:
             finally:
                 for task in (*helpers, *self._finishing):
                     task.cancel()
+                self._calls.close()
 
         _logger.info("the worker for %s has stopped", names)
         if self._error is not None:
@@ -243,7 +263,12 @@ class Worker:
 
         if running := sum(self._slots.values()):
             _logger.info("the worker is stopping, and waits for %s", counted(running, "running job"))
-        await within(self._clock, self._clock.now() + self._settings.shutdown_timeout_s, asyncio.wait(self._slots))
+
+        async def ended() -> None:
+            await asyncio.wait(self._slots)
+            await self._calls.until_idle()
+
+        await within(self._clock, self._clock.now() + self._settings.shutdown_timeout_s, ended())
 
     async def _abort(self) -> None:
         """Release the jobs that are still running, and wait for the requests in flight."""
@@ -271,6 +296,7 @@ class Worker:
                 self._slots[slot] = True
                 delivery = await self._process(*delivery)
                 self._slots[slot] = False
+                self._check_stuck()
 
         if delivery is not None:
             self._finish(self._release(delivery.job, UNUSED))
@@ -278,7 +304,8 @@ class Worker:
     async def _process(self, source: Source, job: Job) -> Delivery | None:
         """Run the handler, and finish the job. Return the next job if the acknowledgement has brought one."""
         began = self._clock.now()
-        handling = source.start(job)
+        with self._calls.tracking(job) if self._settings.time_limit_s < math.inf else nullcontext():
+            handling = source.start(job)
         try:
             await within(self._clock, began + self._settings.time_limit_s, asyncio.wait((handling,)))
         except asyncio.CancelledError:
@@ -313,15 +340,33 @@ class Worker:
     async def _time_out(self, job: Job, handling: asyncio.Future[Any]) -> None:
         """Release a job whose handler has exceeded the time limit."""
         problem = f"the handler exceeded its time limit of {self._settings.time_limit_s:g} s"
-        if not _report_late(job, problem):
+        ending = Ending("failed", problem)
+        blockers = self._calls.blockers_of(job)
+        self._calls.abandon(job)
+        if _report_late(job, problem):
+            pass
+        elif blockers:
+            ending = UNUSED
+            _logger.error("%s is returned without using an attempt, because %s", job._claim.name, BLOCKED)
+        else:
             _logger.error("%s has failed in attempt %d: %s", job._claim.name, job.attempts, problem)
 
-        await asyncio.wait((self._finish(self._take_away(job, handling, Ending("failed", problem))),))
-        if len(self._stuck) > self._settings.concurrency + STUCK_HANDLERS_MAX:
-            raise StuckHandlers(
-                f"{len(self._stuck)} handlers still run after their time limit, and cannot be stopped: restart the "
-                "process, and give the calls in the handler a timeout"
-            )
+        await asyncio.wait((self._finish(self._take_away(job, handling, ending)),))
+        if blockers and not self._is_stopping:  # The slot's next job would wait for the same executor.
+            slot = asyncio.current_task()
+            assert slot is not None
+            self._slots[slot] = False
+            await within(self._clock, self._clock.now() + BLOCKED_S_MAX, self._calls.until_one_ends(blockers))
+            if blockers <= self._calls.stuck:
+                raise StuckHandlers(f"{BLOCKED}: {RESTART}")
+
+    def _check_stuck(self) -> None:
+        """End the worker if too much is stuck. A handler with a timeout of its own can also leave a call behind."""
+        stuck = max(len(self._stuck), len(self._calls.stuck))
+        if stuck > self._settings.concurrency + STUCK_HANDLERS_MAX:
+            problem = f"{stuck} handlers still run after their time limit, and cannot be stopped"
+            self._error = self._error or StuckHandlers(f"{problem}: {RESTART}")
+            self.stop()
 
     def _return_unused(self, finishing: asyncio.Task[Delivery | None]) -> None:
         """Release the job that an acknowledgement has brought for a slot that was cancelled meanwhile."""
@@ -372,6 +417,11 @@ class Worker:
             claim.release(INTERRUPTED)
             raise
         except OstrakaError as error:
+            if isinstance(error, OutcomeUnknown) and claim.held.is_lost and await _is_gone(source.queue, job):
+                claim.is_finished = True
+                _logger.debug("%s is finished, although the response to its acknowledgement was lost", claim.name)
+                return None
+
             # After an error that the cluster has confirmed, the claim is lost and a repetition would fail too.
             is_temporary = isinstance(error, Retryable | OutcomeUnknown)
             if is_temporary and retries < ACK_RETRIES_MAX and not (retries and claim.held.is_lost):
@@ -385,7 +435,8 @@ class Worker:
     async def _take_away(self, job: Job, handling: asyncio.Future[Any], ending: Ending) -> None:
         """Release a job whose handler has not ended. A task is cancelled first, and a thread keeps running."""
         if not job._claim.is_finished:
-            job._revocation = ending.error  # This comes first, so that the handler's cleanup cannot finish the job.
+            # This comes first, so that the handler's cleanup cannot finish the job.
+            job._revocation = BLOCKED if ending is UNUSED else ending.error
         self._stuck.add(handling)
         handling.add_done_callback(self._stuck.discard)
         ignore_outcome(handling)

@@ -9,6 +9,8 @@ import pytest
 
 from ostraka.errors import ClientClosed, JobLost, OutcomeUnknown, PermissionDenied, Retryable
 from ostraka.recipes.queue import worker
+from ostraka.recipes.queue.moves import Ending
+from ostraka.recipes.queue.remote import RemoteTake
 from ostraka.txn import Enqueue, Increment
 from tests.simulation.stack.simulator.cluster import run
 from tests.simulation.stack.tests.coordination.recipe_steps import counting_requests, losing_one_response
@@ -276,6 +278,26 @@ def test_a_worker_reports_an_outage_once_and_does_not_repeat_the_job_that_ended_
     run(scenario)
     reports = [each.partition(",")[0] for each in warnings(caplog) if each.startswith("queue 'work' is")]
     assert reports == ["queue 'work' is unavailable", "queue 'work' is available again"]
+
+
+@pytest.mark.parametrize("fate", ["acknowledged", "ready", "delayed", "failed"])
+def test_a_lost_response_is_reported_only_if_the_job_still_exists(fate, monkeypatch, caplog):
+    send = RemoteTake.send_after_ack
+    endings = {"ready": worker.UNUSED, "delayed": Ending.of("error"), "failed": Ending.fatal("error")}
+
+    async def scenario(cluster):
+        async def lossy(take, claim):
+            await (claim._mover.put_back(claim.job, endings[fate]) if fate in endings else send(take, claim))
+            queue.stop()
+            raise OutcomeUnknown("the leader has died")
+
+        monkeypatch.setattr(RemoteTake, "send_after_ack", lossy)
+        queue = await filled(cluster.client(), "0")
+        await queue.run(Sleeper(cluster))
+        assert [job.state for job in await queue.jobs()] == [fate] * (fate in endings)
+
+    run(scenario, size=1)
+    assert any("may run again" in each for each in warnings(caplog)) if fate in endings else not warnings(caplog)
 
 
 def test_an_outage_does_not_delay_the_shutdown_for_long(caplog):

@@ -1,0 +1,187 @@
+"""Keeps the hung executor calls of one asyncio handler from failing other jobs. WORKER.md has the reasons.
+
+`asyncio.to_thread` and similar functions call the loop's `run_in_executor`. This module wraps that method, and passes
+the calls that do not come from a handler through unchanged. All state changes happen on the event loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import queue
+import threading
+from collections import deque
+from collections.abc import Callable, Iterator
+from concurrent.futures import Executor, Future
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Final
+
+THREADS_PER_SLOT: Final = min(32, (os.cpu_count() or 1) + 4)
+"""The size of asyncio's default executor. A worker has at most this many threads for each slot, plus the stuck ones."""
+
+_current: Final = ContextVar["tuple[ExecutorCalls, object] | None"]("ostraka_handler", default=None)
+
+
+@dataclass(eq=False, slots=True)
+class _Call:
+    """One call of `run_in_executor` that has not ended."""
+
+    job: object
+    executor: Executor | None
+    """The application's executor, or None for the worker's own threads."""
+    function: Callable[[], object]
+    result: Future[Any]
+
+
+class ExecutorCalls:
+    """The calls that the handlers of one worker run on other threads."""
+
+    def __init__(self, slots: int) -> None:
+        self.stuck: set[_Call] = set()
+        """The calls that still run although nothing waits for them."""
+        self._calls: set[_Call] = set()
+        self._changed = asyncio.Event()
+        self._loop: asyncio.AbstractEventLoop | None = None
+        """The worker's loop, from its first job until `close`."""
+        self._active_max = slots * THREADS_PER_SLOT
+        self._active: set[_Call] = set()
+        """The calls that have one of the worker's threads, and are not stuck."""
+        self._waiting: deque[_Call] = deque()
+        self._assigned: queue.SimpleQueue[_Call | None] = queue.SimpleQueue()
+        self._idle_threads = 0
+
+    @contextmanager
+    def tracking(self, job: object) -> Iterator[None]:
+        """Attribute the calls of the tasks that are created in the block, and of their descendants, to a job."""
+        self._loop = loop = asyncio.get_running_loop()
+        if "_ostraka_tracks_calls" not in vars(loop):
+            wrapper = partial(_run_in_executor, loop, loop.run_in_executor)
+            vars(loop).update(run_in_executor=wrapper, _ostraka_tracks_calls=True)
+
+        token = _current.set((self, job))
+        try:
+            yield
+        finally:
+            _current.reset(token)
+
+    def blockers_of(self, job: object) -> set[_Call]:
+        """Return the stuck calls behind which a job waits in an application's executor, unless it runs a call."""
+        own = [call for call in self._calls if call.job is job and not call.result.done()]
+        if any(call.result.running() for call in own):
+            return set()
+        executors = [call.executor for call in own if call.executor is not None]
+        return {call for call in self.stuck if call.executor in executors}
+
+    def abandon(self, job: object) -> None:
+        """Cancel the calls of a job that have not started, and count the others as stuck."""
+        own = [call for call in self._calls if call.job is job]
+        for call in own:  # This comes first, because a thread that is replaced below would start one of them.
+            call.result.cancel()
+        for call in own:
+            self._abandon(call)
+
+    async def until_one_ends(self, calls: set[_Call]) -> None:
+        """Wait until one of these stuck calls has ended."""
+        while calls <= self.stuck:
+            await self._changed.wait()
+
+    async def until_idle(self) -> None:
+        """Wait for the calls on the worker's threads that are not stuck. A handler may have left some running."""
+        while self._active:
+            await self._changed.wait()
+
+    def close(self) -> None:
+        """Let the threads end, and pass later calls through."""
+        self._loop = None
+        while self._waiting:
+            self._waiting.popleft().result.cancel()
+        self._assigned.put(None)
+
+    def _submit(self, job: object, executor: Executor | None, function: Callable[[], object]) -> asyncio.Future[Any]:
+        loop = asyncio.get_running_loop()
+        call = _Call(job, executor, function, Future() if executor is None else executor.submit(function))
+        self._calls.add(call)
+        call.result.add_done_callback(lambda _: _call_soon(loop, self._forget, call))
+        if executor is None:
+            self._waiting.append(call)
+            self._assign()
+
+        future = asyncio.wrap_future(call.result)
+        future.add_done_callback(lambda _: self._abandon(call))
+        return future
+
+    def _abandon(self, call: _Call) -> None:
+        if call.result.running():
+            self.stuck.add(call)
+            self._vacate(call)
+
+    def _forget(self, call: _Call) -> None:
+        self._calls.discard(call)
+        self.stuck.discard(call)
+        self._vacate(call)
+
+    def _vacate(self, call: _Call) -> None:
+        self._active.discard(call)
+        self._assign()
+        self._changed.set()
+        self._changed = asyncio.Event()
+
+    def _assign(self) -> None:
+        """Give threads to the waiting calls. They are daemons, so that a stuck one cannot prevent the exit."""
+        while self._waiting and len(self._active) < self._active_max:
+            call = self._waiting.popleft()
+            if not call.result.set_running_or_notify_cancel():
+                continue
+
+            if self._idle_threads:
+                self._idle_threads -= 1
+            else:
+                try:
+                    threading.Thread(target=self._serve, args=(self._loop,), name="ostraka-worker", daemon=True).start()
+                except RuntimeError as error:
+                    call.result.set_exception(error)
+                    continue
+            self._active.add(call)
+            self._assigned.put(call)
+
+    def _serve(self, loop: asyncio.AbstractEventLoop) -> None:
+        while (call := self._assigned.get()) is not None:
+            try:
+                report = partial(call.result.set_result, call.function())
+            except BaseException as error:
+                report = partial(call.result.set_exception, error)
+
+            _call_soon(loop, self._count_idle_thread)  # This comes first, so that the next call reuses the thread.
+            report()
+            del call, report
+        self._assigned.put(None)  # The next thread must end too.
+
+    def _count_idle_thread(self) -> None:
+        self._idle_threads += 1
+
+
+def _run_in_executor(
+    loop: asyncio.AbstractEventLoop,
+    original: Callable[..., Any],
+    executor: Executor | None,
+    func: Callable[..., object],
+    *args: object,
+) -> Any:
+    calls, job = _current.get() or (None, None)
+    if calls is None or calls._loop is not loop or asyncio._get_running_loop() is not loop:
+        return original(executor, func, *args)
+    return calls._submit(job, executor or _chosen_default(loop), partial(func, *args))
+
+
+def _chosen_default(loop: asyncio.AbstractEventLoop) -> Executor | None:
+    """Return the executor that the application has passed to `set_default_executor`. uvloop does not reveal it."""
+    executor: Executor | None = getattr(loop, "_default_executor", None)
+    return None if getattr(executor, "_thread_name_prefix", "") == "asyncio" else executor
+
+
+def _call_soon(loop: asyncio.AbstractEventLoop, function: Callable[..., object], *args: object) -> None:
+    with suppress(RuntimeError):  # The loop has been closed.
+        loop.call_soon_threadsafe(function, *args)
