@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-import importlib
 import os
-import sys
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import asdict
 from datetime import datetime
-from functools import reduce
 from typing import TYPE_CHECKING, Any, BinaryIO, TypeVar
 
 import click
@@ -42,7 +39,6 @@ T = TypeVar("T")
 JOB_ID = click.IntRange(1, 2**63 - 1)
 VALUE_BYTES_SHOWN = 60
 """The part of a job's value that a table shows."""
-LOG_FORMAT = "%(asctime)s %(levelname)s %(name)s: %(message)s"
 
 
 @click.group()
@@ -161,6 +157,10 @@ def work(
     is retried if it raises an exception. MODULE is imported from the current directory or from the installed packages.
     A queue is served only while those before it have no ready job.
 
+    The global options also apply to the clients that MODULE creates with Client.from_env(). If MODULE creates a client
+    or a global object for the queue, its settings replace the defaults. A parameter that is annotated as TypedJob
+    gets decoded jobs.
+
     The worker logs to standard error, and keeps running through outages. After SIGTERM, it finishes the running jobs
     and exits with code 0. Ctrl-C releases them immediately.
 
@@ -169,36 +169,25 @@ def work(
       ostraka queue work emails tasks:send_email --concurrency 8 --time-limit 1m
       ostraka queue work urgent bulk tasks:send_email
     """
-    import inspect
-    import logging
+    from ostraka.cli.work import environment
+    from ostraka.cli.work.application import Application
 
-    from ostraka import sync
+    given = environment.given_options()
+    variables = environment.variables_of(session, given)
+    click.get_current_context().with_resource(environment.exported(variables))
+    application = Application.load(function, value_type)
+
+    # These imports follow that of the application, which may patch the standard library.
+    from ostraka.cli.work.runner import Runner, configure_logging
     from ostraka.errors import OstrakaError
     from ostraka.recipes.queue.worker import StuckHandlers
 
-    sys.path.insert(0, os.getcwd())
-    handler = _imported(function)
-    kind = None if value_type is None else _imported(value_type)
-
-    # This follows the imports, and has no effect if the application has configured its logging there.
-    logging.basicConfig(level=logging.INFO, format=LOG_FORMAT)
-    if verbose:
-        logging.getLogger("ostraka").setLevel(logging.DEBUG)
-
-    def run(client: Client | sync.Client) -> Any:
-        view: Any = client if kind is None else client.typed(kind)
-        policy = {"backoff": backoff if any(backoff) else None, "max_deliveries": max_deliveries or None}
-        first, *others = (view.queue(os.fsencode(name), ttl=ttl, **policy) for name in names)
-        return first.run(handler, lower_priority=others, **options)
-
+    configure_logging(verbose=verbose)
+    policy = {"ttl": ttl, "backoff": backoff if any(backoff) else None, "max_deliveries": max_deliveries or None}
     try:
-        with as_usage_error():
-            if inspect.iscoroutinefunction(handler) or inspect.iscoroutinefunction(type(handler).__call__):
-                session.run(run, reports_outages=True)
-            else:
-                settings: dict[str, Any] = {"timeout": session.timeout, **session.tls, **session.credentials()}
-                with sync.Client(session.endpoints, **settings) as client:
-                    run(client)
+        with environment.exported(variables), as_usage_error():  # The application may have overwritten them.
+            environment.reload(session)
+            Runner(application, [os.fsencode(name) for name in names], policy, options, given).run(session)
     except OstrakaError as error:
         raise Failure(str(error), exit_code_of(error)) from error
     except StuckHandlers as error:
@@ -332,32 +321,6 @@ def purge(session: Session, name: str, ids: Sequence[int], state: State | None) 
     if state:
         return _print_count(session, "deleted", _inspect(session, name, "Deleting", lambda queue: queue.purge(state)))
     return _change(session, name, ids, "deleted", "ready, delayed or failed", lambda queue, job: queue.delete(job))
-
-
-def _imported(path: str) -> Any:
-    """Return the object that `module:name` refers to. If the module's own code fails, print its traceback."""
-    import traceback
-
-    module_name, _, name = path.partition(":")
-    if not all(part.isidentifier() for part in (*module_name.split("."), *name.split("."))):
-        raise click.UsageError(f"{path!r} must name a module and an object in it, as in tasks:send_email")
-
-    try:
-        module = importlib.import_module(module_name)
-    except (Exception, SystemExit) as error:
-        if isinstance(error, ModuleNotFoundError) and f"{module_name}.".startswith(f"{error.name}."):
-            raise Failure(
-                f"there is no module {module_name}: run the command in the directory that contains it, or install it "
-                "in the same environment as ostraka",
-                Exit.USAGE,
-            ) from None
-        traceback.print_exc()
-        raise Failure(f"importing {module_name} raised the exception above", Exit.USAGE) from None
-
-    try:
-        return reduce(getattr, name.split("."), module)
-    except AttributeError:
-        raise Failure(f"module {module_name} does not define {name}", Exit.USAGE) from None
 
 
 def _inspect(session: Session, name: str, label: str, work: Callable[[Inspector], Awaitable[T]]) -> T:

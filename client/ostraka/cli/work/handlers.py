@@ -1,0 +1,97 @@
+"""Finds out which kind of job a handler expects, also through its decorators."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final, get_args, get_origin
+
+from ostraka._typed.jobs import BaseTypedJob
+
+LAYERS_MAX: Final = 50
+PLAIN: Final = object()
+"""Stands for the annotation `Job`, whose values are not decoded."""
+UNKNOWN: Final = object()
+"""The type of the values of a `TypedJob` whose annotation does not name one that exists at run time."""
+
+
+def is_async(handler: object) -> bool:
+    """Return whether every call of a handler returns a coroutine."""
+    return inspect.iscoroutinefunction(handler) or inspect.iscoroutinefunction(type(handler).__call__)
+
+
+def wraps_async(handler: object) -> bool:
+    """Return whether a handler wraps a coroutine function. It may return the coroutine, or run it itself."""
+    return any(map(is_async, _layers(handler)))
+
+
+def annotated_type(handler: object) -> Any:
+    """Return T if the outermost annotation of a job is `TypedJob[T]`, PLAIN if it is `Job`, and else None.
+
+    The result is UNKNOWN if T is missing, or is imported only for type checkers.
+    """
+    for function in filter(inspect.isfunction, _layers(handler)):
+        try:
+            annotations = inspect.get_annotations(function)
+        except NameError:  # Python 3.14 evaluates them only now.
+            continue
+
+        names = getattr(inspect.unwrap(function), "__globals__", {})
+        for name, annotation in annotations.items():
+            if name != "return" and (found := _type_in(annotation, names)) is not None:
+                return found
+    return None
+
+
+def _type_in(annotation: Any, names: dict[str, Any]) -> Any:
+    annotation = _evaluated(annotation, names)
+    origin = get_origin(annotation) or annotation
+    if isinstance(origin, type) and issubclass(origin, BaseTypedJob):
+        value_type = _evaluated(next(iter(get_args(annotation)), UNKNOWN), names)
+        return UNKNOWN if isinstance(value_type, str) else value_type
+
+    name = annotation if isinstance(annotation, str) else getattr(origin, "__name__", "")
+    return {"Job": PLAIN, "TypedJob": UNKNOWN}.get(name.partition("[")[0].rpartition(".")[2])
+
+
+def _evaluated(annotation: Any, names: dict[str, Any]) -> Any:
+    """Return the object that an annotation stands for, or its text if that cannot be evaluated."""
+    annotation = getattr(annotation, "__forward_arg__", annotation)
+    with suppress(Exception):
+        for _ in range(2):  # `from __future__ import annotations` quotes a quoted annotation again.
+            if isinstance(annotation, str):
+                annotation = eval(annotation, names)  # noqa: S307  # It is source code of the application.
+    return annotation
+
+
+def _layers(handler: Any) -> Iterator[Any]:
+    """Yield a handler and the callables that it wraps, from the outside in."""
+    for _ in range(LAYERS_MAX):
+        if not callable(handler):
+            return
+        yield handler
+
+        if isinstance(handler, partial):
+            handler = handler.func
+        elif inspect.ismethod(handler):
+            handler = handler.__func__
+        elif hasattr(handler, "__wrapped__"):
+            handler = handler.__wrapped__
+        elif inspect.isfunction(handler):
+            handler = _enclosed_function(handler)
+        elif inspect.isfunction(call := type(handler).__call__):
+            handler = call
+        else:
+            return
+
+
+def _enclosed_function(wrapper: Any) -> Any:
+    """Return the only function in a closure, which is how a decorator without `functools.wraps` refers to it."""
+    functions = []
+    for cell in wrapper.__closure__ or ():
+        with suppress(ValueError):  # The cell is empty.
+            if inspect.isfunction(cell.cell_contents):
+                functions.append(cell.cell_contents)
+    return functions[0] if len(functions) == 1 else None

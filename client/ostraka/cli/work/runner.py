@@ -1,0 +1,210 @@
+"""Calls `Queue.run` as a script of the application would."""
+
+from __future__ import annotations
+
+import inspect
+import logging
+import os
+import threading
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import Any, Final
+
+import click
+
+from ostraka import aio, sync
+from ostraka._blocking.queue import Queue
+from ostraka._blocking.typed_queue import TypedQueue
+from ostraka._blocking.wrapping import unwrapped
+from ostraka._client.base import core_of
+from ostraka._client.core import Core
+from ostraka._routing.endpoints import TLS_FILES, asks_for_tls, endpoints_of, tls_of
+from ostraka.cli.exits import Exit
+from ostraka.cli.session import Session
+from ostraka.cli.work import handlers
+from ostraka.cli.work.application import Application
+from ostraka.recipes.queue.moves import UNUSED
+from ostraka.recipes.queue.worker import StuckHandlers
+from ostraka.recipes.queue.worker_signals import on_sigterm
+from ostraka.transport.credentials import WithToken
+from ostraka.transport.grpc import GrpcTransport
+
+EXIT_S: Final = 5.0
+"""The time that a process with stuck handlers gets to exit normally."""
+LOG_FORMAT: Final = "%(asctime)s %(levelname)s %(name)s: %(message)s"
+
+_logger: Final = logging.getLogger("ostraka")
+
+
+def configure_logging(*, verbose: bool) -> None:
+    """Log to standard error, unless the application has configured a handler."""
+    _logger.disabled = False  # `dictConfig` disables the loggers that the command has created before the import.
+    if all(isinstance(each, logging.NullHandler) for each in _logger.handlers):
+        logging.basicConfig(level=logging.INFO, format=LOG_FORMAT)
+    if verbose:
+        _logger.setLevel(logging.DEBUG)
+
+
+class Runner:
+    """The worker of one invocation of the command."""
+
+    def __init__(
+        self,
+        application: Application,
+        names: Sequence[bytes],
+        queue_options: Mapping[str, Any],
+        run_options: Mapping[str, Any],
+        given: set[str],
+    ) -> None:
+        """`given` names the options that are on the command line. The application can override the others."""
+        self._application = application
+        self._names = names
+        self._queue_options = queue_options
+        self._run_options = run_options
+        self._given = given
+        self._typed = application.instances(TypedQueue, aio.TypedQueue)
+        plain = [*application.instances(Queue, aio.Queue), *(each.raw for each in self._typed)]
+        self._declared: list[aio.Queue] = [unwrapped(each) for each in plain if bytes(each) in names]
+        """The application's own objects for the queues."""
+        self._is_async = handlers.is_async(application.handler)
+        self._is_stopped = False
+        self._first: Any = None
+
+    def run(self, session: Session) -> None:
+        """Run the worker until it is stopped. Raises the errors of `Queue.run`."""
+        core = self._choose_core(session)
+        if core is not None and "timeout" not in self._given:
+            session = replace(session, timeout=core.timeout)
+        if core is not None and not os.environ.get("OSTRAKA_ENDPOINTS"):
+            session = replace(session, endpoints=core.options.seeds)
+
+        for queue in self._declared:
+            queue._on_stop.add(self._stop)
+
+        handler = self._application.handler
+        with on_sigterm(self._stop):
+            if not self._is_async:
+                settings: dict[str, Any] = {**session.tls, **session.credentials(), **_connection(session, core)}
+                with sync.Client(session.endpoints, timeout=session.timeout, **settings) as client:
+                    self._serve(client, self._try_on_thread if handlers.wraps_async(handler) else handler)
+            if self._is_async:  # `_try_on_thread` may have set this.
+                session.run(self._serve_async, reports_outages=True, **_connection(session, core))
+
+    async def _serve_async(self, client: aio.Client) -> None:
+        try:
+            await self._serve(client, self._application.handler)
+        except StuckHandlers as error:
+            # A normal exit would wait forever for the stuck tasks, or for the threads of their executor.
+            timer = threading.Timer(EXIT_S, _exit_now, (error,))
+            timer.daemon = True
+            timer.start()
+            raise
+
+    def _stop(self) -> None:
+        self._is_stopped = True
+        if self._first is not None:
+            self._first.stop()
+
+    def _serve(self, client: aio.Client | sync.Client, handler: Any) -> Any:
+        self._first, *others = (self._queue(client, name) for name in self._names)
+        if self._is_stopped:
+            self._first.stop()
+        return self._first.run(handler, lower_priority=others, **self._run_options)
+
+    def _try_on_thread(self, job: Any) -> object:
+        """Call a decorated coroutine function. If it returns its coroutine, return the job and switch to asyncio."""
+        result = self._application.handler(job)
+        if not inspect.iscoroutine(result):
+            return result
+
+        result.close()
+        if not self._is_async:
+            self._is_async = True
+            self._first.stop()
+            _logger.info("the handler returns a coroutine, so the worker restarts with asyncio")
+        getattr(job, "raw", job)._end(UNUSED)
+        return None
+
+    def _choose_core(self, session: Session) -> Core | None:
+        """Return the application's client whose connection settings the worker copies, or None to use `session`."""
+        application = self._application
+        named = map(unwrapped, application.instances(sync.Client, aio.Client))
+        clients = [queue._client for queue in self._declared] or [*named, *application.clients]
+        cores = [core for core in map(core_of, clients) if not core.leasing.is_closed]
+        if not cores:
+            return None
+
+        addresses = endpoints_of(session.endpoints, None, None)
+        matching = [core for core in cores if _has_any(core, addresses)]
+        if not matching and not os.environ.get("OSTRAKA_ENDPOINTS"):
+            if not all(_has_any(core, cores[0].options.seeds) for core in cores):
+                raise click.UsageError("the application has clients of several clusters: choose one with --endpoints")
+            matching = cores
+
+        if not matching:
+            _logger.warning(
+                "the worker takes jobs from %s, but the application's client uses %s. If these are different "
+                "clusters, the handler writes to the second: create that client with Client.from_env(), or omit "
+                "--endpoints and unset OSTRAKA_ENDPOINTS",
+                ", ".join(addresses),
+                cores[0].name,
+            )
+            return None
+        return matching[0]
+
+    def _queue(self, client: Any, name: bytes) -> Any:
+        """Create the worker's object for a queue."""
+        options = dict(self._queue_options)
+        for queue in reversed([each for each in self._declared if bytes(each) == name]):
+            policy = queue._mover.policy
+            declared = {"ttl": queue._ttl, "backoff": policy.backoff, "max_deliveries": policy.max_deliveries}
+            options.update({key: value for key, value in declared.items() if value and key not in self._given})
+
+        value_type = self._application.value_type
+        if value_type is not None:
+            return client.typed(value_type).queue(name, **options)
+
+        value_type = handlers.annotated_type(self._application.handler)
+        typed = next((each for each in self._typed if bytes(each) == name), None)
+        if value_type is None and typed is not None:
+            _logger.warning(
+                "the application has %r, but the handler gets bytes in job.value: annotate its parameter as "
+                "ostraka.TypedJob to decode the jobs, or as ostraka.Job to keep the bytes",
+                typed,
+            )
+        if value_type is None or value_type is handlers.PLAIN:
+            return client.queue(name, **options)
+
+        if typed is not None:
+            wrap: Any = TypedQueue if isinstance(client, sync.Client) else aio.TypedQueue
+            return wrap(client, client.queue(name, **options), typed._codec)
+        if value_type is handlers.UNKNOWN:
+            raise click.UsageError("the handler takes a TypedJob of an unknown type: pass --type MODULE:CLASS")
+        return client.typed(value_type).queue(name, **options)
+
+
+def _exit_now(error: StuckHandlers) -> None:
+    _logger.error("the process exits without waiting for its threads: %s", error)
+    os._exit(Exit.FAULT)
+
+
+def _has_any(core: Core, addresses: Sequence[str]) -> bool:
+    return not set(core.options.seeds).isdisjoint(addresses)
+
+
+def _connection(session: Session, core: Core | None) -> dict[str, Any]:
+    """Return the client option that supplies the TLS settings and the token of `core` where `session` has none."""
+    if core is None:
+        return {}
+
+    transport = core.twin().options.transport
+    source = None
+    if isinstance(transport, WithToken):
+        source = transport._source
+        transport = transport._transport
+
+    if session.tls or asks_for_tls(session.endpoints):
+        transport = GrpcTransport(tls=tls_of(session.endpoints, *map(session.tls.get, TLS_FILES)))
+    if source is not None and not session.credentials():
+        transport = WithToken(transport, source)
+    return {"_transport": transport}
