@@ -26,6 +26,7 @@ from ostraka._calls.watching import RETRY_PAUSE_S
 from ostraka._codec import END_OF_KEYS, Bytes, Duration, as_bytes, key_value, seconds_of
 from ostraka._feed.cursor import Cursor
 from ostraka._feed.feed import Batch, Feed, InitialPage
+from ostraka._shared import isolation
 from ostraka.errors import (
     ClientClosed,
     Compacted,
@@ -56,6 +57,8 @@ READER_WAIT_S: Final = 0.05
 running a finalizer or signal handler that is waiting for the loop."""
 
 _logger: Final = logging.getLogger("ostraka")
+mirrors: Final[set[weakref.ref[Mirror]]] = set()
+"""The copies of all caches, which the test kit brings up to date before a test."""
 
 
 class Mirror:
@@ -67,7 +70,9 @@ class Mirror:
         self.entries: dict[bytes, KeyValue] = {}
         self.cursor: Cursor | None = None
         """The position of `entries`, or None before they are loaded."""
-        self.is_closed = False
+        self._is_closed = False
+        self.is_outdated = False
+        """Whether the copy was closed during a test that has ended. Its cache then loads a new one."""
         self.denial: OstrakaError | None = None
         """The error with which access control has rejected the latest attempt to update the cache."""
         self._watching = watching
@@ -94,6 +99,7 @@ class Mirror:
         self._was_forked = False
         self._has_warned = False
         process.restart_after_fork(self)
+        mirrors.add(weakref.ref(self, mirrors.discard))
 
     def _restart_in_child(self) -> None:
         self.lock = _thread.RLock()  # Another thread may have held it.
@@ -101,14 +107,25 @@ class Mirror:
         self._was_forked = True
 
     @property
+    def is_closed(self) -> bool:
+        """Whether the copy is no longer updated, because it, its client or its event loop was closed."""
+        return self._is_closed
+
+    @is_closed.setter
+    def is_closed(self, is_closed: bool) -> None:
+        if not self._is_closed:
+            isolation.undo_after_test(self, lambda mirror: setattr(mirror, "is_outdated", True))
+        self._is_closed = is_closed
+
+    @property
     def is_inherited(self) -> bool:
-        """Whether the cache is open but no longer updated, because this process was forked."""
-        return self._watching.successor is not None and not self.is_closed
+        """Whether the cache is open but no longer updated, because of a fork or the test kit."""
+        return self.is_outdated or (self._watching.successor is not None and not self._is_closed)
 
     @property
     def is_parents(self) -> bool:
-        """Whether the copy is inherited from the parent of this process, and not set aside by the test kit."""
-        return self._was_forked and self.is_inherited
+        """Whether the copy is inherited from the parent of this process or from an earlier test, and not set aside."""
+        return self.is_outdated or (self._was_forked and self.is_inherited)
 
     @property
     def has_lost_its_loop(self) -> bool:
@@ -470,7 +487,7 @@ class CacheView(_KeyContainer, Mapping[bytes, bytes]):
     @property
     def closed(self) -> bool:
         """Whether the cache or its client was closed. The cache then keeps its last state."""
-        return self._mirror.is_closed
+        return self._mirror.is_closed and not self._mirror.is_outdated
 
     def _loaded(self) -> Mirror:
         if (denial := (mirror := self._opened()).denial) is not None:
@@ -486,6 +503,8 @@ class CacheView(_KeyContainer, Mapping[bytes, bytes]):
         return mirror
 
     def _reload_in_child(self) -> None:
+        if self._mirror.is_outdated:
+            raise ClientClosed("the cache was closed during an earlier test: `await` it again")
         raise ClientClosed("the cache was loaded before the process was forked: `await` it again in the child")
 
 
@@ -545,6 +564,7 @@ class Cache(CacheView):
 
     async def close(self) -> None:
         """Stop updating the cache. It stays readable. Closing a closed cache has no effect."""
+        isolation.restore_after_test(self, "_is_closed")
         self._is_closed = True
         for mirror in {self._mirror, *self._mirrors.copy().values()}:
             mirror.close()
@@ -573,7 +593,8 @@ class Cache(CacheView):
         loop, watching = asyncio.get_running_loop(), self._current_watching()
         if (mirror := self._mirrors.get(loop)) is not None and not mirror.is_parents:
             return mirror
-        if self._is_closed or (self._mirror.is_inherited and not self._mirror.is_parents):
+        is_set_aside = self._mirror.is_inherited and not self._mirror.is_parents
+        if self._is_closed or (is_set_aside and self._mirror.has_started):
             return self._mirror
 
         for other, ended in self._mirrors.copy().items():
@@ -582,7 +603,7 @@ class Cache(CacheView):
                 if (finalizer := self._finalizers.pop(ended, None)) is not None:
                     finalizer.detach()
 
-        is_own = self._mirror._watching is watching
+        is_own = self._mirror._watching is watching and not self._mirror.is_outdated
         mirror = self._mirrors[loop] = self._mirror if is_own else self._new_mirror(watching)
         return mirror
 

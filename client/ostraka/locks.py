@@ -18,12 +18,14 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from types import TracebackType
 from typing import NamedTuple, Self
 
 from ostraka._codec import Bytes, Duration, as_bytes, ms_of, owner_name, seconds_of, ttl_of
 from ostraka._leases.acquisition import Acquisition, release
 from ostraka._leases.call_site import CallSite
+from ostraka._leases.keepalive import LeaseKeeper
 from ostraka._leases.lease import (
     DEFAULT_TTL_S,
     Hold,
@@ -37,6 +39,7 @@ from ostraka._leases.lease import (
 from ostraka._leases.owners import current_actor, is_alive
 from ostraka._leases.validity import HeldLease
 from ostraka._leases.waits import Waits, limit_of
+from ostraka._shared import isolation
 from ostraka.errors import (
     LockError,
     LockNotOwnedError,
@@ -382,6 +385,8 @@ class BaseLock(ABC):
         held.in_use = site.is_open or _can_release(me, self)
         held.on_lost = leasing.reporter(self._on_lost, self, f"{self._kind} {self.name!r}", is_renewed=self._renew)
         self._holds[me] = hold
+        if isolation.recordings:
+            isolation.undo_after_test(hold, partial(_end_with_test, weakref.ref(self), leasing.keeper), leasing.caller)
         if site.is_block:
             discard_holds(self._blocks, lambda each: not each.is_in_use())
             self._blocks.append(hold)
@@ -579,6 +584,14 @@ def discard_holds(holds: list[LockHold], condition: Callable[[LockHold], bool]) 
     for hold in filter(condition, holds.copy()):
         with suppress(ValueError):
             holds.remove(hold)
+
+
+def _end_with_test(reference: Callable[[], BaseLock | None], keeper: LeaseKeeper, hold: LockHold) -> None:
+    """End an acquisition that a test has not released. A `with` block that is still open notices the loss."""
+    if not hold.is_released:
+        keeper.end(hold.held)
+        if (lock := reference()) is not None and not hold.site.is_block:
+            lock._forget(hold)
 
 
 def _can_release(owner: object, lock: BaseLock) -> Callable[[], bool]:

@@ -6,6 +6,7 @@ import asyncio
 import functools
 import inspect
 import logging
+import threading
 import weakref
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Sequence
@@ -21,6 +22,8 @@ from ostraka._calls.watching import RETRY_PAUSE_S, WatchSource
 from ostraka._codec import Bytes, Duration, check_revision, key_or_range, key_value, prefix_end, seconds_of
 from ostraka._feed.cursor import Cursor
 from ostraka._feed.feed import Batch, Feed, InitialPage
+from ostraka._routing import ambient
+from ostraka._shared import isolation
 from ostraka._shared.background import Background
 from ostraka.clock import Clock, next_turn
 from ostraka.errors import ClientClosed, Retryable
@@ -464,6 +467,11 @@ class BaseSubscription:
         self._on_error = on_error
         self._start_error: Exception | None = None
 
+        # Another thread may belong to a fixture, and a module that a test imports is not imported again.
+        is_in_test = isolation.recordings and threading.current_thread() is threading.main_thread()
+        if is_in_test and not ambient.importing_module():
+            isolation.undo_after_test(self, type(self)._end_with_test)
+
     def __repr__(self) -> str:
         ended = "" if self.error is None else f", ended by {type(self.error).__name__}"
         return f"<ostraka.Subscription: {self._name}{ended}>"
@@ -471,6 +479,10 @@ class BaseSubscription:
     def __call__(self, event: Event) -> object:
         """Call the decorated function directly."""
         return self._function(event)
+
+    def _end_with_test(self) -> None:
+        """Close the watch of a blocking subscription. The class for asyncio overrides this."""
+        vars(self)["_watch"].close()
 
     def _log_callback_failure(self, cause: object) -> None:
         if isinstance(cause, Event):  # The value is not logged, because it may be a secret.
@@ -552,6 +564,10 @@ class Subscription(BaseSubscription):
             await wait
         finally:
             self._waiters -= 1
+
+    def _end_with_test(self) -> None:
+        with suppress(AttributeError, RuntimeError):  # The subscription has not started, or its loop has been closed.
+            self._task.get_loop().call_soon_threadsafe(self._task.cancel)
 
     def _gives_up(self) -> bool:
         return not self._keeps_trying and (self._waiters > 0 or self._on_error is not None)

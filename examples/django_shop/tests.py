@@ -5,7 +5,7 @@ from datetime import timedelta
 import shop
 from django.test import SimpleTestCase
 
-from ostraka.testing import ClusterMixin
+from ostraka.testing import ClusterMixin, run_jobs
 
 
 class ShopTests(ClusterMixin, SimpleTestCase):
@@ -14,7 +14,7 @@ class ShopTests(ClusterMixin, SimpleTestCase):
 
     def test_a_repeated_order_is_shipped_once(self):
         assert [self.order(17, 2).status_code for _ in range(2)] == [200, 200]
-        shop.shipments.run(shop.ship, burst=True)
+        assert run_jobs(shop.shipments, shop.ship) == 1
         assert self.ostraka_client.get("shipped/tea").text == "2"
 
     def test_the_configuration_limits_the_quantity(self):

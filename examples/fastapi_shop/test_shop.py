@@ -7,6 +7,8 @@ import pytest
 import shop
 from fastapi.testclient import TestClient
 
+from ostraka.testing import run_jobs
+
 TEA = {"item": "tea", "quantity": 2}
 
 
@@ -19,7 +21,7 @@ def web(ostraka_session_client):
 
 def test_a_repeated_order_is_shipped_once(web, ostraka_client):
     assert [web.put("/orders/17", json=TEA).status_code for _ in range(2)] == [200, 200]
-    asyncio.run(shop.shipments.run(shop.ship, burst=True))
+    assert asyncio.run(run_jobs(shop.shipments, shop.ship)) == 1
     assert ostraka_client.get("shipped/tea").text == "2"
 
 

@@ -564,6 +564,14 @@ def is_exiting() -> bool:
     return _exiting_thread is not None
 
 
+def reopen(client: BaseClient) -> None:
+    """Let the blocking client around `client` accept calls again if it was closed. The test kit replaces its core."""
+    for link in list(_links):
+        if link._client is client and link._closed and not is_exiting():
+            link._reset()
+            link._closed = False
+
+
 def _close_all() -> None:
     global _exiting_thread
     _exiting_thread = thread_id()

@@ -410,6 +410,12 @@ class LeaseKeeper:
         else:
             self.forget(held)
 
+    def end(self, held: HeldLease) -> None:
+        """Like `lose`, but without a report if the client's event loop has ended. The test kit causes this call."""
+        if not self._caller.is_active:
+            held.is_lost = True
+        self.lose(held)
+
     def lose(self, held: HeldLease) -> None:
         """Stop renewing a lease, and report its loss once."""
         primary = held.primary or held

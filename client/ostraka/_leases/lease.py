@@ -24,6 +24,7 @@ from ostraka._leases.call_site import CallSite
 from ostraka._leases.copies import LeaseCall
 from ostraka._leases.keepalive import LeaseKeeper
 from ostraka._leases.validity import HeldLease
+from ostraka._shared import isolation
 from ostraka._shared.background import ignore_outcome, shielded
 from ostraka.clock import Clock, next_turn
 from ostraka.errors import ClientClosed, DeadlineExceeded, OstrakaError
@@ -383,6 +384,9 @@ class Lease:
         leasing.keeper.drop(before)
         held.on_lost = leasing.reporter(self._on_lost, self, f"lease {self.id}", is_renewed=renew)
         held.in_use, held.holder = site.is_open or held.in_use, site
+        if isolation.recordings and self._site is None:
+            undo = partial(Lease._end_with_test, keeper=leasing.keeper, before=before, was_foreign=self._is_foreign)
+            isolation.undo_after_test(self, undo, leasing.caller)
         self._held, self._is_foreign, self._site = held, False, site
         if leasing.is_closed:
             leasing.keeper.lose(held)
@@ -390,6 +394,14 @@ class Lease:
             leasing.keeper.keep(held)
         else:
             leasing.keeper.leave(held, reports_loss=self._on_lost is not None)
+
+    def _end_with_test(self, keeper: LeaseKeeper, before: HeldLease, was_foreign: bool) -> None:
+        """Return to the state before a test granted the lease."""
+        if self._site is not None:
+            keeper.end(self._held)
+        self._held = before
+        self._is_foreign = was_foreign
+        self._site = None
 
     async def _undo(self, site: CallSite) -> None:
         """Stop renewing the lease if the interrupted call at `site` has granted it.

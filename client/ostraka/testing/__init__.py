@@ -9,7 +9,7 @@
         assert client.get("greeting").value == b"hello"
 
 pytest finds the fixtures `ostraka_cluster`, `ostraka_client` and `ostraka_aio_client` without any configuration.
-`ClusterMixin` serves `unittest` and Django's test runner.
+`ClusterMixin` serves `unittest` and Django's test runner. `run_jobs` runs the jobs of a queue inside a test.
 Exported names are imported on first use, because pytest imports this package in every run.
 """
 
@@ -21,12 +21,13 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from ostraka.testing.cluster import Cluster
     from ostraka.testing.errors import ClusterError
+    from ostraka.testing.jobs import run_jobs
     from ostraka.testing.mixin import ClusterMixin
     from ostraka.testing.node import Node
 
-__all__ = ["Cluster", "ClusterError", "ClusterMixin", "Node"]
+__all__ = ["Cluster", "ClusterError", "ClusterMixin", "Node", "run_jobs"]
 
-_MODULES = {"Cluster": "cluster", "ClusterError": "errors", "ClusterMixin": "mixin", "Node": "node"}
+_MODULES = {"Cluster": "cluster", "ClusterError": "errors", "ClusterMixin": "mixin", "Node": "node", "run_jobs": "jobs"}
 
 
 def __getattr__(name: str) -> object:

@@ -25,20 +25,25 @@ class Baseline:
     """The keys that are restored before each test. None stands for a key that was deleted."""
     leases: frozenset[int | bytes] = frozenset()
     """The ids of leases and the names of locks. They have owners, so they are left alone and not restored."""
+    quotas: dict[bytes, int] = field(default_factory=dict)
+    """The limit in bytes of each prefix that has a quota."""
 
     def since(self, earlier: Baseline) -> Baseline:
         """Return the changes that lead from `earlier` to these contents."""
         changed = (key for key in self.keys.keys() | earlier.keys if self.keys.get(key) != earlier.keys.get(key))
-        return Baseline({key: self.keys.get(key) for key in changed}, self.leases - earlier.leases)
+        quotas = dict(self.quotas.items() - earlier.quotas.items())
+        return Baseline({key: self.keys.get(key) for key in changed}, self.leases - earlier.leases, quotas)
 
 
 def combined(changes: Iterable[Baseline]) -> Baseline:
     """Return the contents of an empty cluster after these changes."""
     keys, leases = dict[bytes, Stored | None](), frozenset[int | bytes]()
+    quotas = dict[bytes, int]()
     for each in changes:
         keys |= each.keys
         leases |= each.leases
-    return Baseline({key: stored for key, stored in keys.items() if stored}, leases)
+        quotas |= each.quotas
+    return Baseline({key: stored for key, stored in keys.items() if stored}, leases, quotas)
 
 
 async def read(client: aio.Client) -> Baseline:
@@ -53,4 +58,5 @@ async def read(client: aio.Client) -> Baseline:
     return Baseline(
         {row.key: Stored(row.value, ttls.get(row.key)) for row in rows},
         frozenset(each.lock or each.lease for each in owned),
+        {each.prefix: each.limit_bytes for each in await client.quotas()},
     )

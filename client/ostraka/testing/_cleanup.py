@@ -1,4 +1,4 @@
-"""Removes the keys, leases, locks, users and roles that a test has left in a cluster."""
+"""Removes the keys, leases, locks, quotas, users and roles that a test has left in a cluster."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from ostraka.v1.access_pb2 import ACCESS_OFF, PolicyChange
 from ostraka.v1.lease_pb2 import LeaseInfo
 
 PAGE_KEYS = 5000
+PROBE = b"\0ostraka-testing"
 
 
 def reset_access(client: Client) -> None:
@@ -21,6 +22,31 @@ def reset_access(client: Client) -> None:
         users = (PolicyChange(remove_user=user.name) for user in policy.users)
         roles = (PolicyChange(remove_role=role.name) for role in policy.roles)
         client.access.change(PolicyChange(set_mode=ACCESS_OFF), *users, *roles)
+
+
+def reset_quotas(client: Client, baseline: Baseline) -> list[bytes]:
+    """Give the cluster exactly the quotas of the baseline. Return the prefixes that no longer have any."""
+    current = {each.prefix: each.limit_bytes for each in client.quotas()}
+    for prefix in current.keys() - baseline.quotas.keys():
+        client.remove_quota(prefix)
+    for prefix, limit in baseline.quotas.items() - current.items():
+        client.set_quota(prefix, limit)
+    return [prefix for prefix in current if not prefix.startswith(tuple(baseline.quotas))]
+
+
+def check_writable(client: Client, prefixes: list[bytes]) -> None:
+    """Raise QuotaExceeded if a shard still enforces the removed quota of one of these prefixes."""
+    for prefix in prefixes:
+        starts = [shard.start for shard in client.shards().shards if shard.start.startswith(prefix)]
+        for start in {prefix, *starts}:
+            client.put(start + PROBE, "probe")
+            client.delete(start + PROBE)
+
+
+def lost_locks(client: Client, baseline: Baseline) -> set[bytes]:
+    """Return the names of the baseline's locks that nobody holds any more."""
+    names = {each for each in baseline.leases if isinstance(each, bytes)}
+    return names and names - {each.lock for each in client.leases()}
 
 
 def remove_some(client: Client, baseline: Baseline) -> bool:

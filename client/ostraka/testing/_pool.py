@@ -9,6 +9,7 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, nullco
 from typing import Any, Final
 
 from ostraka.testing._baseline import Baseline, combined
+from ostraka.testing._objects import undoing_changes
 from ostraka.testing._redirection import Reopen, redirected
 from ostraka.testing.cluster import Cluster, unavailable
 from ostraka.testing.errors import ClusterError
@@ -39,6 +40,9 @@ class Pool:
         """Whether the shared cluster may have data that belongs to no scope."""
         self._may_have_faults = False
         self._running_tests = 0
+        self._clean_version: object = None
+        """The version of the shared cluster's data when `guard` last knew it to be that of the scopes."""
+        self._teardown = ExitStack()
 
     def share(self) -> None:
         """Point the environment and the application's clients at the shared cluster, until the pool is closed."""
@@ -73,26 +77,31 @@ class Pool:
         """Undo the faults that a test has left in the shared cluster, because a scope's teardown may use it."""
         if self._may_have_faults and not self._running_tests:
             self._reset_shared()
+        if not self._running_tests:  # A teardown that stops a global queue must not stop the next scope's worker.
+            self._teardown.enter_context(undoing_changes(_endpoints(self._shared)))
 
     def end_scope(self, scope: object) -> None:
         """Forget the data of a scope whose teardown has run."""
+        self._teardown.close()
+        self._clean_version = None
         self._close_scope()
         self._changes.pop(scope, None)
         self._needs_reset = True
 
     @contextmanager
     def guard(self) -> Iterator[None]:
-        """Keep a test that has not requested a cluster in the shared one. It sees the data of similar tests."""
+        """Keep a test that has not requested a cluster in the shared one, which is reset if its data has changed."""
         self.share()
         self._close_scope()
-        if self._may_have_faults:
+        if self._shared is not None and (self._may_have_faults or self._shared._version() != self._clean_version):
             self._reset_shared()
+            self._clean_version = self._shared._version()
 
         # A fixture may have pointed the environment at a cluster of its own.
         shared = self._shared
         redirection = shared.redirect() if shared and os.environ.get("OSTRAKA_ENDPOINTS") == shared.endpoints else None
         self._needs_reset = True
-        with self._running(), redirection or nullcontext():
+        with self._running(), redirection or nullcontext(), undoing_changes(_endpoints(shared)):
             yield
 
     @contextmanager
@@ -107,12 +116,14 @@ class Pool:
             cluster = self._unshared(options)
         with self._running(), cluster.redirect():
             try:
-                yield cluster
+                with undoing_changes(_endpoints(cluster)):
+                    yield cluster
             finally:
                 cluster._clients.close()
 
     def close(self) -> None:
         """End the redirection, and close all clusters."""
+        self._teardown.close()
         with ExitStack() as stack:
             for cluster in filter(None, (self._shared, *self._clusters.values())):
                 stack.callback(cluster.close)
@@ -155,7 +166,8 @@ class Pool:
         self._needs_reset = self._may_have_faults = False
 
     def _unshared(self, options: Mapping[str, Any]) -> Cluster:
-        key, baseline = _key(options), combined(self._changes.values())
+        key = _key(options)
+        baseline = Baseline(combined(self._changes.values()).keys)
         if key in self._clusters:
             try:
                 self._clusters[key]._reset(baseline)
@@ -171,6 +183,10 @@ class Pool:
         if baseline.keys:
             cluster._reset(baseline)
         return cluster
+
+
+def _endpoints(cluster: Cluster | None) -> list[str]:
+    return [] if cluster is None else [node.endpoint for node in cluster.nodes]
 
 
 def _key(options: Mapping[str, Any]) -> str:

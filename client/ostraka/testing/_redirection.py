@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Final, cast
 
 from ostraka import aio
+from ostraka._blocking import loop_thread
 from ostraka._blocking.wrapping import unwrapped
 from ostraka._client.base import core_of
 from ostraka._client.core import Core
@@ -23,7 +24,7 @@ _CREDENTIALS: Final = ("OSTRAKA_CA", "OSTRAKA_CERT", "OSTRAKA_KEY", "OSTRAKA_TOK
 
 
 Reopen = Callable[[], None]
-"""Makes the redirected asyncio clients usable again that the application has closed, as it does at its shutdown."""
+"""Makes the redirected clients usable again that the application has closed, as it does at its shutdown."""
 
 _lasting: Final = weakref.WeakSet[Core]()
 """The cores that clients have between tests. Unless a fixture has used such a core, each test gets a new one."""
@@ -41,6 +42,8 @@ def redirected(
         moved = weakref.WeakSet[aio.Client]()
 
         def visit(client: aio.Client) -> None:
+            if not is_lasting:
+                undo.callback(loop_thread.reopen, client)
             undo.enter_context(visiting(client, endpoints, _Token()))
             moved.add(client)
             if is_lasting:
@@ -48,6 +51,7 @@ def redirected(
 
         def reopen() -> None:
             for client in list(moved):
+                loop_thread.reopen(client)
                 if core_of(client).leasing.is_closed:
                     visit(client)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import math
 import os
 import secrets
@@ -30,8 +31,9 @@ from ostraka.errors import OstrakaError
 from ostraka.sync import Client
 from ostraka.testing import _baseline, _time
 from ostraka.testing._baseline import Baseline
-from ostraka.testing._cleanup import remove_some, reset_access, restore
+from ostraka.testing._cleanup import check_writable, lost_locks, remove_some, reset_access, reset_quotas, restore
 from ostraka.testing._holds import fences_of, lease_of
+from ostraka.testing._objects import sync_caches
 from ostraka.testing._redirection import Reopen, redirected
 from ostraka.testing.errors import ClusterError
 from ostraka.testing.node import Node
@@ -71,6 +73,7 @@ _FIXED_SETTINGS: Final = (
 )
 """The prefixes of the settings that a test cannot change."""
 
+_logger: Final = logging.getLogger("ostraka")
 _private: Final = weakref.WeakSet["Cluster"]()
 """The open clusters that have never redirected clients. A client of such a cluster is meant to stay with it."""
 
@@ -425,14 +428,21 @@ class Cluster:
     def reset(self) -> None:
         """Prepare for another test: heal the cluster, close its blocking clients, and remove keys, leases and locks.
 
-        Access control is turned off, and its users and roles are removed. Revisions and fencing tokens keep increasing,
-        and the history of the keys remains.
+        Access control is turned off, and users, roles and quotas are removed. Revisions and fencing tokens keep
+        increasing, and the history of the keys remains.
 
         Raises:
             ClusterError: The shards, nodes or placement settings have changed, the cluster is not healthy, or a client
                 keeps writing.
         """
         self._reset(Baseline())
+
+    def _version(self) -> object:
+        """Return a value that changes with the keys, leases and locks. It is cheaper than `_contents`."""
+        admin = self._admin
+        return self._wait(
+            "the data cannot be read", lambda: (admin.position(), {each.lease for each in admin.leases()})
+        )
 
     def _contents(self) -> Baseline:
         return self._wait("the data cannot be read", lambda: self._portal.run(_baseline.read(self._aio_admin)))
@@ -448,7 +458,13 @@ class Cluster:
             raise ClusterError("the cluster cannot be reset, because its shards or nodes have changed: start a new one")
         self._wait("the cluster cannot be reset", lambda: reset_access(self._admin))
         self._wait("the cluster cannot be reset", empty)
+        freed = self._wait("the cluster cannot be reset", lambda: reset_quotas(self._admin, baseline))
+        self._wait("the cluster cannot be reset", lambda: check_writable(self._admin, freed))
         self._wait("the cluster cannot be reset", lambda: restore(self._admin, baseline))
+        sync_caches([node.endpoint for node in self._nodes])
+
+        for name in self._wait("the cluster cannot be reset", lambda: lost_locks(self._admin, baseline)):
+            _logger.warning("a fixture's lock %r is not held in this test: give that fixture the scope of a test", name)
         for node in self._nodes:
             node._record("the cluster was reset; earlier lines belong to earlier tests")
 

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import functools
 import sys
 import unittest
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack
 from typing import Any, ClassVar
 
 from ostraka.sync import Client
@@ -17,8 +19,9 @@ __all__ = ["ClusterMixin"]
 class ClusterMixin(unittest.TestCase):
     """Gives each test of a `unittest` or Django test case a clean cluster. Available since 0.5.
 
-    List it before the other base classes, and call `super()` first in your own `setUp` and `setUpClass`. Once the
-    runner has loaded such a test, the environment and the application's clients use a test cluster for the whole run.
+    List it before the other base classes. Your own `setUp` and `setUpClass` run after the cluster is prepared, even if
+    they do not call `super()`. Once the runner has loaded such a test, the environment and the application's clients
+    use a test cluster for the whole run.
 
     Attributes:
         ostraka_options: The arguments of `Cluster`. Override it in your class.
@@ -36,6 +39,16 @@ class ClusterMixin(unittest.TestCase):
     ostraka_cluster: Cluster
     ostraka_client: Client
 
+    _ostraka_loan: tuple[Mapping[str, Any], ExitStack] | None = None
+    """The options of the running test's cluster, and the stack that returns it to the pool."""
+
+    def __init_subclass__(cls, **kwargs: Any) -> None:
+        super().__init_subclass__(**kwargs)
+        # Neither unittest nor Django requires these methods to call `super()`.
+        cls.setUp = _preceded(cls, "setUp", _begin_test)  # type: ignore[method-assign]
+        for name, step in (("setUpClass", _begin_class), ("tearDownClass", _end_class)):
+            setattr(cls, name, classmethod(_preceded(cls, name, step)))
+
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         # A runner creates all test objects before it runs any, so this also protects the tests of other classes.
@@ -46,19 +59,64 @@ class ClusterMixin(unittest.TestCase):
     @classmethod
     def setUpClass(cls) -> None:
         """Prepare the cluster for the data that the tests of this class share."""
-        pool = process_pool(cls.ostraka_options)
-        pool.begin_class(cls)
-        cls.addClassCleanup(pool.end_scope, cls)
+        _begin_class(cls)
         super().setUpClass()
 
     @classmethod
     def tearDownClass(cls) -> None:
         """Undo the faults of the last test, so that the class's cleanups find a healthy cluster."""
-        process_pool(cls.ostraka_options).prepare_teardown()
+        _end_class(cls)
         super().tearDownClass()
 
     def setUp(self) -> None:
         """Reset the cluster, and set `ostraka_cluster` and `ostraka_client`."""
-        self.ostraka_cluster = self.enterContext(process_pool(self.ostraka_options).lend(self.ostraka_options))
-        self.ostraka_client = self.ostraka_cluster.client()
+        _begin_test(self)
         super().setUp()
+
+
+_begun: set[type] = set()
+"""The classes whose tests are running."""
+
+
+def _preceded(owner: Any, name: str, step: Callable[[Any], None]) -> Any:
+    """Return a method that calls `step`, and then the method `name` that the class `owner` defines or inherits."""
+    own = vars(owner).get(name)
+
+    @functools.wraps(getattr(owner, name))
+    def method(subject: Any, *args: Any, **kwargs: Any) -> Any:
+        step(subject)
+        if own is None:
+            return getattr(super(owner, subject), name)(*args, **kwargs)
+        bound = own.__get__(None, subject) if isinstance(subject, type) else own.__get__(subject)
+        return bound(*args, **kwargs)
+
+    return method
+
+
+def _begin_class(cls: type[ClusterMixin]) -> None:
+    if cls not in _begun:
+        pool = process_pool(cls.ostraka_options)
+        pool.begin_class(cls)
+        _begun.add(cls)
+        cls.addClassCleanup(_begun.discard, cls)
+        cls.addClassCleanup(pool.end_scope, cls)
+
+
+def _end_class(cls: type[ClusterMixin]) -> None:
+    process_pool(cls.ostraka_options).prepare_teardown()
+
+
+def _begin_test(test: ClusterMixin) -> None:
+    """Give a test its cluster. A further call has an effect only if `setUp` has changed the options meanwhile."""
+    options = dict(test.ostraka_options)
+    if test._ostraka_loan is not None:
+        earlier, stack = test._ostraka_loan
+        if options == earlier:
+            return
+        stack.close()
+
+    stack = test.enterContext(ExitStack())
+    test.ostraka_cluster = stack.enter_context(process_pool(options).lend(options))
+    test.ostraka_client = test.ostraka_cluster.client()
+    test._ostraka_loan = (options, stack)
+    stack.callback(setattr, test, "_ostraka_loan", None)

@@ -1,0 +1,77 @@
+"""Keeps a test's changes to locks, queues, caches and other objects of a client from reaching the next test."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Collection, Coroutine, Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
+from typing import Any, Final
+
+from ostraka._calls.caller import Caller
+from ostraka._shared import isolation
+from ostraka.cache import mirrors
+from ostraka.errors import OstrakaError, Retryable
+from ostraka.testing.errors import ClusterError
+
+TIMEOUT_S: Final = 30.0
+"""The time for which a cache may catch up. An event loop of the application gets twice that time to respond."""
+
+
+@contextmanager
+def undoing_changes(endpoints: Collection[str]) -> Iterator[None]:
+    """Undo the changes that objects report during the block, in reverse order. `endpoints` are the test cluster's."""
+    isolation.recordings.append([])
+    try:
+        yield
+    finally:
+        for reference, undo, caller in reversed(isolation.recordings.pop()):
+            if (owner := reference()) is None:
+                continue
+            if caller is None or (_uses(caller, endpoints) and not _run_on_loop(caller, partial(_call, undo, owner))):
+                undo(owner)
+
+
+def sync_caches(endpoints: Collection[str]) -> None:
+    """Wait until the running caches of a cluster have seen its reset. Raises ClusterError."""
+    for reference in mirrors.copy():
+        mirror = reference()
+        if mirror is None or mirror.is_closed or mirror.is_inherited or not mirror.has_started:
+            continue
+
+        caller = mirror._watching.caller
+        if _uses(caller, endpoints):
+            with suppress(OstrakaError):  # The cache was closed meanwhile, or its reads raise the same error.
+                try:
+                    _run_on_loop(caller, partial(mirror.sync, TIMEOUT_S))
+                except Retryable as error:
+                    raise ClusterError(f"{mirror.name} may still have the keys of an earlier test: {error}") from None
+
+
+def _uses(caller: Caller, endpoints: Collection[str]) -> bool:
+    return any(seed in endpoints for seed in caller.router.nodes.seeds)
+
+
+async def _call(function: Callable[[Any], object], argument: object) -> None:
+    function(argument)
+
+
+def _run_on_loop(caller: Caller, work: Callable[[], Coroutine[Any, Any, None]]) -> bool:
+    """Run a coroutine function on a client's event loop. Return False if this thread cannot wait for that loop."""
+    loop = caller.loop
+    current = asyncio._get_running_loop()
+    if loop is None or loop is current or loop.is_closed():
+        return False
+
+    if loop.is_running():
+        running = asyncio.run_coroutine_threadsafe(work(), loop)
+        try:
+            running.exception(2 * TIMEOUT_S)
+        except TimeoutError:
+            raise ClusterError("an event loop of the application is blocked: stop it before the test ends") from None
+        running.result()
+    elif current is None:
+        loop.run_until_complete(work())
+    else:
+        return False
+    return True

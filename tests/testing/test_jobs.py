@@ -1,0 +1,81 @@
+"""`run_jobs` with each kind of queue."""
+
+import asyncio
+import inspect
+import threading
+
+import pytest
+
+from ostraka.errors import InvalidValue, WaitCancelled
+from ostraka.testing import Cluster, run_jobs
+
+pytestmark = [pytest.mark.e2e, pytest.mark.long]
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with Cluster(1) as cluster:
+        yield cluster
+
+
+@pytest.fixture(params=["blocking", "asyncio"])
+def client(cluster, request):
+    cluster.reset()
+    client = cluster.client(timeout=60) if request.param == "blocking" else cluster.aio_client(timeout=60)
+    yield client
+    done(client.close())
+
+
+def done(result):
+    return asyncio.run(result) if inspect.iscoroutine(result) else result
+
+
+def summary(queue):
+    return sorted((job.text, job.state, job.attempts) for job in done(queue.jobs()))
+
+
+def test_jobs_and_their_successors_run_on_the_calling_thread(client):
+    def handler(job):
+        assert threading.current_thread() is own
+        return queue.put(job.value - 1) if job.value else None
+
+    own = threading.current_thread()
+    queue = client.typed(int).queue("jobs")
+    done(queue.put(2))
+    assert done(run_jobs(queue, handler)) == 3
+    assert summary(queue.raw) == []
+
+
+def test_the_first_error_is_raised_and_its_job_is_retried_later(cluster, client):
+    queue = client.queue("jobs", backoff=(3600, 3600))
+    done(queue.put_many(["0", "1"]))
+    with pytest.raises(ZeroDivisionError):
+        done(run_jobs(queue, lambda job: 1 / job.json()))
+    assert summary(queue) == [("0", "delayed", 1), ("1", "ready", 0)]
+    assert done(run_jobs(queue, repr)) == 1
+
+    cluster.advance_time(3600)
+    assert done(run_jobs(queue, repr)) == 1
+
+
+def test_a_released_job_runs_once_and_does_not_hide_the_others(client):
+    queue = client.queue("jobs", max_deliveries=5)
+    done(queue.put_many(["a", "b"]))
+    assert done(run_jobs(queue, lambda job: job.release())) == 2
+    assert summary(queue) == [("a", "ready", 1), ("b", "ready", 1)]
+
+
+def test_mistakes_are_raised(client):
+    queue = client.typed(int).queue("jobs")
+    done(queue.raw.put("seven"))
+    with pytest.raises(InvalidValue):
+        done(run_jobs(queue, repr))
+    with pytest.raises(TypeError, match="nothing runs"):
+        done(run_jobs(queue.raw, lambda job: (each for each in job.text)))
+    with pytest.raises(TypeError, match="queue must be"):
+        run_jobs("jobs", repr)
+
+    queue.stop()
+    with pytest.raises(WaitCancelled):
+        done(run_jobs(queue, repr))
+    assert done(queue.size()) == 1
