@@ -11,26 +11,21 @@ types and documentation, and block the calling thread.
 from __future__ import annotations
 
 import functools
-import inspect
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Callable, Iterable
 from datetime import datetime
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, Self, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Concatenate, Literal, ParamSpec, Self, TypeVar, cast, overload
 
 from ostraka import aio
 from ostraka._blocking.access import Access
-from ostraka._blocking.declarations import sync as declarations
-from ostraka._blocking.locks import Election, Lease, Lock, in_a_thread
+from ostraka._blocking.generated.sync import ClientMethods
 from ostraka._blocking.loop_thread import Portal
-from ostraka._blocking.queue import Queue
-from ostraka._blocking.recipes import Barrier, ReadWriteLock, Semaphore
 from ostraka._blocking.rows import Rows
 from ostraka._blocking.transactions import Transaction, transact
 from ostraka._blocking.typed import TypedFactory
-from ostraka._blocking.watches import Cache, Subscription, Watch
-from ostraka._blocking.wrapping import Wrapper, blocking_method, documented_like
+from ostraka._blocking.watches import Subscription, Watch
+from ostraka._blocking.wrapping import Wrapper
 from ostraka._calls.bulk import Items, delete_windows, item_windows, key_windows, read_window
-from ostraka._calls.scan import Scan
 from ostraka._calls.tracing import span_of
 from ostraka._client.admin import Progress
 from ostraka._client.base import BaseClient, core_of
@@ -38,7 +33,6 @@ from ostraka._client.core import Core
 from ostraka._client.transactional import decorate
 from ostraka._codec import Bytes, Duration, Leased, ReadOptions
 from ostraka._routing.endpoints import ClientFactories
-from ostraka._shared.deprecation import warns_of_positional_end
 from ostraka.balancing import Balancing
 from ostraka.position import Position
 from ostraka.v1 import cluster_pb2
@@ -50,69 +44,15 @@ if TYPE_CHECKING:
 Parameters = ParamSpec("Parameters")
 Owner = TypeVar("Owner")
 Result = TypeVar("Result")
+
+# These two are unused, but programs can import them from earlier releases.
 Inner = TypeVar("Inner")
 Made = TypeVar("Made")
 
 __all__ = ["Client", "Rows"]
 
 
-def _iterating(
-    method: Callable[Concatenate[aio.Client, Parameters], Scan],
-) -> Callable[Concatenate[Client, Parameters], Rows]:
-    """Wrap a method of the asyncio client that returns a range scan, so that it returns a blocking iterator instead."""
-
-    @documented_like(method)
-    @functools.wraps(method)
-    def call(self: Client, /, *args: Parameters.args, **kwargs: Parameters.kwargs) -> Rows:
-        self = self._here()
-        return Rows(self._portal, method(self._inner, *args, **kwargs))
-
-    vars(call)["__signature__"] = inspect.signature(method).replace(return_annotation="Iterator[KeyValue]")
-    return call
-
-
-def _making(
-    method: Callable[Concatenate[aio.Client, Parameters], Inner], kind: Callable[[Portal, Inner], Made]
-) -> Callable[Concatenate[Client, Parameters], Made]:
-    """Wrap an asyncio client's factory method, such as `lock`, so that it returns the blocking class `kind`."""
-
-    @documented_like(method)
-    @functools.wraps(method)
-    def call(self: Client, /, *args: Parameters.args, **kwargs: Parameters.kwargs) -> Made:
-        made: Made
-        self = self._here()
-        if "on_lost" in kwargs:
-            kwargs["on_lost"] = in_a_thread(cast(Any, kwargs["on_lost"]), lambda: made)
-        made = kind(self._portal, method(self._inner, *args, **kwargs))
-        return made
-
-    name = getattr(kind, "__name__", "")
-    vars(call)["__signature__"] = inspect.signature(method).replace(return_annotation=name)
-    return call
-
-
-def _changing(
-    method: Callable[Concatenate[aio.Client, Parameters], Coroutine[Any, Any, cluster_pb2.ChangeResponse]],
-) -> Callable[Concatenate[Client, Parameters], cluster_pb2.ChangeResponse]:
-    """Wrap a method that changes the cluster's nodes, so that its `progress` function runs on the calling thread."""
-
-    @documented_like(method)
-    @functools.wraps(method)
-    def call(self: Client, /, *args: Parameters.args, **kwargs: Parameters.kwargs) -> cluster_pb2.ChangeResponse:
-        options: dict[str, Any] = dict(kwargs)
-        kwargs["wait"] = False
-        self = self._here()
-        change = self._portal.run(method(self._inner, *args, **kwargs))
-        if options.get("wait", True) and not options.get("dry_run"):
-            self.wait_for_change(
-                change, **{name: options.get(name) for name in ("progress", "wait_timeout", "timeout")}
-            )
-        return change
-
-    return call
-
-
-class Client(declarations.ClientMethods, Wrapper[aio.Client], TypedFactory, ClientFactories):
+class Client(ClientMethods, TypedFactory, ClientFactories):
     """A client of one cluster. One endpoint is enough, because the client discovers the other nodes.
 
     Every call ends within its `timeout`, even if no node responds. Until then it is retried. A retried write is
@@ -137,13 +77,6 @@ class Client(declarations.ClientMethods, Wrapper[aio.Client], TypedFactory, Clie
 
     _standby: tuple[Client, Core] | None = None
     """The standby client, and the core from which it was derived. The test kit and a fork replace that core."""
-
-    if not TYPE_CHECKING:
-
-        @functools.wraps(aio.Client.__init__)
-        def __init__(self, *args: Any, **kwargs: Any) -> None:
-            inner = aio.Client(*args, **kwargs)
-            super().__init__(Portal(inner), inner)
 
     def _here(self) -> Self:
         """Return this client, or its standby client if a finalizer is blocking its event loop."""
@@ -179,7 +112,6 @@ class Client(declarations.ClientMethods, Wrapper[aio.Client], TypedFactory, Clie
     ) -> None:
         self.close()
 
-    @documented_like(aio.Client.close)
     def close(self) -> None:
         """Release the locks and leases that the client renews, and close its sessions and connections.
 
@@ -193,7 +125,6 @@ class Client(declarations.ClientMethods, Wrapper[aio.Client], TypedFactory, Clie
             if self._standby is not None:
                 self._standby[0].close()
 
-    @documented_like(aio.Client.get_many)
     def get_many(
         self,
         keys: Iterable[Bytes],
@@ -229,7 +160,6 @@ class Client(declarations.ClientMethods, Wrapper[aio.Client], TypedFactory, Clie
             get = self._inner._bulk_get(ReadOptions(revision, at, serializable, max_staleness, min_revision), timeout)
             return [found for window in key_windows(keys) for found in self._portal.run(read_window(get, window))]
 
-    @documented_like(aio.Client.put_many)
     def put_many(
         self,
         items: Items,
@@ -261,7 +191,6 @@ class Client(declarations.ClientMethods, Wrapper[aio.Client], TypedFactory, Clie
             for window in item_windows(items, is_fenced=fence is not None):
                 self._portal.run(bulk.write(window))
 
-    @documented_like(aio.Client.delete_many)
     def delete_many(
         self, keys: Iterable[Bytes], *, fence: Fence | Iterable[Fence] | None = None, timeout: Duration | None = None
     ) -> int:
@@ -291,7 +220,6 @@ class Client(declarations.ClientMethods, Wrapper[aio.Client], TypedFactory, Clie
                 self._portal.run(bulk.write(window))
         return bulk.changed
 
-    @documented_like(aio.Client.transact)
     def transact(
         self,
         function: Callable[[Transaction], Result],
@@ -331,7 +259,6 @@ class Client(declarations.ClientMethods, Wrapper[aio.Client], TypedFactory, Clie
         self, function: Callable[Concatenate[Owner, Transaction, Parameters], Result]
     ) -> Callable[Concatenate[Owner, Parameters], Result]: ...
 
-    @documented_like(aio.Client.transactional)
     def transactional(
         self, function: Callable[Concatenate[Transaction, Parameters], Result] | Callable[..., Result]
     ) -> Callable[Parameters, Result]:
@@ -345,7 +272,6 @@ class Client(declarations.ClientMethods, Wrapper[aio.Client], TypedFactory, Clie
         """
         return decorate(function, Transaction, self.transact)
 
-    @documented_like(aio.Client.wait_for_change)
     def wait_for_change(
         self,
         change: cluster_pb2.ChangeResponse,
@@ -378,7 +304,6 @@ class Client(declarations.ClientMethods, Wrapper[aio.Client], TypedFactory, Clie
             if waiter.is_complete:
                 return report
 
-    @documented_like(aio.Client.on_change)
     def on_change(
         self,
         key: Bytes | None = None,
@@ -420,52 +345,3 @@ class Client(declarations.ClientMethods, Wrapper[aio.Client], TypedFactory, Clie
         return lambda function: Subscription(
             Watch(self._portal, watch(timeout=timeout), starts=not start_in_background), function, on_error
         )
-
-    if not TYPE_CHECKING:
-        get = blocking_method(aio.Client.get, is_short=True)
-        read = blocking_method(aio.Client.read, is_short=True)
-        put = blocking_method(aio.Client.put, is_short=True)
-        delete = warns_of_positional_end(blocking_method(aio.Client.delete, is_short=True))
-        increment = blocking_method(aio.Client.increment, is_short=True)
-        expire = blocking_method(aio.Client.expire, is_short=True)
-        ttl = blocking_method(aio.Client.ttl, is_short=True)
-        range = _iterating(aio.Client.range)
-        count = blocking_method(aio.Client.count, is_short=True)
-        txn = blocking_method(aio.Client.txn, is_short=True)
-        position = blocking_method(aio.Client.position, is_short=True)
-        ping = blocking_method(aio.Client.ping, is_short=True)
-        compact = blocking_method(aio.Client.compact)
-        watch = _making(aio.Client.watch, Watch)
-        cache = _making(aio.Client.cache, Cache)
-        transaction = _making(aio.Client.transaction, Transaction)
-        lease = _making(aio.Client.lease, Lease)
-        lock = _making(aio.Client.lock, Lock)
-        election = _making(aio.Client.election, Election)
-        semaphore = _making(aio.Client.semaphore, Semaphore)
-        rwlock = _making(aio.Client.rwlock, ReadWriteLock)
-        barrier = _making(aio.Client.barrier, Barrier)
-        queue = _making(aio.Client.queue, Queue)
-        locks = blocking_method(aio.Client.locks)
-        raise_token_floor = blocking_method(aio.Client.raise_token_floor)
-        leases = blocking_method(aio.Client.leases)
-        status = blocking_method(aio.Client.status)
-        members = blocking_method(aio.Client.members)
-        shards = blocking_method(aio.Client.shards)
-        transfer_leader = blocking_method(aio.Client.transfer_leader)
-        split = blocking_method(aio.Client.split)
-        enable_etcd = blocking_method(aio.Client.enable_etcd)
-        etcd_status = blocking_method(aio.Client.etcd_status)
-        set_quota = blocking_method(aio.Client.set_quota)
-        remove_quota = blocking_method(aio.Client.remove_quota)
-        quotas = blocking_method(aio.Client.quotas)
-        init_cluster = blocking_method(aio.Client.init_cluster)
-        finish_upgrade = blocking_method(aio.Client.finish_upgrade)
-        nodes = blocking_method(aio.Client.nodes)
-        events = blocking_method(aio.Client.events)
-        add_node = _changing(aio.Client.add_node)
-        replace_node = _changing(aio.Client.replace_node)
-        remove_nodes = _changing(aio.Client.remove_nodes)
-        drain_node = _changing(aio.Client.drain_node)
-        undrain_node = blocking_method(aio.Client.undrain_node)
-        move_replica = _changing(aio.Client.move_replica)
-        configure_placement = _changing(aio.Client.configure_placement)

@@ -1,7 +1,4 @@
-"""A Griffe extension that shows the SDK's blocking classes as they are at run time, without importing them.
-
-The blocking classes derive methods from the asyncio ones, which `ostraka._blocking.declarations` declares.
-"""
+"""A Griffe extension that prepares the signatures and docstrings of the SDK for display."""
 
 import re
 import textwrap
@@ -12,15 +9,11 @@ _EXAMPLE = re.compile(r"^(Examples?):\n((?:(?:    .*)?\n)+)", flags=re.MULTILINE
 _NAMES = re.compile(r"^    [a-z_]+(, [a-z_]+)+:", flags=re.MULTILINE)
 
 
-class Blocking(griffe.Extension):
-    """Completes the blocking classes, and prepares all signatures and docstrings for display."""
+class Display(griffe.Extension):
+    """Hides private parameters, and formats examples and lists of parameters."""
 
     def on_package(self, *, pkg, **kwargs):
         """Rewrite the package once all its modules are loaded."""
-        for blocking in (pkg["sync"], pkg["_blocking"]):
-            for each in list(_walk(blocking)):
-                if each.parent.is_class:
-                    _use_declaration(pkg["_blocking.declarations"], each)
         for each in _walk(pkg):
             if each.is_function:  # Parameters such as `_clock` exist only for the tests.
                 each.parameters = griffe.Parameters(*(one for one in each.parameters if not one.name.startswith("_")))
@@ -41,11 +34,3 @@ def _walk(parent):
 def _fenced(example):
     code = f"```python\n{textwrap.dedent(example[2]).strip()}\n```"
     return f"{example[1]}:\n\n{code}\n\n"
-
-
-def _use_declaration(declarations, member):
-    """Remove an assignment such as `get = blocking_method(aio.Client.get)`, which hides its inherited declaration."""
-    module = declarations.members.get(member.module.name)
-    declared = None if module is None else module.members.get(f"{member.parent.name}Methods")
-    if declared is not None and member.name in declared.members:
-        member.parent.del_member(member.name)

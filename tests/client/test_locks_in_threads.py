@@ -1,6 +1,7 @@
 """The lifetime of the synchronous client's locks, and their ownership by threads."""
 
 import gc
+import inspect
 import itertools
 import queue
 import sys
@@ -166,7 +167,8 @@ def test_an_exception_at_any_point_of_acquire_or_release_leaves_nothing_held(cli
     client.get("key")
     lock, step = client.lock("door"), 0
     start = sys.modules["ostraka._blocking.locks"].Lock.release.__code__
-    first_protected = min(line for _, _, line in start.co_lines() if line) + 5
+    lines, first_line = inspect.getsourcelines(start)
+    first_protected = first_line + [line.strip() for line in lines].index("try:") + 1
 
     def has_not_begun(frame):
         """No function can handle an exception that arrives before its `try` statement."""

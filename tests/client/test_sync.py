@@ -48,9 +48,10 @@ def test_both_clients_have_the_same_signatures_and_docstrings(name: str) -> None
     if isinstance(theirs, property):
         assert isinstance(ours, property) and ours.__doc__ == theirs.__doc__
         ours, theirs = ours.fget, theirs.fget
-    signature = inspect.signature(theirs)
+    ours = ours.__get__(object())  # Binding removes `self`, whose type differs.
+    signature = inspect.signature(theirs.__get__(object()))
     if name == "range":
-        signature = signature.replace(return_annotation="Iterator[KeyValue]")
+        signature = signature.replace(return_annotation="Rows")
     if name in ("transact", "transactional"):  # These take functions that are not coroutines.
         assert list(inspect.signature(ours).parameters) == list(signature.parameters)
     else:

@@ -1,10 +1,12 @@
 """What earlier releases offered to programs is still there and means the same. `records/` has a folder for each."""
 
 from pathlib import Path
+from typing import get_type_hints
 
 import pytest
 
 import ostraka
+from ostraka import aio
 from ostraka_server.api.grpc.builtin.server import REQUESTS_PER_CONNECTION
 from ostraka_server.config import Config, Limits
 from tests.compatibility import (
@@ -37,6 +39,17 @@ DERIVED_LIMITS = {
 RAISED_LIMITS = {"etcd.response_bytes_max": 1 << 30}
 """The limits whose default has been raised since a release."""
 
+BLOCKING_RESULTS = {
+    "range": "Rows",
+    "rwlock": "ReadWriteLock",
+    **{
+        name: name.title()
+        for name in ("barrier", "cache", "election", "lease", "lock", "queue", "semaphore", "transaction", "watch")
+    },
+}
+MISRECORDED = ["ostraka.Client(balancer)", *(f"ostraka.Client.{method}()" for method in BLOCKING_RESULTS)]
+"""Up to 0.5, these annotations were borrowed from the asyncio client, so the records do not name the actual types."""
+
 
 @pytest.fixture(params=RECORDS, ids=lambda folder: folder.name)
 def record(request):
@@ -57,7 +70,21 @@ def compare(recorded: Offer, offered: Offer) -> None:
 @pytest.mark.parametrize("record", short_and_long(RECORDS[-1:], RECORDS[:-1]), ids=lambda folder: folder.name)
 def test_the_sdk(record):
     recorded = load(record / "sdk.json")
-    compare(recorded, sdk.offered(sdk.names_of(recorded)))
+    offered = sdk.offered(sdk.names_of(recorded))
+    corrected = {thing: as_recorded(thing, recorded, offered) for thing in MISRECORDED if thing in recorded}
+    compare(recorded, {**offered, **corrected})
+
+
+def as_recorded(thing, recorded, offered):
+    """Return what is offered for a misrecorded thing, with the types of the record. The next test checks the types."""
+    types = {name: value for name, value in recorded[thing].items() if name in ("gives", "takes", "operators")}
+    return {**offered[thing], **types}
+
+
+def test_the_types_that_were_misrecorded():
+    assert get_type_hints(ostraka.Client.__init__)["balancer"] == aio.Balancer
+    for method, result in BLOCKING_RESULTS.items():
+        assert get_type_hints(getattr(ostraka.Client, method))["return"] is getattr(ostraka, result)
 
 
 @recorded_in("modules.json")

@@ -2,17 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
-from ostraka import access
-from ostraka._blocking.declarations import access as declarations
-from ostraka._blocking.wrapping import Wrapper, blocking_method, documented_like
+from ostraka._blocking.generated.access import AccessMethods
 
 __all__ = ["Access"]
 
 
-@documented_like(access.Access)
-class Access(declarations.AccessMethods, Wrapper[access.Access]):
+class Access(AccessMethods):
     """The users, roles, tokens and access mode of a cluster.
 
     All methods except `whoami` and `explain` need the permission `admin` if the mode is "on". Every change is
@@ -24,18 +19,3 @@ class Access(declarations.AccessMethods, Wrapper[access.Access]):
         client.access.add_user("checkout", roles="shop")
         created = client.access.create_token("checkout", ttl=timedelta(days=90))
     """
-
-    if not TYPE_CHECKING:
-        whoami = blocking_method(access.Access.whoami)
-        policy = blocking_method(access.Access.policy)
-        explain = blocking_method(access.Access.explain)
-        change = blocking_method(access.Access.change)
-        set_mode = blocking_method(access.Access.set_mode)
-        add_user = blocking_method(access.Access.add_user)
-        edit_user = blocking_method(access.Access.edit_user)
-        remove_user = blocking_method(access.Access.remove_user)
-        grant = blocking_method(access.Access.grant)
-        revoke = blocking_method(access.Access.revoke)
-        remove_role = blocking_method(access.Access.remove_role)
-        create_token = blocking_method(access.Access.create_token)
-        revoke_token = blocking_method(access.Access.revoke_token)

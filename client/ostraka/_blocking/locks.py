@@ -14,16 +14,16 @@ import inspect
 import logging
 import threading
 import weakref
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, overload
 
 from ostraka import election, locks
-from ostraka._blocking.declarations import locks as declarations
+from ostraka._blocking.generated.locks import BaseLockMethods, ElectionMethods, LeaseMethods, LockMethods
 from ostraka._blocking.loop_thread import called_here, is_exiting
 from ostraka._blocking.waiting import spawn
-from ostraka._blocking.wrapping import Wrapper, blocking_method, documented_like
+from ostraka._blocking.wrapping import Once, Wrapper
 from ostraka._codec import Bytes, Duration
 from ostraka._leases import lease
 from ostraka._leases.call_site import CallSite
@@ -31,7 +31,6 @@ from ostraka._leases.lease import await_callback, logging_failure
 
 __all__ = ["Election", "Lease", "Lock"]
 
-Result = TypeVar("Result")
 Inner = TypeVar("Inner")
 Documented = TypeVar("Documented")
 AnyLock = TypeVar("AnyLock", bound=locks.BaseLock)
@@ -91,16 +90,6 @@ else:
     _block_exit = _BlockExit
 
 
-class _Once:
-    """Releases a lock or lease exactly once, even if an interrupted thread submits the release a second time."""
-
-    def __init__(self, release: Callable[..., Coroutine[Any, Any, Any]], *arguments: object) -> None:
-        self._pending = [functools.partial(release, *arguments)]
-
-    async def run(self) -> Any:
-        return await self._pending.pop()() if self._pending else None
-
-
 class _Resource(Wrapper[Inner]):
     """A lease, lock or election, which can be held for the duration of a `with` block."""
 
@@ -118,36 +107,6 @@ class _Resource(Wrapper[Inner]):
         return lambda: anchor() is not None
 
 
-def _releasing(method: Callable[[Any], Coroutine[Any, Any, Result]]) -> Callable[[_Resource[Any]], Result]:
-    """Return a blocking version of an asyncio method that releases a lock or lease, and does so even if interrupted."""
-
-    @documented_like(method)
-    @functools.wraps(method)
-    def call(self: _Resource[Any]) -> Any:
-        release = None
-        try:
-            release = _Once(method, self._inner)
-            return self._portal.complete(release.run())
-        except BaseException:
-            self._portal.start((release or _Once(method, self._inner)).run())
-            raise
-
-    return call
-
-
-def cancelling(method: Callable[[Any], None]) -> Callable[[Wrapper[Any]], None]:
-    """Return a version of an asyncio object's `cancel` method that is ordered after the calls already submitted."""
-
-    async def cancel(inner: object) -> None:
-        method(inner)
-
-    @functools.wraps(method)
-    def call(self: Wrapper[Any]) -> None:
-        self._portal.start(cancel(self._inner))
-
-    return call
-
-
 def _forwarded(name: str) -> Any:
     """Return a property that forwards reads and writes of the attribute `name` to the underlying asyncio lock."""
     return property(
@@ -157,8 +116,7 @@ def _forwarded(name: str) -> Any:
     )
 
 
-@documented_like(lease.Lease)
-class Lease(declarations.LeaseMethods, _Resource[lease.Lease]):
+class Lease(LeaseMethods, _Resource[lease.Lease]):
     """A lease, whose keys are deleted when it ends. Get one from `Client.lease`.
 
     The client renews the lease in the background until it is revoked or the client is closed.
@@ -171,11 +129,6 @@ class Lease(declarations.LeaseMethods, _Resource[lease.Lease]):
     failure to revoke is logged instead of raised.
     """
 
-    if not TYPE_CHECKING:
-        renew = blocking_method(lease.Lease.renew)
-        revoke = _releasing(lease.Lease.revoke)
-
-    @documented_like(lease.Lease.grant)
     def grant(self, *, renew: bool = True, timeout: Duration | None = None) -> None:
         """Start the lease, or reset its TTL if it already exists.
 
@@ -198,19 +151,16 @@ class Lease(declarations.LeaseMethods, _Resource[lease.Lease]):
             raise
 
     @property
-    @documented_like(lease.Lease.id)
     def id(self) -> int:
         """The lease's id. Another process can pass it as `lease=` or to `Client.lease`."""
         return self._inner.id
 
     @property
-    @documented_like(lease.Lease.ttl)
     def ttl(self) -> float:
         """The number of seconds for which the lease lives after a renewal."""
         return self._inner.ttl
 
     @property
-    @documented_like(lease.Lease.lost)
     def lost(self) -> bool:
         """Whether the lease has expired or was revoked by someone else, as far as the client knows."""
         return self._inner.lost
@@ -261,23 +211,16 @@ class _Locking(_Resource[Inner]):
     ) -> None:
         release = None
         try:
-            release = _Once(self._lock._leave, CallSite())
+            release = Once(self._lock._leave, CallSite())
             with logging_failure(unless=self._lock.raise_on_release_error and error is None):
                 self._portal.complete(release.run())
         except BaseException:
-            self._portal.start((release or _Once(self._lock._leave, CallSite())).run())
+            self._portal.start((release or Once(self._lock._leave, CallSite())).run())
             raise
 
 
-class BaseLock(declarations.BaseLockMethods, _Locking[AnyLock]):
+class BaseLock(BaseLockMethods[AnyLock], _Locking[AnyLock]):
     """The methods that `Lock` shares with the permits of the recipes."""
-
-    if not TYPE_CHECKING:
-        release = _releasing(locks.BaseLock.release)
-        extend = blocking_method(locks.BaseLock.extend)
-        reacquire = blocking_method(locks.BaseLock.reacquire)
-        owned = blocking_method(locks.BaseLock.owned)
-        cancel = cancelling(locks.BaseLock.cancel)
 
     timeout: float = _forwarded("timeout")
     """The `timeout` argument of `Client.lock`."""
@@ -292,7 +235,6 @@ class BaseLock(declarations.BaseLockMethods, _Locking[AnyLock]):
     raise_on_release_error: bool = _forwarded("raise_on_release_error")
     """The `raise_on_release_error` argument of `Client.lock`."""
 
-    @documented_like(locks.Lock.acquire)
     def acquire(
         self,
         blocking: bool | None = None,
@@ -339,13 +281,11 @@ class BaseLock(declarations.BaseLockMethods, _Locking[AnyLock]):
             raise
 
     @property
-    @documented_like(locks.Lock.name)
     def name(self) -> str:
         """The name of the lock."""
         return self._inner.name
 
     @property
-    @documented_like(locks.Lock.token)
     def token(self) -> int:
         """The fencing token of the caller's acquisition, which is higher than that of every earlier holder of the lock.
 
@@ -356,7 +296,6 @@ class BaseLock(declarations.BaseLockMethods, _Locking[AnyLock]):
             return self._inner.token
 
     @property
-    @documented_like(locks.Lock.fence)
     def fence(self) -> tuple[bytes, int]:
         """The lock's name and fencing token, which can be passed as `fence=` to a write, even in another process.
 
@@ -368,8 +307,7 @@ class BaseLock(declarations.BaseLockMethods, _Locking[AnyLock]):
             return self._inner.fence
 
 
-@documented_like(locks.Lock)
-class Lock(declarations.LockMethods, BaseLock[locks.Lock]):
+class Lock(LockMethods, BaseLock[locks.Lock]):
     """A named lock that has at most one holder in the whole cluster. Get one from `Client.lock`.
 
     Waiters get the lock in the order of their requests. One object can be shared: each thread or task that acquires it
@@ -387,15 +325,8 @@ class Lock(declarations.LockMethods, BaseLock[locks.Lock]):
         sleep, blocking, blocking_timeout, thread_local, raise_on_release_error: The arguments of `Client.lock`.
     """
 
-    if not TYPE_CHECKING:
-        locked = blocking_method(locks.Lock.locked)
-        contenders = blocking_method(locks.Lock.contenders)
-        info = blocking_method(locks.Lock.info)
-        release_by_force = blocking_method(locks.Lock.release_by_force)
 
-
-@documented_like(election.Election)
-class Election(declarations.ElectionMethods, _Locking[election.Election]):
+class Election(ElectionMethods, _Locking[election.Election]):
     """Elects one leader at a time among the clients that campaign under a name. Get one from `Client.election`.
 
     An election is a lock whose holder publishes a value. `bool(election)` is true while this object is the leader, as
@@ -409,14 +340,7 @@ class Election(declarations.ElectionMethods, _Locking[election.Election]):
     If the block raises an exception, a failure to resign is logged instead of raised.
     """
 
-    if not TYPE_CHECKING:
-        proclaim = blocking_method(election.Election.proclaim)
-        resign = _releasing(election.Election.resign)
-        leader = blocking_method(election.Election.leader)
-        cancel = cancelling(election.Election.cancel)
-
     @property
-    @documented_like(election.Election.fence)
     def fence(self) -> tuple[bytes, int]:
         """The election's name and the leader's fencing token, which can be passed as `fence=`, even in another process.
 
@@ -432,7 +356,6 @@ class Election(declarations.ElectionMethods, _Locking[election.Election]):
         """The lock that the election's leader holds. Read its `token` to fence the writes to another system."""
         return Lock(self._portal, self._inner.lock)
 
-    @documented_like(election.Election.campaign)
     def campaign(self, value: Bytes | None = None, *, blocking_timeout: Duration | None = None) -> None:
         """Wait until this object is the leader. The call keeps trying during an outage.
 
@@ -453,7 +376,6 @@ class Election(declarations.ElectionMethods, _Locking[election.Election]):
             self._portal.start(self._lock._undo(site))
             raise
 
-    @documented_like(election.Election.observe)
     def observe(self, timeout: Duration | None = None) -> Iterator[bytes | None]:
         """Iterate over the values that the election's leaders publish, until `cancel` is called. Outages do not end it.
 
@@ -481,7 +403,6 @@ class Election(declarations.ElectionMethods, _Locking[election.Election]):
     @overload
     def next_leader(self, seen: int, timeout: Duration | None) -> tuple[int, bytes | None] | None: ...
 
-    @documented_like(election.Election.next_leader)
     def next_leader(self, seen: int, timeout: Duration | None = None) -> tuple[int, bytes | None] | None:
         """Wait until the election's leader or its value changes. The call keeps trying during an outage.
 

@@ -10,12 +10,11 @@ from collections.abc import Callable, Iterable, Mapping
 from datetime import datetime
 from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
 
-from ostraka._blocking.declarations import queue as declarations
-from ostraka._blocking.locks import _block_exit, _Resource, cancelling
+from ostraka._blocking.generated.queue import JobMethods, QueueMethods
+from ostraka._blocking.locks import _block_exit, _Resource
 from ostraka._blocking.worker_threads import HandlerThreads
-from ostraka._blocking.wrapping import Wrapper, blocking_method, documented_like
 from ostraka._codec import Bytes, Duration, Fence, delay_of
 from ostraka.errors import ClientClosed
 from ostraka.recipes import queue as aio
@@ -26,8 +25,7 @@ from ostraka.recipes.queue.worker import SHUTDOWN_TIMEOUT_S, Handler, Settings, 
 __all__ = ["Job", "Queue"]
 
 
-@documented_like(aio.Job)
-class Job(declarations.JobMethods, _Resource[aio.Job]):
+class Job(JobMethods, _Resource[aio.Job]):
     """One delivery of a job. Get one from `Queue.take`.
 
     Leaving the job's `with` block acknowledges it, and raises the exceptions of `ack`. The job is released instead if
@@ -39,10 +37,6 @@ class Job(declarations.JobMethods, _Resource[aio.Job]):
             job.ack(Put(f"results/{job.id}", "done"))
     """
 
-    if not TYPE_CHECKING:
-        ack = blocking_method(aio.Job.ack)
-
-    @documented_like(aio.Job.release)
     def release(self, *, delay: Duration | None = None, error: BaseException | str | None = None) -> None:
         """End this delivery as a failed attempt. The release continues if the call is cancelled.
 
@@ -59,7 +53,6 @@ class Job(declarations.JobMethods, _Resource[aio.Job]):
         """
         self._end(Ending.of(error, None if delay is None else delay_of(delay)))
 
-    @documented_like(aio.Job.fail)
     def fail(self, error: BaseException | str) -> None:
         """Set the job aside as failed now, without further attempts. Available since 0.5.
 
@@ -74,7 +67,6 @@ class Job(declarations.JobMethods, _Resource[aio.Job]):
         """
         self._end(Ending.fatal(error))
 
-    @documented_like(aio.Job.postpone)
     def postpone(self, delay: Duration) -> None:
         """Return the job for a later delivery, without using an attempt. Available since 0.5.
 
@@ -97,42 +89,35 @@ class Job(declarations.JobMethods, _Resource[aio.Job]):
             raise
 
     @property
-    @documented_like(aio.Job.id)
     def id(self) -> int:
         """The number that `Queue.put` returned. It is the same in every delivery of the job."""
         return self._inner.id
 
     @property
-    @documented_like(aio.Job.queue)
     def queue(self) -> str:
         """The name of the job's queue. Available since 0.5."""
         return self._inner.queue
 
     @property
-    @documented_like(aio.Job.value)
     def value(self) -> bytes:
         """The content of the job."""
         return self._inner.value
 
     @property
-    @documented_like(aio.Job.text)
     def text(self) -> str:
         """The content of the job, decoded as UTF-8."""
         return self._inner.text
 
-    @documented_like(aio.Job.json)
     def json(self) -> Any:
         """Return the content of the job, parsed as JSON. Raises ValueError if it is not valid JSON."""
         return self._inner.json()
 
     @property
-    @documented_like(aio.Job.deliveries)
     def deliveries(self) -> int:
         """The number of times that the job has been claimed, starting at 1. It is the job's fencing token."""
         return self._inner.deliveries
 
     @property
-    @documented_like(aio.Job.attempts)
     def attempts(self) -> int:
         """The number of deliveries that count toward `max_deliveries`, including this one. Available since 0.4.
 
@@ -141,7 +126,6 @@ class Job(declarations.JobMethods, _Resource[aio.Job]):
         return self._inner.attempts
 
     @property
-    @documented_like(aio.Job.lost)
     def lost(self) -> bool:
         """Whether another worker may have the job, because its claim has expired or `Queue.run` has released it."""
         return self._inner.lost
@@ -167,8 +151,7 @@ class Job(declarations.JobMethods, _Resource[aio.Job]):
                 raise
 
 
-@documented_like(aio.Queue)
-class Queue(declarations.QueueMethods, Wrapper[aio.Queue]):
+class Queue(QueueMethods):
     """A FIFO queue that delivers each job to one worker at a time. Get one from `Client.queue`.
 
     A job stays in the queue until a worker acknowledges it. If the worker dies, the job is delivered again. Share one
@@ -181,19 +164,6 @@ class Queue(declarations.QueueMethods, Wrapper[aio.Queue]):
             print(job.text)
     """
 
-    if not TYPE_CHECKING:
-        put = blocking_method(aio.Queue.put)
-        get_or_put = blocking_method(aio.Queue.get_or_put)
-        size = blocking_method(aio.Queue.size)
-        stats = blocking_method(aio.Queue.stats)
-        jobs = blocking_method(aio.Queue.jobs)
-        job = blocking_method(aio.Queue.job)
-        retry = blocking_method(aio.Queue.retry)
-        retry_failed = blocking_method(aio.Queue.retry_failed)
-        delete = blocking_method(aio.Queue.delete)
-        purge = blocking_method(aio.Queue.purge)
-        cancel = cancelling(aio.Queue.cancel)
-
     def __repr__(self) -> str:
         return repr(self._inner)
 
@@ -201,12 +171,10 @@ class Queue(declarations.QueueMethods, Wrapper[aio.Queue]):
         return bytes(self._inner)
 
     @property
-    @documented_like(aio.Queue.name)
     def name(self) -> str:
         """The name of the queue."""
         return self._inner.name
 
-    @documented_like(aio.Queue.put_many)
     def put_many(
         self,
         values: Iterable[Bytes],
@@ -240,7 +208,6 @@ class Queue(declarations.QueueMethods, Wrapper[aio.Queue]):
         jobs = queue_puts.jobs_of(bytes(self), values, keys, delay, at)  # The iterables may block or call the client.
         return self._portal.complete(self._inner._put_many(jobs, fence, timeout))
 
-    @documented_like(aio.Queue.stop)
     def stop(self) -> None:
         """Make the waiting and all later calls of `take` on this object raise `WaitCancelled`. Available since 0.4.
 
@@ -248,7 +215,6 @@ class Queue(declarations.QueueMethods, Wrapper[aio.Queue]):
         """
         self._inner.stop()  # Any thread can call it, and it also applies to the calls that have not begun yet.
 
-    @documented_like(aio.Queue.run)
     def run(
         self,
         handler: Callable[[Job], object],
@@ -301,7 +267,6 @@ class Queue(declarations.QueueMethods, Wrapper[aio.Queue]):
     def _handle(self, handler: Handler, job: aio.Job) -> object:
         return handler(Job(self._portal, job))
 
-    @documented_like(aio.Queue.take)
     def take(self, timeout: Duration | None = None) -> Job:
         """Claim the oldest available job, and wait for one if there is none. The wait continues during an outage.
 

@@ -2,32 +2,22 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
-from ostraka._blocking.declarations import recipes as declarations
-from ostraka._blocking.locks import BaseLock, cancelling
+from ostraka._blocking.generated.recipes import BarrierMethods, PermitMethods, ReadWriteLockMethods
+from ostraka._blocking.locks import BaseLock
 from ostraka._blocking.loop_thread import Portal, called_here
-from ostraka._blocking.wrapping import Wrapper, blocking_method, documented_like
-from ostraka.recipes import barrier, permit, rwlock, semaphore
+from ostraka.recipes import permit, rwlock, semaphore
 
 __all__ = ["Barrier", "Permit", "ReadWriteLock", "Semaphore"]
 
 
-@documented_like(permit.Permit)
-class Permit(declarations.PermitMethods, BaseLock[permit.Permit]):
+class Permit(PermitMethods, BaseLock[permit.Permit]):
     """A semaphore, or the read or write side of a read-write lock.
 
     It is acquired, owned, renewed, released and passed as `fence=` like a `Lock`. Its `token` is higher than that of
     every contender that came earlier.
     """
 
-    if not TYPE_CHECKING:
-        locked = blocking_method(permit.Permit.locked)
-        holders = blocking_method(permit.Permit.holders)
-        contenders = blocking_method(permit.Permit.contenders)
 
-
-@documented_like(semaphore.Semaphore)
 class Semaphore(Permit):
     """A named semaphore that has at most `limit` holders in the whole cluster. Get one from `Client.semaphore`.
 
@@ -42,14 +32,12 @@ class Semaphore(Permit):
     _inner: semaphore.Semaphore
 
     @property
-    @documented_like(semaphore.Semaphore.limit)
     def limit(self) -> int:
         """The maximum number of holders."""
         return self._inner.limit
 
 
-@documented_like(rwlock.ReadWriteLock)
-class ReadWriteLock(declarations.ReadWriteLockMethods, Wrapper[rwlock.ReadWriteLock]):
+class ReadWriteLock(ReadWriteLockMethods):
     """A named lock that is held by any number of readers or by one writer. Get one from `Client.rwlock`.
 
     Waiters are admitted in the order of their requests, so a reader waits behind a waiting writer, and neither side
@@ -63,11 +51,6 @@ class ReadWriteLock(declarations.ReadWriteLockMethods, Wrapper[rwlock.ReadWriteL
             client.put("catalog/apples", "12", fence=permit)
     """
 
-    if not TYPE_CHECKING:
-        holders = blocking_method(rwlock.ReadWriteLock.holders)
-        contenders = blocking_method(rwlock.ReadWriteLock.contenders)
-        cancel = cancelling(rwlock.ReadWriteLock.cancel)
-
     def __init__(self, portal: Portal, inner: rwlock.ReadWriteLock) -> None:
         """Wrap an asyncio read-write lock. Applications use `Client.rwlock` instead."""
         super().__init__(portal, inner)
@@ -78,24 +61,20 @@ class ReadWriteLock(declarations.ReadWriteLockMethods, Wrapper[rwlock.ReadWriteL
             return repr(self._inner)
 
     @property
-    @documented_like(rwlock.ReadWriteLock.name)
     def name(self) -> str:
         """The name of the lock."""
         return self._inner.name
 
-    @documented_like(rwlock.ReadWriteLock.read)
     def read(self) -> Permit:
         """Return the shared side of the lock, without acquiring it. Every call returns the same object."""
         return self._read
 
-    @documented_like(rwlock.ReadWriteLock.write)
     def write(self) -> Permit:
         """Return the exclusive side of the lock, without acquiring it. Every call returns the same object."""
         return self._write
 
 
-@documented_like(barrier.Barrier)
-class Barrier(declarations.BarrierMethods, Wrapper[barrier.Barrier]):
+class Barrier(BarrierMethods):
     """A named barrier that opens each time `parties` callers are waiting at it. Get one from `Client.barrier`.
 
     Callers pass in the order of their arrival, in rounds of exactly `parties`. Threads and tasks can share one object,
@@ -105,21 +84,15 @@ class Barrier(declarations.BarrierMethods, Wrapper[barrier.Barrier]):
         client.barrier("shards-loaded", 3).wait(timeout=60)
     """
 
-    if not TYPE_CHECKING:
-        wait = blocking_method(barrier.Barrier.wait)
-        cancel = cancelling(barrier.Barrier.cancel)
-
     def __repr__(self) -> str:
         return repr(self._inner)
 
     @property
-    @documented_like(barrier.Barrier.name)
     def name(self) -> str:
         """The name of the barrier."""
         return self._inner.name
 
     @property
-    @documented_like(barrier.Barrier.parties)
     def parties(self) -> int:
         """The number of callers that pass together."""
         return self._inner.parties

@@ -6,12 +6,11 @@ import inspect
 from collections.abc import Callable, Iterable
 from datetime import datetime
 from types import TracebackType
-from typing import TYPE_CHECKING, Self, SupportsBytes, TypeVar, overload
+from typing import Self, SupportsBytes, TypeVar, overload
 
 from ostraka import transactions
-from ostraka._blocking.declarations import transactions as declarations
+from ostraka._blocking.generated.transactions import TransactionMethods
 from ostraka._blocking.loop_thread import Portal
-from ostraka._blocking.wrapping import Wrapper, blocking_method, documented_like
 from ostraka._calls.bulk import key_windows
 from ostraka._client.transactional import check_not_generator
 from ostraka._codec import Bytes, Duration, Leased
@@ -24,8 +23,7 @@ __all__ = ["Transaction"]
 Result = TypeVar("Result")
 
 
-@documented_like(transactions.Transaction)
-class Transaction(declarations.TransactionMethods, Wrapper[transactions.Transaction]):
+class Transaction(TransactionMethods):
     """A transaction that records its reads, buffers its writes, and commits them atomically.
 
     Get one from `Client.transaction`, or as the argument of a function that `Client.transact` runs.
@@ -39,14 +37,6 @@ class Transaction(declarations.TransactionMethods, Wrapper[transactions.Transact
     block discards all writes. Reads can come from different points in time until the commit has validated them.
     """
 
-    if not TYPE_CHECKING:
-        get = blocking_method(transactions.Transaction.get, is_short=True)
-        range = blocking_method(transactions.Transaction.range)
-        commit = blocking_method(transactions.Transaction.commit, is_short=True)
-        holds = blocking_method(transactions.Transaction.holds, is_short=True)
-
-    _get_many = blocking_method(transactions.Transaction.get_many)
-
     def __repr__(self) -> str:
         return f"<ostraka.Transaction {self._inner._describe()}>"
 
@@ -55,7 +45,6 @@ class Transaction(declarations.TransactionMethods, Wrapper[transactions.Transact
         """The revision that the transaction's commit created. It is 0 before the commit, and if nothing was written."""
         return self._inner.revision
 
-    @documented_like(transactions.Transaction.get_many)
     def get_many(self, keys: Iterable[Bytes], *, for_update: bool = False) -> list[KeyValue | None]:
         """Read several keys in one round trip, taking the transaction's own writes into account.
 
@@ -77,9 +66,9 @@ class Transaction(declarations.TransactionMethods, Wrapper[transactions.Transact
             ann, zoe = tx.get_many(["accounts/ann", "accounts/zoe"], for_update=True)
         """
         # The iterable runs on this thread, because it may block or call the client.
-        return self._get_many([key for window in key_windows(keys) for key in window], for_update=for_update)
+        listed = [key for window in key_windows(keys) for key in window]
+        return self._call(lambda inner: inner.get_many(listed, for_update=for_update))
 
-    @documented_like(transactions.Transaction.put)
     def put(
         self,
         key: Bytes,
@@ -98,7 +87,6 @@ class Transaction(declarations.TransactionMethods, Wrapper[transactions.Transact
         """
         self._inner.put(key, value, ttl=ttl, keep_ttl=keep_ttl, lease=lease)
 
-    @documented_like(transactions.Transaction.increment)
     def increment(self, key: Bytes, by: int = 1, *, ttl: Duration | None = None) -> None:
         """Add to a counter when the transaction commits. The arguments are those of `Client.increment`.
 
@@ -118,7 +106,6 @@ class Transaction(declarations.TransactionMethods, Wrapper[transactions.Transact
     @deprecated("delete(a, b) deletes the range from a up to b: write end=b, or delete each key separately")
     def delete(self, key: Bytes | None, end: Bytes | None, *, prefix: Bytes | None = None) -> None: ...
 
-    @documented_like(transactions.Transaction.delete)
     @warns_of_positional_end
     def delete(self, key: Bytes | None = None, end: Bytes | None = None, *, prefix: Bytes | None = None) -> None:
         """Delete one key, the keys in [key, end), or all keys with `prefix` when the transaction commits.
@@ -130,7 +117,6 @@ class Transaction(declarations.TransactionMethods, Wrapper[transactions.Transact
         """
         self._inner.delete(key, end=end, prefix=prefix)
 
-    @documented_like(transactions.Transaction.enqueue)
     def enqueue(
         self,
         queue: Bytes | SupportsBytes,
@@ -149,7 +135,6 @@ class Transaction(declarations.TransactionMethods, Wrapper[transactions.Transact
         """
         self._inner.enqueue(queue, value, delay=delay, at=at, key=key)
 
-    @documented_like(transactions.Transaction.require)
     def require(self, *compares: Compare) -> None:
         """Add conditions that must be true for the transaction to commit, for example `tx.require(held(lock))`.
 

@@ -16,7 +16,7 @@ from typing import Any, Self
 
 from ostraka import cache, watches
 from ostraka._blocking.loop_thread import Portal, is_loop_thread
-from ostraka._blocking.wrapping import Wrapper, documented_like
+from ostraka._blocking.wrapping import Wrapper
 from ostraka._codec import Duration
 from ostraka.errors import ClientClosed
 from ostraka.position import Position
@@ -64,7 +64,6 @@ class Watch(Wrapper[watches.Watch], Iterator[Event]):
         return event
 
     @property
-    @documented_like(watches.Watch.position)
     def position(self) -> Position | None:
         """The position up to which every event has been delivered. Pass it as `after` to resume from there.
 
@@ -75,12 +74,10 @@ class Watch(Wrapper[watches.Watch], Iterator[Event]):
         return self._inner.position
 
     @property
-    @documented_like(watches.Watch.closed)
     def closed(self) -> bool:
         """Whether the watch was closed, or a wait for events has found that it has reached its end position."""
         return self._inner.closed
 
-    @documented_like(watches.Watch.poll)
     def poll(self, timeout: Duration | None = None) -> Event | None:
         """Wait for the next event.
 
@@ -100,7 +97,6 @@ class Watch(Wrapper[watches.Watch], Iterator[Event]):
             pass
         return event
 
-    @documented_like(watches.Watch.poll_revision)
     def poll_revision(self, timeout: Duration | None = None) -> Sequence[Event]:
         """Wait for the next revision, and return all of its events. The argument and exceptions are those of `poll`.
 
@@ -115,13 +111,11 @@ class Watch(Wrapper[watches.Watch], Iterator[Event]):
             pass
         return events
 
-    @documented_like(watches.Watch.events)
     def events(self, timeout: Duration | None = None) -> Iterator[Event]:
         """Iterate over the events until none has arrived for `timeout` seconds. The watch then stays open."""
         while (event := self.poll(timeout)) is not None:
             yield event
 
-    @documented_like(watches.Watch.close)
     def close(self) -> None:
         """Stop the watch, and end the iteration. `position` stays valid. Closing a closed watch has no effect."""
         self._inner._is_closed = True
@@ -152,12 +146,10 @@ class Subscription(watches.BaseSubscription):
         watch._inner._watching.subscriptions.add(self)
 
     @property
-    @documented_like(watches.Subscription.position)
     def position(self) -> Position | None:
         """The position of the watch, including the event with which the function is being called."""
         return self._watch.position
 
-    @documented_like(watches.Subscription.started)
     def started(self) -> None:
         """Wait until the watch has started or is closed. Raises the exceptions of `Client.watch`.
 
@@ -168,7 +160,6 @@ class Subscription(watches.BaseSubscription):
         if self._start_error is not None:
             raise self._start_error
 
-    @documented_like(watches.Subscription.wait)
     def wait(self) -> None:
         """Wait until the subscription has ended, and raise its `error` if it has one."""
         self._watch._inner._check_not_inherited()
@@ -176,7 +167,6 @@ class Subscription(watches.BaseSubscription):
         if self.error is not None:
             raise self.error
 
-    @documented_like(watches.Subscription.close)
     def close(self) -> None:
         """Stop calling the function, and wait for a call that is in progress, unless that call is the caller."""
         self._watch.close()
@@ -233,7 +223,6 @@ async def _await(result: Awaitable[object]) -> None:
     await result
 
 
-@documented_like(cache.Cache)
 class Cache(cache.CacheView):
     """A read-only mapping from keys to values that a watch keeps up to date. Get one from `Client.cache`.
 
@@ -264,7 +253,6 @@ class Cache(cache.CacheView):
     ) -> None:
         self.close()
 
-    @documented_like(cache.Cache.sync)
     def sync(self, timeout: Duration | None = None) -> None:
         """Wait until the cache reflects every write that was acknowledged before this call, by any client.
 
@@ -291,7 +279,6 @@ class Cache(cache.CacheView):
             inner._mirror.is_closed = True  # Like any cache of a closed client, it keeps its last state.
         self._mirror = inner._mirror
 
-    @documented_like(cache.Cache.close)
     def close(self) -> None:
         """Stop updating the cache. It stays readable. Closing a closed cache has no effect."""
         self._mirror.is_closed = True

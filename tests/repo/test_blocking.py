@@ -7,16 +7,16 @@ import sys
 import pytest
 
 import ostraka
-from scripts import blocking_docs
+from scripts import blocking
 from tests.repo import sources
 
 EXPORTED = (getattr(ostraka, name) for name in ostraka.__all__)
 BLOCKING = [each for each in EXPORTED if getattr(each, "__module__", "").startswith(("ostraka.sync", "ostraka._block"))]
 
 
-def test_the_copies_of_the_documentation_are_up_to_date():
-    stale = [sources.name(path) for path, text in blocking_docs.generated().items() if path.read_text() != text]
-    assert stale == [], "run `python -m scripts.blocking_docs`"
+def test_the_generated_methods_and_docstrings_are_up_to_date():
+    stale = [sources.name(path) for path, text in blocking.generated().items() if path.read_text() != text]
+    assert stale == [], "run `python -m scripts.blocking`"
 
 
 @pytest.mark.parametrize("kind", BLOCKING, ids=lambda kind: kind.__name__)
@@ -40,8 +40,6 @@ def docstrings(body):
     """Yield the name and the docstring of each member of a class that a type checker sees."""
     for statement, following in zip(body, [*body[1:], None], strict=True):
         match statement:
-            case ast.If(test=ast.Name(id="TYPE_CHECKING")):
-                yield from docstrings(statement.body)
             case ast.FunctionDef(name=name):
                 yield name, ast.get_docstring(statement)
             case ast.Assign(targets=[ast.Name(id=name)]) | ast.AnnAssign(target=ast.Name(id=name)):

@@ -1,0 +1,114 @@
+"""Lists the blocking methods that `python -m scripts.blocking` generates, and the body that each of them gets.
+
+In a body, `{name}` is the method's name, `{arguments}` passes on all of its parameters, and `{result}` is the class
+that it returns. A method that fits none of these bodies is written by hand in its blocking class.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Final
+
+from ostraka import aio
+from ostraka.locks import BaseLock
+
+
+@dataclass(frozen=True, eq=False)
+class Body:
+    """The template for the body of a blocking method."""
+
+    text: str
+    replaced: Mapping[str, str] = field(default_factory=dict)
+    """The expressions that the asyncio method receives instead of the parameters with these names."""
+
+
+WAITS: Final = Body("return self._call(lambda inner: inner.{name}({arguments}))")
+"""Runs a coroutine on the loop thread."""
+
+SHORT: Final = Body("return self._call(lambda inner: inner.{name}({arguments}), is_short=True)")
+"""Runs a coroutine that meets the conditions of `DirectCalls.step`, so that a lone call does its own I/O."""
+
+CANCELS: Final = Body("self._call_soon(self._inner.{name})")
+"""Calls a plain method on the loop thread, after the calls that were already submitted."""
+
+RELEASES: Final = Body("""
+    release = None
+    try:
+        release = Once(self._inner.{name})
+        return self._portal.complete(release.run())
+    except BaseException:
+        self._portal.start((release or Once(self._inner.{name})).run())
+        raise
+""")
+"""Releases a lock or lease even if the thread is interrupted. A helper could be interrupted before its `try`."""
+
+CREATES: Final = Body(
+    """
+    here = self._here()
+    inner = here._inner.{name}({arguments})
+    created: {result} = {result}(here._portal, inner)
+    return created
+    """,
+    replaced={"on_lost": "in_a_thread(on_lost, lambda: created)"},
+)
+"""Creates an asyncio object, and returns its blocking counterpart."""
+
+CHANGES_NODES: Final = Body(
+    """
+    here = cast("Client", self._here())
+    change = here._portal.run(here._inner.{name}({arguments}))
+    if wait and not dry_run:
+        here.wait_for_change(change, progress=progress, wait_timeout=wait_timeout, timeout=timeout)
+    return change
+    """,
+    replaced={"wait": "False"},
+)
+"""Starts a change of the nodes, and waits for it on the calling thread, where `progress` may block."""
+
+CONSTRUCTS: Final = Body("""
+    inner = aio.Client({arguments})
+    super().__init__(Portal(inner), inner)
+""")
+
+IMPORTS: Final = """
+from typing import TYPE_CHECKING, TypeVar, cast
+
+from ostraka import aio, locks
+from ostraka._blocking.locks import in_a_thread
+from ostraka._blocking.loop_thread import Portal
+from ostraka._blocking.wrapping import Once, Wrapper
+
+if TYPE_CHECKING:
+    from ostraka.sync import Client
+"""
+"""The imports that the classes and bodies need. Each generated module keeps only those that it uses."""
+
+METHODS: Final[dict[type, dict[Body, str]]] = {
+    aio.Client: {
+        CONSTRUCTS: "__init__",
+        SHORT: "get read put delete increment expire ttl count txn position ping",
+        CREATES: "range watch cache transaction lease lock election semaphore rwlock barrier queue",
+        WAITS: """
+            compact locks raise_token_floor leases status members shards transfer_leader split enable_etcd etcd_status
+            set_quota remove_quota quotas init_cluster finish_upgrade nodes events undrain_node
+        """,
+        CHANGES_NODES: "add_node replace_node remove_nodes drain_node move_replica configure_placement",
+    },
+    aio.Access: {
+        WAITS: """
+            whoami policy explain change set_mode add_user edit_user remove_user grant revoke remove_role create_token
+            revoke_token
+        """,
+    },
+    aio.Transaction: {SHORT: "get commit holds", WAITS: "range"},
+    aio.Lease: {WAITS: "renew", RELEASES: "revoke"},
+    BaseLock: {RELEASES: "release", WAITS: "extend reacquire owned", CANCELS: "cancel"},
+    aio.Lock: {WAITS: "locked contenders info release_by_force"},
+    aio.Election: {WAITS: "proclaim leader", RELEASES: "resign", CANCELS: "cancel"},
+    aio.Permit: {WAITS: "locked holders contenders"},
+    aio.ReadWriteLock: {WAITS: "holders contenders", CANCELS: "cancel"},
+    aio.Barrier: {WAITS: "wait", CANCELS: "cancel"},
+    aio.Job: {WAITS: "ack"},
+    aio.Queue: {WAITS: "put get_or_put size stats jobs job retry retry_failed delete purge", CANCELS: "cancel"},
+}
