@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
-from typing import Any, Final, Generic, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeAlias, TypeVar
 
 from ostraka._codec import Bytes, as_bytes
 from ostraka.errors import InvalidValue
+
+if TYPE_CHECKING:
+    from ostraka._typed.json.codec import JsonCodec
 
 Value = TypeVar("Value")
 
@@ -25,9 +28,11 @@ class Codec(Generic[Value]):
         """Use JSON unless `functions` are given. Raises TypeError, or ImportError if pydantic is needed and missing."""
         self.name = kind.__name__ if isinstance(kind, type) else f"{kind!r:.100}"
 
+        self._json: JsonCodec[Value] | None = None
         if functions is None:
-            build = _cached_json_functions if isinstance(kind, type) else _json_functions
-            functions = build(kind, self.name)
+            build = _cached_json_codec if isinstance(kind, type) else _json_codec
+            self._json = build(kind, self.name)
+            functions = self._json.encode, self._json.decode
         elif not _is_pair_of_functions(functions):
             raise TypeError(f"codec must be a pair of functions, (encode, decode); got {functions!r:.100}")
         self._encode = functions[0]
@@ -57,22 +62,27 @@ class Codec(Generic[Value]):
             invalid.key = key
             raise invalid from error
 
+    def matches(self, data: bytes, key: bytes, expected: Value) -> bool:
+        """Return whether a read of a key could have returned `expected`. Raises InvalidValue."""
+        if self.decode(data, key) == expected:
+            return True
+        return self._json is not None and self._json.could_return(data, expected)
+
 
 def _is_pair_of_functions(functions: object) -> bool:
     return isinstance(functions, tuple | list) and len(functions) == 2 and all(map(callable, functions))
 
 
-def _json_functions(kind: Any, name: str) -> Functions[Any]:
+def _json_codec(kind: Any, name: str) -> JsonCodec[Any]:
     try:
-        from ostraka._typed.json_codec import JsonCodec
+        from ostraka._typed.json.codec import JsonCodec
     except ImportError as error:
         raise ImportError(
             "client.typed() needs pydantic 2.11 or later, unless you pass codec=; "
             "install it with: pip install 'ostraka[pydantic]'"
         ) from error
 
-    codec = JsonCodec[Any](kind, name)
-    return codec.encode, codec.decode
+    return JsonCodec(kind, name)
 
 
-_cached_json_functions: Final = functools.lru_cache(CACHED_CLASSES_MAX)(_json_functions)
+_cached_json_codec: Final = functools.lru_cache(CACHED_CLASSES_MAX)(_json_codec)

@@ -94,8 +94,9 @@ class Schema(Generic[Value]):
 
         Equal values can have different encodings, for example if another language or an older type has written one.
         """
-        encoded = self.codec.encode(expected)
-        return found.value if found is not None and self.value(found) == expected else encoded
+        if found is not None and self.codec.matches(found.value, found.key, expected):
+            return found.value
+        return self.codec.encode(expected)
 
     def callback(self, function: Callable[[TypedEvent[Value]], object]) -> Callable[[Event], object]:
         """Adapt the function that `on_change` decorates."""

@@ -5,9 +5,11 @@ import inspect
 import math
 import threading
 from contextlib import asynccontextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from unittest.mock import patch
+from uuid import UUID, uuid4
 
+import pydantic
 import pytest
 
 from ostraka import Client, Fenced, InvalidValue, NoLeader, OutcomeUnknown, QueueEmpty, WaitCancelled, aio
@@ -152,6 +154,44 @@ async def test_conditions_compare_values_and_not_their_encodings(client, users):
     assert await done(users.put("ada", ADA, if_revision=item.mod_revision))
     assert not await done(users.delete("ada", if_revision=item.mod_revision))
     assert await done(users.delete("ada", if_value=ADA))
+
+
+@dataclass
+class NewerUser(User):
+    id: UUID = field(default_factory=uuid4)
+    tags: list[str] = field(default_factory=list)
+
+
+@with_both_clients
+async def test_a_condition_ignores_only_the_defaults_that_each_read_generates(client, users):
+    newer = client.typed(NewerUser, prefix="users/")
+    await done(users.put("ada", ADA))
+    first = await done(newer.get("ada"))
+    second = await done(newer.get("ada"))
+
+    assert not await done(newer.put("ada", first, if_value=replace(first, logins=1)))
+    assert not await done(newer.put("ada", first, if_value=replace(first, tags=["admin"])))
+    assert await done(newer.put("ada", first, if_value=first))
+    assert not await done(newer.delete("ada", if_value=second)), "the id is stored now"
+
+
+@with_both_clients
+async def test_a_condition_ignores_a_default_of_a_model_that_changes_slowly(client, users):
+    class Dated(pydantic.BaseModel):
+        day: int = pydantic.Field(default_factory=lambda: today)
+        tags: list[str] = pydantic.Field(default_factory=list)
+
+    today = 1
+    dated = client.typed(dict[str, list[Dated]])
+    await done(client.put("key", '{"a":[{}]}'))
+    seen = await done(dated.get("key"))
+    changed = await done(dated.get("key"))
+    changed["a"][0].tags.append("new")
+
+    today = 2
+    assert not await done(dated.delete("key", if_value=changed))
+    assert not await done(dated.delete("key", if_value={"a": [Dated(day=7)]}))
+    assert await done(dated.delete("key", if_value=seen))
 
 
 @virtual_time

@@ -18,7 +18,8 @@ import pytest
 from pydantic import BaseModel, ConfigDict, Field, PrivateAttr, SecretStr, field_serializer, field_validator
 from pydantic.alias_generators import to_camel
 
-from ostraka import InvalidValue, KeyValue, Permanent, aio
+from ostraka import InvalidValue, Permanent
+from tests.client.typed.views import read, typed
 
 Content = TypeVar("Content")
 
@@ -83,14 +84,6 @@ class Box(BaseModel, Generic[Content]):
     _hits: int = PrivateAttr(0)
 
 
-def typed(kind, **options):
-    return aio.Client().typed(kind, **options)
-
-
-def read(view, data):
-    return view.decode(KeyValue(b"users/ada", data, 1, 1, 1))
-
-
 @pytest.mark.parametrize(
     ("kind", "value", "stored"),
     [
@@ -106,7 +99,7 @@ def read(view, data):
         (datetime, datetime(2030, 1, 2, tzinfo=timezone(timedelta(hours=5.5))), '"2030-01-02T00:00:00+05:30"'),
         (Camel, Camel(firstName="Ada"), '{"firstName":"Ada"}'),
         (list[WrittenAlias], [WrittenAlias(count=3)], '[{"count":3}]'),
-        (Renamed, Renamed(old=3), '{"count":3}'),
+        (Renamed, Renamed(old=3), '{"old":3,"count":3}'),
         (StoredLogin, StoredLogin(password="x"), '{"password":"x"}'),
         (Measurement, Measurement(value=math.inf), '{"value":"Infinity","data":"_w=="}'),
         (Computed, Computed(at=datetime(2030, 1, 2, tzinfo=UTC)), '{"at":"2030-01-02T00:00:00Z"}'),
@@ -198,6 +191,33 @@ def test_an_invalid_value_names_its_key_and_does_not_reveal_its_content(data):
     assert "hunter2" not in "".join(traceback.format_exception(raised.value))
 
 
+class Cat(BaseModel):
+    kind: Literal["cat"]
+
+
+class Dog(BaseModel):
+    kind: Literal["dog"]
+
+
+@pytest.mark.parametrize(
+    ("kind", "value", "message"),
+    [
+        (User, {"password": "hunter2"}, "Expected `User`, but got dict"),
+        (User, User("Ada", "hunter2"), "Expected `float`, but got str"),
+        (User, User(["]), input_type=x]\nhunter2"]), "Expected `str`, but got list"),
+        (list[int | User], ["hunter2"] * 9, r"and \d+ more"),
+        (Camel, User("hunter2"), "as Camel"),
+        (Annotated[str, pydantic.PlainSerializer(lambda text: float(text))], "hunter2", "<lambda>`: ValueError"),
+        (Annotated[str, pydantic.AfterValidator(lambda text: int(text))], "hunter2\\", "invalid literal"),
+        (Annotated[Cat | Dog, Field(discriminator="kind")], Cat.model_construct(kind="hunter2"), "cannot be stored"),
+    ],
+)
+def test_the_error_for_a_rejected_value_does_not_quote_it(kind, value, message):
+    with pytest.raises((TypeError, ValueError), match=message) as raised:
+        typed(kind).encode(value)
+    assert "hunter2" not in "".join(traceback.format_exception(raised.value))
+
+
 def test_the_error_for_many_invalid_fields_is_short():
     with pytest.raises(InvalidValue, match=r"list\[int\]: 0: .*; 2: .*; and 997 more"):
         read(typed(list[int]), json.dumps([None] * 1000).encode())
@@ -242,7 +262,7 @@ def test_an_unsupported_type_is_rejected_immediately(kind):
 
 @pytest.mark.parametrize("version", [None, "2.10.6"])
 def test_a_missing_or_old_pydantic_is_reported_with_the_extra(monkeypatch, version):
-    monkeypatch.delitem(sys.modules, "ostraka._typed.json_codec", raising=False)
+    monkeypatch.delitem(sys.modules, "ostraka._typed.json.codec", raising=False)
     if version is None:
         monkeypatch.setitem(sys.modules, "pydantic", None)
     else:

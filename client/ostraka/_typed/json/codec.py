@@ -1,0 +1,176 @@
+"""Converts between objects and JSON, and rejects a value that would not be read back as it was."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Mapping
+from contextlib import suppress
+from typing import Any, Final, Generic, NamedTuple, TypeVar
+
+from pydantic import BaseModel, PydanticUserError, TypeAdapter, ValidationError
+from pydantic.version import version_short
+from pydantic_core import PydanticSerializationError, from_json, to_json
+
+from ostraka._typed.json import messages
+from ostraka._typed.json.differences import Difference, Path, differences, is_within
+from ostraka._typed.json.layouts import SEQUENCES, Layouts
+
+if tuple(map(int, version_short().split("."))) < (2, 11):  # Every read would fail, and appear to be an invalid value.
+    raise ImportError(f"pydantic {version_short()} is too old")
+
+Value = TypeVar("Value")
+
+BYTE_ORDER_MARK: Final = "\N{BYTE ORDER MARK}".encode()
+
+
+class _RoundTrip(NamedTuple):
+    """The JSON of a value, the copy that was decoded from it, and the differences between the value and the copy."""
+
+    data: bytes
+    copy: Any
+    changes: list[Difference]
+
+
+class JsonCodec(Generic[Value]):
+    """Converts the values of one type to JSON and back."""
+
+    def __init__(self, kind: Any, name: str) -> None:
+        """Build the validator. Raises TypeError if pydantic does not support the type."""
+        try:
+            self._adapter = TypeAdapter[Value](kind)
+            self._adapter.rebuild(raise_errors=True)  # Report an undefined annotation now, not at the first read.
+        except (PydanticUserError, NameError, AttributeError, SyntaxError) as error:
+            problem = str(error).partition("\n")[0]
+            raise TypeError(
+                f"{name} cannot be stored as JSON: use a dataclass, a pydantic model or a JSON type, "
+                f"or pass codec=(encode, decode). Pydantic reports: {problem}"
+            ) from error
+
+        self._layouts = Layouts(self._adapter.core_schema)
+
+    def encode(self, value: Value) -> bytes:
+        """Return a value as JSON that `decode` can read. Raises TypeError or ValueError."""
+        trip = self._round_trip(value)
+        if trip.changes:
+            self._check_changes(value, trip)
+        return trip.data
+
+    def decode(self, data: bytes) -> Value:
+        """Parse and validate JSON. Raises ValueError, whose message omits the data because it may be a secret."""
+        try:
+            value = self._adapter.validate_json(data.removeprefix(BYTE_ORDER_MARK), by_alias=True, by_name=True)
+        except ValidationError as error:
+            raise ValueError(messages.of_validation(error)) from None
+
+        if self._layouts.may_have_copies:
+            self._layouts.drop_copies(value)
+        return value
+
+    def could_return(self, data: bytes, expected: Value) -> bool:
+        """Return whether valid JSON differs from `expected` only in defaults that each read generates anew."""
+        stored = self.decode(data)
+        changes = list(differences(self._layouts, stored, expected))
+        if not changes:  # Private attributes and other fields that are never stored can have factories too.
+            return stored != self.decode(data)
+
+        generated = self._generated_parts(data, stored)
+        return all(
+            is_within(each.path, generated) or (_is_unset(stored, each.path) and _is_unset(expected, each.path))
+            for each in changes
+        )
+
+    def _round_trip(self, value: Value) -> _RoundTrip:
+        renames = self._layouts.has_one_way_field
+        try:
+            data = self._adapter.dump_json(value, by_alias=not renames, round_trip=True, warnings="error")
+        except PydanticSerializationError as error:
+            raise TypeError(messages.of_serialization(error)) from None
+        if not renames:
+            return self._read_back(value, data)
+
+        # The names are kept if they are read back better, for example by a validator that looks for them in its input.
+        try:
+            trip = self._read_back(value, to_json(self._layouts.renamed(value, from_json(data))))
+        except Exception:
+            trip = None
+        if trip is not None and trip.changes:
+            with suppress(Exception):
+                return min(trip, self._read_back(value, data), key=lambda each: len(each.changes))
+        return trip or self._read_back(value, data)
+
+    def _read_back(self, value: Value, data: bytes) -> _RoundTrip:
+        try:
+            copy = self.decode(data)
+        except ValueError as error:
+            if value is None:
+                raise TypeError(
+                    "got None; an update function must return the new value, and delete() removes a key"
+                ) from None
+            may_be_nan = b"null" in data and "valid number" in str(error)
+            hint = " (JSON has no NaN or infinity, so pydantic writes them as null)" if may_be_nan else ""
+            raise ValueError(f"it could not be read back: {error}{hint}") from None
+
+        return _RoundTrip(data, copy, list(differences(self._layouts, value, copy)))
+
+    def _check_changes(self, value: Value, trip: _RoundTrip) -> None:
+        """Raise ValueError unless the type's validators have made all changes, and will make no further ones."""
+        for change in trip.changes:
+            if loss := messages.of_loss(change):
+                raise ValueError(messages.located(change.path, loss))
+
+        try:
+            second = self._round_trip(trip.copy)
+        except (TypeError, ValueError) as error:
+            raise ValueError(f"{error}; {messages.DRIFT}") from None
+        _reject_any(second.changes, messages.DRIFT)
+        _reject_any(self._serializer_changes(value, trip, second), messages.ALTERED)
+
+    def _serializer_changes(self, value: Value, trip: _RoundTrip, second: _RoundTrip) -> list[Difference]:
+        """Return the changes of a round trip that the validators do not make when they run without serializers."""
+        try:
+            content = self._layouts.unpacked(value)
+            validated = self._adapter.validate_python(
+                content, strict=False, by_alias=self._layouts.unpacks_aliases, by_name=True
+            )
+        except Exception:
+            # A validator accepts only serialized input. If unequal values have the same JSON, the JSON lacks a part.
+            return trip.changes if second.data == trip.data else []
+
+        changed = {each.path for each in trip.changes}
+        unexplained = [
+            each for each in differences(self._layouts, validated, trip.copy) if is_within(each.path, changed)
+        ]
+        if not unexplained:
+            return []
+
+        # A validator that adds a random salt never repeats its result, but it does not keep its input either.
+        generated = self._generated_parts(trip.data, trip.copy)
+        generated &= {each.path for each in differences(self._layouts, value, validated)}
+        return [each for each in unexplained if each.path not in generated]
+
+    def _generated_parts(self, data: bytes, value: Value) -> set[Path]:
+        """Return the parts of a decoded value that its JSON does not determine, because another read changes them."""
+        return {each.path for each in differences(self._layouts, value, self.decode(data)) if each.is_in_content()}
+
+
+def _reject_any(changes: list[Difference], problem: str) -> None:
+    for change in changes:
+        if change.is_in_content():
+            raise ValueError(messages.located(change.path, problem))
+
+
+def _is_unset(value: Any, path: Path) -> bool:
+    """Return whether a path leads to an immutable field of a model that still has the result of its factory.
+
+    This covers the factories that two consecutive reads do not expose, such as `date.today`.
+    """
+    if not path:
+        return False
+
+    for key in path[:-1]:
+        value = value[key] if isinstance(value, (*SEQUENCES, Mapping)) else getattr(value, key)
+    name = path[-1]
+    if not isinstance(value, BaseModel) or name in value.model_fields_set:
+        return False
+
+    field = type(value).model_fields.get(name)
+    return field is not None and field.default_factory is not None and isinstance(getattr(value, name), Hashable)

@@ -1,0 +1,210 @@
+"""Determines which fields of a type are stored, and under which JSON keys.
+
+Pydantic writes either all fields under their names or all under their serialization aliases. Neither is right for a
+type with a *one-way* field, which is written under one key and read from another, so this module renames the keys.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections import Counter, deque
+from collections.abc import Iterator, Mapping, Set
+from typing import Any, Final
+
+from pydantic import BaseModel, RootModel
+from pydantic_core import to_jsonable_python
+
+SEQUENCES: Final = (list, tuple, deque)
+GENERATED_ALIAS: Final = 1
+"""The `alias_priority` of a field whose aliases come from an `alias_generator`."""
+
+
+class Layout:
+    """The fields of one model, dataclass or TypedDict."""
+
+    def __init__(self, owner: dict[str, Any], fields: dict[str, dict[str, Any]]) -> None:
+        """Read the pydantic schemas of a class and of its fields."""
+        self.kind: type = owner.get("cls", dict)
+        self.extra = owner.get("config", {}).get("extra_fields_behavior") or "ignore"
+        self.required = {name for name, field in fields.items() if field.get("required")}
+        self.excluded = {name for name, field in fields.items() if field.get("serialization_exclude")}
+        self.has_one_way_field = any(
+            field.get("serialization_alias", name) != field.get("validation_alias", name)
+            for name, field in fields.items()
+        )
+
+        self._readers = Counter[object]()
+        for name, field in fields.items():
+            self._readers.update({name, *(path[0] for path in _read_paths(field))})
+        self.has_shared_key = any(self._readers[name] > 1 for name in fields)
+        self.keys = {name: self._keys_of(name, field) for name, field in fields.items()}
+        """The JSON keys under which each field is written. The first one is read back."""
+
+    def _keys_of(self, name: str, field: dict[str, Any]) -> tuple[str, ...]:
+        paths = _read_paths(field)
+        written = field.get("serialization_alias", name)
+        if [written] in paths:
+            return (written,)
+
+        # The field was renamed, and an older type knows only the alias. A key that another field reads is not free.
+        alias = next((path[0] for path in paths if len(path) == 1 and self._readers[path[0]] == 1), name)
+        if alias == name or self.extra == "forbid" or self._has_generated_alias(name):
+            return (name,)
+
+        # Other readers may know only the name. A type that keeps unknown keys would keep an outdated copy of it.
+        return (alias, name) if self.extra == "ignore" else (alias,)
+
+    def _has_generated_alias(self, name: str) -> bool:
+        field = getattr(self.kind, "__pydantic_fields__", {}).get(name)
+        return field is not None and field.alias_priority == GENERATED_ALIAS
+
+
+class Layouts:
+    """The layouts of all classes that occur in one type."""
+
+    def __init__(self, schema: object) -> None:
+        layouts = list(_layouts_in(schema, {}))
+        self._typed_dicts = [each for each in layouts if issubclass(each.kind, dict)]
+        self._classes = {origin_of(each.kind): each for each in layouts if each not in self._typed_dicts}
+
+        self.has_one_way_field = any(each.has_one_way_field for each in layouts)
+        self.unpacks_aliases = not any(each.has_shared_key for each in layouts)
+        """Whether `unpacked` uses the JSON keys, which validators expect. Fields that share one need their names."""
+        self.may_have_copies = self.has_one_way_field and any(each.extra == "allow" for each in layouts)
+        """Whether a decoded value needs `drop_copies`."""
+        self.compares_all_fields = all(map(_compares_all_fields, self._classes))
+        """Whether `==` proves that two values have the same fields."""
+
+    def fields(self, value: object) -> dict[str, Any] | None:
+        """Return the stored fields of a model or dataclass by name, or None for any other value."""
+        if isinstance(value, BaseModel):
+            names = [name for name, field in type(value).model_fields.items() if not field.exclude]
+            fields = {name: getattr(value, name, None) for name in names}
+            for name, extra in (value.model_extra or {}).items():
+                # A constructor that expects a field's alias takes the field's name for an unknown one.
+                if name not in fields or (self.has_one_way_field and _has_default(value, name)):
+                    fields[name] = extra
+            return fields
+
+        if dataclasses.is_dataclass(value) and not isinstance(value, type):
+            excluded = layout.excluded if (layout := self._of(value)) else ()
+            names = [field.name for field in dataclasses.fields(value) if field.init and field.name not in excluded]
+            return {name: getattr(value, name, None) for name in names}
+        return None
+
+    def renamed(self, value: Any, tree: Any) -> Any:
+        """Return `tree`, which is the parsed JSON of `value` with the names of its fields, with the keys to store."""
+        if not isinstance(tree, list | dict):
+            return tree
+        if isinstance(value, RootModel):
+            return self.renamed(value.root, tree)
+
+        if isinstance(tree, list):
+            is_parallel = isinstance(value, (*SEQUENCES, Set)) and len(value) == len(tree)
+            return list(map(self.renamed, value, tree)) if is_parallel else tree
+
+        if (layout := self._of(value)) is None:
+            is_parallel = isinstance(value, Mapping) and len(value) == len(tree)
+            if is_parallel:  # The keys may have been converted to strings, but they are in the same order.
+                return dict(zip(tree, map(self.renamed, value.values(), tree.values()), strict=True))
+            return tree
+
+        renamed = {}
+        for name, part in tree.items():
+            field = value.get(name) if isinstance(value, Mapping) else getattr(value, name, None)
+            part = self.renamed(field, part)
+            for key in layout.keys.get(name, (name,)):
+                renamed[key] = part
+        return renamed
+
+    def unpacked(self, value: Any) -> Any:
+        """Return the stored content of a value as dicts and lists, without running any serializer."""
+        if isinstance(value, RootModel):
+            return self.unpacked(value.root)
+        if isinstance(value, (*SEQUENCES, Set)):
+            return [self.unpacked(item) for item in value]
+
+        layout = self._of(value)
+        if isinstance(value, Mapping):
+            excluded = layout.excluded if layout else ()
+            return {key: self.unpacked(item) for key, item in value.items() if key not in excluded}
+        if layout is not None and (fields := self.fields(value)) is not None:
+            keys = layout.keys if self.unpacks_aliases else {}
+            return {keys.get(name, (name,))[0]: self.unpacked(field) for name, field in fields.items()}
+        return value
+
+    def drop_copies(self, value: Any) -> None:
+        """Remove each unknown field that has the name of a declared one, whose value was read from its alias.
+
+        Such a copy would replace the field in the next write. Raises ValueError if the copy may be the true value.
+        """
+        if isinstance(value, BaseModel) and (extra := value.model_extra):
+            for name in extra.keys() & type(value).model_fields.keys():
+                copy = extra.pop(name)
+                if _has_default(value, name) and copy != to_jsonable_python(getattr(value, name), fallback=str):
+                    raise ValueError(
+                        f"{name}: its alias has the default, and its name has another value, so an older type may "
+                        "have missed that value: put the key again with the correct one"
+                    )
+
+        parts = value if isinstance(value, (*SEQUENCES, Set, Mapping)) else self.fields(value) or ()
+        for part in parts.values() if isinstance(parts, Mapping) else parts:
+            if not isinstance(part, str | int | float):
+                self.drop_copies(part)
+
+    def _of(self, value: object) -> Layout | None:
+        if type(value) is not dict:
+            return self._classes.get(origin_of(type(value)))
+
+        # A TypedDict has no class at run time, so only its keys identify it.
+        candidates = [each for each in self._typed_dicts if each.required <= value.keys()]
+        exact = (each for each in candidates if value.keys() <= each.keys.keys())
+        return next(exact, None) or next((each for each in candidates if each.extra == "allow"), None)
+
+
+def origin_of(kind: type) -> type:
+    """Return a class without the parameters of a generic model."""
+    metadata = getattr(kind, "__pydantic_generic_metadata__", None)
+    return (metadata and metadata["origin"]) or kind
+
+
+def _layouts_in(schema: Any, owner: dict[str, Any]) -> Iterator[Layout]:
+    """Yield the layout of each class in a part of a pydantic schema. `owner` is the schema of the enclosing class."""
+    match schema:
+        case {"type": "model" | "dataclass"}:
+            owner = schema
+        case {"type": "typed-dict", "fields": dict(fields)}:
+            yield Layout(schema, fields)
+        case {"type": "model-fields", "fields": dict(fields)}:
+            yield Layout(owner, fields)
+        case {"type": "dataclass-args", "fields": list(listed)}:
+            yield Layout(owner, {field["name"]: field for field in listed})
+
+    if isinstance(schema, dict | list | tuple):
+        for part in schema.values() if isinstance(schema, dict) else schema:
+            yield from _layouts_in(part, owner)
+
+
+def _read_paths(field: dict[str, Any]) -> list[list[Any]]:
+    """Return the paths at which pydantic looks for a field before it tries the field's name."""
+    alias = field.get("validation_alias", [])
+    if isinstance(alias, str):
+        return [[alias]]
+    return [alias] if alias and isinstance(alias[0], str) else list(alias)
+
+
+def _has_default(model: BaseModel, name: str) -> bool:
+    """Return whether a field has its default. A factory is not called, so its result is assumed to be empty."""
+    field = type(model).model_fields[name]
+    value = getattr(model, name, None)
+    return not value if field.default_factory else bool(value == field.default)
+
+
+def _compares_all_fields(kind: type) -> bool:
+    compare = next(vars(each)["__eq__"] for each in kind.__mro__ if "__eq__" in vars(each))
+    if not dataclasses.is_dataclass(kind):
+        return compare is BaseModel.__eq__
+
+    code = getattr(compare, "__code__", None)
+    is_generated = "__eq__" in vars(kind) and code is not None and "__create_fn__" in code.co_qualname
+    return is_generated and all(field.compare for field in dataclasses.fields(kind))
