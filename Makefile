@@ -14,17 +14,17 @@ DOCS_ENV := build/docs-env
 PIP := $(BIN)/python -m pip --disable-pip-version-check --no-input install --no-deps
 NO_PACKAGES := { echo 'Installation failed. Check that pip can reach its package index (see `pip config list`), or set PIP_INDEX_URL.' >&2; exit 1; }
 CORES := $(shell nproc 2>/dev/null || getconf _NPROCESSORS_ONLN)
-# The number of pytest workers. End-to-end tests often wait for timers, and an extra worker keeps the cores busy meanwhile.
-WORKERS ?= $(shell expr $(CORES) + 1)
+# The number of pytest workers.
+WORKERS = $(CORES)
 # Each file runs on one worker, so that its tests share their fixtures. Files start in the order of tests/tiers.py.
-PYTEST := $(BIN)/python -m pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder
+PYTEST = $(BIN)/python -m pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder --durations=10
 # Container images often disable the bytecode cache, and every process would then compile its imports again.
 unexport PYTHONDONTWRITEBYTECODE
 # Variables that `make sim` passes to `python -m tests.simulation` as options. They are read from the command line, not the environment.
 SIM := TIER SEEDS HOURS FIRST SEED KEEP WITHOUT SECONDS MEMBERS LOAD MUTANT
 
 .DELETE_ON_ERROR:
-.PHONY: help venv run check static unit test test-long interop soak sim mutants bench report docs tools proto format clean
+.PHONY: help venv run static test test-deep test-long interop soak sim mutants bench report docs tools proto format clean
 
 help: ## List the targets
 	@sed -n 's/^\([a-z-]*\):[^#]*## \(.*\)/\1|\2/p' $(MAKEFILE_LIST) | while IFS='|' read -r target what; do \
@@ -59,21 +59,22 @@ venv: $(DEV) ## Install all Python dependencies into .venv (other targets do thi
 run: $(RUN) ## Start a three-node cluster in the foreground, with its data in ./data
 	@$(BIN)/ostraka dev --nodes 3 --data-dir ./data
 
-check: static unit ## Run the static checks and the unit tests (about 3 minutes)
-
 # The static checks are independent of each other, so they run concurrently.
-STATIC := static-types static-lint
+STATIC := static-types static-lint static-decoders
 OTHER_PLATFORMS := static-types-darwin static-types-win32
 .PHONY: $(STATIC) $(OTHER_PLATFORMS)
 CONCURRENTLY := --no-print-directory --jobs=$(CORES)
 
-static: $(DEV) ## Check formatting, lint rules, types and import contracts
+static: $(DEV) ## Check formatting, lint rules, types, import contracts, and that every decoder is fuzzed
 	@$(MAKE) $(CONCURRENTLY) $(STATIC)
 
 static-lint:
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
 	$(BIN)/lint-imports --no-logo
+
+static-decoders:
+	$(BIN)/python -m pytest --quiet tests/fuzz/test_coverage.py
 
 static-types:
 	$(BIN)/mypy
@@ -90,34 +91,36 @@ $(COMPILED):
 	@$(BIN)/python -m pytest --collect-only >/dev/null 2>&1 || true
 	@mkdir -p $(@D) && touch $@
 
-unit: $(DEV) ## Run the short tier without its simulation, fuzz and end-to-end tests
-	$(PYTEST) -q -m 'not long and not simulation and not fuzz and not e2e'
-
-test: $(DEV) ## Run the static checks and the short tier of tests, which needs only Python (under 8 minutes)
+test: $(DEV) ## Run the static checks and the quick tier of tests, which needs only Python
 	@$(MAKE) $(CONCURRENTLY) $(STATIC) $(COMPILED)
-	$(PYTEST) -m 'not long'
+	$(PYTEST) --tier=quick
 
-test-long: tools $(DEV) ## Run all other tests and the type checks for macOS and Windows; installs programs (about 35 minutes)
-	@$(MAKE) $(CONCURRENTLY) $(OTHER_PLATFORMS)
-	$(PYTEST) -m long
+test-deep: $(DEV) ## Run the slower tests that need only Python; select folders with ONLY="paxos disk/log"
+	$(PYTEST) --tier=deep $(addprefix tests/,$(ONLY))
+
+# End-to-end tests often wait for timers, and an extra worker keeps the cores busy meanwhile.
+test-long: WORKERS = $(shell expr $(CORES) + 1)
+test-long: tools $(DEV) ## Run the tests with real nodes and other programs, which it installs; select folders with ONLY=upgrade
+	$(if $(ONLY),,@$(MAKE) $(CONCURRENTLY) $(OTHER_PLATFORMS))
+	$(PYTEST) --tier=long $(addprefix tests/,$(ONLY))
 
 interop: $(DEV) ## Run independent gRPC clients, proxies, Kubernetes and other programs; select with ONLY=patroni
 	@tests/interop/install >/dev/null
 	$(BIN)/python -m pytest -v -o python_files='check_*.py' -o faulthandler_timeout=0 tests/interop $(if $(ONLY),-k '$(ONLY)')
 
-soak: $(DEV) ## Run the fault campaigns at full size (hours); select with PARTS="kill-leader fuzz"
+soak: $(DEV) ## Run the fault campaigns at full size; select with PARTS="kill-leader fuzz"
 	$(BIN)/python -m scripts.soak $(PARTS)
 
 sim: $(DEV) ## Run the simulator for a number of seeds (SEEDS=300), a duration (HOURS=10) or one seed (SEED=17)
 	$(BIN)/python -m tests.simulation $(foreach name,$(SIM),$(if $(findstring command,$(origin $(name))),--$(shell echo $(name) | tr A-Z a-z) '$($(name))'))
 
-mutants: $(DEV) ## Check that the simulator finds seeded bugs (20 to 50 minutes)
+mutants: $(DEV) ## Check that the simulator finds seeded bugs
 	$(BIN)/python -m tests.simulation.mutants --publish
 
 bench: $(RUN) ## Benchmark a temporary cluster; LOAD=--help lists the options, and PEERS=etcd compares it with etcd
 	$(BIN)/python -m $(if $(PEERS),bench.python_clients,bench.load) $(LOAD)
 
-report: $(DEV) ## Run the benchmarks (55 minutes) and update the figures in docs/; select with PARTS="unary locks"
+report: $(DEV) ## Run the benchmarks and update the figures in docs/; select with PARTS="unary locks"
 	$(BIN)/python -m scripts.report $(PARTS)
 
 docs: $(DOCS_ENV)/.installed ## Build the manual and the API reference as a site, in build/site

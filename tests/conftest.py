@@ -17,6 +17,7 @@ from tests import tiers
 from tests.e2e import member
 from tests.processes import kill_descendants, ticks_since_boot
 
+HYPOTHESIS_EXAMPLES = 100
 TIMEOUT_REPEAT_SECONDS = 10.0
 PHASE_STARTED = pytest.StashKey[int]()
 """When the setup or the body of a test started, in `ticks_since_boot()`."""
@@ -29,22 +30,33 @@ sys.dont_write_bytecode = False
 # A node fills its first log segment when it starts. At the default of 64 MiB, that takes about 20 % of a start.
 member.VARIABLES["OSTRAKA_LOG_SEGMENT_BYTES"] = str(9 * 2**20)
 
-settings.register_profile("repeatable", derandomize=True, deadline=None, database=None)
-settings.load_profile("repeatable")
-
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--rewrite", action="store_true", help="update transcripts and generated files")
+    parser.addoption("--tier", choices=[each.value for each in tiers.Tier], help="run only the tests of this tier")
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    items.sort(key=tiers.start_order)
+def pytest_configure(config: pytest.Config) -> None:
+    """Select the tier before any test module is imported, because decorators compute sizes from it."""
+    name = config.getoption("tier")
+    tiers.selected = tiers.Tier(name) if name else None
+
+    examples = tiers.scaled(HYPOTHESIS_EXAMPLES)
+    settings.register_profile("repeatable", derandomize=True, deadline=None, database=None, max_examples=examples)
+    settings.load_profile("repeatable")
+
+
+@pytest.hookimpl(trylast=True)  # Hypothesis must have marked its tests.
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    chosen = tiers.select(items)
+    config.hook.pytest_deselected(items=[item for item in items if item not in chosen])
+    items[:] = sorted((item for item in items if item in chosen), key=tiers.start_order)
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
     is_in_a_tier = item.path.name.startswith("test_")  # `make interop` runs files with another prefix.
-    tiers.short_test = item.nodeid if is_in_a_tier and item.get_closest_marker("long") is None else None
+    tiers.python_only_test = item.nodeid if is_in_a_tier and tiers.tier_of(item) is not tiers.Tier.LONG else None
 
 
 @pytest.hookimpl(wrapper=True)
@@ -58,7 +70,7 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.enable()
 
 
-@pytest.fixture(params=tiers.short_and_long(["builtin"], ["grpcio"]))
+@pytest.fixture(params=tiers.quick_and_deep(["builtin"], ["grpcio"]))
 def engine(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
     """The name of each RPC engine in turn. A server that the test creates without naming an engine uses it."""
     monkeypatch.setattr("ostraka_server.api.grpc.server.DEFAULT_ENGINE", request.param)

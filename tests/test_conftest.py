@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import os
+import re
 import select
 import signal
 import subprocess
 import sys
+from collections import Counter
 from contextlib import suppress
 from pathlib import Path
 
@@ -62,7 +64,10 @@ USES_A_PROGRAM = """
 import pytest
 from tests.e2e.harness import tool
 
-def test_short(): tool("sh")
+def test_quick(): tool("sh")
+
+@pytest.mark.deep
+def test_deep(): tool("sh")
 
 @pytest.mark.long
 def test_long(): tool("sh")
@@ -71,8 +76,48 @@ def test_long(): tool("sh")
 
 def test_only_a_test_of_the_long_tier_may_use_another_program(tmp_path: Path) -> None:
     output = _pytest(USES_A_PROGRAM, tmp_path)
-    assert "1 failed, 1 passed" in output
-    assert "test_short uses sh" in output
+    assert "2 failed, 1 passed" in output
+    assert "test_quick uses sh" in output
+
+
+EVERY_KIND = """
+import pytest
+from hypothesis import given, strategies
+from tests.tiers import scaled
+
+def test_plain(): print("<plain>")
+
+@pytest.mark.deep
+def test_deep(): print("<deep>")
+
+@pytest.mark.long
+def test_long(): print("<long>")
+
+@pytest.mark.e2e
+@pytest.mark.parametrize("name", ["e2e", pytest.param("smoke", marks=pytest.mark.smoke)])
+def test_e2e(name): print(f"<{name}>")
+
+@pytest.mark.scaled
+@pytest.mark.parametrize("seed", range(14))
+def test_scaled(seed): print(f"<steps_{scaled(70)}>")
+
+@given(strategies.integers())
+def test_property(number): print("<example>")
+"""
+
+
+@pytest.mark.deep
+@pytest.mark.parametrize(
+    ("tier", "expected"),
+    [
+        ("quick", {"plain": 1, "smoke": 1, "steps_10": 2, "example": 15}),
+        ("deep", {"deep": 1, "steps_70": 14, "example": 100}),
+        ("long", {"long": 1, "e2e": 1}),
+    ],
+)
+def test_one_tier_runs_each_test_at_its_full_size(tier: str, expected: dict[str, int], tmp_path: Path) -> None:
+    output = _pytest(EVERY_KIND, tmp_path, f"--tier={tier}", "--capture=no", "--disable-warnings")
+    assert Counter(re.findall(r"<(\w+)>", output)) == expected
 
 
 HANGS = """

@@ -1,26 +1,88 @@
-"""The two tiers of tests. `make test-long` runs the tests that have the marker `long`, and `make test` all others."""
+"""The three tiers of tests, and the size of the tests that run in two of them. `DESIGN.md` explains how to choose."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
+from enum import StrEnum
+from math import ceil
+from typing import TypeVar
 
 import pytest
+
+Value = TypeVar("Value")
+
+SHRINK_FACTOR = 7
+"""The quick tier divides the seeds, examples and crash points of a scaled test by this number.
+
+It is a prime, so that a sample from a product of parameters has different values of each of them.
+"""
 
 SLOW_FOLDERS = ("deploy", "e2e", "upgrade", "testing", "etcd", "simulation")
 """The folders whose files take longest, in the order in which they start."""
 
-short_test: str | None = None
-"""The id of the running test, if it belongs to the short tier. `conftest.py` sets it."""
+
+class Tier(StrEnum):
+    """The tests of `make test`, `make test-deep` and `make test-long`."""
+
+    QUICK = "quick"
+    DEEP = "deep"
+    LONG = "long"
 
 
-def short_and_long(short: Iterable[object], long: Iterable[object]) -> list[object]:
-    """Return test parameters: the values of `short` for the short tier, and those of `long` for the long tier."""
-    return [*short, *(pytest.param(value, marks=pytest.mark.long) for value in long)]
+selected: Tier | None = None
+"""The value of `--tier`. Without it, all tests run at full size. `conftest.py` sets it."""
+
+python_only_test: str | None = None
+"""The id of the running test, if it may need only Python. `conftest.py` sets it."""
+
+
+def scaled(count: int) -> int:
+    """Return the number of seeds, examples or steps for a test that has the marker `scaled`."""
+    return ceil(count / SHRINK_FACTOR) if selected is Tier.QUICK else count
+
+
+def sampled(values: Sequence[Value]) -> Sequence[Value]:
+    """Return the crash points or other cases for a test that has the marker `scaled`. A sample is evenly spaced."""
+    return values[::SHRINK_FACTOR] if selected is Tier.QUICK else values
+
+
+def quick_and_deep(quick: Iterable[object], deep: Iterable[object]) -> list[object]:
+    """Return test parameters, of which those in `deep` never run in the quick tier."""
+    return [*quick, *(pytest.param(value, marks=pytest.mark.deep) for value in deep)]
+
+
+def tier_of(item: pytest.Item) -> Tier:
+    """Return the tier that runs a test at its full size. Every test has exactly one."""
+    markers = _markers(item)
+    if "smoke" in markers:
+        return Tier.QUICK
+    if markers & {"long", "e2e"}:
+        return Tier.LONG
+    if markers & {"deep", "scaled", "hypothesis"}:
+        return Tier.DEEP
+    return Tier.QUICK
+
+
+def select(items: Sequence[pytest.Item]) -> set[pytest.Item]:
+    """Return the tests of the selected tier. The quick tier also has a sample of the cases of each scaled test."""
+    chosen = {item for item in items if selected in (None, tier_of(item))}
+    if selected is not Tier.QUICK:
+        return chosen
+
+    cases: dict[str, list[pytest.Item]] = {}
+    for item in items:
+        if tier_of(item) is Tier.DEEP and "deep" not in _markers(item):
+            cases.setdefault(item.nodeid.partition("[")[0], []).append(item)
+    return chosen.union(*map(sampled, cases.values()))
+
+
+def _markers(item: pytest.Item) -> set[str]:
+    return {marker.name for marker in item.iter_markers()}
 
 
 def require_long_tier(program: str) -> None:
-    """Fail if a test of the short tier is about to use a program from Debian or conda-forge."""
-    if short_test is not None:
+    """Fail if a test outside the long tier is about to use a program from Debian or conda-forge."""
+    if python_only_test is not None:
         pytest.fail(
-            f"{short_test} uses {program}, but `make test` may need only Python: mark it with `pytest.mark.long`"
+            f"{python_only_test} uses {program}, but its tier may need only Python: mark it with `pytest.mark.long`"
         )
 
 

@@ -23,7 +23,7 @@ from tests.compatibility import (
 from tests.compatibility.comparison import Offer, broken, load
 from tests.node.exposed_metrics import exposed
 from tests.repo.sources import ROOT
-from tests.tiers import short_and_long
+from tests.tiers import quick_and_deep
 
 RECORDS = sorted((Path(__file__).parent / "records").iterdir())
 
@@ -67,7 +67,7 @@ def compare(recorded: Offer, offered: Offer) -> None:
     assert not lines, "\n".join(["programs that rely on this break:", *lines])
 
 
-@pytest.mark.parametrize("record", short_and_long(RECORDS[-1:], RECORDS[:-1]), ids=lambda folder: folder.name)
+@pytest.mark.parametrize("record", quick_and_deep(RECORDS[-1:], RECORDS[:-1]), ids=lambda folder: folder.name)
 def test_the_sdk(record):
     recorded = load(record / "sdk.json")
     offered = sdk.offered(sdk.names_of(recorded))

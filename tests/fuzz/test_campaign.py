@@ -12,6 +12,7 @@ from tests.fuzz.__main__ import main
 from tests.fuzz.campaign import Tally, all_decoders, fuzz_decoders, fuzz_replicas, try_one
 from tests.fuzz.decoder import Decoder
 from tests.fuzz.lives import HOSTILE_MESSAGES, Kind
+from tests.tiers import scaled
 
 MESSAGES = 10_000
 """The size of the campaigns in these tests. `make soak` sends 100 times as many messages."""
@@ -22,9 +23,9 @@ SIGNIFICANT_CASES_MIN = 60
 
 @pytest.mark.fuzz
 def test_a_short_campaign_breaks_no_decoder() -> None:
-    tally = fuzz_decoders(1, range(1000))
+    tally = fuzz_decoders(1, range(scaled(1000)))
     _expect_none(tally)
-    assert tally.cases.total() == 1000
+    assert tally.cases.total() == scaled(1000)
 
 
 @pytest.mark.long

@@ -68,13 +68,16 @@ def _found() -> set[str]:
     found = set()
     for root in sources.SHIPPED:
         for path in sources.python_files(root):
+            text = path.read_text()
+            if not any(name.rpartition(".")[2] in text for name in (*READING, *LOADING)):
+                continue  # Parsing is the slow step.
             module = ".".join(path.relative_to(sources.ROOT / root).with_suffix("").parts)
             module = module.removeprefix("ostraka_server.").removesuffix(".__init__")
             found |= {f"{module}:{site}" for site in _sites(sources.parsed(path))}
     return found
 
 
-@pytest.mark.long
+@pytest.mark.deep  # `make test` runs it with the static checks.
 def test_every_function_that_reads_bytes_is_named_by_a_decoder() -> None:
     with all_decoders() as decoders:
         named = {site for decoder in decoders for site in decoder.sites}

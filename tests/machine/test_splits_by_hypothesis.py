@@ -19,6 +19,7 @@ from tests import audit
 from tests.machine.bases import DictBase, apply, flush
 from tests.machine.commands import delete, entry, numbered, put, register
 from tests.machine.splitting import split_entry
+from tests.tiers import scaled
 
 KEYS = [b"a", b"a\0", b"f", b"m", b"m\0", b"z"]
 CLIENT, LEASES, OWNERS = 7, [1, 2], [11, 12, 13]
@@ -171,4 +172,4 @@ class Split(RuleBasedStateMachine):
 
 
 TestSplit = Split.TestCase
-TestSplit.settings = settings(max_examples=60, stateful_step_count=25, deadline=None)
+TestSplit.settings = settings(max_examples=scaled(60), stateful_step_count=25, deadline=None)

@@ -23,7 +23,7 @@ from tests.machine.bases import DictBase, apply, flush, ranged
 from tests.machine.commands import validate
 from tests.machine.random_requests import IDS, Requests, comparable
 from tests.model import constants
-from tests.tiers import short_and_long
+from tests.tiers import quick_and_deep
 
 ENTRIES = 120
 SHORT_SEEDS = range(6)
@@ -214,7 +214,7 @@ def test_every_constant_is_a_limit_a_budget_or_a_unit():
     assert sorted([*constants.LIMITS, *constants.BUDGETS, *constants.UNITS]) == sorted(constants.defined())
 
 
-@pytest.mark.parametrize("seed", short_and_long(SHORT_SEEDS, range(6, 40)))
+@pytest.mark.parametrize("seed", quick_and_deep(SHORT_SEEDS, range(6, 40)))
 def test_no_result_depends_on_flushes_layouts_caches_or_budgets(seed):
     entries, outcomes, final_state = history(seed)
     for number in range(3):

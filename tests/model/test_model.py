@@ -21,6 +21,7 @@ from ostraka_server.machine.mvcc.overlay import Overlay
 from ostraka_server.machine.sessions import Sessions
 from ostraka_server.values import MachineState
 from tests.model.runs import Failure, in_memory, lowered_limits, run, shrunk
+from tests.tiers import scaled
 
 OPERATIONS = 10_000
 RNG = st.randoms(use_true_random=False)
@@ -47,9 +48,11 @@ ALL_OUTCOMES = {
 
 
 def test_10_000_operations_match_the_model() -> None:
-    counts, failure = _until_one_fails(OPERATIONS)
+    counts, failure = _until_one_fails(scaled(OPERATIONS))
     assert failure is None, _describe(failure)
-    assert counts.total() >= OPERATIONS and counts.keys() >= ALL_OUTCOMES
+    assert counts.total() >= scaled(OPERATIONS)
+    if counts.total() >= OPERATIONS:  # The rarest outcomes need the full size.
+        assert counts.keys() >= ALL_OUTCOMES
 
 
 class Rules(RuleBasedStateMachine):
@@ -94,7 +97,7 @@ class Rules(RuleBasedStateMachine):
 
 
 def test_hypothesis_finds_no_difference_from_the_model() -> None:
-    profile = settings(max_examples=40, stateful_step_count=30, deadline=None, derandomize=True, database=None)
+    profile = settings(max_examples=scaled(40), stateful_step_count=30, deadline=None, derandomize=True, database=None)
     run_state_machine_as_test(Rules, settings=profile)
 
 

@@ -32,6 +32,7 @@ from ostraka_server.paxos.messages import (
 )
 from ostraka_server.values import NO_BALLOT, Ballot, Entry
 from tests.paxos.member import SteadyRandom
+from tests.tiers import scaled
 
 ME = 1
 MEMBERS = (1, 2, 3)
@@ -153,7 +154,7 @@ def watched() -> Watched:
     )
 
 
-@settings(max_examples=300)
+@settings(max_examples=scaled(300))
 @given(st.lists(arrivals, max_size=40))
 def test_no_message_violates_an_invariant(arriving: list[tuple[float, int, bool, Message]]) -> None:
     replica = watched()

@@ -17,19 +17,19 @@ from typing import Any
 
 from tests.e2e.commands import output
 from tests.e2e.harness import GROUP
-from tests.tiers import short_and_long
+from tests.tiers import quick_and_deep
 
 HERE = Path(__file__).parent
 CONTENTS = "contents.json"
 RELEASED = (4, 9, 10, 11, 12)
 """The feature levels that were released."""
-BY_TIER = short_and_long(RELEASED[-1:], RELEASED[:-1])
-"""The same levels as test parameters. Only the latest release is in the short tier."""
+BY_TIER = quick_and_deep(RELEASED[-1:], RELEASED[:-1])
+"""The same levels as test parameters. Only the latest release is in the quick tier."""
 
 
 def since(first: int) -> list[Any]:
-    """Return the levels from `first` on as test parameters. Only the latest release is in the short tier."""
-    return short_and_long(RELEASED[-1:], [level for level in RELEASED[:-1] if level >= first])
+    """Return the levels from `first` on as test parameters. Only the latest release is in the quick tier."""
+    return quick_and_deep(RELEASED[-1:], [level for level in RELEASED[:-1] if level >= first])
 
 
 def folder(level: int) -> Path:

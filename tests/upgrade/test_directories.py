@@ -14,13 +14,11 @@ from ostraka_server.levels import HIGHEST, SUPPORTED, Level
 from tests.e2e.harness import configured, until
 from tests.e2e.scenarios.upgrade import replicas_agree
 from tests.repo.sources import ROOT
-from tests.tiers import short_and_long
 from tests.upgrade import administered, batched, releases, sharded, upgraded
 from tests.upgrade.api import Api
 from tests.upgrade.contents import Stage, normalized, seen
 
 ARCHIVES = [archive for level in releases.RELEASED for archive in releases.archives(level)]
-LATEST_KILLED = releases.folder(releases.RELEASED[-1]) / "killed-3.tar.xz"
 ALL_HISTORY = "\n[history]\nage_ms = 0\nrevisions = 0\n"
 """Disables automatic compaction, which would discard the stored history as soon as a leader is elected."""
 
@@ -44,7 +42,7 @@ def test_every_level_has_a_version_and_every_release_has_a_record_and_a_changelo
 @pytest.mark.e2e
 @pytest.mark.parametrize(
     "archive",
-    short_and_long([LATEST_KILLED], [each for each in ARCHIVES if each != LATEST_KILLED]),
+    ARCHIVES,
     ids=lambda archive: f"{archive.parent.name}-{archive.name[:-7]}",
 )
 def test_a_directory_opens_with_nothing_lost(archive, tmp_path):

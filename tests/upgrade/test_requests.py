@@ -60,7 +60,7 @@ def commands(machine, seed):
 def at_every_shard_level(test):
     """Run a test for each release, and each level that a shard can have while that release is one of its replicas.
 
-    The short tier has the latest release at its own level.
+    The quick tier has the latest release at its own level.
     """
     pairs = [(release, level) for release in releases.RELEASED for level in releases.RELEASED if level <= release]
     cases = [*(pytest.param(*pair, marks=pytest.mark.long) for pair in pairs[:-1]), pairs[-1]]

@@ -35,7 +35,7 @@ from tests.rigs.http2_client import Http2Client, connect, message
 from tests.rigs.node.listening import bearer, guarded_node
 from tests.simulation.stack.helpers.access_setup import new_user
 from tests.simulation.stack.helpers.rpcs import EXCHANGE, is_etcd, method_at
-from tests.tiers import short_and_long
+from tests.tiers import quick_and_deep
 
 PORTS = {"native": "listen_client", "etcd": "listen_etcd"}
 PUT = {"native": "/ostraka.v1.KV/Put", "etcd": METHODS["Put"][0]}
@@ -146,7 +146,7 @@ def wrapped(path: str, request: Message, random: Random) -> Request:
     return Request(path, message(data, is_compressed=bool(encoding)), headers)
 
 
-@pytest.mark.parametrize("seed", short_and_long([1], [2]))
+@pytest.mark.parametrize("seed", quick_and_deep([1], [2]))
 @pytest.mark.parametrize("api", PORTS)
 @on_new_loop
 async def test_both_engines_respond_alike_to_seeded_requests(api: str, seed: int, tmp_path: Path) -> None:

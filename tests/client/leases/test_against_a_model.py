@@ -13,7 +13,7 @@ from ostraka.txn import Put
 from tests.rigs.clocks import virtual_time
 from tests.rigs.transport.cluster import client_of
 from tests.rigs.transport.real_node import NodeTransport
-from tests.tiers import short_and_long
+from tests.tiers import quick_and_deep
 
 TTL_S = 3.0
 STEPS = 30
@@ -80,7 +80,7 @@ class Model:
         assert not any(lease.lost for lease in self._leases if lease not in self._revoked)
 
 
-@pytest.mark.parametrize("seed", short_and_long(range(5), range(5, 20)))
+@pytest.mark.parametrize("seed", quick_and_deep(range(5), range(5, 20)))
 def test_keys_live_as_long_as_their_lease_and_locks_as_long_as_their_holder(seed):
     @virtual_time
     async def check(clock):

@@ -13,7 +13,7 @@ from ostraka_server.disk.log.format import BLOCK, DATA_AT, MARKS_AT, MAX_RECORDS
 from tests import audit
 from tests.disk.log.memory import MemoryDirectory
 from tests.disk.log.workload import Contents, PowerLoss, Workload, contents, reopen
-from tests.tiers import short_and_long
+from tests.tiers import quick_and_deep, scaled
 
 
 def run_until_stopped(directory: MemoryDirectory, workload: Workload, *, truncating: bool = False) -> AcceptorLog:
@@ -29,7 +29,7 @@ def run_until_stopped(directory: MemoryDirectory, workload: Workload, *, truncat
 
 
 @pytest.mark.parametrize("truncating", [False, True])
-@pytest.mark.parametrize("seed", short_and_long(range(12), range(12, 40)))
+@pytest.mark.parametrize("seed", quick_and_deep(range(12), range(12, 40)))
 def test_log_survives_repeated_power_losses(seed: int, truncating: bool) -> None:
     random = Random(seed)
     directory, workload = MemoryDirectory(), Workload(random)
@@ -86,7 +86,7 @@ def test_power_may_fail_at_any_step_of_a_truncation() -> None:
     steps, after = directory.steps - opened, contents(reopen(directory))
     assert after.slots[2] == before.slots[2], "the entries of the idle group must be moved"
     for step in range(1, steps + 1):
-        for seed in range(3):
+        for seed in range(scaled(3)):
             directory, log, _ = _about_to_truncate()
             directory.fail(step, PowerLoss())
             with suppress(PowerLoss):

@@ -23,6 +23,7 @@ from ostraka_server.disk.log.format import (
 )
 from tests.disk.log.memory import MemoryDirectory, MemoryFile
 from tests.disk.log.workload import SMALL, Contents, Workload, contents, faulty_slots, reopen
+from tests.tiers import scaled
 
 FIRST, SECOND = "0000000001.segment", "0000000002.segment"
 
@@ -108,7 +109,7 @@ def test_flipped_byte_in_two_segments_never_causes_a_silent_loss(
     written: tuple[MemoryDirectory, Contents], name: str
 ) -> None:
     random = Random(2)
-    for at in random.sample(used_bytes(written[0].open(name)), 100):
+    for at in random.sample(used_bytes(written[0].open(name)), scaled(100)):
         check(written, flipped(name, at, random.randrange(1, 256)))
 
 

@@ -30,6 +30,7 @@ from tests.disk.store.filled_stores import OWNER
 from tests.disk.store.histories import History
 from tests.machine.bases import stored_at
 from tests.past_rows import PastRow
+from tests.tiers import scaled
 
 TABLES = ("kv", "past", "record")
 
@@ -114,7 +115,7 @@ def store() -> Store:
 def test_metadata_of_a_store_is_verified(store: Store) -> None:
     """With only ten rows, most of the image is the header, schema, owner and state."""
     image, written, random = store._writer.serialize(), contents(store), Random(2)
-    for at in random.sample([at for at, byte in enumerate(image) if byte], 1000):
+    for at in random.sample([at for at, byte in enumerate(image) if byte], scaled(1000)):
         flipped = bytearray(image)
         flipped[at] ^= 1 << random.randrange(8)
         try:

@@ -14,7 +14,7 @@ from ostraka_server.levels import Level
 from ostraka_server.values import CHECKSUMS, END, MOD, STORED, Delta, MachineState, Row, shown_value
 from tests.disk.store.histories import History
 from tests.machine.bases import stored_at
-from tests.tiers import short_and_long
+from tests.tiers import quick_and_deep
 
 OWNER, CHILD = Owner("c", "n1", 1), Owner("c", "n1", 2)
 NEVER = 1 << 62
@@ -130,7 +130,7 @@ def model(factory):
     model.store.close()
 
 
-@pytest.mark.parametrize("seed", short_and_long(range(2), range(2, 12)))
+@pytest.mark.parametrize("seed", quick_and_deep(range(2), range(2, 12)))
 def test_results_match_the_model_before_during_and_after_a_conversion(factory, seed, monkeypatch):
     monkeypatch.setattr(versions, "LOG_IDS_MAX", 7)
     model, states = Model(factory, seed, Level.WATCHES), set()

@@ -13,7 +13,7 @@ from ostraka_server.values import END, Delta, MachineState
 from tests.disk.store.histories import History
 from tests.machine.bases import DictBase, stored_at
 from tests.past_rows import PastRow
-from tests.tiers import short_and_long
+from tests.tiers import quick_and_deep
 
 OWNER = Owner("c", "n1", 1)
 
@@ -63,7 +63,7 @@ def assert_same(store: Store, model: DictBase, revision: int, start: bytes, end:
     assert rows.count(start, end) == len(expected)
 
 
-@pytest.mark.parametrize("seed", short_and_long([0], [1]))
+@pytest.mark.parametrize("seed", quick_and_deep([0], [1]))
 def test_reads_at_any_revision_match_the_model(factory: ConnectionFactory, seed: int) -> None:
     history, model, store = History(Random(seed)), DictBase(), Store.open(factory, OWNER)
     for _ in range(20):
@@ -111,7 +111,7 @@ def test_concurrent_flush_does_not_change_a_scan(tmp_path: Path) -> None:
     store.close()
 
 
-@pytest.mark.parametrize("blocks_max", short_and_long([1], [1000]))
+@pytest.mark.parametrize("blocks_max", quick_and_deep([1], [1000]))
 def test_compacted_versions_are_reclaimed_incrementally_and_others_are_kept(
     factory: ConnectionFactory, blocks_max: int
 ) -> None:

@@ -19,7 +19,7 @@ from ostraka_server.levels import HIGHEST, Level
 from ostraka_server.values import END, MOD
 from tests.disk.store.histories import History
 from tests.machine.bases import stored_at
-from tests.tiers import short_and_long
+from tests.tiers import quick_and_deep, sampled
 
 PARENT = Owner("c", "n1", 1)
 CHILD = Owner("c", "n1", 2)
@@ -149,12 +149,12 @@ def parent_with(layout: str, seed: int) -> Shard:
     return parent
 
 
-@pytest.mark.parametrize("seed", short_and_long([0], range(1, 6)))
-@pytest.mark.parametrize("layout", short_and_long(["indexed"], ["inline", "converting"]))
+@pytest.mark.parametrize("seed", quick_and_deep([0], range(1, 6)))
+@pytest.mark.parametrize("layout", quick_and_deep(["indexed"], ["inline", "converting"]))
 def test_both_halves_together_have_exactly_the_history_of_the_parent(layout: str, seed: int) -> None:
     parent = parent_with(layout, seed)
     with closing(parent.store):
-        for at in SPLIT_KEYS:
+        for at in sampled(SPLIT_KEYS):
             for half in parent.halves(at):
                 half.check()
 

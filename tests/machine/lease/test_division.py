@@ -19,7 +19,7 @@ from tests.machine.commands import entry
 from tests.machine.random_requests import KEYS, Requests, comparable
 from tests.machine.splitting import split_shard
 from tests.machine.txn.staging import leased
-from tests.tiers import short_and_long
+from tests.tiers import quick_and_deep
 
 
 class Shard:
@@ -62,7 +62,7 @@ def assert_same_records(plain, dividing):
     assert dividing.base.all_records == plain.base.all_records
 
 
-@pytest.mark.parametrize("seed", short_and_long(range(25), range(25, 300)))
+@pytest.mark.parametrize("seed", quick_and_deep(range(25), range(25, 300)))
 def test_a_division_changes_no_result_and_no_record(seed):
     random, plain, dividing = Random(seed), Shard(), Shard()
     level, at = random.choice([Level.UPDATES, HIGHEST, HIGHEST]), random.choice(KEYS[2:-1])

@@ -32,6 +32,7 @@ from tests.machine.bases import DictBase, apply, empty, flush
 from tests.machine.commands import batch, delete, entry, numbered, put, puts, register, scan
 from tests.machine.lease.lock_commands import acquire, release, renew
 from tests.machine.lease_model import Model
+from tests.tiers import scaled
 
 START_MS = 1_000
 KEYS, NAMES = st.sampled_from([b"a", b"b", b"c"]), st.sampled_from([b"door", b"gate"])
@@ -154,7 +155,7 @@ def _comparable(result: Result) -> Any:
 
 
 TestLeasing = Modelled.TestCase
-TestLeasing.settings = settings(max_examples=150, stateful_step_count=25, deadline=None)
+TestLeasing.settings = settings(max_examples=scaled(150), stateful_step_count=25, deadline=None)
 
 
 def at_level(level: int, *commands: Command) -> Machine:

@@ -17,6 +17,7 @@ from ostraka_server.values import END, Delta, Row
 from tests import audit
 from tests.machine.bases import DictBase, apply, empty, flush
 from tests.machine.commands import compact, delete, entry, put
+from tests.tiers import scaled
 
 KEYS = st.sampled_from([b"a", b"b", b"b\0", b"c", b"d", b"\xff"])
 COMMANDS = st.one_of(
@@ -139,7 +140,7 @@ class FullCopies(RuleBasedStateMachine):
 
 
 TestHistory = FullCopies.TestCase
-TestHistory.settings = settings(max_examples=100, stateful_step_count=30, deadline=None)
+TestHistory.settings = settings(max_examples=scaled(100), stateful_step_count=30, deadline=None)
 
 
 def test_revision_0_means_the_current_state() -> None:

@@ -6,14 +6,14 @@ import pytest
 
 from tests.simulation.mutants.hunt import hunt
 from tests.simulation.mutants.registry import MUTANTS
-from tests.tiers import short_and_long
+from tests.tiers import quick_and_deep
 
 pytestmark = pytest.mark.simulation
 
 BUGS = [name for name, mutant in MUTANTS.items() if mutant.script is not None]
 
 
-@pytest.mark.parametrize("name", short_and_long(BUGS[:2], BUGS[2:]))
+@pytest.mark.parametrize("name", quick_and_deep(BUGS[:2], BUGS[2:]))
 def test_a_scripted_run_passes_without_its_seeded_bug_and_fails_with_it(name: str) -> None:
     MUTANTS[name].script(0)
     assert hunt(name, [0]).invariant in MUTANTS[name].invariants

@@ -22,7 +22,7 @@ from tests.rigs import http2_client as h2
 from tests.rigs.clocks import VirtualClock, virtual_time
 from tests.rigs.http2_client import END_STREAM, Http2Client, message
 from tests.rigs.memory_port import METHODS, UNARY, MemoryPort
-from tests.tiers import short_and_long
+from tests.tiers import quick_and_deep
 
 LARGE = Random(0).randbytes(40_000)
 """A request that exceeds the window of a stream, and therefore needs a reservation."""
@@ -187,7 +187,7 @@ async def run_together(port: MemoryPort, client: Http2Client, cases: list[Case],
     client.frames.clear()
 
 
-@pytest.mark.parametrize("seed", short_and_long([0], range(1, 6)))
+@pytest.mark.parametrize("seed", quick_and_deep([0], range(1, 6)))
 @virtual_time
 async def test_streams_return_their_credit_and_memory_however_they_end(
     clock: VirtualClock, seed: int, monkeypatch: pytest.MonkeyPatch

@@ -20,7 +20,7 @@ from tests.simulation.network import Conditions
 from tests.simulation.stack.helpers.transactions import nothing_is_left, three_shards
 from tests.simulation.stack.simulator.cluster import Cluster, run
 from tests.simulation.stack.simulator.host import Host
-from tests.tiers import short_and_long
+from tests.tiers import quick_and_deep
 
 pytestmark = pytest.mark.simulation
 
@@ -76,7 +76,7 @@ async def lead_everything(cluster: Cluster, host: Host) -> None:
             assert await leader.process.start(transfer(group, target, clock, clock.now() + 2.0)) is None
 
 
-@pytest.mark.parametrize("size", short_and_long([3], [5]))
+@pytest.mark.parametrize("size", quick_and_deep([3], [5]))
 @pytest.mark.parametrize("route", ["direct", "forwarded"])
 @pytest.mark.parametrize("operation", ["put", "get"])
 def test_calls_pause_briefly_when_the_leader_is_killed(operation: str, route: str, size: int) -> None:

@@ -14,7 +14,7 @@ from ostraka_server.gateway.routing import FIRST_SHARD
 from tests.simulation.network import Conditions
 from tests.simulation.stack.simulator.cluster import ROUGH, Cluster, run
 from tests.simulation.stack.workloads.background import Load
-from tests.tiers import short_and_long
+from tests.tiers import quick_and_deep
 
 pytestmark = pytest.mark.simulation
 
@@ -274,7 +274,7 @@ def test_a_cancelled_connection_attempt_leaves_no_stream_behind() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", short_and_long([0], [1, 2]))
+@pytest.mark.parametrize("seed", quick_and_deep([0], [1, 2]))
 def test_random_faults_over_a_rough_network_lose_no_data(seed: int) -> None:
     async def scenario(cluster: Cluster) -> None:
         cluster.wires.frames.conditions = ROUGH

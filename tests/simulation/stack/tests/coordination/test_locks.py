@@ -12,7 +12,7 @@ from ostraka_server.machine import Machine
 from ostraka_server.shard.waits.lock_waits import ABSENT_S
 from tests.simulation.stack.injectors.leaderless import without_a_leader
 from tests.simulation.stack.simulator.cluster import run
-from tests.tiers import short_and_long
+from tests.tiers import quick_and_deep
 
 pytestmark = pytest.mark.simulation
 
@@ -193,7 +193,7 @@ async def _churn(cluster, random):
             leader.process.resume()
 
 
-@pytest.mark.parametrize("seed", short_and_long([0], [1, 2, 3]))
+@pytest.mark.parametrize("seed", quick_and_deep([0], [1, 2, 3]))
 def test_two_clients_never_consider_the_same_lock_held(seed):
     """The leader is killed, partitioned or paused at intervals of half the lock's TTL."""
 

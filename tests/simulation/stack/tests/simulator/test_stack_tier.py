@@ -14,7 +14,7 @@ from tests.simulation.recorder import State
 from tests.simulation.stack.helpers.subprocess_digest import digest_in_subprocess
 from tests.simulation.stack.tiers.plan import LASTING, StackPlan
 from tests.simulation.stack.tiers.stack import StackTier
-from tests.tiers import short_and_long
+from tests.tiers import quick_and_deep
 
 pytestmark = pytest.mark.simulation
 
@@ -39,7 +39,7 @@ def only(chosen: set[Fault], seed: int) -> StackPlan:
     return replace(plan, members=3, duration_s=SECONDS, lasting=frozenset(faults & LASTING), injections=injections)
 
 
-@pytest.mark.parametrize("group", short_and_long(GROUPS[::2], GROUPS[1::2]), ids="+".join)
+@pytest.mark.parametrize("group", quick_and_deep(GROUPS[::2], GROUPS[1::2]), ids="+".join)
 def test_every_fault_class_fires_and_breaks_nothing(group: list[Fault]) -> None:
     """A class that has not fired yet is tried again with the next seed."""
     missing = set(group)

@@ -12,7 +12,7 @@ from ostraka_server.gateway.routing import FIRST_GROUP
 from tests.simulation.stack.simulator.cluster import ROUGH, Cluster, KiB, run
 from tests.simulation.stack.simulator.host import Host
 from tests.simulation.stack.workloads.background import Load
-from tests.tiers import short_and_long
+from tests.tiers import quick_and_deep
 
 pytestmark = pytest.mark.simulation
 
@@ -137,7 +137,7 @@ def test_a_node_that_has_lost_its_store_still_counts_toward_a_quorum() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", short_and_long([0], [1, 2]))
+@pytest.mark.parametrize("seed", quick_and_deep([0], [1, 2]))
 def test_a_snapshot_transfer_survives_a_power_loss_at_any_time(seed: int) -> None:
     """The receiver or the sender loses power. All replicas must then agree, and keep every acknowledged write."""
 
