@@ -17,6 +17,7 @@ def digests_with(hash_seed: int) -> dict[str, str]:
     return json.loads(subprocess.run(command, cwd=ROOT, env=environment, stdout=subprocess.PIPE, check=True).stdout)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("hash_seeds", quick_and_deep([range(1, 3)], [range(3, 9)]), ids=str)
 def test_no_agreed_value_depends_on_the_hash_seed(hash_seeds: range) -> None:
     first, *others = map(digests_with, hash_seeds)

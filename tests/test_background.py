@@ -60,6 +60,7 @@ async def logged_when_cancelled(work: Work) -> list[str]:
     return logged
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("work", [fail, fail_in_cleanup])
 def test_work_under_a_deadline_is_not_logged(work: Work) -> None:
     clock = BootClock()
@@ -70,6 +71,7 @@ def test_work_under_a_deadline_is_not_logged(work: Work) -> None:
     assert asyncio.run(logged_when_cancelled(wait)) == []
 
 
+@pytest.mark.deep
 def test_a_shielded_task_continues_and_is_not_logged() -> None:
     cancelled: list[bool] = []
 
@@ -97,6 +99,7 @@ def test_a_backups_failed_read_ahead_is_not_logged(monkeypatch: pytest.MonkeyPat
     assert asyncio.run(logged_when_cancelled(lambda: pages.copy_rows(job, cut, lambda rows: None))) == []
 
 
+@pytest.mark.deep
 @pytest.mark.filterwarnings("ignore::ResourceWarning")  # The garbage collector closes a socket that was just accepted.
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run])
 def test_closing_a_tls_port_while_a_connection_arrives_is_not_logged(

@@ -74,6 +74,7 @@ def test_long(): tool("sh")
 """
 
 
+@pytest.mark.deep
 def test_only_a_test_of_the_long_tier_may_use_another_program(tmp_path: Path) -> None:
     output = _pytest(USES_A_PROGRAM, tmp_path)
     assert "2 failed, 1 passed" in output
@@ -155,6 +156,7 @@ def test_the_fixture_is_alive(shared):
 """
 
 
+@pytest.mark.deep
 def test_a_test_that_times_out_fails_and_leaves_no_process_behind(tmp_path: Path) -> None:
     output = _pytest(HANGS, tmp_path, "--timeout=300")
     assert " 2 failed, 2 passed" in output

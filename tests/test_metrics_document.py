@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 
+import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from tests.node.exposed_metrics import exposed
@@ -23,6 +24,7 @@ def rows() -> Iterator[str]:
         yield f"| `{name}` | {family.type} | {', '.join(sorted(labels))} | {family.documentation} |"
 
 
+@pytest.mark.deep
 def test_the_document_matches_the_exported_metrics() -> None:
     assert sorted(row for row, _ in ROWS) == sorted(rows())
 

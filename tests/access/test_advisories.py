@@ -47,7 +47,7 @@ async def alices_lease(cluster: Cluster) -> tuple[list[bytes], int]:
     return list(info.keys), info.ttl_ms
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_user_who_knows_the_id_of_another_lease_can_neither_use_it_nor_list_its_keys() -> None:
     attach = {"put": {"key": b"bob/key"}, "lease": LEASE}
     far = {"put": {"key": b"zone/key"}, "lease": LEASE}
@@ -87,6 +87,7 @@ def test_a_user_who_knows_the_id_of_another_lease_can_neither_use_it_nor_list_it
     run(scenario)
 
 
+@pytest.mark.deep
 def test_concurrent_unary_requests_of_two_users_keep_their_own_permissions() -> None:
     async def scenario(cluster: Cluster) -> None:
         await two_tenants(cluster)
@@ -112,7 +113,7 @@ def test_not_even_an_admin_reaches_the_policy_through_the_key_value_api() -> Non
     run(scenario, size=1)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("is_slow", [False, True], ids=["prompt reader", "slow reader"])
 @pytest.mark.parametrize(
     "revocation", [PolicyChange(remove_role="alice"), PolicyChange(remove_user="alice")], ids=["role", "user"]

@@ -73,6 +73,7 @@ class Model:
             assert policy.with_token(hashed(name)[:-1] + b"?") is None
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("pages_used", ["home", "spread"])
 def test_random_changes_match_the_model_on_the_leader_and_on_a_lagging_replica(
     pages_used: str, monkeypatch: pytest.MonkeyPatch
@@ -98,6 +99,7 @@ def test_random_changes_match_the_model_on_the_leader_and_on_a_lagging_replica(
         assert emptied.size == 0
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("roles", [1, 1000])
 def test_a_small_change_of_a_large_policy_writes_a_few_kilobytes(roles: int) -> None:
     def grant(number: int) -> dict[str, Any]:

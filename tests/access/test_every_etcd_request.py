@@ -142,7 +142,7 @@ def test_each_request_needs_credentials_and_exactly_its_permissions() -> None:
     run(scenario, etcd=True)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_client_logs_in_with_its_name_and_token_which_is_never_logged(caplog: pytest.LogCaptureFixture) -> None:
     token = token_of("shop")
     wrong = (("root", token), (token, "shop"), ("shop", token_of("stranger")), ("shop", ""), ("", ""))

@@ -213,12 +213,12 @@ def test_each_request_needs_exactly_its_permissions_at_a_follower(guarded: list[
     check(cases.probes(guarded), size=3, allowed=lambda probe: True, valid=True)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_each_request_needs_the_same_permissions_when_it_is_nested_fenced_or_batched(guarded: list[str]) -> None:
     check(cases.nested_probes(guarded), size=1, allowed=lambda probe: True, valid=True)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_no_other_option_changes_the_permissions(guarded: list[str]) -> None:
     """An admin does not send the generated options, because they would reconfigure the cluster."""
     check(cases.option_probes(guarded), size=1, allowed=lambda probe: probe.needs != cases.ADMIN, valid=False)

@@ -23,7 +23,7 @@ from tests.simulation.stack.helpers.access_setup import ROOT, as_user, new_user,
 from tests.simulation.stack.helpers.rpcs import execute
 from tests.simulation.stack.simulator.cluster import LIMITS, Cluster, run
 
-pytestmark = [pytest.mark.simulation, pytest.mark.long]
+pytestmark = [pytest.mark.simulation, pytest.mark.deep]
 
 COMMANDS = 1200
 RANGES = {READ: (b"d", b"p"), WRITE: (b"h", b"t"), LOCK: (b"f", b"n")}

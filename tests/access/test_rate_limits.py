@@ -23,6 +23,7 @@ def admitted(node: GuardedNode, command: Command, attempts: int, user: str = "a"
     return sum(node.reason(node.caller(user), command) != OVERLOADED for _ in range(attempts))
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_a_user_gets_its_rate_and_one_burst_while_others_are_unaffected(clock: VirtualClock) -> None:
     node, count = GuardedNode(clock), 0
@@ -47,6 +48,7 @@ async def test_a_batch_above_the_burst_is_admitted_after_the_retry_delay_and_is_
     assert node.reason(caller, batch) == 0
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_a_user_above_its_limit_is_admitted_in_groups_at_the_same_average_rate(clock: VirtualClock) -> None:
     node, counts = GuardedNode(clock), []

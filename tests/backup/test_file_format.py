@@ -44,6 +44,7 @@ def original(tmp_path_factory):
     return shop(tmp_path_factory.mktemp("original") / "shop.db")
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("seed", range(3))
 def test_every_cut_of_a_random_history_reads_back(path, monkeypatch, seed):
     monkeypatch.setattr(reader, "PAGE_ROWS", 2)
@@ -197,6 +198,7 @@ def counted_steps(monkeypatch):
         yield steps
 
 
+@pytest.mark.deep
 def test_the_cost_of_a_cut_depends_neither_on_the_keys_nor_on_the_history(tmp_path, monkeypatch):
     costs = []
     for keys, cuts in ((50, 1), (3000, 10)):
@@ -221,6 +223,7 @@ def test_verification_reads_each_row_once(path):
     assert sum(pages) == 105
 
 
+@pytest.mark.deep
 def test_a_change_to_any_column_of_any_table_is_detected(original, path):
     tried = 0
     for (table,) in sql(original, "select name from sqlite_master where type = 'table'"):

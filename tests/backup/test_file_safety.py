@@ -92,6 +92,7 @@ def in_process(path, code):
     return subprocess.run(command, cwd=Path(__file__).parents[2], capture_output=True, text=True, check=False)
 
 
+@pytest.mark.deep
 def test_a_full_disk_changes_nothing(path):
     before = contents(path.parent)
     result = in_process(
@@ -135,6 +136,7 @@ def after_kill(killed, tmp_path):
     return shutil.copytree(killed[0], tmp_path / "copy") / "shop.db"
 
 
+@pytest.mark.deep
 def test_a_reader_undoes_a_killed_append(killed, after_kill):
     assert verified_cuts(after_kill) == killed[1]
     assert not Path(f"{after_kill}-journal").exists()

@@ -38,7 +38,7 @@ SHAPES = [
 of_every_shape = pytest.mark.parametrize("shape", SHAPES, ids=lambda shape: shape.name)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @of_every_shape
 def test_verdict_matches_the_reference(shape: Shape) -> None:
     rng = random.Random(shape.name)
@@ -55,6 +55,7 @@ def test_verdict_matches_the_reference(shape: Shape) -> None:
     assert min(verdicts.count(True), verdicts.count(False)) > 60
 
 
+@pytest.mark.scaled
 @of_every_shape
 def test_every_simulated_history_passes(shape: Shape) -> None:
     rng = random.Random(shape.name)

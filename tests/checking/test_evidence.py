@@ -75,6 +75,7 @@ def test_times_that_contradict_revisions_are_unchanged() -> None:
     assert sorted(effect.call for effect in narrow(settle(history))) == [0, 2]
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("seed", range(5))
 def test_revisions_make_the_search_nearly_linear(seed: int) -> None:
     history = simulated(random.Random(seed), 500, overlap=20)

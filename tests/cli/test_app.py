@@ -146,6 +146,7 @@ def test_interruption(ostraka: Runner, client: FakeClient) -> None:
     assert ostraka("get", "k").code == 130
 
 
+@pytest.mark.deep
 def test_a_closed_pipe_ends_the_output_silently() -> None:
     reading, writing = os.pipe()
     os.close(reading)
@@ -155,6 +156,7 @@ def test_a_closed_pipe_ends_the_output_silently() -> None:
     assert (done.returncode, done.stderr) == (141, b"")
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize(
     ("closed", "out"),
     [
@@ -223,6 +225,7 @@ def test_completion_lists_the_commands(monkeypatch: pytest.MonkeyPatch, ostraka:
     assert [item.value for item in found] == ["del", "dump", "dev", "docs"]
 
 
+@pytest.mark.deep
 def test_naming_a_command_imports_neither_grpc_nor_the_server_nor_rich() -> None:
     script = (
         "import sys; from ostraka.cli.app import run; run(['get', '--help']);"
@@ -259,6 +262,7 @@ def test_without_the_server_serve_and_dev_explain_how_to_install_it(
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.deep
 def test_the_extras_are_those_of_the_distribution() -> None:
     brought: dict[str, set[str]] = {}
     modules = {

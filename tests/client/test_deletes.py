@@ -110,7 +110,7 @@ async def use(one: Client, two: aio.Client, tx: Transaction, atx: aio.Transactio
 """
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_mypy_reports_each_positional_end(tmp_path):
     (tmp_path / "named.py").write_text(PROGRAM.replace("ARGUMENT", 'end="b"'))
     (tmp_path / "positional.py").write_text(PROGRAM.replace("ARGUMENT", '"b"'))

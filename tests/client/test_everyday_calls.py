@@ -40,6 +40,7 @@ async def test_a_failed_increment_changes_nothing_and_does_not_affect_its_batch(
         assert await contents(client) == {b"word": b"x", b"full": b"%d" % (2**63 - 1), b"n": b"2"}
 
 
+@pytest.mark.deep
 def test_a_key_expires_as_its_last_write_says():
     async def scenario(cluster):
         client = cluster.client()
@@ -172,6 +173,7 @@ async def test_contradictory_or_invalid_options_are_rejected_before_anything_is_
         assert client._core.caller.is_unused
 
 
+@pytest.mark.deep
 def test_every_duration_can_be_a_timedelta():
     async def scenario(cluster):
         client, second = cluster.client(), timedelta(seconds=1)

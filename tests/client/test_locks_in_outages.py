@@ -17,6 +17,7 @@ KINDS = {
 }
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_a_failed_release_never_replaces_the_exception_of_the_block(clock):
     for make in KINDS.values():
@@ -39,6 +40,7 @@ async def test_a_failed_release_is_not_raised_if_raise_on_release_error_is_false
         assert not lock
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_calls_that_wait_outlast_an_outage(clock):
     cluster = FakeCluster(1)
@@ -53,6 +55,7 @@ async def test_calls_that_wait_outlast_an_outage(clock):
         assert lock and election and len(cluster.locks.owners) == 3
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_acquire_waits_in_an_outage_for_its_own_timeout_and_no_longer(clock):
     for limit in (1.5, 7.0, 30.0):

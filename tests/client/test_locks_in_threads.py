@@ -140,7 +140,7 @@ def interrupted_at(step, work, *, spares=lambda frame: False):
     return False
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
 @pytest.mark.parametrize("kind", ["lock", "election", "lease"])
 def test_an_exception_at_any_point_of_a_block_leaves_nothing_renewed(client, cluster, kind):
@@ -162,6 +162,7 @@ def test_an_exception_at_any_point_of_a_block_leaves_nothing_renewed(client, clu
     gc.collect()
 
 
+@pytest.mark.deep
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
 def test_an_exception_at_any_point_of_acquire_or_release_leaves_nothing_held(client, cluster):
     client.get("key")
@@ -226,6 +227,7 @@ def in_an_exit_stack(lock):
         yield stack.enter_context(lock)
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("make_pool", [Worker, lambda: ThreadPoolExecutor(1)])
 @pytest.mark.parametrize("dependency", [in_a_generator, in_an_exit_stack, lambda lock: lock])
 @pytest.mark.parametrize("is_shared", [False, True])

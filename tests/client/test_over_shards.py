@@ -140,6 +140,7 @@ async def test_compaction_rejects_a_position_that_covers_only_some_keys(clock):
         assert (await here.client.get("a", revision=old)).value == b"1"
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_keys_are_sorted_by_version_however_large_their_values(clock):
     async with holding(clock) as here:

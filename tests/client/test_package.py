@@ -32,6 +32,7 @@ def test_an_unknown_name_is_an_attribute_error() -> None:
         _ = ostraka.Klient
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize(
     ("statement", "absent"),
     [
@@ -48,6 +49,7 @@ def test_an_import_loads_no_more_than_it_needs(statement: str, absent: list[str]
     assert result.stdout.strip() == "[]"
 
 
+@pytest.mark.deep
 def test_there_is_no_import_cycle_even_for_type_checking_or_inside_functions() -> None:
     graph = grimp.build_graph("ostraka", cache_dir=None)
     # The package itself exports its modules' names lazily. The command line has its own contracts.
@@ -57,6 +59,7 @@ def test_there_is_no_import_cycle_even_for_type_checking_or_inside_functions() -
     assert order.index("ostraka.values") < order.index("ostraka.txn") < order.index("ostraka.aio")
 
 
+@pytest.mark.deep
 def test_the_package_can_be_run_as_the_command() -> None:
     result = subprocess.run([sys.executable, "-m", "ostraka", "--version"], capture_output=True, text=True, check=True)
     assert ostraka.__version__ in result.stdout

@@ -72,6 +72,7 @@ def expired(cluster):
     return sum(group.stats.contention.expired for group in cluster.node.groups.values())
 
 
+@pytest.mark.deep
 @in_one_and_two_shards
 @pytest.mark.parametrize(("for_update", "runs_max"), [(False, 2), (True, 1)])
 @virtual_time
@@ -100,6 +101,7 @@ async def test_opposite_orders_do_not_deadlock(clock, cuts):
         assert clock.now() - began < 0.5 and not expired(cluster)
 
 
+@pytest.mark.scaled
 @in_one_and_two_shards
 @pytest.mark.parametrize("reads_range", [False, True])
 @virtual_time
@@ -248,6 +250,7 @@ async def test_a_slow_function_that_nobody_has_delayed_is_not_reported_as_conten
         assert aborted.value.key is None
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_a_queue_that_is_longer_than_the_timeout_keeps_committing(clock):
     async def send_slowly(scatter, request):
@@ -320,6 +323,7 @@ async def test_a_commit_in_doubt_is_applied_once_although_its_keys_are_reserved_
         assert await contents(one) == {b"a": b"1", b"z": b"1"}
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_waiters_continue_after_a_split(clock):
     async with clients(clock) as (cluster, one, other):
@@ -368,6 +372,7 @@ async def test_get_many_sees_the_writes_of_its_transaction_and_is_validated(cloc
         assert not await tx.commit()
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_a_cluster_without_reservations_runs_the_same_programs(clock):
     async with clients(clock, (b"m",), level=Level.RELEASE_0_4) as (_, one, other):
@@ -376,6 +381,7 @@ async def test_a_cluster_without_reservations_runs_the_same_programs(clock):
         assert await contents(one) == {b"a": b"10", b"z": b"10"}
 
 
+@pytest.mark.deep
 @in_one_and_two_shards
 @virtual_time
 async def test_waiting_transactions_set_no_timers_of_their_own(clock, cuts):
@@ -422,6 +428,7 @@ async def test_keys_that_a_reservation_already_holds_are_not_counted_again(clock
         assert sizes == sizes[:1] * 4
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_a_wait_may_last_longer_than_the_longest_timeout_of_the_nodes(clock):
     async with clients(clock) as (cluster, one, other):

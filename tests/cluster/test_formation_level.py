@@ -66,6 +66,7 @@ async def reasons(cluster: Cluster, method: Method[Any]) -> set[str]:
     return found
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("method", REQUESTS, ids=lambda method: method.path.rpartition("/")[2])
 def test_a_request_may_be_retried_while_the_level_is_being_raised(
     method: Method[Any], monkeypatch: pytest.MonkeyPatch
@@ -81,6 +82,7 @@ def test_a_request_may_be_retried_while_the_level_is_being_raised(
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_command_is_retried_until_the_level_is_raised(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(cluster: Cluster) -> None:
         cluster.after(3.0, monkeypatch.undo)
@@ -100,6 +102,7 @@ def test_a_cluster_that_older_releases_have_formed_still_needs_the_upgrade() -> 
     run(scenario, older_releases=True)
 
 
+@pytest.mark.deep
 def test_a_restart_does_not_leave_a_group_behind_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.until(lambda: all(group.machine.level == HIGHEST for group in cluster.groups(1)), 5.0)
@@ -115,6 +118,7 @@ def test_a_restart_does_not_leave_a_group_behind_the_others(monkeypatch: pytest.
     run(scenario)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("restarted", [1, 2, 3])
 def test_a_restarted_node_that_has_missed_the_new_level_does_not_demand_an_upgrade(
     restarted: int, monkeypatch: pytest.MonkeyPatch

@@ -50,6 +50,7 @@ async def add(cluster: Cluster, at: Host, name: str, *, dry_run: bool = False) -
         return failed.error
 
 
+@pytest.mark.deep
 def test_any_node_accepts_a_request_and_neither_a_dry_run_nor_a_repetition_changes_anything() -> None:
     async def scenario(cluster: Cluster) -> None:
         leader = await system_leader(cluster)
@@ -64,6 +65,7 @@ def test_any_node_accepts_a_request_and_neither_a_dry_run_nor_a_repetition_chang
     run(scenario)
 
 
+@pytest.mark.deep
 def test_concurrent_requests_are_each_recorded_exactly_once() -> None:
     async def scenario(cluster: Cluster) -> None:
         leader = await system_leader(cluster)
@@ -76,6 +78,7 @@ def test_concurrent_requests_are_each_recorded_exactly_once() -> None:
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_request_waits_for_a_node_that_has_just_been_started() -> None:
     async def scenario(cluster: Cluster) -> None:
         leader = await system_leader(cluster)
@@ -84,6 +87,7 @@ def test_a_request_waits_for_a_node_that_has_just_been_started() -> None:
     run(scenario)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("is_proposed", [False, True])
 def test_a_leader_that_is_cut_off_says_whether_the_change_may_have_been_recorded(is_proposed: bool) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -112,6 +116,7 @@ def test_a_leader_that_is_cut_off_says_whether_the_change_may_have_been_recorded
     run(scenario)
 
 
+@pytest.mark.deep
 def test_without_a_quorum_the_error_names_the_unreachable_nodes() -> None:
     async def scenario(cluster: Cluster) -> None:
         await system_leader(cluster)
@@ -141,6 +146,7 @@ def test_before_the_upgrade_is_finished_every_node_rejects_a_change_and_no_direc
     from_older_releases(scenario)
 
 
+@pytest.mark.deep
 def test_automatic_admission_adds_a_new_node_and_replaces_a_wiped_one() -> None:
     def has_copies(host: Host) -> Callable[[], bool]:
         return lambda: host.serves and host.up.node.status.nodes().settled

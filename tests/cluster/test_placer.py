@@ -31,7 +31,7 @@ def system_leader(cluster: Cluster) -> Host:
     return leader
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_new_nodes_get_replicas_without_delay_and_then_leaders() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = await sharded(cluster, "bcdefghij")
@@ -46,7 +46,7 @@ def test_new_nodes_get_replicas_without_delay_and_then_leaders() -> None:
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("keys", ["", "bcd"])
 def test_a_drained_node_leads_nothing_and_is_not_repaired_until_the_drain_expires(keys: str) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -68,6 +68,7 @@ def test_a_drained_node_leads_nothing_and_is_not_repaired_until_the_drain_expire
     run(scenario, size=4, placement=Placement(replicas=3, dead_after_ms=2000))
 
 
+@pytest.mark.deep
 def test_a_pause_outlasts_the_leader_and_every_node_reports_the_blocked_repair() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = await sharded(cluster, "m", paused=True)
@@ -84,7 +85,7 @@ def test_a_pause_outlasts_the_leader_and_every_node_reports_the_blocked_repair()
     run(scenario, size=4, placement=Placement(replicas=3, dead_after_ms=2000))
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("end", ["stuck", "target dies", "done"])
 def test_a_requested_move_is_cancelled_when_it_fails_and_forgotten_when_it_expires(
     end: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
@@ -119,7 +120,7 @@ def test_a_requested_move_is_cancelled_when_it_fails_and_forgotten_when_it_expir
     assert caplog.messages.count("cancelled a requested move") == (end != "done")
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("absent", ["target", "system leader", "quorum"])
 def test_a_requested_move_continues_after_a_short_outage(
     absent: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
@@ -141,7 +142,7 @@ def test_a_requested_move_continues_after_a_short_outage(
     assert "cancelled a requested move" not in caplog.messages
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_rolling_restart_prolongs_neither_the_repair_delay_nor_a_drain() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = await sharded(cluster)
@@ -161,6 +162,7 @@ def test_a_rolling_restart_prolongs_neither_the_repair_delay_nor_a_drain() -> No
     run(scenario, size=5, placement=Placement(replicas=3, dead_after_ms=14_000, stable_after_ms=0))
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(("replicas", "voters"), [(0, 5), (3, 3)])
 def test_a_new_cluster_keeps_all_founders_as_voters_unless_a_factor_is_set(replicas: int, voters: int) -> None:
     async def scenario(cluster: Cluster) -> None:

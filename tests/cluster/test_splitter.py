@@ -296,6 +296,7 @@ async def test_a_shard_that_has_grown_is_split_in_the_middle(clock: VirtualClock
     assert splitting.splitter.waits_for(1) == ""
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("command", [put, get])
 def test_a_busy_shard_is_split_where_its_requests_divide(command: Callable[[bytes], Command]) -> None:
     @virtual_time
@@ -308,6 +309,7 @@ def test_a_busy_shard_is_split_where_its_requests_divide(command: Callable[[byte
     check()
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_a_shard_with_appended_keys_is_not_split_and_says_why(clock: VirtualClock) -> None:
     splitting = Splitting(clock, split=Split(above_operations=79))

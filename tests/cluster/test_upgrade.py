@@ -108,7 +108,7 @@ async def test_new_cluster_starts_at_the_level_that_all_its_nodes_support(clock:
     await node.stop()
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @virtual_time
 async def test_leader_waits_for_the_delay_after_all_nodes_support_a_level(clock: VirtualClock) -> None:
     node = Node(clock, NEW, OLD)

@@ -39,6 +39,7 @@ def samples():
     return {type(each).__name__: each for each in reversed(found)}  # A private subclass has its base's name.
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("level", releases.since(9))
 def test_values_and_errors_that_a_release_has_pickled_equal_those_of_today(level):
     wheel = releases.wheel(level)

@@ -96,6 +96,7 @@ def broken_by(offered, old, new):
     return [line.replace("ostraka_made_up.", "") for line in broken(before, after)]
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize(
     ("old", "new", "lines"),
     [
@@ -125,6 +126,7 @@ def test_a_change_that_breaks_programs_is_told(offered, old, new, lines):
     assert broken_by(offered, old, new) == lines
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize(
     ("old", "new"),
     [

@@ -31,6 +31,7 @@ BACKUP_JOB = kubernetes.named("CronJob", "ostraka-backup")["spec"]["jobTemplate"
 BACKUP_SHELL = kubernetes.named("Deployment", "ostraka-backup-shell")["spec"]["template"]
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize(
     "manifest",
     [each for each in kubernetes.manifests() if each["apiVersion"] != CERT_MANAGER_API],
@@ -40,6 +41,7 @@ def test_a_manifest_is_valid(manifest: kubernetes.Manifest) -> None:
     kubernetes_validate.validate(manifest, kubernetes_validate.latest_version(), strict=True)
 
 
+@pytest.mark.deep
 def test_the_manifests_keep_the_objects_and_the_identities_of_release_0_4() -> None:
     old = list(yaml.safe_load_all(kubernetes.RELEASE_0_4.read_text()))
     new = kubernetes.manifests()
@@ -102,6 +104,7 @@ def test_pods_are_scraped_and_backed_up_with_access_control_on(image: Image, tmp
             asyncio.run(until(is_admitted, "the node accepts the emergency token"))
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("template", [BACKUP_JOB, BACKUP_SHELL], ids=["job", "shell"])
 def test_a_backup_pod_is_isolated_and_is_not_counted_as_a_node(template: kubernetes.Manifest) -> None:
     def selects(manifest: kubernetes.Manifest) -> bool:
@@ -246,6 +249,7 @@ def _init() -> str:
     return command
 
 
+@pytest.mark.deep
 def test_the_pod_monitor_matches_the_scrape_configuration() -> None:
     (job,) = yaml.safe_load((OFFERED / "kubernetes.yml").read_text())["scrape_configs"]
     assert job["kubernetes_sd_configs"][0]["namespaces"]["names"] == [kubernetes.kustomization()["namespace"]]

@@ -94,6 +94,7 @@ def test_each_pod_is_replaced_once_despite_a_slow_controller_and_rejected_evicti
     assert list(cluster.by_name.values()) == [FakePod("new")] * 3
 
 
+@pytest.mark.deep
 def test_no_pod_is_evicted_while_another_is_down_in_any_initial_state() -> None:
     for initial in product(product(("old", "new"), STATES), repeat=3):
         cluster = FakeStatefulSet(*(FakePod(*each) for each in initial))  # It checks every eviction.

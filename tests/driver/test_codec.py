@@ -49,6 +49,7 @@ def _of_one_ballot(message: ReplicaMessage) -> m.Message:
 KINDS = get_args(ReplicaMessage)
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("kind", KINDS)
 def test_every_message_survives_a_round_trip(kind: type) -> None:
     @given(messages_of(kind), st.integers(0, 2**32 - 1), numbers, numbers)

@@ -21,6 +21,7 @@ SIGNIFICANT_CASES_MIN = 60
 """With fewer cases than this, a decoder's rejection rate does not show whether the cases reach deep into it."""
 
 
+@pytest.mark.scaled
 @pytest.mark.fuzz
 def test_a_short_campaign_breaks_no_decoder() -> None:
     tally = fuzz_decoders(1, range(scaled(1000)))
@@ -28,7 +29,7 @@ def test_a_short_campaign_breaks_no_decoder() -> None:
     assert tally.cases.total() == scaled(1000)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.fuzz
 def test_every_decoder_succeeds_or_raises_a_documented_error() -> None:
     tally = fuzz_decoders(2, range(MESSAGES))
@@ -41,7 +42,7 @@ def test_every_decoder_succeeds_or_raises_a_documented_error() -> None:
                 assert 0 < rejected < cases, f"{decoder.name}: {rejected} of {cases} were rejected"
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.fuzz
 def test_replicas_keep_their_promises_under_hostile_messages() -> None:
     tally = fuzz_replicas(1, range(MESSAGES // HOSTILE_MESSAGES))
@@ -54,6 +55,7 @@ def _expect_none(tally: Tally) -> None:
         pytest.fail("\n".join(tally.failures.values()), pytrace=False)
 
 
+@pytest.mark.deep
 def test_no_unmodified_sample_causes_a_failure() -> None:
     with all_decoders() as decoders:
         for decoder in decoders:
@@ -63,6 +65,7 @@ def test_no_unmodified_sample_causes_a_failure() -> None:
                 assert not tally.failures, decoder.name
 
 
+@pytest.mark.deep
 def test_the_same_seed_makes_the_same_cases() -> None:
     made = []
     for _ in range(2):
@@ -91,6 +94,7 @@ def test_failure_is_minimized_and_reported_once() -> None:
     assert again[:2] == ["again", "planted"] and len(again[2]) == 6 and "07" in again[2]
 
 
+@pytest.mark.deep
 def test_case_can_be_repeated_from_the_command_line() -> None:
     with pytest.raises(codec.MalformedMessage):
         main(["again", "replica message", "ff"])

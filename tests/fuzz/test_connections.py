@@ -18,6 +18,7 @@ from tests.fuzz.from_connections import decoders, run_detection, run_script, sam
 pytestmark = pytest.mark.fuzz
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("seed", range(4))
 def test_mutated_scripts_do_not_break_the_engine(seed: int) -> None:
     decoder, tally = decoders()[0], Tally()
@@ -26,6 +27,7 @@ def test_mutated_scripts_do_not_break_the_engine(seed: int) -> None:
         assert not tally.failures
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("decoder", decoders()[1:], ids=lambda decoder: decoder.name)
 def test_mutated_input_does_not_break_a_shared_port(decoder: Decoder) -> None:
     tally = Tally()

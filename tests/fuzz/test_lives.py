@@ -34,7 +34,7 @@ def test_life_is_determined_by_its_seed_and_number() -> None:
     assert lives[0].hostile == lives[1].hostile != lives[2].hostile
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("kind", Kind)
 def test_seeded_bug_is_found_and_minimized(kind: Kind) -> None:
     of_kind = [number for number in range(60) if kind_of(number) is kind]

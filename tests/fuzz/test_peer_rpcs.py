@@ -27,7 +27,7 @@ from tests.simulation.stack.simulator.cluster import Cluster, run
 from tests.simulation.stack.simulator.host import Host
 from tests.simulation.stack.simulator.streams import Credentials
 
-pytestmark = [pytest.mark.fuzz, pytest.mark.long]
+pytestmark = [pytest.mark.fuzz, pytest.mark.deep]
 
 CASES = 30
 """The number of requests for each RPC."""

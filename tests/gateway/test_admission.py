@@ -114,6 +114,7 @@ def test_short_burst_is_admitted() -> None:
     assert node.rejected == 0
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("times", [2, 20])
 def test_admitted_calls_wait_briefly_under_overload(times: float) -> None:
     node = Node(4000)
@@ -138,6 +139,7 @@ def test_slow_node_admits_enough_calls_to_fill_its_iterations() -> None:
     assert MIN_CALLS <= node.admission.in_flight + 1 <= 2 * MIN_CALLS
 
 
+@pytest.mark.deep
 def test_calls_are_admitted_again_after_an_overload() -> None:
     node = Node(1000)
     node.offer(20 * node.rate, 5)

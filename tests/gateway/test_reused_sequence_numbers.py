@@ -63,6 +63,7 @@ def test_saved_response_of_a_different_request_is_not_returned(first, second):
     check()
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_every_pair_of_requests_gets_a_reply(clock):
     for first in ALL:

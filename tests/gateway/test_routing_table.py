@@ -115,6 +115,7 @@ def test_each_shard_is_allotted_a_unique_next_number() -> None:
     assert allot(FIRST_LAYOUT, second) == second, "the current leader has not seen the split yet"
 
 
+@pytest.mark.deep
 def test_allotted_numbers_stay_within_the_group_limit_of_the_log() -> None:
     published = FIRST_LAYOUT
     for count in range(1, 2 * SHARDS_MAX):

@@ -50,6 +50,7 @@ async def waiters(cluster):
     return [each.owner for each in reply.locks.locks[0].waiters]
 
 
+@pytest.mark.deep
 def test_a_contended_acquire_returns_token_0_before_its_deadline_on_every_node():
     async def scenario(cluster):
         await held(cluster)
@@ -65,6 +66,7 @@ def test_a_contended_acquire_returns_token_0_before_its_deadline_on_every_node()
     run(scenario)
 
 
+@pytest.mark.deep
 def test_an_acquire_without_a_deadline_waits_until_the_lock_is_free_and_reports_the_whole_wait():
     async def scenario(cluster):
         await held(cluster)
@@ -90,6 +92,7 @@ def test_a_cancelled_acquire_leaves_the_queue():
     run(scenario)
 
 
+@pytest.mark.deep
 def test_an_observer_on_a_follower_outlasts_quiet_periods():
     async def first_two(gateway, _):
         states = observe(gateway, LocksRequest(name=b"l"))

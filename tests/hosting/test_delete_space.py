@@ -32,7 +32,7 @@ class Measured(FileFactory):
         return super().shrink(writer)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("is_converting", [False, True])
 @pytest.mark.parametrize(
     ("key_bytes", "leased_keys"), [(16, 0), (256, 0), (4096, 0), (16, KEYS), (256, KEYS), (256, KEYS // 20)]

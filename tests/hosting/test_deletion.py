@@ -32,6 +32,7 @@ async def replace_follower(nodes):
     return former, voters
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_a_former_voter_keeps_only_a_tombstone_and_gets_no_heartbeats_even_after_a_restart(clock):
     async with started(clock) as nodes:
@@ -53,6 +54,7 @@ async def test_a_former_voter_keeps_only_a_tombstone_and_gets_no_heartbeats_even
         assert former.replicas.local.table.leader_of(1) == nodes.leader().record.name
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_a_former_voter_keeps_its_store_until_the_next_epoch_has_decided_an_entry(clock):
     async with started(clock, founders=1) as nodes:
@@ -67,6 +69,7 @@ async def test_a_former_voter_keeps_its_store_until_the_next_epoch_has_decided_a
         await nodes.until(lambda: not nodes[1].stores)
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_a_shard_moves_away_and_back_without_losing_a_write(clock):
     async with started(clock, founders=1) as nodes:
@@ -79,7 +82,7 @@ async def test_a_shard_moves_away_and_back_without_losing_a_write(clock):
         await nodes.until(lambda: (nodes[1].stores, nodes[2].stores) == ([1], []))
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @virtual_time
 async def test_the_learner_of_an_abandoned_move_is_deleted_after_a_minute(clock):
     async with started(clock) as nodes:
@@ -96,7 +99,7 @@ async def test_the_learner_of_an_abandoned_move_is_deleted_after_a_minute(clock)
         assert learner.shards == []
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @virtual_time
 async def test_outdated_notices_neither_reopen_a_deleted_replica_nor_delete_a_voter(clock):
     async with started(clock) as nodes:
@@ -120,6 +123,7 @@ async def test_outdated_notices_neither_reopen_a_deleted_replica_nor_delete_a_vo
         assert former.stores == [1]
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_a_replica_that_is_being_deleted_is_not_made_a_voter(clock):
     async with started(clock) as nodes:
@@ -147,6 +151,7 @@ async def test_the_calls_of_a_deleted_replica_are_sent_to_the_leader(clock):
         reading.cancel()
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("kept", [[], [1], [2], [1, 2]], ids=str)
 def test_a_node_that_missed_a_split_and_the_moves_of_both_halves_has_exactly_the_shards_that_name_it(kept):
     async def scenario(clock):
@@ -166,6 +171,7 @@ def test_a_node_that_missed_a_split_and_the_moves_of_both_halves_has_exactly_the
     virtual_time(scenario)()
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_a_parent_that_returns_does_not_create_its_deleted_child_again(clock):
     async with started(clock) as nodes:
@@ -180,6 +186,7 @@ async def test_a_parent_that_returns_does_not_create_its_deleted_child_again(clo
         assert sum(isinstance(message, WantSnapshot) for _, message in nodes[3].sent) <= 2
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_a_parent_is_not_deleted_while_its_child_uses_its_store(clock):
     async with started(clock) as nodes:
@@ -193,6 +200,7 @@ async def test_a_parent_is_not_deleted_while_its_child_uses_its_store(clock):
         await nodes.until(lambda: has_caught_up(nodes, slow, [2]) and slow.stores == [2])
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_a_child_that_cannot_be_copied_is_deleted_once_it_has_moved_away(clock):
     async with started(clock) as nodes:
@@ -215,6 +223,7 @@ async def test_a_parent_moves_after_its_child_has_left_all_of_its_voters(clock):
         await nodes.until(lambda: (nodes[1].stores, nodes[2].stores) == ([], [1, 2]))
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_a_divergence_is_no_longer_reported_once_its_replica_is_deleted(clock):
     async with started(clock) as nodes:
@@ -245,6 +254,7 @@ async def test_a_move_back_takes_one_snapshot_and_does_not_wait_for_the_periodic
         assert (hosted.source.taken, clock.now() - began < 1.0) == (1, True)
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_the_tombstone_of_a_learner_has_a_promise_even_if_no_leader_has_reached_it(clock):
     async with started(clock) as nodes:

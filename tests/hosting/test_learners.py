@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from unittest.mock import patch
 
+import pytest
+
 from ostraka_server.paxos.messages import Fetch
 from ostraka_server.shard.snapshots.messages import WantSnapshot
 from ostraka_server.shard.snapshots.sink import SnapshotSink
@@ -14,6 +16,7 @@ from tests.rigs.clocks import virtual_time
 from tests.shard.calls import get, local_get, put
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_a_new_node_copies_only_the_shards_that_name_it_once_and_from_their_leaders(clock):
     async with started(clock) as nodes:
@@ -32,6 +35,7 @@ async def test_a_new_node_copies_only_the_shards_that_name_it_once_and_from_thei
         assert {to % 100 for to, message in new.sent if isinstance(message, WantSnapshot)} == leaders
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_a_node_without_state_knows_the_layout_voters_and_leaders_and_fetches_nothing(clock):
     async with started(clock) as nodes:
@@ -64,6 +68,7 @@ async def test_a_former_voter_forwards_even_serializable_reads(clock):
         assert former.gateway.forwarded_calls == 3
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_a_child_starts_with_its_parents_voters_and_a_learner_of_the_parent_does_not_create_it(clock):
     async with started(clock) as nodes:
@@ -78,6 +83,7 @@ async def test_a_child_starts_with_its_parents_voters_and_a_learner_of_the_paren
         assert {node.record.id: node.group(2).replica.epoch for node in nodes.hosts(2)} == {1: 2, 2: 2, 4: 2}
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_a_child_enters_the_next_epoch_only_once_it_has_its_own_store(clock):
     async with started(clock) as nodes:
@@ -110,6 +116,7 @@ async def waits_for_child_store(nodes, node):
     return waits
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_an_empty_parent_waits_for_its_childs_store_only_on_a_first_voter_of_that_child(clock):
     for number, waits in ((3, True), (4, False)):

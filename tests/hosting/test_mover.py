@@ -31,6 +31,7 @@ def followers(nodes):
     return [number for number in (1, 2, 3) if nodes[number] is not nodes.leader()]
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize(
     ("founders", "voters"),
     [(3, (1, 2, 4)), (3, (1, 3, 4)), (3, (2, 3, 4)), (3, (4, 5, 6)), (1, (1, 4, 5)), (1, (4,))],
@@ -83,6 +84,7 @@ async def test_a_node_that_lost_its_disk_is_replaced_under_its_name(clock):
         assert successor.replicas.driver.rejected_messages == 0, "messages for the former node must not be sent"
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_a_move_waits_for_the_new_voter_to_respond_to_have_a_store_and_to_catch_up(clock):
     async with started(clock) as nodes:
@@ -107,6 +109,7 @@ async def test_a_move_waits_for_the_new_voter_to_respond_to_have_a_store_and_to_
         await nodes.move((1, 2, 4))
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_a_move_waits_for_a_quorum_of_the_next_voters(clock):
     async with started(clock) as nodes:
@@ -117,6 +120,7 @@ async def test_a_move_waits_for_a_quorum_of_the_next_voters(clock):
         assert await obstacle(nodes) == f"node n{dead} to respond"
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_a_node_that_is_leaving_is_not_promoted(clock):
     async with started(clock) as nodes:
@@ -126,6 +130,7 @@ async def test_a_node_that_is_leaving_is_not_promoted(clock):
         assert await obstacle(nodes) == "the leader's node directory to list node n4 as active"
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_nothing_is_sealed_below_the_feature_level(clock):
     async with started(clock, level=Level.SHARDS) as nodes:
@@ -133,6 +138,7 @@ async def test_nothing_is_sealed_below_the_feature_level(clock):
         assert await obstacle(nodes) == "the upgrade to release 0.3 or later"
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_a_move_is_ignored_if_it_is_for_another_epoch_changes_nothing_or_has_an_outdated_sender(clock):
     async with started(clock, founders=1) as nodes:
@@ -157,6 +163,7 @@ async def test_a_leader_does_not_report_that_it_serves_while_its_seal_is_undecid
         assert not leader.notice().serving
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_a_seal_waits_until_a_quorum_has_a_store_for_a_shard_that_was_split_off_just_before(clock):
     async with started(clock) as nodes:

@@ -27,6 +27,7 @@ from tests.rigs.node.base import CONFIG, FORMED
 from tests.rigs.node.hosted import HostedNode
 
 
+@pytest.mark.deep
 def test_stores_are_verified_once_and_off_the_event_loop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Verifying a million rows takes seconds, during which the node must serve health and metrics and reject calls."""
     readers: list[threading.Thread] = []
@@ -66,6 +67,7 @@ def test_node_reports_that_it_is_loading_its_data(tmp_path: Path) -> None:
     asyncio.run(start())
 
 
+@pytest.mark.deep
 def test_log_truncation_that_a_crash_interrupted_is_completed_at_startup(tmp_path: Path) -> None:
     """The log cannot determine which of the entries that a snapshot covers were chosen."""
 
@@ -96,6 +98,7 @@ def test_log_truncation_that_a_crash_interrupted_is_completed_at_startup(tmp_pat
     asyncio.run(start())
 
 
+@pytest.mark.deep
 def test_entry_of_an_unknown_feature_level_stops_the_node_with_an_explanation(tmp_path: Path) -> None:
     async def start() -> None:
         storage = FileStorage(tmp_path)
@@ -113,6 +116,7 @@ def test_entry_of_an_unknown_feature_level_stops_the_node_with_an_explanation(tm
     asyncio.run(start())
 
 
+@pytest.mark.deep
 def test_decided_slots_that_the_log_lacks_are_fetched_from_other_replicas(tmp_path: Path) -> None:
     """The first releases left such a log if the power failed just after a new segment was started."""
 

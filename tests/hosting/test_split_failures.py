@@ -25,6 +25,7 @@ from tests.rigs.node.hosted import CONFIG, NEW, HostedNode
 from tests.shard.calls import get, put
 
 
+@pytest.mark.deep
 def test_incoming_snapshot_does_not_corrupt_the_copy(tmp_path):
     @virtual_time
     async def check(clock):
@@ -58,6 +59,7 @@ def test_incoming_snapshot_does_not_corrupt_the_copy(tmp_path):
     check()
 
 
+@pytest.mark.deep
 def test_node_stopped_during_the_copy_has_all_keys_after_a_restart(tmp_path):
     @virtual_time
     async def check(clock):
@@ -132,6 +134,7 @@ def test_split_without_disk_space_for_the_copy_is_rejected_and_writes_continue(m
     check()
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_inherited_history_does_not_count_as_load_of_the_child(clock):
     node = await HostedNode.started(clock)
@@ -163,6 +166,7 @@ async def test_idle_leaders_are_not_stepped(clock):
     await rest.rig.stop()
 
 
+@pytest.mark.deep
 def test_damage_found_while_searching_for_the_middle_loses_only_the_store(tmp_path):
     @virtual_time
     async def check(clock):

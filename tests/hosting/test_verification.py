@@ -35,6 +35,7 @@ def storage(tmp_path, monkeypatch):
     return storage
 
 
+@pytest.mark.deep
 def test_large_stores_are_verified_concurrently_and_a_damaged_one_is_set_aside(storage, monkeypatch):
     both_have_begun, names = threading.Barrier(len(SHARDS), timeout=60), []
 

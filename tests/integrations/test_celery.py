@@ -83,6 +83,7 @@ def fail(error, *, after=lambda write: None):
     return function
 
 
+@pytest.mark.deep
 def test_only_the_active_process_sends_and_its_successor_catches_up_once(site):
     active, standby = site.started(), site.started()
     assert site.tick(standby, minutes=31) == []

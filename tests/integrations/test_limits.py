@@ -37,6 +37,7 @@ async def burst(limiters, item, hits, cost=1):
     return sum(await asyncio.gather(*(each.hit(item, cost=cost) for each in limiters for _ in range(hits))))
 
 
+@pytest.mark.deep
 @each_strategy
 def test_concurrent_callers_get_exactly_the_limit_and_all_keys_expire(strategy):
     async def scenario(cluster):
@@ -52,6 +53,7 @@ def test_concurrent_callers_get_exactly_the_limit_and_all_keys_expire(strategy):
     run(scenario, size=1)
 
 
+@pytest.mark.deep
 def test_the_moving_window_frees_each_hit_separately_and_reports_the_oldest():
     async def scenario(cluster):
         limiter, item = limiter_of("moving-window", cluster.client()), parse("5/4 seconds")
@@ -68,6 +70,7 @@ def test_the_moving_window_frees_each_hit_separately_and_reports_the_oldest():
         run(scenario, size=1)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(("idle_s", "admitted"), [(4.9, 3), (7.4, 9)])
 def test_the_previous_window_of_the_counter_is_weighted_by_its_overlap(idle_s, admitted):
     async def scenario(cluster):
@@ -102,7 +105,7 @@ def test_a_hit_is_admitted_if_another_caller_starts_a_window_between_its_reads()
     run(scenario, size=1)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("seed", range(2))
 def test_no_moving_window_exceeds_the_limit_when_the_leader_is_cut_off(seed):
     async def scenario(cluster):
@@ -295,7 +298,7 @@ def fail(error):
 
 
 @pytest.mark.parametrize(("option", "status"), [("in_memory_fallback_enabled", 200), ("swallow_errors", 500)])
-@pytest.mark.long
+@pytest.mark.deep
 def test_only_the_fallback_of_slowapi_survives_an_outage_as_the_guide_says(option, status):
     program = f"""
 import fastapi, fastapi.testclient, slowapi, ostraka.integrations.limits

@@ -88,6 +88,7 @@ def owner(group):
     return Owner("0" * 16, "n1", group)
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("seed", range(20))
 def test_flushes_restarts_and_splits_change_no_result(seed):
     random, time_ms = Random(seed), 1000

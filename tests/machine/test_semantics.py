@@ -192,6 +192,7 @@ def fill(machine: Machine, prefix: bytes, size: int) -> int:
     return len(commands)
 
 
+@pytest.mark.deep
 def test_a_delete_that_would_take_too_much_memory_changes_nothing() -> None:
     base = DictBase()
     machine = Machine(base, base.state)
@@ -206,6 +207,7 @@ def test_a_delete_that_would_take_too_much_memory_changes_nothing() -> None:
     assert apply(machine, entry(delete(b"k001", b"l"))) == [DeleteResult(revision + 1, count - 1, ())]
 
 
+@pytest.mark.deep
 def test_delete_of_too_many_small_keys_is_also_rejected() -> None:
     machine = empty()
     apply(machine, entry(*(put(b"%05d" % number) for number in range(24_000))))
@@ -216,6 +218,7 @@ def test_delete_of_too_many_small_keys_is_also_rejected() -> None:
     assert apply(machine, entry(delete(b"0", b"2"))) == [DeleteResult(revision + 1, 20_000, ())]
 
 
+@pytest.mark.deep
 def test_deletes_of_a_transaction_share_one_size_limit() -> None:
     machine = empty()
     fill(machine, b"a", DELETE_BYTES_MAX // 2)

@@ -177,6 +177,7 @@ def test_result_with_large_rows_is_saved_only_as_a_marker(restart: bool, monkeyp
     assert one(machine, again) == one(machine, again) != AnswerLost()
 
 
+@pytest.mark.deep
 def test_rows_without_values_count_with_their_overhead() -> None:
     """A million bytes of short keys would take many times that amount of memory."""
     machine = registered()
@@ -200,6 +201,7 @@ def test_operations_of_a_transaction_count_even_if_its_result_has_no_rows(monkey
     assert [one(machine, write) for write in (few, many)] == [done[0], AnswerLost()]
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(("level", "kept"), [(Level.WATCHES, 10_000), (Level.MANY_SESSIONS, 10_002)])
 def test_a_shard_keeps_more_than_10000_sessions_only_after_the_upgrade(level: Level, kept: int) -> None:
     machine = empty()

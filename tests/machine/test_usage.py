@@ -61,6 +61,7 @@ def short_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(deleting, "STEP_KEYS", 3)
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("seed", range(2))
 def test_replicas_count_alike_although_one_flushes_and_restarts(seed: int) -> None:
     store = Store.open(MemoryFactory(), OWNER)

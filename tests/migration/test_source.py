@@ -62,6 +62,7 @@ def test_narrowed_ranges_cover_every_key_once(seed, monkeypatch):
     assert keys_of(source_of(etcd)) == sorted(etcd.kvs)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(
     "key_of",
     [
@@ -80,6 +81,7 @@ def test_the_work_of_etcd_grows_linearly(key_of, monkeypatch):
     assert etcd.requests < 4 * 8000 / 8
 
 
+@pytest.mark.deep
 def test_large_values_may_follow_small_ones():
     etcd = having(b"a%03d" % number for number in range(30))
     for number in range(6):

@@ -214,6 +214,7 @@ def test_every_constant_is_a_limit_a_budget_or_a_unit():
     assert sorted([*constants.LIMITS, *constants.BUDGETS, *constants.UNITS]) == sorted(constants.defined())
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("seed", quick_and_deep(SHORT_SEEDS, range(6, 40)))
 def test_no_result_depends_on_flushes_layouts_caches_or_budgets(seed):
     entries, outcomes, final_state = history(seed)
@@ -239,7 +240,7 @@ def is_decided_by(limit, seed):
     return records_of(base) != records
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("limit", constants.LIMITS)
 def test_the_random_commands_reach_every_limit(limit):
     assert any(is_decided_by(limit, seed) for seed in range(40))

@@ -21,7 +21,7 @@ from ostraka_server.machine.mvcc.overlay import Overlay
 from ostraka_server.machine.sessions import Sessions
 from ostraka_server.values import MachineState
 from tests.model.runs import Failure, in_memory, lowered_limits, run, shrunk
-from tests.tiers import scaled
+from tests.tiers import SHRINK_FACTOR, scaled
 
 OPERATIONS = 10_000
 RNG = st.randoms(use_true_random=False)
@@ -47,6 +47,7 @@ ALL_OUTCOMES = {
 """The outcomes that a run must cover: success and every possible error for each kind of request."""
 
 
+@pytest.mark.scaled
 def test_10_000_operations_match_the_model() -> None:
     counts, failure = _until_one_fails(scaled(OPERATIONS))
     assert failure is None, _describe(failure)
@@ -96,6 +97,7 @@ class Rules(RuleBasedStateMachine):
         self._opened.close()
 
 
+@pytest.mark.scaled
 def test_hypothesis_finds_no_difference_from_the_model() -> None:
     profile = settings(max_examples=scaled(40), stateful_step_count=30, deadline=None, derandomize=True, database=None)
     run_state_machine_as_test(Rules, settings=profile)
@@ -143,14 +145,15 @@ BUGS: Mapping[str, tuple[type, str, Callable[..., Any]]] = {
 }
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("bug", BUGS)
-def test_seeded_bug_is_found(monkeypatch: pytest.MonkeyPatch, bug: str) -> None:
+def test_seeded_bug_is_found_at_the_size_of_the_quick_tier(monkeypatch: pytest.MonkeyPatch, bug: str) -> None:
     _insert_bug(bug, monkeypatch)
-    _, failure = _until_one_fails(OPERATIONS)
+    _, failure = _until_one_fails(OPERATIONS // SHRINK_FACTOR)
     assert failure is not None
 
 
+@pytest.mark.deep
 def test_failure_is_shrunk(monkeypatch: pytest.MonkeyPatch) -> None:
     _insert_bug("a restart does a slot again", monkeypatch)
     _, failure = _until_one_fails(OPERATIONS)

@@ -107,7 +107,7 @@ def wrong_claims(*, restart: bool) -> Iterator[tuple[tuple[str, ...], str]]:
                 yield roles, name
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("restart", [False, True])
 def test_another_request_waits_exactly_if_it_conflicts_with_one_of_the_roles(restart: bool) -> None:
     assert list(wrong_claims(restart=restart)) == []

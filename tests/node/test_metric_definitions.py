@@ -30,6 +30,7 @@ def node() -> MeteredNode:
     return node
 
 
+@pytest.mark.deep
 def test_group_exposes_its_consensus_state(node: MeteredNode) -> None:
     node.execute(PUT, PUT, PUT)
     assert node.group_values("ostraka_group_", "leader", "has_leader", "epoch", "ballot_round") == {
@@ -50,6 +51,7 @@ def test_group_exposes_its_consensus_state(node: MeteredNode) -> None:
     }
 
 
+@pytest.mark.deep
 def test_group_exposes_its_work(node: MeteredNode) -> None:
     node.execute(PUT, PUT, PUT)
     node.execute(GET)
@@ -61,6 +63,7 @@ def test_group_exposes_its_work(node: MeteredNode) -> None:
     assert node.value("ostraka_group_commands_applied_total", group="0") == 0
 
 
+@pytest.mark.deep
 def test_queued_calls_are_exposed(node: MeteredNode) -> None:
     for command in (PUT, PUT, GET):
         node.gateway.submit(command.SerializeToString(), 1000, lambda reply: None)
@@ -75,6 +78,7 @@ def test_queued_calls_are_exposed(node: MeteredNode) -> None:
     }
 
 
+@pytest.mark.deep
 def test_lost_store_is_exposed(node: MeteredNode) -> None:
     assert node.group_values("ostraka_group_", "store_lost", "damaged_stores_total") == {
         "store_lost": 0,
@@ -87,12 +91,14 @@ def test_lost_store_is_exposed(node: MeteredNode) -> None:
     }
 
 
+@pytest.mark.deep
 def test_store_damage_found_at_startup_is_exposed() -> None:
     node = MeteredNode(b"no database")
     node.serve()
     assert node.group_values("ostraka_group_", "damaged_stores_total") == {"damaged_stores_total": 1}
 
 
+@pytest.mark.deep
 def test_an_entry_falls_into_the_bucket_of_its_commands(node: MeteredNode) -> None:
     node.execute(PUT, PUT, PUT)
     name = "ostraka_group_entry_commands"
@@ -102,11 +108,13 @@ def test_an_entry_falls_into_the_bucket_of_its_commands(node: MeteredNode) -> No
     assert node.value(f"{name}_sum", group="1") == 3
 
 
+@pytest.mark.deep
 def test_ignored_messages_are_counted_by_reason(node: MeteredNode) -> None:
     node.group.replica.ignored["late promise"] += 2
     assert node.value("ostraka_group_ignored_messages_total", group="1", reason="late promise") == 2
 
 
+@pytest.mark.deep
 def test_syncs_of_the_log_are_counted_and_measured(node: MeteredNode) -> None:
     count, turns = (
         node.value(name) for name in ("ostraka_log_sync_seconds_count", "ostraka_driver_turn_seconds_count")
@@ -120,6 +128,7 @@ def test_syncs_of_the_log_are_counted_and_measured(node: MeteredNode) -> None:
     assert node.value("ostraka_driver_turn_seconds_sum") == pytest.approx(SYNC_S * (count + 1))
 
 
+@pytest.mark.deep
 def test_log_contents_are_exposed_until_they_are_truncated(node: MeteredNode) -> None:
     for _ in range(3):
         node.execute(PUT)
@@ -133,6 +142,7 @@ def test_log_contents_are_exposed_until_they_are_truncated(node: MeteredNode) ->
     assert node.value("ostraka_log_segments") == 1
 
 
+@pytest.mark.deep
 def test_log_damage_found_at_startup_stays_counted(node: MeteredNode) -> None:
     damaged = FaultySlot(3, (1, 1, 1), b"hash")
     node.replicas.log.recovered = {1: RecoveredGroup((1, 1, 1), 5, 0, [], (damaged,))}
@@ -142,6 +152,7 @@ def test_log_damage_found_at_startup_stays_counted(node: MeteredNode) -> None:
     }
 
 
+@pytest.mark.deep
 def test_flushes_and_checkpoints_of_the_store_are_timed(node: MeteredNode) -> None:
     node.execute(PUT)
     unflushed = node.group_values("ostraka_group_", "applied_slot", "checkpoint_slot", "unflushed_bytes")
@@ -158,6 +169,7 @@ def test_flushes_and_checkpoints_of_the_store_are_timed(node: MeteredNode) -> No
     }
 
 
+@pytest.mark.deep
 def test_snapshots_are_counted(node: MeteredNode) -> None:
     node.replicas.hosted[1].source.taken = 1
     node.replicas.hosted[1].sink.installed, node.replicas.hosted[1].sink.refused = 2, 3
@@ -168,12 +180,14 @@ def test_snapshots_are_counted(node: MeteredNode) -> None:
     }
 
 
+@pytest.mark.deep
 def test_free_and_reserved_disk_space_are_exposed(node: MeteredNode) -> None:
     asyncio.run(node.reserve.check())
     assert node.value("ostraka_disk_free_bytes") == FREE
     assert node.value("ostraka_disk_reserve_bytes") == NEEDED
 
 
+@pytest.mark.deep
 def test_calls_are_counted_by_operation_and_outcome(node: MeteredNode) -> None:
     node.execute(PUT, GET, GET, NO_KEY)
     assert node.value("ostraka_operations_total", operation="put", code="OK") == 1
@@ -182,6 +196,7 @@ def test_calls_are_counted_by_operation_and_outcome(node: MeteredNode) -> None:
     assert node.value("ostraka_operations_refused_total", reason="INVALID") == 1
 
 
+@pytest.mark.deep
 def test_calls_are_timed_from_admission_to_reply(node: MeteredNode) -> None:
     data = PUT.SerializeToString()
     node.gateway.submit(data, 1000, lambda reply: None)
@@ -193,6 +208,7 @@ def test_calls_are_timed_from_admission_to_reply(node: MeteredNode) -> None:
     assert node.value("ostraka_operation_seconds_sum", operation="put") == pytest.approx(0.5 + SYNC_S)
 
 
+@pytest.mark.deep
 def test_rpc_metrics_have_the_conventional_grpc_names(node: MeteredNode) -> None:
     labels = {"grpc_type": "unary", "grpc_service": "ostraka.v1.KV", "grpc_method": "Get"}
     node.rpcs.started = 3
@@ -205,6 +221,7 @@ def test_rpc_metrics_have_the_conventional_grpc_names(node: MeteredNode) -> None
     assert node.value("grpc_server_handling_seconds_sum", **labels) == 0.015
 
 
+@pytest.mark.deep
 def test_node_member_and_process_metrics_are_exposed(node: MeteredNode) -> None:
     node.peers.send("n2", [b"to nobody"])
     assert node.value("ostraka_build_info", version=node.status.version) == 1
@@ -216,6 +233,7 @@ def test_node_member_and_process_metrics_are_exposed(node: MeteredNode) -> None:
     assert "python_info" in node.families()
 
 
+@pytest.mark.deep
 def test_starting_node_exposes_everything_except_its_groups() -> None:
     node = MeteredNode()
     assert not [name for name in node.families() if name.startswith(("ostraka_group_", "ostraka_log_"))]
@@ -235,6 +253,7 @@ def test_names_follow_the_conventions(declared: Metric[object]) -> None:
     assert all(re.fullmatch(r"[a-z_]+", label) for label in declared.labels)
 
 
+@pytest.mark.deep
 def test_a_queue_has_a_series_for_each_state() -> None:
     assert [line for line in exposed().splitlines() if line.startswith("ostraka_queue_")] == [
         'ostraka_queue_jobs{queue="mail",state="ready"} 1.0',
@@ -251,6 +270,7 @@ def test_promtool_reports_no_problems() -> None:
     assert (checked.returncode, checked.stdout + checked.stderr) == (0, "")
 
 
+@pytest.mark.deep
 def test_diverged_replica_is_exposed() -> None:
     node = MeteredNode()
     node.serve()

@@ -101,6 +101,7 @@ def test_repeated_announcement_changes_nothing() -> None:
         assert not node.receive(announcement("b", Stage.FORMATTED))
 
 
+@pytest.mark.deep
 def test_all_nodes_eventually_start_in_any_message_order() -> None:
     for order in permutations(permutations(NODES, 2)):
         cluster = Cluster()

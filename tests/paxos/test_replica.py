@@ -189,6 +189,7 @@ def test_fetch_of_a_nonexistent_slot_is_ignored() -> None:
     assert not source.ready().serve and source.ignored.total() == 1
 
 
+@pytest.mark.deep
 def test_a_group_that_lost_its_marks_elects_a_leader_again() -> None:
     """The mark is written lazily, so after a restart every replica sees the entries above it as merely accepted."""
     ballot = Ballot(1, 2, 1)

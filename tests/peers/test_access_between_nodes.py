@@ -34,6 +34,7 @@ async def set_mode(cluster: Cluster, mode: Any) -> str:
     return cluster.token
 
 
+@pytest.mark.deep
 @scenario
 async def test_requests_that_involve_other_nodes_work_through_every_node(cluster: Cluster) -> None:
     token = await set_mode(cluster, "on")
@@ -52,6 +53,7 @@ async def test_requests_that_involve_other_nodes_work_through_every_node(cluster
         assert not host.up.node.audit.denials
 
 
+@pytest.mark.deep
 @scenario
 async def test_a_new_node_that_demands_credentials_counts_as_reachable(cluster: Cluster) -> None:
     await set_mode(cluster, "on")
@@ -64,6 +66,7 @@ async def test_a_new_node_that_demands_credentials_counts_as_reachable(cluster: 
     assert not [warning for warning in response.warnings if "cannot reach" in warning]
 
 
+@pytest.mark.deep
 @scenario
 async def test_a_running_node_without_replica_connections_cannot_be_declared_lost(cluster: Cluster) -> None:
     token = await set_mode(cluster, "on")
@@ -76,6 +79,7 @@ async def test_a_running_node_without_replica_connections_cannot_be_declared_los
         await cluster.client().wire.unary(survivor.address, RECOVER.path, request, 10.0, token)
 
 
+@pytest.mark.deep
 @scenario
 async def test_a_node_that_is_too_stale_says_why_it_is_not_ready(cluster: Cluster) -> None:
     await set_mode(cluster, "on")
@@ -88,6 +92,7 @@ async def test_a_node_that_is_too_stale_says_why_it_is_not_ready(cluster: Cluste
     await cluster.until(lambda: node.status.ready and node.status.is_healthy(), 30.0)
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("mode", ["off", "audit", "on"])
 def test_the_client_port_rejects_internal_commands(mode: str) -> None:
     @scenario

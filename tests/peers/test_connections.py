@@ -83,6 +83,7 @@ async def test_nonparticipating_peer_gets_only_hellos() -> None:
     await two_peers.close()
 
 
+@pytest.mark.deep
 @on_loop
 async def test_messages_that_exceed_one_frame_are_sent_in_several() -> None:
     two, two_peers, address = await listening("n2")

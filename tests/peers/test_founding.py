@@ -44,6 +44,7 @@ def cluster_ids(hosts: list[Host]) -> set[int]:
     return {host.up.node.handshake.standing.cluster for host in hosts}
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("names", ["a", "ab", "abc"])
 def test_init_forms_the_cluster_once(names: str) -> None:
     @scenario
@@ -67,6 +68,7 @@ def test_init_forms_the_cluster_once(names: str) -> None:
     test()
 
 
+@pytest.mark.deep
 @scenario
 async def test_concurrent_calls_form_one_cluster(cluster: Cluster) -> None:
     hosts = founders(cluster)
@@ -74,6 +76,7 @@ async def test_concurrent_calls_form_one_cluster(cluster: Cluster) -> None:
     assert len({each.header.cluster for each in responses} | cluster_ids(hosts)) == 1
 
 
+@pytest.mark.deep
 @scenario
 async def test_nothing_is_recorded_until_every_node_responds(cluster: Cluster) -> None:
     *running, late = founders(cluster)
@@ -85,6 +88,7 @@ async def test_nothing_is_recorded_until_every_node_responds(cluster: Cluster) -
     assert stages([*running, late]) == {Stage.FORMATTED}
 
 
+@pytest.mark.deep
 @scenario
 async def test_a_silent_address_in_join_may_belong_to_a_cluster(cluster: Cluster) -> None:
     hosts = founders(cluster, join=(Address("vacant", 2),))
@@ -93,6 +97,7 @@ async def test_a_silent_address_in_join_may_belong_to_a_cluster(cluster: Cluster
     assert stages(hosts) == {Stage.FORMATTED}
 
 
+@pytest.mark.deep
 @scenario
 async def test_init_is_rejected_while_one_node_still_has_its_data(cluster: Cluster) -> None:
     hosts = founders(cluster)
@@ -114,6 +119,7 @@ async def test_init_is_rejected_while_one_node_still_has_its_data(cluster: Clust
     assert (await client_of(cluster, hosts[1]).init_cluster()).header.cluster not in before
 
 
+@pytest.mark.deep
 @scenario
 async def test_init_is_rejected_if_only_another_founder_has_found_a_cluster(cluster: Cluster) -> None:
     running = cluster.nodes[0]
@@ -127,6 +133,7 @@ async def test_init_is_rejected_if_only_another_founder_has_found_a_cluster(clus
     assert stages([one, other]) == {Stage.FORMATTED}
 
 
+@pytest.mark.deep
 @scenario
 async def test_the_formation_continues_after_the_node_that_began_it_has_crashed(cluster: Cluster) -> None:
     first, *others = hosts = founders(cluster)
@@ -140,6 +147,7 @@ async def test_the_formation_continues_after_the_node_that_began_it_has_crashed(
     assert len(cluster_ids(hosts)) == 1
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize(
     ("settings", "problem"),
     [
@@ -160,6 +168,7 @@ def test_init_explains_a_founder_with_other_settings(settings: dict[str, Any], p
     test()
 
 
+@pytest.mark.deep
 @scenario
 async def test_init_needs_the_node_in_members_and_a_release_that_supports_it(cluster: Cluster) -> None:
     one, old = founders(cluster, "ab")

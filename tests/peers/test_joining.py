@@ -22,6 +22,7 @@ def own(host: Host) -> NodeRecord:
     return host.up.node.roster.own
 
 
+@pytest.mark.deep
 @scenario
 async def test_a_pending_node_is_listed_everywhere_receives_nothing_and_expires(cluster: Cluster) -> None:
     founders = list(cluster.nodes)
@@ -39,6 +40,7 @@ async def test_a_pending_node_is_listed_everywhere_receives_nothing_and_expires(
     await cluster.until(lambda: not any(map(problems, founders)), applicants.EXPIRY_S + 1.5)
 
 
+@pytest.mark.deep
 @scenario
 async def test_an_admitted_node_joins_and_a_node_that_was_down_accepts_it(cluster: Cluster) -> None:
     one, two, down = cluster.nodes
@@ -55,6 +57,7 @@ async def test_an_admitted_node_joins_and_a_node_that_was_down_accepts_it(cluste
     await cluster.until(lambda: are_linked(down, new), 3.0)
 
 
+@pytest.mark.deep
 @scenario
 async def test_a_node_that_lost_its_saved_directory_learns_it_again(cluster: Cluster) -> None:
     new = cluster.join()
@@ -66,6 +69,7 @@ async def test_a_node_that_lost_its_saved_directory_learns_it_again(cluster: Clu
     await cluster.until(lambda: new.serves and are_linked(*cluster.nodes), 3.0)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("has_join", [True, False])
 def test_a_wiped_founder_is_another_node_until_it_replaces_its_former_self(has_join: bool) -> None:
     @scenario
@@ -90,6 +94,7 @@ def test_a_wiped_founder_is_another_node_until_it_replaces_its_former_self(has_j
     test()
 
 
+@pytest.mark.deep
 @scenario
 async def test_a_name_that_a_running_node_uses_cannot_be_taken(cluster: Cluster) -> None:
     founders = list(cluster.nodes)
@@ -102,6 +107,7 @@ async def test_a_name_that_a_running_node_uses_cannot_be_taken(cluster: Cluster)
     await cluster.until(lambda: problems(founders[0]) == {"n3": ""}, 5.0)
 
 
+@pytest.mark.deep
 @scenario
 async def test_two_pending_nodes_with_one_name_are_both_held_back(cluster: Cluster) -> None:
     one = cluster.nodes[0]
@@ -112,6 +118,7 @@ async def test_two_pending_nodes_with_one_name_are_both_held_back(cluster: Clust
     await cluster.until(lambda: problems(one) == {"n4": ""}, applicants.EXPIRY_S + 1.5)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(
     ("settings", "problem"),
     [
@@ -131,6 +138,7 @@ def test_both_sides_report_why_a_node_cannot_be_admitted(settings: dict[str, Any
     test()
 
 
+@pytest.mark.deep
 @scenario
 async def test_nodes_with_join_never_form_a_cluster(cluster: Cluster) -> None:
     members = tuple(Member(name, Address(name, 2), Address(name, 1)) for name in "ab")
@@ -149,6 +157,7 @@ async def test_nodes_with_join_never_form_a_cluster(cluster: Cluster) -> None:
     assert {host.up.node.handshake.announcement.stage for host in (one, other)} == {Stage.FORMATTED}
 
 
+@pytest.mark.deep
 @scenario
 async def test_every_address_of_a_name_is_tried(cluster: Cluster) -> None:
     new = cluster.join(join=(Address("service", 2),))
@@ -161,6 +170,7 @@ async def test_every_address_of_a_name_is_tried(cluster: Cluster) -> None:
     await cluster.until(lambda: "ostraka node add n4" in readyz(new), 2.0)
 
 
+@pytest.mark.deep
 @scenario
 async def test_all_addresses_change_and_each_node_knows_only_one(cluster: Cluster) -> None:
     hosts = list(cluster.nodes)
@@ -194,6 +204,7 @@ async def test_nodes_that_swap_addresses_find_each_other(cluster: Cluster) -> No
     await cluster.until(lambda: are_linked(one, two, three), 5.0)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("is_down", [False, True])
 def test_a_removed_node_lingers_stops_and_never_starts_again(is_down: bool) -> None:
     @scenario
@@ -225,6 +236,7 @@ def test_a_removed_node_lingers_stops_and_never_starts_again(is_down: bool) -> N
     test()
 
 
+@pytest.mark.deep
 @scenario
 async def test_nodes_that_do_not_vote_do_not_affect_readiness(cluster: Cluster) -> None:
     founders = list(cluster.nodes)
@@ -236,6 +248,7 @@ async def test_nodes_that_do_not_vote_do_not_affect_readiness(cluster: Cluster) 
     assert [readyz(host) for host in founders] == ["", ""]
 
 
+@pytest.mark.deep
 @scenario
 async def test_changed_notices_arrive_promptly(cluster: Cluster) -> None:
     leader, (target, observer) = cluster.must_lead, cluster.followers
@@ -247,6 +260,7 @@ async def test_changed_notices_arrive_promptly(cluster: Cluster) -> None:
     )
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("size", [1, 3])
 def test_a_cluster_without_founders_restarts_after_every_node_has_lost_its_saved_directory(size: int) -> None:
     async def test(cluster: Cluster) -> None:

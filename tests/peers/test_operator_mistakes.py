@@ -18,6 +18,7 @@ from tests.simulation.stack.checkers.observer import Watch
 from tests.simulation.stack.simulator.cluster import Cluster
 
 
+@pytest.mark.deep
 @scenario
 async def test_a_removed_node_sends_its_clients_to_the_other_nodes(cluster: Cluster) -> None:
     gone = cluster.join()
@@ -35,6 +36,7 @@ async def test_a_removed_node_sends_its_clients_to_the_other_nodes(cluster: Clus
     ]
 
 
+@pytest.mark.deep
 @scenario
 async def test_a_pending_node_does_not_judge_its_configured_members(cluster: Cluster) -> None:
     one, _, old = cluster.nodes
@@ -55,6 +57,7 @@ async def test_a_starting_node_does_not_report_running_nodes_as_unreachable(clus
     assert all(node.reachable for node in (await cluster.client(host.address).nodes()).nodes)
 
 
+@pytest.mark.deep
 @scenario
 async def test_a_leader_that_only_other_nodes_can_reach_is_shown(cluster: Cluster) -> None:
     leader, cut_off = cluster.must_lead, cluster.followers[0]
@@ -67,6 +70,7 @@ async def test_a_leader_that_only_other_nodes_can_reach_is_shown(cluster: Cluste
     assert "no leader" not in str((await status_page(cut_off))["problems"])
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("is_outdated", [True, False])
 def test_a_copy_of_a_running_node_does_not_take_its_place(is_outdated: bool) -> None:
     @scenario
@@ -95,6 +99,7 @@ def test_a_copy_of_a_running_node_does_not_take_its_place(is_outdated: bool) -> 
     test()
 
 
+@pytest.mark.deep
 @scenario
 async def test_the_client_address_of_a_running_node_cannot_be_taken(cluster: Cluster) -> None:
     client, other = cluster.client(), cluster.nodes[2]
@@ -107,6 +112,7 @@ async def test_the_client_address_of_a_running_node_cannot_be_taken(cluster: Clu
     await cluster.until(lambda: problems(cluster.nodes[0]) == {"n4": ""}, 5.0)
 
 
+@pytest.mark.deep
 @scenario
 async def test_a_client_address_at_which_the_new_node_does_not_respond_causes_a_warning(cluster: Cluster) -> None:
     client = cluster.client()
@@ -119,6 +125,7 @@ async def test_a_client_address_at_which_the_new_node_does_not_respond_causes_a_
     assert "client address nowhere:1" in str((await client.replace_node("n3", "n5", wait=False)).warnings)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("name", ["simulated", "other"])
 def test_both_sides_report_a_data_directory_of_another_cluster(name: str, caplog: pytest.LogCaptureFixture) -> None:
     @scenario

@@ -50,6 +50,7 @@ def block(host: Host) -> list[str]:
     return events
 
 
+@pytest.mark.deep
 @scenario
 async def test_admin_requests_and_checks_do_not_use_client_ports(cluster: Cluster) -> None:
     methods = record_client_port_calls(cluster)
@@ -64,6 +65,7 @@ async def test_admin_requests_and_checks_do_not_use_client_ports(cluster: Cluste
     assert methods == []
 
 
+@pytest.mark.deep
 @scenario
 async def test_a_third_node_relays_around_a_broken_link(cluster: Cluster) -> None:
     leader = cluster.leader_of(0)
@@ -76,6 +78,7 @@ async def test_a_third_node_relays_around_a_broken_link(cluster: Cluster) -> Non
     assert methods == []
 
 
+@pytest.mark.deep
 def test_a_node_of_an_older_release_is_called_on_its_client_port() -> None:
     async def mixed(cluster: Cluster) -> None:
         new, old, _ = cluster.nodes
@@ -105,6 +108,7 @@ async def test_errors_arrive_with_their_details(cluster: Cluster) -> None:
         assert (error.code, error.detail.surely_not_done) == (code, True)
 
 
+@pytest.mark.deep
 @scenario
 async def test_a_deadline_or_a_cancellation_ends_the_rpc_on_both_nodes(cluster: Cluster) -> None:
     one, two, _ = cluster.nodes
@@ -119,6 +123,7 @@ async def test_a_deadline_or_a_cancellation_ends_the_rpc_on_both_nodes(cluster: 
     assert events == ["started", "cancelled"] * 2
 
 
+@pytest.mark.deep
 @scenario
 async def test_the_outcome_is_unknown_if_the_receiver_dies(cluster: Cluster) -> None:
     one, two, _ = cluster.nodes

@@ -52,6 +52,7 @@ def take_step(model: Model, random: Random, seen: Counter[str]) -> None:
     seen["removal"] += model.remove_released()
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("seed", range(4))
 def test_random_changes_keep_the_invariants_and_complete_once_the_failures_end(seed: int) -> None:
     random, seen = Random(seed), Counter[str]()
@@ -71,6 +72,7 @@ def test_random_changes_keep_the_invariants_and_complete_once_the_failures_end(s
     assert all(seen[kind] for kind in ("add", "replace", "remove", "cancel", "seal", "removal")), seen
 
 
+@pytest.mark.deep
 def test_placement_terminates_safely_on_random_views_and_leaves_no_step_applicable() -> None:
     assert check_all(range(80)).keys() == {reason.name for reason in Reason} - {"REQUESTED"}
 
@@ -87,6 +89,7 @@ def test_one_plan_spreads_128_shards_over_100_nodes_in_the_fewest_moves() -> Non
     assert plan(model.view()) == []
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("seed", range(25))
 def test_no_move_is_requested_to_a_node_that_falls_silent_just_after_its_admission(seed: int) -> None:
     model, _ = random_model(Random(seed))

@@ -25,6 +25,7 @@ def test_a_pickle_can_name_a_class_by_its_old_path():
     assert pickle.loads(b"costraka.sync_locks\nLock\n.") is ostraka.Lock  # noqa: S301
 
 
+@pytest.mark.deep
 def test_an_old_module_is_an_attribute_of_the_package_without_an_import():
     program = "import ostraka; assert ostraka.sync_locks.Lock is ostraka.Lock"
     subprocess.run([sys.executable, "-c", program], check=True)
@@ -43,7 +44,7 @@ def test_each_public_old_path_has_a_stub(request):
     assert {path: path.read_text() for path in STUBS.rglob("*.pyi")} == stubs, "run this test with --rewrite"
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_mypy_finds_the_types_behind_old_and_current_paths(tmp_path):
     (tmp_path / "program.py").write_text(
         "from typing import assert_type\n"

@@ -9,6 +9,8 @@ from collections.abc import Iterator
 from importlib.util import find_spec
 from pathlib import Path
 
+import pytest
+
 from ostraka.cli.app import COMMANDS
 from scripts import report, soak
 from tests.repo import sources
@@ -66,6 +68,7 @@ def test_every_package_of_the_server_explains_its_design() -> None:
     sources.check_each(packages, lambda package: [] if (package / "DESIGN.md").is_file() else ["has no DESIGN.md"])
 
 
+@pytest.mark.deep
 def test_no_source_file_has_a_marker_for_unfinished_work() -> None:
     sources.check_each(sources.python_files(*sources.ALL), lambda path: UNFINISHED.findall(path.read_text()))
 
@@ -91,6 +94,7 @@ def broken_links(document: Path) -> Iterator[str]:
             yield f"the link to {link} is broken"
 
 
+@pytest.mark.deep
 def test_no_link_is_broken() -> None:
     sources.check_each((sources.ROOT / name for name in DOCUMENTS), broken_links)
 
@@ -114,6 +118,7 @@ def test_the_readme_links_to_the_index() -> None:
     assert INDEX in linked_from("README.md")
 
 
+@pytest.mark.deep
 def test_the_architecture_names_files_that_exist() -> None:
     tracked = subprocess.run(["git", "ls-files"], cwd=sources.ROOT, capture_output=True, text=True, check=True)
     files = tracked.stdout.splitlines()

@@ -22,6 +22,7 @@ def loaded_by(module: str) -> set[str]:
     return set(subprocess.run(command, capture_output=True, text=True, check=True).stdout.split())
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize(
     ("module", "absent"),
     [

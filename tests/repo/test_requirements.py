@@ -18,6 +18,7 @@ FILES = [
 ]
 
 
+@pytest.mark.deep
 def test_no_file_names_an_index() -> None:
     index = re.compile(r"\S*(?:://|index-url|find-links|trusted-host)\S*")
     sources.check_each(FILES, lambda path: index.findall(path.read_text()))

@@ -50,6 +50,7 @@ def _line_numbers(node: ast.stmt) -> range:
     return range(node.lineno, (node.end_lineno or node.lineno) + 1)
 
 
+@pytest.mark.deep
 def test_functions_are_small() -> None:
     sources.check_each(sources.python_files(*sources.ALL), _oversized)
 

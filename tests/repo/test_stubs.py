@@ -7,6 +7,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.repo import sources
 
 FOLDERS = ("client/ostraka/v1", "client/ostraka/transport", "server/ostraka_server/wire")
@@ -17,6 +19,7 @@ def _stubs(root: Path) -> dict[str, str]:
     return {str(path.relative_to(root)): path.read_text() for path in found}
 
 
+@pytest.mark.deep
 def test_stubs_are_up_to_date(tmp_path: Path) -> None:
     environment = {**os.environ, "VENV": str(Path(sys.prefix))}
     subprocess.run([sources.ROOT / "scripts" / "generate-stubs", tmp_path], env=environment, check=True)

@@ -42,6 +42,7 @@ def _imports_whole(tree: ast.AST, module: str) -> bool:
     return any(alias.name == module for node in imports for alias in node.names)
 
 
+@pytest.mark.deep
 def test_the_product_uses_only_the_injected_clock_and_random_source() -> None:
     sources.check_each(SIMULATED, lambda path: _offences(sources.parsed(path)))
 

@@ -304,6 +304,7 @@ def test_an_iteration_is_requested_when_the_next_entry_is_only_in_the_log(monkey
     assert script.host.wakes == woken + 1
 
 
+@pytest.mark.deep
 def test_small_messages_fill_the_inbox_but_own_votes_always_fit() -> None:
     group, heartbeat = new_group(), Heartbeat(Ballot(1, 1, 2), 1, 0)
     for _ in range(INBOX_BYTES_MAX // MESSAGE_BYTES):

@@ -36,7 +36,7 @@ def test_trace_prints_every_event(capsys: pytest.CaptureFixture[str]) -> None:
     assert capsys.readouterr().out.count("\n") > SUBJECT.run(SUBJECT.draw(0)).events > 100
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_violation_is_reported_with_its_invariant_last_events_and_command(
     capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
@@ -50,7 +50,7 @@ def test_violation_is_reported_with_its_invariant_last_events_and_command(
     assert failed.failure is not None and failed.failure.last_events[-1] in output
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.simulation
 def test_campaign_shrinks_and_draws_a_failure_and_ends_with_json(
     capsys: pytest.CaptureFixture[str], tmp_path: Path

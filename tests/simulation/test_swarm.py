@@ -35,7 +35,7 @@ def test_combined_hash_depends_on_the_order_of_runs() -> None:
     assert summary(task_result(1), task_result(2)).digest != summary(task_result(2), task_result(1)).digest
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.simulation
 def test_campaign_runs_each_seed_once_and_a_sample_twice() -> None:
     size = Size(3, Unit.SEEDS)

@@ -17,6 +17,7 @@ from ostraka_server.wire.replica_pb2 import Report
 from tests.rigs.node.metered import MeteredNode
 
 
+@pytest.mark.deep
 def test_a_shard_that_fails_after_startup_does_not_make_the_node_unhealthy() -> None:
     node = MeteredNode()
     assert not node.status.is_healthy()
@@ -27,6 +28,7 @@ def test_a_shard_that_fails_after_startup_does_not_make_the_node_unhealthy() -> 
     assert node.status.is_healthy()
 
 
+@pytest.mark.deep
 def test_a_starting_node_waits_for_its_shards_for_a_limited_time() -> None:
     node = MeteredNode()
     node.serve()
@@ -36,6 +38,7 @@ def test_a_starting_node_waits_for_its_shards_for_a_limited_time() -> None:
     assert node.status.is_healthy()
 
 
+@pytest.mark.deep
 def test_a_replacement_is_not_ready_until_the_node_that_it_replaces_is_removed() -> None:
     node = MeteredNode()
     node.serve()
@@ -53,6 +56,7 @@ def with_remote_shard(node: MeteredNode, leader: str | None, voters: tuple[str, 
     node.replicas.local.table.update(ShardDescriptor(Shard(5, 5, b"m", b""), 2, voters, leader, feature_level=10))
 
 
+@pytest.mark.deep
 def test_a_starting_node_waits_for_the_leaders_of_remote_shards_but_does_not_depend_on_them_later() -> None:
     node = MeteredNode()
     node.serve()
@@ -65,6 +69,7 @@ def test_a_starting_node_waits_for_the_leaders_of_remote_shards_but_does_not_dep
     assert (node.value("ostraka_shards"), node.value("ostraka_shards_without_leader")) == (2, 1)
 
 
+@pytest.mark.deep
 def test_a_node_that_starts_while_a_remote_shard_is_down_becomes_ready_after_a_limited_time() -> None:
     node = MeteredNode()
     node.serve()
@@ -74,6 +79,7 @@ def test_a_node_that_starts_while_a_remote_shard_is_down_becomes_ready_after_a_l
     assert node.status.ready
 
 
+@pytest.mark.deep
 def test_a_voter_without_its_replica_is_not_ready() -> None:
     node = MeteredNode()
     node.serve()
@@ -81,6 +87,7 @@ def test_a_voter_without_its_replica_is_not_ready() -> None:
     assert node.status.problems() == ["shard 5: this node is a voter, but has not created its replica yet"]
 
 
+@pytest.mark.deep
 def test_a_copying_learner_does_not_affect_readiness_although_its_outdated_epoch_names_it_as_a_voter() -> None:
     node = MeteredNode()
     node.serve()
@@ -91,6 +98,7 @@ def test_a_copying_learner_does_not_affect_readiness_although_its_outdated_epoch
     assert node.status.report().replicas[1].role == "learner"
 
 
+@pytest.mark.deep
 def test_members_and_shards_describe_the_shards_of_other_nodes() -> None:
     node = MeteredNode()
     node.serve()
@@ -102,6 +110,7 @@ def test_members_and_shards_describe_the_shards_of_other_nodes() -> None:
     assert (remote.leader_node, remote.replica_nodes, remote.feature_level) == ("n2", ["n2", "n3", "n4"], 10)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(
     ("linked", "relays", "is_healthy"),
     [(2, [], True), (1, [], False), (3, ["n2"], False)],
@@ -130,6 +139,7 @@ def test_the_age_of_a_new_transaction_is_zero_although_the_clock_advances_during
     assert [each.age_ms for each in node.status.report().transactions] == [0]
 
 
+@pytest.mark.deep
 def test_a_deleted_replica_leaves_no_metrics_and_no_status() -> None:
     def series() -> set[str]:
         samples = (sample for family in node.families().values() for sample in family.samples)
@@ -145,6 +155,7 @@ def test_a_deleted_replica_leaves_no_metrics_and_no_status() -> None:
     assert [each.group for each in node.status.report().replicas] == [0]
 
 
+@pytest.mark.deep
 def test_the_election_that_follows_a_move_is_tolerated_briefly_but_not_during_startup(monkeypatch) -> None:
     def enter_epoch(epoch: int) -> None:
         node.replicas.local.table.update(ShardDescriptor(Shard(1, 1, b"", b""), epoch, ("n1", "n2", "n3")))

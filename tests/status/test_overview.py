@@ -29,6 +29,7 @@ def document(node: MeteredNode) -> Any:
     return json.loads(json.dumps(asyncio.run(overview.document())))
 
 
+@pytest.mark.deep
 def test_a_cluster_that_serves_has_no_problems() -> None:
     node = MeteredNode()
     node.serve()
@@ -49,6 +50,7 @@ def with_a_second_node(node: MeteredNode, wire: Wire) -> Overview:
     return Overview(node.status, wire, node.clock)
 
 
+@pytest.mark.deep
 def test_the_first_request_after_a_pause_reports_the_current_state() -> None:
     silent = (
         "n2 does not respond at h:6: the request failed or timed out. It has no replicas, so no quorum depends on it. "
@@ -76,6 +78,7 @@ def test_the_first_request_after_a_pause_reports_the_current_state() -> None:
     asyncio.run(visit())
 
 
+@pytest.mark.deep
 def test_concurrent_requests_share_one_poll_even_if_the_first_is_cancelled() -> None:
     async def visit() -> None:
         first, *others = (asyncio.create_task(overview.document()) for _ in range(5))
@@ -91,6 +94,7 @@ def test_concurrent_requests_share_one_poll_even_if_the_first_is_cancelled() -> 
     assert len(wire.calls) == 1
 
 
+@pytest.mark.deep
 def test_pending_nodes_voters_and_blocked_moves_are_shown_and_counted() -> None:
     node = MeteredNode()
     node.serve()
@@ -109,6 +113,7 @@ def test_pending_nodes_voters_and_blocked_moves_are_shown_and_counted() -> None:
     assert node.group_values("ostraka_group_", "voters", "live_voters") == {"voters": 1, "live_voters": 1}
 
 
+@pytest.mark.deep
 def test_a_connected_node_that_stays_silent_after_its_start_is_unreachable() -> None:
     node = MeteredNode()
     node.serve()
@@ -118,12 +123,14 @@ def test_a_connected_node_that_stays_silent_after_its_start_is_unreachable() -> 
     assert not node.status.nodes().nodes[1].reachable
 
 
+@pytest.mark.deep
 def test_a_cluster_that_is_not_formed_says_so() -> None:
     found = document(MeteredNode())
     assert "The cluster is not formed yet." in found["problems"]
     assert found["shards"] == []
 
 
+@pytest.mark.deep
 def test_locks_are_shown_with_their_holders_and_queues_and_names_stay_text() -> None:
     node = MeteredNode()
     node.serve()
@@ -150,6 +157,7 @@ def test_invisible_characters_are_escaped(data: bytes, text: str) -> None:
     assert printable(data) == text
 
 
+@pytest.mark.deep
 def test_longest_held_lock_comes_first_among_those_without_waiters() -> None:
     node = MeteredNode()
     node.serve()
@@ -162,6 +170,7 @@ def test_longest_held_lock_comes_first_among_those_without_waiters() -> None:
     assert first.name == b"old"
 
 
+@pytest.mark.deep
 def test_the_locks_of_remote_shards_come_from_their_leaders_and_omitted_shards_are_counted() -> None:
     node, wire = MeteredNode(), Wire()
     node.serve()

@@ -51,6 +51,7 @@ def test_a_tiny_split_threshold_is_reported_with_its_likely_unit(size, meant):
     assert all(each.warning for each in problems)
 
 
+@pytest.mark.deep
 def test_a_grpc_server_is_found_at_its_limit_of_connections():
     async def scenario():
         server = new_server(Limits(connections_max=30), lambda server: None, engine="grpcio")

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from ostraka._health.verdict import Survey
 from ostraka.v1.cluster_pb2 import MembersResponse, NodesResponse, ShardMove, ShardPlacement, StatusResponse
 from ostraka_server.status.shard_map import describe_placement
@@ -37,6 +39,7 @@ def test_the_map_has_the_state_the_unreachable_voters_and_the_learners_of_each_s
     assert verdict.warnings == ["The replicas of shard 3 cannot move. `ostraka placement` gives the reason."]
 
 
+@pytest.mark.deep
 def test_the_metrics_count_each_group_once_and_a_waiting_move_is_not_blocked(monkeypatch) -> None:
     node = MeteredNode()
     node.serve()

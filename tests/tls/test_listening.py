@@ -54,6 +54,7 @@ async def echoed(address: tuple[str, int], context: ssl.SSLContext | None) -> by
     return response
 
 
+@pytest.mark.deep
 @LOOPS
 def test_a_peer_with_a_valid_certificate_is_served_and_other_peers_are_logged(
     loop: Callable[[], asyncio.AbstractEventLoop], tmp_path: Path, caplog: pytest.LogCaptureFixture
@@ -82,6 +83,7 @@ def test_a_peer_with_a_valid_certificate_is_served_and_other_peers_are_logged(
     assert len(reasons) == 4
 
 
+@pytest.mark.deep
 @LOOPS
 def test_renewed_files_apply_to_the_next_connection(
     loop: Callable[[], asyncio.AbstractEventLoop], tmp_path: Path
@@ -121,6 +123,7 @@ def test_the_number_of_unfinished_handshakes_is_limited(
     run(loop, connect())
 
 
+@pytest.mark.scaled
 @LOOPS
 @pytest.mark.parametrize("secure", [False, True])
 @pytest.mark.parametrize("wildcard", ["0.0.0.0", "::"])

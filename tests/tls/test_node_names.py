@@ -28,6 +28,7 @@ def organization(tmp_path: Path) -> Organization:
     return Organization(tmp_path)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("ca", ["root", "nodes"])
 def test_both_ends_of_a_replica_connection_need_an_allowed_name(organization: Organization, ca: str) -> None:
     one, other = (organization.node(name, ca, NODE_NAMES) for name in ("n1", "n2"))
@@ -54,6 +55,7 @@ def test_the_event_loop_applies_the_check(organization: Organization, library: s
         __import__(library).run(connect())
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("port", [lambda node: node.http, Certificates.for_clients])
 @pytest.mark.parametrize("clients", ["clients", "people"])
 def test_http_ports_accept_only_clients_and_nodes(
@@ -129,6 +131,7 @@ def test_ostraka_certs_gives_the_shared_name_only_to_nodes(tmp_path: Path) -> No
     assert check((certs / "shop.crt").read_bytes())
 
 
+@pytest.mark.deep
 @both_engines
 def test_every_port_accepts_an_intermediate_ca_as_its_trust_anchor(organization: Organization) -> None:
     node = organization.node("n1", "nodes", clients="clients")

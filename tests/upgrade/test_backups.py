@@ -47,6 +47,7 @@ def test_a_stored_backup_can_be_extended(stored):
     assert verified_cuts(path) == [*(cut["rows"] for cut in cuts), others]
 
 
+@pytest.mark.deep
 @pytest.mark.simulation
 def test_a_stored_backup_can_be_restored(stored):
     path, cuts = stored

@@ -13,7 +13,7 @@ from tests.machine.commands import delete, entry, put, txn
 from tests.model import constants
 from tests.upgrade import releases, replay
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.deep
 
 KEYS = [b"k%02d" % number for number in range(16)]
 

@@ -63,7 +63,7 @@ def at_every_shard_level(test):
     The quick tier has the latest release at its own level.
     """
     pairs = [(release, level) for release in releases.RELEASED for level in releases.RELEASED if level <= release]
-    cases = [*(pytest.param(*pair, marks=pytest.mark.long) for pair in pairs[:-1]), pairs[-1]]
+    cases = [*(pytest.param(*pair, marks=pytest.mark.deep) for pair in pairs[:-1]), pairs[-1]]
     return pytest.mark.parametrize(("release", "level"), cases, indirect=["release"])(test)
 
 
@@ -97,10 +97,12 @@ def wrongly_declared(release, guarded):
     return wrong
 
 
+@pytest.mark.deep
 def test_every_field_that_a_release_lacks_has_a_declared_level(release):
     assert wrongly_declared(release, GUARDED) == set(), "declare these in calls/request_levels.py"
 
 
+@pytest.mark.deep
 def test_the_declarations_are_checked_one_by_one(release):
     """Each is checked against the last release that lacks it. An older one may lack the enclosing command as well."""
     following = min((level for level in releases.RELEASED if level > release.level), default=HIGHEST)
@@ -165,6 +167,7 @@ def is_internal(command):
     return getattr(command, command.WhichOneof("request")).DESCRIPTOR.file.name.endswith("/transaction.proto")
 
 
+@pytest.mark.deep
 @at_every_shard_level
 def test_a_request_is_rejected_before_it_is_proposed_or_a_release_executes_it_identically(release, level):
     log, served = serve(level)
@@ -177,6 +180,7 @@ def test_a_request_is_rejected_before_it_is_proposed_or_a_release_executes_it_id
     assert_same(log, replay(log), theirs)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("level", [*releases.BY_TIER, HIGHEST])
 def test_a_request_is_rejected_as_not_upgraded_exactly_below_its_level(level):
     rejected = set()
@@ -217,6 +221,7 @@ def generated_log(level, seed, accepts):
     return log, executed
 
 
+@pytest.mark.deep
 @at_every_shard_level
 def test_a_release_and_todays_code_apply_any_entry_identically(release, level):
     def accepts(command):
@@ -229,6 +234,7 @@ def test_a_release_and_todays_code_apply_any_entry_identically(release, level):
     assert_same(log, replay(log), theirs)
 
 
+@pytest.mark.deep
 def test_a_range_compare_in_a_log_of_level_4_is_executed():
     """The release of level 9 acknowledged such writes before an upgrade was finished. Replaying must not lose them."""
     assert EXECUTED_AT_EVERY_LEVEL in generated_log(Level.FIRST, 0, lambda command: True)[1]
@@ -261,6 +267,7 @@ def names_in_a_pin():
     return names_in(command)
 
 
+@pytest.mark.deep
 def test_every_field_occurs_in_a_generated_request_that_is_executed():
     """Otherwise the tests above would compare only how malformed requests are rejected."""
     executed = generated_log(HIGHEST, 0, lambda command: True)[1] | names_in_a_restore() | names_in_a_pin()

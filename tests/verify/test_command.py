@@ -35,6 +35,7 @@ def shell(capfdbinary, tmp_path, monkeypatch):
         yield started
 
 
+@pytest.mark.deep
 def test_a_run_in_one_shard_passes_and_says_what_it_could_not_check(shell):
     code, out, _ = shell("verify --duration 2 --history h.jsonl --report r.html")
     assert code == Exit.OK
@@ -64,6 +65,7 @@ def test_a_short_run_is_inconclusive(shell):
     assert not list(Path().iterdir())
 
 
+@pytest.mark.deep
 def test_a_guarantee_whose_operations_mostly_fail_is_inconclusive(shell, monkeypatch):
     original, calls = Workloads._fenced_put, count()
 
@@ -96,6 +98,7 @@ def test_an_error_that_retrying_cannot_cure_ends_the_run_and_is_named(shell, mon
     assert shell.clock.now() - began < 3
 
 
+@pytest.mark.deep
 def test_an_interrupted_run_that_cannot_read_back_reports_its_violation_and_the_time_of_the_signal(shell, monkeypatch):
     async def run_with_signal(self, work):
         loop = asyncio.get_running_loop()
@@ -114,7 +117,7 @@ def test_an_interrupted_run_that_cannot_read_back_reports_its_violation_and_the_
     assert (code, out.count(b"Violation: "), out.count(b"Violation: Linearizability")) == (Exit.VIOLATED, 1, 1)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_the_open_rounds_and_their_keys_are_bounded(shell, monkeypatch):
     original, sizes = Verifier._check, []
 
@@ -128,6 +131,7 @@ def test_the_open_rounds_and_their_keys_are_bounded(shell, monkeypatch):
     assert all(rounds <= 4 and keys <= 4 * 7 for rounds, keys in sizes)
 
 
+@pytest.mark.deep
 def test_a_violation_is_shown_and_its_history_is_saved(shell, monkeypatch):
     async def read_nothing(self, round, process, key, is_stale=False):
         with round.history.get(process, key) as call:

@@ -21,7 +21,7 @@ from tests.simulation.mutants import committing, locking
 from tests.simulation.stack.helpers.access_setup import new_user, token_of, turn_on
 from tests.simulation.stack.simulator.cluster import Cluster, run
 
-pytestmark = [pytest.mark.simulation, pytest.mark.long]
+pytestmark = [pytest.mark.simulation, pytest.mark.deep]
 
 
 @pytest.fixture(autouse=True)

@@ -49,7 +49,7 @@ def random_txn(random: Random, depth: int) -> dict[str, Any]:
     return {"compare": [{"key": b"%02d" % random.randrange(KEYS)}], "success": success, "failure": failure}
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("seed", range(3))
 @virtual_time
 async def test_rows_from_the_history_equal_those_of_the_state_machine(clock: VirtualClock, seed: int) -> None:
@@ -132,7 +132,7 @@ async def test_previous_values_need_the_permission_to_read(clock: VirtualClock) 
         assert len((await services.delete(**ALL, prev_kv=True)).prev_kvs) == 5
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @virtual_time
 async def test_nested_transactions_are_counted_as_in_etcd(clock: VirtualClock, monkeypatch: pytest.MonkeyPatch) -> None:
     services = enabled(clock)

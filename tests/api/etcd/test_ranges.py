@@ -23,6 +23,7 @@ from tests.api.etcd.lone_services import ALL, Services, error_of
 from tests.rigs.clocks import VirtualClock, virtual_time
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_the_size_of_a_page_does_not_affect_the_response(clock: VirtualClock) -> None:
     paged, single = await filled(clock), await filled(clock, MIB)
@@ -93,6 +94,7 @@ async def test_large_reads_wait_while_unread_responses_use_the_memory(clock: Vir
     assert len(whole(await patient).kvs) == KEYS
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_20_mib_arrive_whole_in_a_transaction_and_under_a_rate_limit(clock: VirtualClock) -> None:
     node = GuardedNode(clock)

@@ -205,6 +205,7 @@ async def flooded(port: MemoryPort, client: Http2Client, other: Http2Client, dat
     await asyncio.wait([reading])
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("flood", FLOODS)
 @virtual_time
 async def test_a_flood_is_spread_over_iterations(clock: VirtualClock, flood: str) -> None:
@@ -217,7 +218,7 @@ async def test_a_flood_is_spread_over_iterations(clock: VirtualClock, flood: str
     await port.close()
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("flood", FLOODS)
 @virtual_time
 async def test_a_flood_leaves_no_memory_behind(clock: VirtualClock, flood: str) -> None:
@@ -233,6 +234,7 @@ async def test_a_flood_leaves_no_memory_behind(clock: VirtualClock, flood: str) 
     await port.close()
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_floods_on_many_connections_share_one_limit(clock: VirtualClock) -> None:
     port = MemoryPort(clock)
@@ -260,6 +262,7 @@ async def test_an_attack_closes_only_its_own_connection(clock: VirtualClock, att
     await port.close()
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_deadlines_that_pass_together_are_spread_over_iterations(clock: VirtualClock) -> None:
     port = MemoryPort(clock)
@@ -275,6 +278,7 @@ async def test_deadlines_that_pass_together_are_spread_over_iterations(clock: Vi
     await port.close()
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_settings_that_release_one_byte_of_many_responses_are_spread_over_iterations(clock: VirtualClock) -> None:
     port = MemoryPort(clock)
@@ -289,6 +293,7 @@ async def test_settings_that_release_one_byte_of_many_responses_are_spread_over_
     await port.close()
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_requests_that_wait_to_be_inflated_hold_only_their_compressed_bytes(clock: VirtualClock) -> None:
     port = MemoryPort(clock)
@@ -303,6 +308,7 @@ async def test_requests_that_wait_to_be_inflated_hold_only_their_compressed_byte
     await port.close()
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_a_client_that_never_reads_is_no_longer_served_and_then_disconnected(clock: VirtualClock) -> None:
     port = MemoryPort(clock)
@@ -320,6 +326,7 @@ async def test_a_client_that_never_reads_is_no_longer_served_and_then_disconnect
     await port.close()
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("window", [0, h2.NUMBER_MAX])
 @virtual_time
 async def test_large_responses_that_are_not_read_are_bounded_and_arrive_later(clock: VirtualClock, window: int) -> None:
@@ -355,6 +362,7 @@ async def test_a_handshake_that_never_ends_is_cheap_and_times_out(clock: Virtual
     await port.close()
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_tiny_tls_records_are_spread_over_iterations(clock: VirtualClock, tmp_path: Path) -> None:
     organization, port, pending = Organization(tmp_path), MemoryPort(clock), []
@@ -374,7 +382,7 @@ async def test_tiny_tls_records_are_spread_over_iterations(clock: VirtualClock, 
     await port.close()
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @both_engines
 @pytest.mark.parametrize("abuse", [*FLOODS, *FATAL])
 @on_new_loop
@@ -387,7 +395,7 @@ async def test_another_client_is_served_during_and_after_abuse(abuse: str) -> No
         assert (await other.call(UNARY, b"later")).messages == [b"later"]
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @both_engines
 @on_new_loop
 async def test_a_client_that_never_reads_does_not_block_another_one() -> None:

@@ -86,6 +86,7 @@ async def send_together(client: Http2Client, api: Api, attempts: list[Attempt], 
     return streams
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("api", APIS.values(), ids=list(APIS))
 @on_new_loop
 async def test_interleaved_users_never_get_the_rights_of_another_or_of_the_node(

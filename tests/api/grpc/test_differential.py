@@ -146,6 +146,7 @@ def wrapped(path: str, request: Message, random: Random) -> Request:
     return Request(path, message(data, is_compressed=bool(encoding)), headers)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("seed", quick_and_deep([1], [2]))
 @pytest.mark.parametrize("api", PORTS)
 @on_new_loop
@@ -230,7 +231,7 @@ async def outcome(address: Address, request: Request) -> str:
     return next((code.name for code in StatusCode if code.value[0] == response.status), "reset")
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("api", PORTS)
 @on_new_loop
 async def test_the_engines_differ_as_listed(api: str, tmp_path: Path) -> None:

@@ -67,7 +67,7 @@ async def test_a_server_that_stops_drains_its_connections_in_two_steps(engine: s
     [
         pytest.param("builtin", Limits(connection_age_ms=1), id="builtin-old"),
         pytest.param("builtin", Limits(connection_idle_ms=1), id="builtin-idle"),
-        pytest.param("grpcio", Limits(connection_age_ms=1), id="grpcio-old", marks=pytest.mark.long),
+        pytest.param("grpcio", Limits(connection_age_ms=1), id="grpcio-old", marks=pytest.mark.deep),
     ],
     indirect=["engine"],
 )
@@ -202,7 +202,7 @@ async def test_a_response_forgives_early_pings() -> None:
             assert (await client.call(UNARY)).status == 0
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @on_new_loop
 async def test_a_ping_after_the_minimum_interval_is_not_early() -> None:
     async with echo_server() as echo, connect(echo.address) as client:

@@ -62,6 +62,7 @@ BY_TRAILERS = {"blackoutPeriod": "0s", "weightUpdatePeriod": "0.1s"}
 OUT_OF_BAND = BY_TRAILERS | {"enableOobLoadReport": True, "oobReportingPeriod": "0.1s"}
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("config", [BY_TRAILERS, OUT_OF_BAND], ids=["trailers", "out of band"])
 @both_engines
 def test_grpcs_own_policy_weighs_nodes_by_their_reports(config: dict[str, object]) -> None:

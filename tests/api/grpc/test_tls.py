@@ -115,6 +115,7 @@ async def test_plain_text_is_not_served(organization: Organization) -> None:
 # Client certificates
 
 
+@pytest.mark.deep
 @both_engines
 @pytest.mark.parametrize("version", VERSIONS, ids=lambda version: version.name)
 @on_new_loop
@@ -133,6 +134,7 @@ async def test_only_a_valid_client_certificate_is_accepted(
     assert len(logged) == (3 if engine == "builtin" else 0), "grpcio does not report failed handshakes"
 
 
+@pytest.mark.deep
 @both_engines
 @on_new_loop
 async def test_each_connection_has_the_names_of_its_own_certificate(organization: Organization) -> None:
@@ -175,6 +177,7 @@ async def test_a_renewal_applies_to_new_connections_and_does_not_disturb_open_on
 # Handshakes and their ends
 
 
+@pytest.mark.deep
 @both_engines
 @on_new_loop
 async def test_unfinished_handshakes_do_not_keep_other_clients_waiting(organization: Organization) -> None:
@@ -191,6 +194,7 @@ async def test_unfinished_handshakes_do_not_keep_other_clients_waiting(organizat
             await each.complete()
 
 
+@pytest.mark.deep
 @both_engines
 @on_new_loop
 async def test_unfinished_handshakes_count_toward_the_limit_on_connections(organization: Organization) -> None:
@@ -219,7 +223,7 @@ async def test_an_unfinished_handshake_times_out(organization: Organization, ste
             await stalled.client.reader.read()  # This returns when the server closes the connection.
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @on_new_loop
 async def test_the_builtin_engine_performs_a_bounded_number_of_handshakes_in_one_iteration(
     organization: Organization, monkeypatch: pytest.MonkeyPatch

@@ -205,6 +205,7 @@ def test_oversized_request_head_is_rejected() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.deep
 def test_rejection_of_a_long_head_arrives_while_the_client_still_writes() -> None:
     """Closing a connection with unread data resets it, which would discard the response."""
 

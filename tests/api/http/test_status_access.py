@@ -97,6 +97,7 @@ def test_a_node_without_a_current_policy_shows_nothing_of_its_cluster() -> None:
     assert get(policy=Policy(), rejection=STALE, formed=False)[0] == 200
 
 
+@pytest.mark.deep
 def test_the_metrics_show_the_policy_but_no_user() -> None:
     node = MeteredNode()
     node.access.rejection = STALE

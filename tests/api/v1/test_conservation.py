@@ -94,6 +94,7 @@ def held(rig: ScriptedNode, service: ExchangeService) -> dict[str, int]:
     }
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("has_leader", [True, False])
 @pytest.mark.parametrize("ending", ENDINGS)
 @virtual_time

@@ -345,7 +345,7 @@ async def read_to_the_end(stream: grpc.aio.StreamStreamCall[bytes, bytes]) -> No
         pass
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @both_engines
 def test_real_stream_of_a_client_that_never_reads_is_terminated() -> None:
     asyncio.run(send_and_never_read())

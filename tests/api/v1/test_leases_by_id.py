@@ -17,6 +17,7 @@ from tests.api.v1.command_calls import Aborted, Context
 from tests.api.v1.lease_services import KEYS, TTL_MS, failure, on_a_node
 
 
+@pytest.mark.deep
 @on_a_node
 async def test_keys_in_all_shards_live_across_a_split_and_one_revoke_deletes_them(node):
     lease = await node.grant(*KEYS)
@@ -45,6 +46,7 @@ async def test_nested_and_fenced_writes_create_copies(node):
     assert node.keys() == [b"n", b"z"]
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("force", [False, True])
 @on_a_node
 async def test_the_lease_of_a_lock_follows_its_keys_and_ends_with_the_release(node, force):
@@ -122,6 +124,7 @@ async def test_a_copy_that_races_with_a_revoke_does_not_revive_the_lease(node, t
     assert await node.renew(lease) == [0]
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("turns", range(0, 30, 2))
 @on_a_node
 async def test_an_interrupted_copy_does_not_end_the_lease(node, turns):

@@ -22,6 +22,7 @@ def _reports_all_revisions(history: Sequence[Transaction]) -> bool:
     )
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("lists", [True, False], ids=["lists", "registers"])
 @pytest.mark.parametrize("isolation", Isolation, ids=lambda isolation: isolation.name.lower())
 def test_verdict_matches_the_reference(isolation: Isolation, lists: bool) -> None:

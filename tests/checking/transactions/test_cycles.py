@@ -22,11 +22,13 @@ def graph(nodes: int, *edges: tuple[int, int, int], transactions: int | None = N
     return made
 
 
+@pytest.mark.deep
 def test_long_chain_has_no_cyclic_component() -> None:
     chain = graph(50_000, *((node, WW, node + 1) for node in range(49_999)))
     assert list(cyclic_components(chain, range(50_000), EVERY)) == []
 
 
+@pytest.mark.deep
 def test_long_ring_is_one_cyclic_component() -> None:
     ring = graph(50_000, *((node, WW, (node + 1) % 50_000) for node in range(50_000)))
     assert [len(component) for component in cyclic_components(ring, range(50_000), EVERY)] == [50_000]

@@ -23,22 +23,26 @@ def found(isolation: Isolation, lists: bool, order: Order) -> set[str]:
     return names
 
 
+@pytest.mark.deep
 @both
 def test_strictly_serializable_store_has_no_anomalies(lists: bool) -> None:
     assert found(Isolation.STRICT, lists, Order.REALTIME) == set()
 
 
+@pytest.mark.deep
 @both
 def test_stale_reads_are_anomalies_only_under_real_time_order(lists: bool) -> None:
     assert found(Isolation.STALE, lists, Order.DATA) == set()
     assert {"G-single"} <= found(Isolation.STALE, lists, Order.REALTIME) <= {"G-single", "G-nonadjacent", "G2-item"}
 
 
+@pytest.mark.scaled
 @both
 def test_snapshot_isolation_shows_write_skew_only(lists: bool) -> None:
     assert found(Isolation.SNAPSHOT, lists, Order.REALTIME) == {"G2-item"}
 
 
+@pytest.mark.deep
 @both
 def test_read_committed_shows_no_dirty_write_or_read(lists: bool) -> None:
     names = found(Isolation.READ_COMMITTED, lists, Order.REALTIME)

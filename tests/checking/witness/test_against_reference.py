@@ -15,6 +15,7 @@ def explained(run: Run) -> bool:
     return check_witness(Keyspace(), run.seen, run.decided) is None
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("seed", range(8))
 def test_verdict_matches_the_reference(seed: int) -> None:
     rng = random.Random(seed)
@@ -30,6 +31,7 @@ def test_verdict_matches_the_reference(seed: int) -> None:
     assert min(verdicts.count(True), verdicts.count(False)) > 100
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("seed", range(40))
 def test_a_good_run_passes(seed: int) -> None:
     rng = random.Random(seed)

@@ -54,6 +54,7 @@ def test_stale_reads_and_counts_are_omitted() -> None:
     assert operations(after(Count(b"a", None), 3)) == []
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("seed", range(60))
 def test_run_with_a_witness_is_linearizable_per_key(seed: int) -> None:
     rng = random.Random(seed)

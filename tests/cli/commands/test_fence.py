@@ -50,6 +50,7 @@ def token():
     return session.token
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("write", WRITES)
 def test_a_write_is_applied_only_while_every_lock_is_held(write, token, tmp_path, capfd):
     (tmp_path / "txn").write_text("\nput k new\n")

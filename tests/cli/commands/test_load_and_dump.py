@@ -29,6 +29,7 @@ def records(count: int) -> bytes:
     return b"".join(encode_record(*pair) for pair in pairs)
 
 
+@pytest.mark.deep
 def test_a_canonical_file_survives_a_round_trip_unchanged(ostraka: Runner, client: FakeClient, tmp_path: Path) -> None:
     source, copy = tmp_path / "a.jsonl", tmp_path / "b.jsonl"
     source.write_bytes(records(2500) + encode_record("ü".encode(), b'"\n') + encode_record(b"\xff", b""))
@@ -192,6 +193,7 @@ class HoldingClient(FakeClient):
         return await super().put(key, value)
 
 
+@pytest.mark.deep
 def test_large_values_are_limited_by_the_bytes_in_flight() -> None:
     source = b"".join(encode_record(b"%d" % i, b"x" * 1_000_000) for i in range(20))
     client = HoldingClient()
@@ -202,6 +204,7 @@ def test_large_values_are_limited_by_the_bytes_in_flight() -> None:
     assert 2_000_000 <= client.peak <= PENDING_BYTES_MAX
 
 
+@pytest.mark.deep
 def test_a_value_above_the_limit_of_bytes_in_flight_is_still_loaded(client: FakeClient) -> None:
     source = b"".join(encode_record(b"%d" % i, b"x" * (PENDING_BYTES_MAX + 1)) for i in range(3))
     loaded = asyncio.run(

@@ -57,6 +57,7 @@ def _no_real_command(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(child, "start", ExitsWith7)
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("holder", HOLDERS)
 @pytest.mark.parametrize("wait", ["", "--wait 90"])
 def test_the_command_runs_after_an_outage(holder: str, wait: str) -> None:
@@ -73,6 +74,7 @@ def test_the_wait_ends_on_time_during_an_outage(holder: str, wait: int) -> None:
     assert wait <= session.elapsed < wait + 1.5
 
 
+@pytest.mark.deep
 def test_listening_outlasts_an_outage(monkeypatch: pytest.MonkeyPatch) -> None:
     def exit_on_first_output(_: bytes) -> None:
         raise SystemExit(0)
@@ -124,6 +126,7 @@ def recover(session: Outage) -> None:
     session.cluster.is_down, node.up, node.behaviour = False, True, session.cluster.nodes[0].serve
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("holder", HOLDERS)
 @pytest.mark.parametrize("fault", [reject_connections, lose_the_leader, fill_the_disk])
 def test_a_waiting_holder_reports_the_cause_once_and_then_the_recovery(

@@ -79,6 +79,7 @@ def resume_position(outcome: Outcome) -> str:
     return re.search(r"^To resume, .*--after (@\S+)$", outcome.err.decode(), re.MULTILINE)[1]
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize(
     ("arguments", "expected"),
     [
@@ -94,6 +95,7 @@ def test_the_selected_changes_are_printed(watch, arguments, expected) -> None:
     assert (outcome.code, outcome.out.splitlines()) == (Exit.OK, expected)
 
 
+@pytest.mark.deep
 def test_an_event_is_one_line_whatever_its_bytes_are(watch) -> None:
     async def put(client, cluster) -> None:
         await client.put(b"k\t\xff", b"\0\n\x1b")
@@ -104,6 +106,7 @@ def test_an_event_is_one_line_whatever_its_bytes_are(watch) -> None:
     assert (event["key_base64"], event["value"], event["initial"]) == ("awn/", "\0\n\x1b", True)
 
 
+@pytest.mark.deep
 def test_resuming_from_a_json_line_repeats_only_an_unfinished_revision(watch) -> None:
     lines = watch("--prefix", "a/", "--json", "--prev", "--limit", "4", during=changes).out.splitlines()
     events = list(map(json.loads, lines))
@@ -120,6 +123,7 @@ def test_resuming_from_a_json_line_repeats_only_an_unfinished_revision(watch) ->
         assert resumed.out.splitlines() == CHANGES[first:]
 
 
+@pytest.mark.deep
 def test_a_limit_finishes_its_revision_so_that_resuming_repeats_nothing(watch) -> None:
     first = watch("--prefix", "a/", "--limit", "2", during=changes)
     second = watch("--prefix", "a/", "--after", resume_position(first), "--idle", "0", before=changes)
@@ -137,6 +141,7 @@ def test_until_ends_the_watch_even_before_its_limit(watch) -> None:
     assert (outcome.code, outcome.out.splitlines()) == (Exit.OK, CHANGES[1:3])
 
 
+@pytest.mark.deep
 def test_a_wait_that_times_out_exits_with_3_and_a_current_position(watch) -> None:
     outcome = watch("other", "--limit", "1", "--idle", "5", during=changes)
     assert (outcome.code, outcome.out) == (Exit.UNAVAILABLE, b"")
@@ -152,6 +157,7 @@ def test_an_outage_is_not_mistaken_for_idleness(watch) -> None:
     assert Position.parse(resume_position(outcome)).revisions == [1]
 
 
+@pytest.mark.deep
 def test_an_outage_and_its_end_are_reported_once(watch) -> None:
     async def outage(client, cluster) -> None:
         (node := cluster.must_lead).kill()

@@ -45,6 +45,7 @@ def check_end(process: subprocess.Popen[bytes], code: int, resumes_after: int) -
     return errors
 
 
+@pytest.mark.deep
 def test_keys_and_values_reach_the_command_unchanged_and_only_as_data(start, tmp_path) -> None:
     shell_text = b"'\"; touch parsed; $(touch parsed) `touch parsed`\n\xff"
     events = [
@@ -69,10 +70,12 @@ def test_keys_and_values_reach_the_command_unchanged_and_only_as_data(start, tmp
     assert not list(tmp_path.rglob("parsed"))
 
 
+@pytest.mark.deep
 def test_a_command_need_not_read_its_input(start) -> None:
     check_end(start([Event("put", b"k", LARGE, 2)], "--limit", "1", "--exec", "true"), Exit.OK, resumes_after=2)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(("failure", "code"), [("exit 9", 9), ("./missing", 127), ("kill -KILL $$", 137)])
 def test_a_failed_command_stops_the_watch_before_its_event(start, failure, code) -> None:
     process = start(TWO, "--json", "--exec", f'[ "$OSTRAKA_EVENT_KEY" = a ] || {failure}')
@@ -80,6 +83,7 @@ def test_a_failed_command_stops_the_watch_before_its_event(start, failure, code)
     assert json.loads(process.stdout.read())["key"] == "a"
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(("trap", "resumes_after"), [("", 1), ("trap 'exit 0' TERM;", 2)])
 def test_sigterm_stops_the_command_with_its_children_and_then_the_watch(start, trap, resumes_after) -> None:
     process = start(TWO, "--exec", f"{trap} sleep 600 & echo started; wait")
@@ -89,6 +93,7 @@ def test_sigterm_stops_the_command_with_its_children_and_then_the_watch(start, t
     assert process.stdout.read() == b""  # This returns only when `sleep` has closed the pipe too.
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("arguments", [(), ("--json", "--exec", "true")])
 def test_each_event_is_flushed_and_ctrl_c_prints_the_position(start, arguments) -> None:
     process = start(TWO[:1], *arguments)
@@ -97,6 +102,7 @@ def test_each_event_is_flushed_and_ctrl_c_prints_the_position(start, arguments) 
     assert check_end(process, -signal.SIGINT, resumes_after=2).count(b"\n") == 1
 
 
+@pytest.mark.deep
 def test_a_stalled_reader_does_not_block_a_signal(start) -> None:
     process = start([TWO[0], Event("put", b"b", LARGE, 3)])
     assert process.stdout.readline() + process.stdout.read(1) == b"put\ta\t1\np"
@@ -104,6 +110,7 @@ def test_a_stalled_reader_does_not_block_a_signal(start) -> None:
     check_end(process, 128 + signal.SIGTERM, resumes_after=2)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("later", [[], [Event("put", b"b", LARGE, 3)]], ids=["waiting", "writing"])
 def test_a_closed_pipe_ends_the_watch(start, later) -> None:
     process = start([TWO[0], *later])

@@ -68,6 +68,7 @@ def ended(pid_file: int) -> bool:
     return bool(select.select([pid_file], [], [], TIMEOUT_S)[0])
 
 
+@pytest.mark.deep
 def test_a_killed_child_is_restarted(cluster: Cluster) -> None:
     before = cluster.pids()
     os.kill(before[1], signal.SIGKILL)
@@ -77,6 +78,7 @@ def test_a_killed_child_is_restarted(cluster: Cluster) -> None:
     assert cluster.pids() == [None, None]
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
 def test_a_signal_stops_the_children_and_exits_with_0(cluster: Cluster, number: signal.Signals) -> None:
     children = [os.pidfd_open(pid) for pid in cluster.pids()]
@@ -87,6 +89,7 @@ def test_a_signal_stops_the_children_and_exits_with_0(cluster: Cluster, number: 
         os.close(child)
 
 
+@pytest.mark.deep
 def test_the_children_do_not_outlive_a_killed_supervisor(cluster: Cluster) -> None:
     children = [os.pidfd_open(pid) for pid in cluster.pids()]
     os.kill(cluster.process.pid, signal.SIGKILL)
@@ -104,6 +107,7 @@ def test_a_stopped_child_does_not_outlive_a_killed_supervisor(cluster: Cluster) 
         os.close(child)
 
 
+@pytest.mark.deep
 def test_the_watchdog_exits_with_the_supervisor(cluster: Cluster) -> None:
     watchdog = os.pidfd_open(os.getpgid(cluster.pids()[0]))
     os.kill(cluster.process.pid, signal.SIGTERM)
@@ -112,6 +116,7 @@ def test_the_watchdog_exits_with_the_supervisor(cluster: Cluster) -> None:
     os.close(watchdog)
 
 
+@pytest.mark.deep
 def test_children_that_ignore_sigterm_are_killed_at_the_second_request(tmp_path: Path, started: list[Cluster]) -> None:
     cluster = Cluster(tmp_path, "ignore")
     started.append(cluster)
@@ -122,6 +127,7 @@ def test_children_that_ignore_sigterm_are_killed_at_the_second_request(tmp_path:
     assert cluster.end() == 0
 
 
+@pytest.mark.deep
 def test_a_failed_start_shows_the_end_of_the_log_and_stops_the_cluster(tmp_path: Path, started: list[Cluster]) -> None:
     cluster = Cluster(tmp_path, "4")
     started.append(cluster)

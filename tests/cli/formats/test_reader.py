@@ -192,7 +192,7 @@ def test_an_unreadable_file_is_reported_with_its_line(data: bytes, problem: str)
     assert problem in str(caught.value)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @given(
     st.lists(st.tuples(st.binary(min_size=1, max_size=9), st.binary() | st.text().map(str.encode)), max_size=9),
     st.data(),
@@ -241,6 +241,7 @@ def test_an_endless_record_is_rejected_before_it_exhausts_memory(head: bytes) ->
     assert file.count < 60 << 20
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(
     ("head", "piece"),
     [

@@ -18,6 +18,7 @@ def contexts(command, parent=None):
             yield from contexts(command.get_command(context, name), context)
 
 
+@pytest.mark.deep
 def test_no_help_text_shows_none_as_a_bound_or_default():
     texts = {context.command_path: context.get_help() for context in contexts(ostraka)}
     assert any("--ttl" in text and "x>=0" in text for text in texts.values())

@@ -99,7 +99,7 @@ def test_the_partial_file_of_a_killed_dump_is_reused(filled: Runner, tmp_path: P
     assert (tmp_path / "backup").read_bytes() == DUMPED
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("where", ["/dev/full", "-"])
 def test_a_full_disk_is_reported_instead_of_success(where: str) -> None:
     script = (

@@ -245,7 +245,7 @@ async def test_a_few_callers_beyond_a_half_get_no_batch_of_their_own(clock: Virt
     assert batch_sizes(cluster) == [CALLS_MAX, callers - CALLS_MAX] * 4
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @virtual_time
 async def test_the_number_of_concurrent_calls_is_not_limited(clock: VirtualClock) -> None:
     async with client_of(FakeCluster(1), clock) as client:
@@ -307,6 +307,7 @@ async def test_a_write_that_waited_for_another_still_ends_in_time(clock: Virtual
         await asyncio.wait([other])
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_calls_leave_no_reference_cycles(clock: VirtualClock) -> None:
     cluster = FakeCluster(1)

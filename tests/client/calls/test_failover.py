@@ -128,6 +128,7 @@ async def test_a_split_in_the_middle_is_never_repeated(clock: VirtualClock) -> N
             await split
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("is_direct", [True, False])
 def test_a_slow_leader_gets_each_write_once(is_direct: bool) -> None:
     @virtual_time

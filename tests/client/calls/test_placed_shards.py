@@ -6,6 +6,8 @@ import asyncio
 import random
 from collections import Counter
 
+import pytest
+
 from ostraka._calls.discovery import REFRESH_INTERVAL_S
 from ostraka._calls.hedging import HEDGE_AFTER_S
 from ostraka._routing.nodes import CONTACTS
@@ -66,6 +68,7 @@ async def test_one_forwarded_read_reveals_a_moved_replica(clock: VirtualClock) -
             assert (sent[old], sent.keys()) == (1, {old, *voters})
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_a_voter_that_keeps_forwarding_causes_few_refreshes(clock: VirtualClock) -> None:
     cluster = FakeCluster()

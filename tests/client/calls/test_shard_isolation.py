@@ -67,6 +67,7 @@ OPERATIONS = {
 }
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("operation", OPERATIONS)
 @pytest.mark.parametrize("fault", [FaultyCluster.frozen, FaultyCluster.slow, FaultyCluster.leaderless])
 def test_a_faulty_shard_does_not_delay_requests_to_other_shards(fault, operation):

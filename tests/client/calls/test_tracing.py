@@ -93,6 +93,7 @@ def test_blocking_calls_have_the_parent_of_their_thread(exporter, caplog):
     assert not [record for record in caplog.records if record.name.startswith("opentelemetry")]
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(
     ("setup", "disabled", "is_wrapped"),
     [("pass", "", True), ("pass", "redis, ostraka", False), ("sys.modules['opentelemetry'] = None", "", False)],

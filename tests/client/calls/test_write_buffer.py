@@ -21,6 +21,7 @@ STEPS = {
 }
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_any_two_writes_of_a_key_equal_the_same_separate_calls(clock):
     async def check(key, first, steps):

@@ -229,7 +229,7 @@ async def test_sequence_numbers_of_cancelled_and_timed_out_calls_are_released(cl
     assert numbers(node)[-1] == (3, 3)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @virtual_time
 async def test_a_call_that_hangs_does_not_hold_up_the_others(clock: VirtualClock) -> None:
     cluster = FakeCluster(1)

@@ -80,6 +80,7 @@ class Model:
         assert not any(lease.lost for lease in self._leases if lease not in self._revoked)
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("seed", quick_and_deep(range(5), range(5, 20)))
 def test_keys_live_as_long_as_their_lease_and_locks_as_long_as_their_holder(seed):
     @virtual_time

@@ -110,6 +110,7 @@ async def after_turns(turns, function, *arguments, **options):
     return await function(*arguments, **options)
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_no_concurrent_put_succeeds_with_a_revoked_lease(clock):
     async with holding(clock) as here:
@@ -167,6 +168,7 @@ def test_another_client_takes_over_a_lease_by_its_id(keys):
     check()
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("turns", range(5, 120, 8))
 def test_later_keys_of_a_shard_are_renewed_after_a_put_is_cancelled_at_any_point(turns):
     @virtual_time

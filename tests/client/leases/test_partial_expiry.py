@@ -25,6 +25,7 @@ async def outlive(here, lease: int, *keys: bytes) -> None:
         await here.pass_time(1)
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("survivor", [b"a", b"z"])
 @pytest.mark.parametrize("action", ["renew", "renew by id", "put", "put by id", "grant"])
 def test_the_sdk_notices_an_expired_copy(survivor: bytes, action: str) -> None:

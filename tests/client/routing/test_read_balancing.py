@@ -226,6 +226,7 @@ async def test_a_large_range_may_take_long(clock: VirtualClock) -> None:
         assert clock.now() == pytest.approx(3.0) and call_counts(cluster)[0] == call_counts(cluster)[2] == 1
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("hedge", [False, True])
 def test_concurrent_reads_survive_a_hung_node(hedge: bool) -> None:
     @virtual_time

@@ -412,7 +412,7 @@ CALLS = {
 }
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
 @pytest.mark.parametrize(
     ("kind", "handler", "skipped"),

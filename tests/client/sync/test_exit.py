@@ -34,6 +34,7 @@ Thread.start = reject
 """
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("ending", ["", WITHOUT_THREADS], ids=["with threads", "without threads"])
 def test_calls_work_until_the_interpreter_has_exited(cluster, ending):
     address = cluster.nodes[0].address.replace("127.0.0.1", "localhost")

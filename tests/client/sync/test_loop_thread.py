@@ -206,6 +206,7 @@ def test_a_range_of_a_closed_client_ends() -> None:
         list(found)
 
 
+@pytest.mark.deep
 def test_a_client_that_is_garbage_collected_is_closed() -> None:
     cluster = FakeCluster(1)
     client = client_of(cluster)
@@ -220,6 +221,7 @@ def test_a_client_that_is_garbage_collected_is_closed() -> None:
 # -- processes
 
 
+@pytest.mark.deep
 def test_at_exit_an_open_client_is_closed_and_its_calls_end() -> None:
     before = """
 import atexit
@@ -244,6 +246,7 @@ arrived.wait()
     assert printed(before + SETTING + after) == ["['OutcomeUnknown'] True"]
 
 
+@pytest.mark.deep
 @needs_fork
 def test_a_process_forked_after_the_first_call_works_and_a_closed_client_stays_closed() -> None:
     program = """
@@ -263,6 +266,7 @@ child_of(lambda: attempt(client))
     assert printed(SETTING + program) == ["2", "3", "4", "3", "close() was called on this client"]
 
 
+@pytest.mark.deep
 @needs_fork
 def test_a_process_forked_before_the_first_call_works() -> None:
     program = """

@@ -61,6 +61,7 @@ def test_calls_on_the_background_thread_return_their_results(client, cluster):
     assert not [each for each in threading.enumerate() if each.name == loop_thread.STANDBY_THREAD_NAME]
 
 
+@pytest.mark.deep
 def test_a_collection_is_repeated_after_a_finalizer_has_blocked_the_collector(client):
     finalized = threading.Event()
 
@@ -203,7 +204,7 @@ release()
 """
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize(
     "lock",
     [
@@ -254,7 +255,7 @@ def interrupting(line, outer, handler):
     return bool(ran)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("on_other_thread", [False, True])
 def test_a_call_can_interrupt_the_first_call_at_any_line(on_other_thread):
     def attempt(line):

@@ -218,6 +218,7 @@ async def test_closing_ends_the_calls_in_flight(clock: VirtualClock) -> None:
     assert node.streams[0].closed
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_excess_calls_are_rejected_immediately(clock: VirtualClock) -> None:
     node, connection = connect(clock)
@@ -231,6 +232,7 @@ async def test_excess_calls_are_rejected_immediately(clock: VirtualClock) -> Non
     await asyncio.gather(*tasks)
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_expired_unsent_calls_count_toward_the_limit_until_the_stream_resumes(clock: VirtualClock) -> None:
     node, connection = connect(clock)

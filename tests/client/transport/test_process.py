@@ -15,6 +15,7 @@ from tests.client.sync.threads import printed
 from tests.rigs.transport.cluster import FakeCluster
 
 
+@pytest.mark.deep
 def test_only_the_server_disables_the_fork_handlers_of_grpcio(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("GRPC_ENABLE_FORK_SUPPORT", raising=False)
     show = "print(os.environ.get('GRPC_ENABLE_FORK_SUPPORT'))"
@@ -38,6 +39,7 @@ def test_eventlet_is_rejected_with_a_remedy(monkeypatch: pytest.MonkeyPatch) -> 
         assert client.get("k") is None
 
 
+@pytest.mark.deep
 def test_retained_objects_are_not_finalized_at_exit() -> None:
     program = """
 import functools, os

@@ -57,6 +57,7 @@ async def proxy(response, *, closes=False):
         yield f"127.0.0.1:{server.sockets[0].getsockname()[1]}", accepted
 
 
+@pytest.mark.deep
 def test_every_response_of_a_proxy_is_a_lost_connection_that_leaves_a_write_in_doubt():
     async def main():
         transport, response = GrpcTransport(FrozenClock()), {}
@@ -205,6 +206,7 @@ async def tls_node(certs, host, **settings):
     await server.stop(None)
 
 
+@pytest.mark.deep
 @both_engines
 def test_a_client_whose_certificate_is_rejected_backs_off_like_any_failed_handshake(tmp_path, monkeypatch):
     async def main():
@@ -229,6 +231,7 @@ def test_a_certificate_without_the_ip_address_is_explained(tmp_path):
     asyncio.run(main())
 
 
+@pytest.mark.deep
 def test_reconnecting_moves_to_the_next_ip_address_and_lets_streams_continue(monkeypatch):
     async def main():
         NameServer(monkeypatch, "127.0.0.35", "127.0.0.36")

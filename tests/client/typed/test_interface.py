@@ -61,7 +61,7 @@ def test_the_declared_options_are_those_of_the_plain_method(declared, method, om
     assert set(declared.__annotations__) == keywords - omitted
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_strict_mypy_infers_the_types_and_finds_mistakes(tmp_path):
     program = Path(__file__).with_name("inferred.py")
     command = [sys.executable, "-m", "mypy", "--strict", "--config-file=", program]

@@ -21,7 +21,7 @@ def read(flags: CacheView) -> Mapping[bytes, bytes]:
 """
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_the_lookups_of_a_cache_have_precise_types(tmp_path):
     command = [sys.executable, "-m", "mypy", "--strict", "--follow-imports=silent", "-c", PROGRAM]
     result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)

@@ -187,6 +187,7 @@ def test_an_interrupt_at_any_line_affects_only_the_events_that_are_being_returne
     assert lines > 30
 
 
+@pytest.mark.deep
 def test_a_program_exits_silently_with_open_watches_caches_and_subscriptions() -> None:
     program = """
 watch, cache = client.watch("key"), client.cache("key")
@@ -196,6 +197,7 @@ print("done")
     assert printed(WATCHED_SETTING + program) == ["done"]
 
 
+@pytest.mark.deep
 @needs_fork
 def test_a_forked_process_gets_errors_instead_of_a_silent_watch_or_subscription() -> None:
     program = """

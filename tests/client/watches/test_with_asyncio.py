@@ -279,6 +279,7 @@ async def test_sync_times_out_if_only_the_changes_cannot_be_read(cluster, client
         await syncing
 
 
+@pytest.mark.deep
 @with_client
 async def test_watches_leave_capacity_for_other_calls_and_share_their_timers(
     cluster, client, clock, monkeypatch

@@ -28,6 +28,7 @@ WRITES = {
 }
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("shape", WRITES)
 def test_a_fenced_write_finds_its_session_wherever_its_lock_and_its_keys_are(shape):
     @virtual_time

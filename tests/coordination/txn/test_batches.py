@@ -157,6 +157,7 @@ def random_member(random):
     return TxnRequest(compares=compares[: random.randrange(2)], then=then)
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("seed", range(3))
 @virtual_time
 async def test_the_members_have_the_results_that_they_would_have_alone_in_one_shard(clock, seed):

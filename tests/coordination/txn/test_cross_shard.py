@@ -77,7 +77,7 @@ async def _execute(node: SteppedNode, command: Command) -> Reply:
     return replies[0]
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("seed", range(40))
 def test_the_result_of_a_transaction_does_not_depend_on_the_layout(seed: int) -> None:
     @virtual_time

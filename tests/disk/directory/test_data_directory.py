@@ -126,6 +126,7 @@ def test_damaged_identity_is_rejected_and_names_the_file(tmp_path: Path, damage:
     assert "`ostraka node replace NAME`" in str(caught.value)
 
 
+@pytest.mark.deep
 def test_every_flipped_byte_of_the_identity_is_detected_or_harmless(tmp_path: Path) -> None:
     announcement = formatted(tmp_path)
     file = tmp_path / "identity.json"

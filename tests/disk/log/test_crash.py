@@ -28,6 +28,7 @@ def run_until_stopped(directory: MemoryDirectory, workload: Workload, *, truncat
     return log
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("truncating", [False, True])
 @pytest.mark.parametrize("seed", quick_and_deep(range(12), range(12, 40)))
 def test_log_survives_repeated_power_losses(seed: int, truncating: bool) -> None:
@@ -41,6 +42,7 @@ def test_log_survives_repeated_power_losses(seed: int, truncating: bool) -> None
     workload.check(contents(reopen(directory)))
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("seed", range(10))
 def test_state_in_memory_matches_the_files(seed: int) -> None:
     workload, log = Workload(Random(seed)), reopen(MemoryDirectory())
@@ -50,6 +52,7 @@ def test_state_in_memory_matches_the_files(seed: int) -> None:
     assert audit.log_differences(log, {}) == []
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("flushes", [1, 2, 22])
 def test_power_may_fail_at_any_step_and_again_at_any_step_of_the_recovery(flushes: int) -> None:
     """With 22 flushes, the log rolls over to a second segment."""
@@ -76,6 +79,7 @@ def _last_steps(flushes: int) -> range:
     return range(max(1, directory.steps - 25), directory.steps + 1)
 
 
+@pytest.mark.scaled
 def test_power_may_fail_at_any_step_of_a_truncation() -> None:
     """The truncation moves records, records which segments remain valid, and deletes four segments."""
     directory, _, before = _about_to_truncate()
@@ -118,6 +122,7 @@ def _about_to_truncate() -> tuple[MemoryDirectory, AcceptorLog, Contents]:
     return directory, log, contents(reopen(directory))
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(
     ("entries", "payload"),
     [(2 * MAX_RECORDS + 10, b""), (20, bytes(20_000))],
@@ -143,6 +148,7 @@ def test_decided_mark_never_covers_a_missing_entry(entries: int, payload: bytes)
     assert cut > 5
 
 
+@pytest.mark.deep
 def test_a_promise_is_never_durable_without_the_decided_slots_that_were_written_before_it() -> None:
     """A replica that has entered an epoch can no longer decide the previous one's seal again."""
     opening, partial = (2, 10**9, 0), 0
@@ -165,6 +171,7 @@ def test_a_promise_is_never_durable_without_the_decided_slots_that_were_written_
     assert partial > 5
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("seed", range(20))
 def test_state_recovered_after_a_disk_error_is_durable(seed: int) -> None:
     """After a failed sync, the page cache has data that is not on disk. A restart must not treat it as durable."""
@@ -256,6 +263,7 @@ def test_result_of_a_recovery_holds_for_the_next_recovery(third: str) -> None:
     assert found == ([b"one"] if third == "torn" else [b"one", b"other two"])
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("readable", [0, 1])
 def test_the_only_readable_mark_outlives_a_power_loss_in_the_recovery(readable: int) -> None:
     for step in range(1, 8):

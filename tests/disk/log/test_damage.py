@@ -77,6 +77,7 @@ def zeroed(name: str, at: int) -> Callable[[MemoryDirectory], None]:
     return lambda directory: directory.open(name).write(at, bytes(SECTOR))
 
 
+@pytest.mark.deep
 def test_flipped_byte_never_causes_a_silent_loss() -> None:
     """Flip every second byte of three batches, both marks and the headers, in a log that was not closed."""
     random = Random(1)
@@ -104,6 +105,7 @@ def test_flipped_byte_never_causes_a_silent_loss() -> None:
     assert rejected / len(used[::2]) < 0.3, "only damage to a segment's identity or start is fatal"
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("name", [FIRST, SECOND])
 def test_flipped_byte_in_two_segments_never_causes_a_silent_loss(
     written: tuple[MemoryDirectory, Contents], name: str
@@ -113,6 +115,7 @@ def test_flipped_byte_in_two_segments_never_causes_a_silent_loss(
         check(written, flipped(name, at, random.randrange(1, 256)))
 
 
+@pytest.mark.deep
 def test_truncated_file_never_causes_a_silent_loss(written: tuple[MemoryDirectory, Contents]) -> None:
     for name in (FIRST, SECOND):
         for size in range(0, DATA_AT + 16 * BLOCK, 1777):

@@ -84,7 +84,7 @@ def damaged(image: bytes, random: Random) -> bytes:
     return bytes(result)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("page_bytes", [4096, PAGE_BYTES])
 def test_readable_store_has_the_written_contents(page_bytes: int) -> None:
     image = written_image(page_bytes)
@@ -112,6 +112,7 @@ def store() -> Store:
     return store
 
 
+@pytest.mark.scaled
 def test_metadata_of_a_store_is_verified(store: Store) -> None:
     """With only ten rows, most of the image is the header, schema, owner and state."""
     image, written, random = store._writer.serialize(), contents(store), Random(2)
@@ -262,6 +263,7 @@ def test_no_flipped_byte_of_a_wal_mixes_two_checkpoints(tmp_path: Path) -> None:
     store.close()
 
 
+@pytest.mark.deep
 def test_the_snapshot_of_a_damaged_store_fails_its_verification(tmp_path: Path) -> None:
     factory = FileFactory(tmp_path / "s.db")
     store = Store.open(factory, OWNER)
@@ -278,6 +280,7 @@ def test_the_snapshot_of_a_damaged_store_fails_its_verification(tmp_path: Path) 
     store.close()
 
 
+@pytest.mark.deep
 def test_file_is_verified_by_a_separate_program(tmp_path: Path) -> None:
     path = tmp_path / "s.db"
     store = Store.open(FileFactory(path), OWNER)
@@ -295,6 +298,7 @@ def test_file_is_verified_by_a_separate_program(tmp_path: Path) -> None:
         verify_file(tmp_path / "missing.db")
 
 
+@pytest.mark.deep
 def test_modules_in_the_working_directory_do_not_affect_verification(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -27,6 +27,7 @@ def compact(store, revision):
         pass
 
 
+@pytest.mark.scaled
 @each_layout
 @each_size
 def test_the_estimate_is_close_to_the_space_that_a_compaction_frees(tmp_path, level, value_bytes, changes):
@@ -44,6 +45,7 @@ def test_the_estimate_is_close_to_the_space_that_a_compaction_frees(tmp_path, le
         assert store.history.total_bytes == 0
 
 
+@pytest.mark.scaled
 @each_layout
 @each_size
 def test_a_reopened_store_measures_the_same_size_despite_flushes(tmp_path, monkeypatch, level, value_bytes, changes):

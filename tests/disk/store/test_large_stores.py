@@ -57,6 +57,7 @@ def test_a_page_that_lacks_a_few_rows_after_its_first_window_reads_only_a_few_mo
     assert base.rows_read <= 210
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("part_rows", [1, 7, 2000])
 @pytest.mark.parametrize(
     "damage", ["DELETE FROM settled WHERE key = ?", "UPDATE settled SET key = x'ff' WHERE key = ?"]
@@ -82,6 +83,7 @@ def test_the_sum_of_keys_of_any_length_does_not_depend_on_the_parts(monkeypatch,
         assert key_index.summarize(store._reader, b"", None, "store").key_sum == key_sum(keys)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(("garbage_share", "values"), [(0.5, 1100), (0.001, 1000)])
 def test_the_sweep_after_a_split_looks_for_compacted_values_only_if_that_is_due(monkeypatch, garbage_share, values):
     monkeypatch.setattr(sweeping, "GARBAGE_SHARE", garbage_share)

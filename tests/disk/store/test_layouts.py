@@ -130,6 +130,7 @@ def model(factory):
     model.store.close()
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("seed", quick_and_deep(range(2), range(2, 12)))
 def test_results_match_the_model_before_during_and_after_a_conversion(factory, seed, monkeypatch):
     monkeypatch.setattr(versions, "LOG_IDS_MAX", 7)
@@ -157,6 +158,7 @@ def test_a_sweep_after_a_full_compaction_leaves_only_the_current_values(model):
     assert (table_rows(model.store, "version"), table_rows(model.store, "held")) == (len(model.history.rows), 0)
 
 
+@pytest.mark.scaled
 def test_a_split_divides_the_values_between_parent_and_child(model, tmp_path):
     at, before = model.history.keys[20], table_rows(model.store, "version")
     factory = FileFactory(tmp_path / "child.db") if isinstance(model.factory, FileFactory) else MemoryFactory()
@@ -179,6 +181,7 @@ def test_the_change_log_keeps_the_lease_of_a_row(factory):
         verify(store._reader, "store")
 
 
+@pytest.mark.deep
 def test_scattered_garbage_frees_its_pages(tmp_path):
     keys = [b"%08d" % number for number in range(4000)]
     rows = {key: Row(key, bytes(500), revision, revision, 1) for revision, key in enumerate(keys, 2)}
@@ -206,6 +209,7 @@ def edited(model, statement):
 LAST_VISIBLE = "key = (SELECT max(key) FROM settled WHERE key NOT IN (SELECT key FROM recent))"
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize(
     "statement",
     [
@@ -240,6 +244,7 @@ def test_other_damage_to_a_large_store_is_found_by_reads_and_by_the_scrub(model,
         list(iter(lambda: store.scrub(7), False))
 
 
+@pytest.mark.scaled
 def test_a_scrub_of_an_intact_store_succeeds_between_flushes_and_sweeps(model):
     model.factory.thresholds = SMALL_THRESHOLDS._replace(verified_bytes=0)
     model.store.begin_scrub()

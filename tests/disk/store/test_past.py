@@ -63,6 +63,7 @@ def assert_same(store: Store, model: DictBase, revision: int, start: bytes, end:
     assert rows.count(start, end) == len(expected)
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("seed", quick_and_deep([0], [1]))
 def test_reads_at_any_revision_match_the_model(factory: ConnectionFactory, seed: int) -> None:
     history, model, store = History(Random(seed)), DictBase(), Store.open(factory, OWNER)
@@ -111,6 +112,7 @@ def test_concurrent_flush_does_not_change_a_scan(tmp_path: Path) -> None:
     store.close()
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("blocks_max", quick_and_deep([1], [1000]))
 def test_compacted_versions_are_reclaimed_incrementally_and_others_are_kept(
     factory: ConnectionFactory, blocks_max: int
@@ -149,6 +151,7 @@ def test_interrupted_reclamation_resumes_after_a_restart(factory: ConnectionFact
     again.close()
 
 
+@pytest.mark.deep
 def test_a_file_shrinks_while_it_is_open(tmp_path: Path) -> None:
     path = tmp_path / "s.db"
     store = Store.open(FileFactory(path), OWNER)
@@ -166,6 +169,7 @@ def test_a_file_shrinks_while_it_is_open(tmp_path: Path) -> None:
     store.close()
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("changes", [1, 3, 7, 40])
 def test_small_flushes_are_merged_into_few_runs(changes: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(past, "MERGED_ROWS_MAX", 64)

@@ -86,6 +86,7 @@ def check_and_empty(factory: FileFactory, owner: Owner) -> None:
         assert factory.size < 100_000
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("level", BY_TIER)
 def test_stores_and_snapshots_pass_in_both_directions(level: int, tmp_path: Path) -> None:
     new, old, receiver, child = (FileFactory(tmp_path / f"{name}.db") for name in ("new", "old", "mine", "child"))

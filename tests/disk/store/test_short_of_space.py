@@ -19,6 +19,7 @@ def test_the_wal_is_truncated_after_a_large_commit_only_on_a_full_disk(tmp_path,
     store.close()
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("value_bytes", [50, 9000])
 def test_removing_garbage_from_the_middle_of_a_run_changes_no_readable_revision(tmp_path, monkeypatch, value_bytes):
     def readable():

@@ -193,6 +193,7 @@ def test_image_with_a_damaged_schema_is_rejected(factories: Factories) -> None:
         complete(image, sha256(damaged).digest(), RECEIVER)
 
 
+@pytest.mark.deep
 def test_sent_and_received_snapshots_reach_the_disk_in_pieces(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """One large sync would stall the syncs of the log, which shares the disk."""
     piece, sizes = 256 << 10, []
@@ -216,6 +217,7 @@ def test_sent_and_received_snapshots_reach_the_disk_in_pieces(tmp_path: Path, mo
     store.close()
 
 
+@pytest.mark.deep
 def test_a_pinned_store_is_sent_as_it_was_while_writes_continue(tmp_path):
     sender, receiver = FileFactory(tmp_path / "sender.db"), FileFactory(tmp_path / "receiver.db")
     theirs = Store.open(sender, SENDER)
@@ -241,6 +243,7 @@ def test_a_pinned_store_is_sent_as_it_was_while_writes_continue(tmp_path):
     theirs.close()
 
 
+@pytest.mark.deep
 def test_a_store_can_be_replaced_while_it_is_pinned(tmp_path):
     sender, receiver = FileFactory(tmp_path / "sender.db"), FileFactory(tmp_path / "receiver.db")
     theirs, old = Store.open(sender, SENDER), Store.open(receiver, RECEIVER)

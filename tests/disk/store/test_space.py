@@ -51,6 +51,7 @@ def rows_of(store: Store) -> list[Row]:
         return [row for rows in batches for row in rows]
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("ordered", [False, True])
 @pytest.mark.parametrize("value_bytes", [128, 1000, 10_000])
 def test_space_amplification_of_the_inline_layout_is_below_the_target(value_bytes: int, ordered: bool) -> None:
@@ -59,6 +60,7 @@ def test_space_amplification_of_the_inline_layout_is_below_the_target(value_byte
     assert 1 < result.history_space < 2.5
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("page_bytes", [4096, PAGE_BYTES])
 @pytest.mark.parametrize("value_bytes", [512, 1400, 2048, 2750, 3100, 4096, 6200, 12_300])
 def test_space_amplification_of_the_indexed_layout_is_low_for_every_value_size(value_bytes, page_bytes):
@@ -67,6 +69,7 @@ def test_space_amplification_of_the_indexed_layout_is_low_for_every_value_size(v
     assert result.emptied_mb < 0.2
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("value_bytes", [32, 100, 128, 200, 1000, 2048])
 def test_blocks_of_old_versions_fill_their_pages(factory: FileFactory, value_bytes: int) -> None:
     past = [PastRow(row.key, bytes(value_bytes), 2, 2, 1, 0, 3) for row in ROWS]
@@ -76,6 +79,7 @@ def test_blocks_of_old_versions_fill_their_pages(factory: FileFactory, value_byt
         assert store.used_bytes - empty < 1.2 * len(past) * (40 + len(past[0].key) + value_bytes)
 
 
+@pytest.mark.deep
 def test_trimming_leaves_only_the_pages_in_use(factory: FileFactory, store: Store) -> None:
     assert store.has_slack and factory.size > 3 * DATA_BYTES
     trim(store)
@@ -97,6 +101,7 @@ def test_a_wal_file_is_truncated_although_nothing_was_deleted(factory: FileFacto
         assert rows_of(store) == ROWS[1:]
 
 
+@pytest.mark.deep
 def test_free_pages_that_an_earlier_process_left_are_returned(factory: FileFactory, store: Store) -> None:
     store.close()
     with closing(Store.open(factory, OWNER)) as reopened:
@@ -105,6 +110,7 @@ def test_free_pages_that_an_earlier_process_left_are_returned(factory: FileFacto
         assert factory.size < 1.3 * DATA_BYTES
 
 
+@pytest.mark.deep
 def test_a_reader_postpones_trimming_and_the_files_do_not_grow_meanwhile(
     factory: FileFactory, store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -120,6 +126,7 @@ def test_a_reader_postpones_trimming_and_the_files_do_not_grow_meanwhile(
     assert not store.has_slack
 
 
+@pytest.mark.deep
 def test_a_crash_during_any_step_of_trimming_loses_nothing(store: Store, tmp_path: Path) -> None:
     assert store.checkpoint() == 3
     random, steps, more = Random(1), 0, True
@@ -135,6 +142,7 @@ def test_a_crash_during_any_step_of_trimming_loses_nothing(store: Store, tmp_pat
     assert steps > 3
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("code", [sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_FSYNC])
 def test_a_full_disk_postpones_trimming_and_other_failures_are_raised(
     store: Store, monkeypatch: pytest.MonkeyPatch, code: int
@@ -153,6 +161,7 @@ def test_a_full_disk_postpones_trimming_and_other_failures_are_raised(
     assert store.has_slack
 
 
+@pytest.mark.deep
 def test_trimming_ends_if_the_file_cannot_release_pages(factory: FileFactory, store: Store) -> None:
     store._writer.executescript("PRAGMA auto_vacuum = NONE; VACUUM")
     store.write(Delta(dict.fromkeys(row.key for row in ROWS), (), {}, state(4)))
@@ -168,6 +177,7 @@ def test_removing_old_versions_does_not_write_their_size_again(factory: FileFact
         assert factory.wal_size < DATA_BYTES / 4
 
 
+@pytest.mark.deep
 def test_a_flush_writes_to_no_file_but_the_wal(factory: FileFactory, store: Store) -> None:
     trim(store)
     changes = {row.key: row._replace(value=bytes(500)) for row in ROWS[::2]}
@@ -176,6 +186,7 @@ def test_a_flush_writes_to_no_file_but_the_wal(factory: FileFactory, store: Stor
     assert store_space.written_bytes() - before < 1.1 * factory.wal_size
 
 
+@pytest.mark.deep
 def test_the_benchmark_prints_a_row_for_each_value_size_and_page_size(capsys: pytest.CaptureFixture[str]) -> None:
     store_space.main(
         ["--inline", "--value-bytes", "1000", "--page-bytes", "4096", "8192", "--keys", "2400", "--shards", "2"]

@@ -149,6 +149,7 @@ def parent_with(layout: str, seed: int) -> Shard:
     return parent
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("seed", quick_and_deep([0], range(1, 6)))
 @pytest.mark.parametrize("layout", quick_and_deep(["indexed"], ["inline", "converting"]))
 def test_both_halves_together_have_exactly_the_history_of_the_parent(layout: str, seed: int) -> None:

@@ -19,6 +19,7 @@ from ostraka_server.values import Delta
 from tests.disk.store.filled_stores import OWNER, filled
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("level", [Level.FIRST, Level.INDEXED_STORE])
 @pytest.mark.parametrize("start", [b"4001", b"5", b"5900"])
 def test_the_estimate_of_a_childs_size_is_a_close_upper_bound(tmp_path, start, level):
@@ -28,6 +29,7 @@ def test_the_estimate_of_a_childs_size_is_a_close_upper_bound(tmp_path, start, l
         assert image.size <= child_bytes(factory, start) <= image.size + store.used_bytes // 5
 
 
+@pytest.mark.deep
 def test_a_conversion_that_finds_the_disk_full_changes_nothing_and_can_be_repeated():
     with closing(filled(MemoryFactory(), Level.FIRST)) as store:
         store.write(Delta({}, (), {}, store.state()._replace(applied_slot=2, level=Level.INDEXED_STORE)))
@@ -51,6 +53,7 @@ def test_a_sweep_does_not_mistake_a_row_with_a_corrupted_key_for_garbage(monkeyp
             store.sweep(2, b"", b"5", 100)
 
 
+@pytest.mark.deep
 def test_a_scrub_accounts_for_a_sweep_whose_wal_checkpoint_has_failed(monkeypatch):
     def fail(writer):
         error = sqlite3.OperationalError("database or disk is full")

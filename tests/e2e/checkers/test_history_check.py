@@ -61,6 +61,7 @@ def test_a_correct_store_passes(tmp_path: Path) -> None:
     assert not (tmp_path / "history.jsonl").exists()
 
 
+@pytest.mark.deep
 def test_a_store_that_loses_writes_is_detected_and_the_history_is_saved(tmp_path: Path) -> None:
     async def run() -> None:
         await prove(await _loaded(Store(loses_every=50)), tmp_path / "history.jsonl")

@@ -62,6 +62,7 @@ def assert_same_records(plain, dividing):
     assert dividing.base.all_records == plain.base.all_records
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("seed", quick_and_deep(range(25), range(25, 300)))
 def test_a_division_changes_no_result_and_no_record(seed):
     random, plain, dividing = Random(seed), Shard(), Shard()

@@ -95,6 +95,7 @@ def allow_by_key(monkeypatch, rows):
 ALWAYS, NEVER = 1 << 40, -1
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize(("seed", "by_key"), list(enumerate([ALWAYS, NEVER, 20] * 5)))
 def test_the_pages_of_any_query_equal_the_model_whatever_happens_between_steps(small_units, monkeypatch, seed, by_key):
     allow_by_key(monkeypatch, by_key)
@@ -126,6 +127,7 @@ def test_the_pages_of_any_query_equal_the_model_whatever_happens_between_steps(s
     assert replica.changes(after) == [change for change in workload.changes if change[0] > after]
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("seed", range(3))
 def test_the_change_log_and_the_scan_by_key_give_identical_pages(small_units, monkeypatch, seed):
     random, replica = Random(seed), Replica()
@@ -275,6 +277,7 @@ def test_a_historical_scan_adds_leases_without_point_reads(monkeypatch):
 # Memory and work
 
 
+@pytest.mark.deep
 def test_a_scan_holds_a_few_pages_even_if_it_finds_the_changes_in_reverse_order():
     replica, value, bytes_max = Replica(), bytes(1000), 50_000
     for _ in range(2):
@@ -322,6 +325,7 @@ def work(monkeypatch):
     return counts
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("is_flushed", [False, True])
 @pytest.mark.parametrize("after", [1, 5000, 9900])
 def test_a_page_of_a_hot_key_costs_the_same_anywhere_in_a_long_history(work, is_flushed, after):
@@ -335,6 +339,7 @@ def test_a_page_of_a_hot_key_costs_the_same_anywhere_in_a_long_history(work, is_
     assert work["versions"] <= 8 * 50
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("keys", [5, 300, 10_000])
 def test_a_page_of_a_wide_range_costs_the_same_however_much_history_follows(work, monkeypatch, keys):
     allow_by_key(monkeypatch, 50)
@@ -355,6 +360,7 @@ def test_a_page_of_a_wide_range_costs_the_same_however_much_history_follows(work
     assert all(long <= 1.5 * short + 200 for short, long in zip(*costs, strict=True))
 
 
+@pytest.mark.deep
 def test_a_page_of_a_large_delete_reads_only_its_own_keys(work, monkeypatch):
     allow_by_key(monkeypatch, NEVER)
     replica = large_replica()
@@ -390,6 +396,7 @@ def test_one_step_examines_a_bounded_part_of_an_overlay(work):
     assert work["versions"] <= 200
 
 
+@pytest.mark.deep
 def test_a_narrow_range_costs_the_same_in_a_large_shard_as_in_a_small_one(work):
     def cost(keys):
         replica, instructions = Replica(), []

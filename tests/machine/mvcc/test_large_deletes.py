@@ -64,6 +64,7 @@ def random_command(random):
     )
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("seed", range(6))
 def test_nothing_depends_on_the_steps_the_flushes_or_the_layout(seed):
     random, stepped = Random(seed), 0
@@ -96,6 +97,7 @@ def test_nothing_depends_on_the_steps_the_flushes_or_the_layout(seed):
     store.close()
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("ending", [delete(b"k", b"l"), txn(then=[delete(b"k", b"l")]), revoke(1), None])
 def test_large_values_are_deleted_without_being_read(ending):
     shard = Shard(grant(1), *(leased(key, 1, bytes(1 << 20)) for key in KEYS))
@@ -106,6 +108,7 @@ def test_large_values_are_deleted_without_being_read(ending):
     assert len({past[-1] for past in delta.past}) == 1, "all keys end in one revision"
 
 
+@pytest.mark.deep
 def test_the_values_still_count_below_level_11():
     shard = Shard(*(put(key, bytes(1 << 20)) for key in KEYS), level=Level.WATCHES)
     assert is_too_large(*shard.apply(delete(b"k", b"l")))

@@ -61,6 +61,7 @@ def test_unflushed_changes_are_counted_until_the_flush_ends() -> None:
     assert machine.unflushed_bytes == row + (past + 500)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("keys", [5000, 50])
 def test_unflushed_bytes_approximates_the_memory_in_use(keys: int) -> None:
     payloads = [entry(*(put(b"key %d" % ((at * 100 + n) % keys), bytes(128)) for n in range(100))) for at in range(50)]

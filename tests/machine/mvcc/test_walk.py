@@ -82,6 +82,7 @@ def many_runs(replica):
     return 4, [b"a", b"b", b"c"]
 
 
+@pytest.mark.deep
 @LAYOUTS
 @pytest.mark.parametrize(
     "fill", [written_later, deleted_later, deleted_earlier, unflushed_tombstones, unflushed_writes, hot_key, many_runs]
@@ -107,6 +108,7 @@ def test_a_read_skips_the_other_versions_of_a_key(monkeypatch, level):
     assert meter.most["blocks"] <= 3, "the key's versions fill 47 blocks"
 
 
+@pytest.mark.scaled
 @LAYOUTS
 @pytest.mark.parametrize("is_past", [False, True])
 def test_a_step_reads_only_a_few_long_values(monkeypatch, level, is_past):
@@ -145,6 +147,7 @@ def test_an_overlay_is_indexed_in_steps_that_end_although_writes_continue(monkey
     assert steps == 9
 
 
+@pytest.mark.scaled
 @LAYOUTS
 @pytest.mark.parametrize("seed", range(4))
 def test_a_read_equals_the_model_although_flushes_merge_runs_between_its_steps(monkeypatch, level, seed):
@@ -169,6 +172,7 @@ def test_a_read_equals_the_model_although_flushes_merge_runs_between_its_steps(m
         assert list(found.rows) == ([] if "count_only" in options else expected[:: -1 if options else 1])
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("is_past", [False, True])
 def test_a_step_is_short_if_each_row_has_to_be_read_from_a_slow_disk(is_past):
     replica, steps_s = large_replica(now=(clock := ManualClock()).now), []
@@ -185,6 +189,7 @@ def test_a_step_is_short_if_each_row_has_to_be_read_from_a_slow_disk(is_past):
     assert max(steps_s) < 0.06 and sum(steps_s) > 0.6
 
 
+@pytest.mark.deep
 def test_an_abandoned_read_of_the_past_is_freed_without_the_garbage_collector():
     replica = large_replica()
     revision, _ = written_later(replica)

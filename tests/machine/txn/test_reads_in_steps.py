@@ -39,6 +39,7 @@ def filled(level=HIGHEST):
     return replica
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("level", [Level.LEASES, Level.WATCHES, HIGHEST])
 @pytest.mark.parametrize("is_flushed", [False, True])
 def test_each_step_of_a_transaction_is_short(monkeypatch, level, is_flushed):
@@ -60,6 +61,7 @@ def test_each_step_of_a_transaction_is_short(monkeypatch, level, is_flushed):
     assert meter.most["instructions"] <= 8000 and meter.most["blocks"] <= 4 and meter.most["changes"] <= 400
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("level", [Level.WATCHES, HIGHEST])
 @pytest.mark.parametrize("is_flushed", [False, True])
 def test_the_limit_counts_only_the_keys_that_exist(monkeypatch, level, is_flushed):
@@ -72,6 +74,7 @@ def test_the_limit_counts_only_the_keys_that_exist(monkeypatch, level, is_flushe
     assert replica.apply(txn(then=[COUNT, put(b"a")]))[0].reason == TOO_LARGE
 
 
+@pytest.mark.deep
 def test_a_delete_skips_unflushed_tombstones_in_steps(monkeypatch):
     replica = filled()
     for first in range(0, KEYS - 500, 500):
@@ -85,6 +88,7 @@ def test_a_delete_skips_unflushed_tombstones_in_steps(monkeypatch):
     assert 0 < meter.most["changes"] <= 400
 
 
+@pytest.mark.deep
 def test_a_read_only_transaction_sees_the_state_of_its_first_step():
     replica = filled()
     operations = [COUNT, Command(get=GetRequest(key=b"002999")), COUNT]
@@ -113,6 +117,7 @@ def leased_and_locked(level):
     ]
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("level", [Level.WATCHES, HIGHEST])
 @pytest.mark.parametrize("is_flushed", [False, True])
 def test_a_read_only_transaction_compares_the_leases_and_locks_of_its_first_step(level, is_flushed):
@@ -133,6 +138,7 @@ def test_leases_are_compared_in_one_step_while_old_versions_do_not_keep_them():
     next(replica.machine.read_transaction_in_steps(txn(compares[0], compares[3]).txn))
 
 
+@pytest.mark.deep
 def test_compares_of_long_values_pause_and_those_of_short_values_do_not():
     replica = filled()
     replica.put_all([b"long"], bytes(50_000))
@@ -141,6 +147,7 @@ def test_compares_of_long_values_pause_and_those_of_short_values_do_not():
         assert len(list(replica.machine.read_transaction_in_steps(txn(*compares).txn))) == pauses
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("level", [Level.WATCHES, HIGHEST])
 @pytest.mark.parametrize("is_empty", [False, True])
 def test_a_restore_skips_deleted_keys_in_steps(monkeypatch, level, is_empty):
@@ -160,6 +167,7 @@ def test_a_restore_skips_deleted_keys_in_steps(monkeypatch, level, is_empty):
     assert 0 < meter.most["changes"] <= 400
 
 
+@pytest.mark.deep
 def test_the_value_of_a_deleted_key_is_found_without_searching_earlier_runs(monkeypatch):
     monkeypatch.setattr(past, "MERGED_ROWS_MAX", 1)
     replica = filled()
@@ -175,6 +183,7 @@ def test_the_value_of_a_deleted_key_is_found_without_searching_earlier_runs(monk
     assert meter.most["blocks"] == 1
 
 
+@pytest.mark.deep
 def test_a_read_only_transaction_starts_again_after_a_compaction():
     replica = filled()
     read = TransactionRead(RecordedCall(txn(then=[COUNT])), REPLIES)

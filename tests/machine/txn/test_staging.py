@@ -207,6 +207,7 @@ def test_lease_follows_a_staged_put_into_a_shard_that_has_nothing_else_of_it(lea
     assert audit.machine_differences(child.machine) == []
 
 
+@pytest.mark.deep
 def test_lease_that_staged_puts_have_filled_beyond_its_limit_still_expires():
     shard, large = Shard(leased(b"a", 1, ttl_ms=1000), leased(b"b", 2, ttl_ms=2000)), bytes(9 << 20)
     attempts = attempt(1), attempt(2)

@@ -178,6 +178,7 @@ def test_transaction_with_an_oversized_response_changes_nothing(machine: Machine
     assert isinstance(execute(machine, txn(then=[MARK, limited])).results[1], ReadResult)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("flushed", [False, True])
 def test_transaction_that_would_examine_too_many_rows_changes_nothing(
     monkeypatch: pytest.MonkeyPatch, *, flushed: bool

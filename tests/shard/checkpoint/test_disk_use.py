@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from ostraka_server.gateway.routing import FIRST_GROUP
 from tests.hosting.files import started_on_files
 from tests.machine.commands import compact, delete
@@ -22,6 +24,7 @@ async def loaded(clock, directory):
     return node
 
 
+@pytest.mark.deep
 def test_space_is_returned_after_a_delete_and_a_compaction(tmp_path):
     @virtual_time
     async def check(clock):

@@ -13,6 +13,7 @@ pytestmark = pytest.mark.simulation
 BUGS = [name for name, mutant in MUTANTS.items() if mutant.script is not None]
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("name", quick_and_deep(BUGS[:2], BUGS[2:]))
 def test_a_scripted_run_passes_without_its_seeded_bug_and_fails_with_it(name: str) -> None:
     MUTANTS[name].script(0)

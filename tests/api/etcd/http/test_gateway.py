@@ -170,6 +170,7 @@ async def test_watches_leave_connections_for_requests(clock: VirtualClock) -> No
     assert node.server.quota.rejected == 1
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("is_stream", [False, True])
 @virtual_time
 async def test_a_20_mib_response_is_written_in_small_steps(clock: VirtualClock, is_stream: bool) -> None:

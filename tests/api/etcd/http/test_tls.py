@@ -33,6 +33,7 @@ def put(address: Address, certs: Path, client: str | None) -> int:
             return response.status
 
 
+@pytest.mark.deep
 def test_the_port_requires_and_identifies_the_certificates_of_clients(tmp_path: Path) -> None:
     certs = create_certs(tmp_path, "n1", clients=("a.example", "b.example"))
     settings = Tls(ca=certs / "ca.crt", cert=certs / "n1.crt", key=certs / "n1.key", client_ca=certs / "client-ca.crt")

@@ -71,7 +71,7 @@ async def assert_enforced(cluster: Cluster) -> None:
         assert is_denial(await read_locally(host, FORMER))
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_requests_continue_across_restarts_while_the_system_group_has_no_leader(access: Access) -> None:
     async def scenario(cluster: Cluster) -> None:
         await with_users(cluster)
@@ -92,7 +92,7 @@ def test_requests_continue_across_restarts_while_the_system_group_has_no_leader(
     run(scenario, access=access)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_an_isolated_node_rejects_clients_after_the_limit_but_accepts_its_admin_token(access: Access) -> None:
     async def assert_stale(host: Host) -> None:
         for credentials in (SHOP, ROOT):
@@ -118,7 +118,7 @@ def test_an_isolated_node_rejects_clients_after_the_limit_but_accepts_its_admin_
     run(scenario, access=access)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_splits_moves_membership_changes_and_replica_checks_work() -> None:
     async def scenario(cluster: Cluster) -> None:
         await with_users(cluster)
@@ -137,7 +137,7 @@ def test_splits_moves_membership_changes_and_replica_checks_work() -> None:
     run(scenario, placement=Placement(replicas=3))
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_restored_backup_enforces_the_same_permissions(tmp_path: Path, access: Access) -> None:
     path = tmp_path / "backup.db"
 

@@ -50,7 +50,7 @@ def roles(cluster: Cluster) -> tuple[Host, list[Host], Host]:
     return leader, [host for host in voters if host is not leader], learner
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_half_of_the_nodes_serve_restart_and_revoke_if_they_are_a_majority_of_the_voters() -> None:
     async def scenario(cluster: Cluster) -> None:
         admin = await start(cluster)
@@ -74,7 +74,7 @@ def test_half_of_the_nodes_serve_restart_and_revoke_if_they_are_a_majority_of_th
     run_with(4, scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_node_that_reaches_a_majority_only_through_a_relay_serves() -> None:
     async def scenario(cluster: Cluster) -> None:
         await start(cluster)
@@ -87,7 +87,7 @@ def test_a_node_that_reaches_a_majority_only_through_a_relay_serves() -> None:
     run_with(4, scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_majority_of_former_voters_that_has_missed_the_seal_becomes_stale() -> None:
     async def scenario(cluster: Cluster) -> None:
         admin = await start(cluster)

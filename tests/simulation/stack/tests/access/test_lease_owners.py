@@ -37,7 +37,7 @@ async def start(cluster, mode="on"):
     return clients
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_user_who_has_read_the_id_of_a_lease_can_do_nothing_with_it():
     async def scenario(cluster):
         ann, bob, root = await start(cluster)
@@ -78,7 +78,7 @@ def test_a_user_who_has_read_the_id_of_a_lease_can_do_nothing_with_it():
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_another_user_cannot_take_the_id_in_a_shard_without_a_copy():
     async def scenario(cluster):
         ann, bob, _ = await start(cluster)
@@ -110,7 +110,7 @@ def test_another_user_cannot_take_the_id_in_a_shard_without_a_copy():
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_lease_with_the_same_id_in_another_shard_cannot_end_or_extend_the_owners(monkeypatch):
     """The leader of that shard may have no replica of the owner's shard, so it cannot always reject the id."""
     monkeypatch.setattr(LeaseScreen, "_is_foreign", lambda *_: False)
@@ -136,7 +136,7 @@ def test_a_lease_with_the_same_id_in_another_shard_cannot_end_or_extend_the_owne
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("modes", [["on", "off"], ["audit", "on"]], ids="-".join)
 def test_a_program_that_started_in_mode_off_keeps_its_leases_and_locks(modes):
     async def scenario(cluster):
@@ -157,7 +157,7 @@ def test_a_program_that_started_in_mode_off_keeps_its_leases_and_locks(modes):
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_only_the_client_that_granted_a_lease_revokes_it_before_it_has_an_owner():
     async def scenario(cluster):
         ann, bob, root = await start(cluster, "off")
@@ -185,7 +185,7 @@ def test_mode_audit_logs_the_use_of_another_users_lease_and_allows_it():
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_owners_survive_a_split_a_restart_a_backup_and_a_restore(tmp_path):
     async def owners(client):
         return {bytes(key): each.owner for each in await client.leases() for key in each.keys}

@@ -124,7 +124,7 @@ def test_a_reader_does_not_become_the_owner_of_a_lease(mode):
     run(scenario, size=1)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("is_remote", [False, True])
 def test_the_keys_in_all_shards_decide_who_may_claim_a_lease(is_remote):
     async def scenario(cluster):

@@ -58,7 +58,7 @@ async def restart_alone(cluster: Cluster, host: Host) -> None:
     await cluster.until_serves(host)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("mode", ["ACCESS_OFF", "ACCESS_AUDIT"])
 def test_a_node_that_was_down_checks_permissions_until_it_has_contact(mode: str) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -99,6 +99,7 @@ def test_a_node_that_is_cut_off_ends_anonymous_watches_after_the_limit_and_serve
     run(scenario, access=ACCESS)
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("has_admin", [False, True])
 def test_a_survivor_in_mode_off_recovers_without_credentials_and_without_an_admin_also_serves(has_admin: bool) -> None:
     async def scenario(cluster: Cluster) -> None:

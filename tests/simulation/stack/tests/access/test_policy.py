@@ -87,7 +87,7 @@ async def start(cluster: Cluster, hosts: Iterable[Host]) -> None:
         await cluster.until_serves(host)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_change_through_any_node_is_enforced_everywhere_when_it_returns() -> None:
     async def scenario(cluster: Cluster) -> None:
         await turn_on(cluster)
@@ -106,7 +106,7 @@ def test_a_change_through_any_node_is_enforced_everywhere_when_it_returns() -> N
     run(scenario, size=5)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_concurrent_changes_get_consecutive_versions_and_a_repeated_one_changes_nothing() -> None:
     async def scenario(cluster: Cluster) -> None:
         access = (await turn_on(cluster)).access
@@ -126,6 +126,7 @@ def test_concurrent_changes_get_consecutive_versions_and_a_repeated_one_changes_
     run(scenario)
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("ending", ["returns", "is cancelled", "loses its node"])
 def test_the_audit_log_names_the_author_of_a_change_however_its_request_ends(
     ending: str, caplog: pytest.LogCaptureFixture
@@ -207,7 +208,7 @@ def test_a_cluster_below_level_10_has_no_policy() -> None:
     run(scenario, older_releases=True)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_confirmed_revocation_survives_a_power_loss_without_a_leader_of_the_system_group() -> None:
     async def scenario(cluster: Cluster) -> None:
         assert not (await (await turn_on(cluster)).access.remove_user("shop")).unconfirmed_nodes
@@ -241,7 +242,7 @@ def test_a_confirmed_revocation_survives_a_power_loss_without_a_leader_of_the_sy
     run(with_three_voters)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_node_that_cannot_save_its_version_does_not_confirm_it() -> None:
     async def scenario(cluster: Cluster) -> None:
         root = await turn_on(cluster)
@@ -256,7 +257,7 @@ def test_a_node_that_cannot_save_its_version_does_not_confirm_it() -> None:
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("mode", ["off", "audit", "on"])
 def test_an_isolated_node_rejects_clients_only_in_mode_on(mode: str) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -296,7 +297,7 @@ def test_a_node_that_was_down_while_access_control_was_turned_on_serves_no_clien
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("fault", ["store", "file", "both"])
 def test_a_damaged_node_never_falls_back_to_mode_off(fault: str) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -329,7 +330,7 @@ def test_a_new_node_knows_the_mode_as_soon_as_it_is_admitted() -> None:
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("loses", ["nothing", "a change", "the store"])
 def test_a_recovery_leaves_no_node_stale_and_reports_lost_changes(loses: str, tmp_path: Path) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -369,7 +370,7 @@ def backup(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return path
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("has_policy", [False, True])
 def test_a_restore_enforces_the_policy_of_the_backup_before_it_imports_data(backup: Path, has_policy: bool) -> None:
     async def scenario(cluster: Cluster) -> None:

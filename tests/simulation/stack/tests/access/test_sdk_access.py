@@ -23,7 +23,7 @@ def denials(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> list[tuple[obj
     return seen
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_user_with_one_prefix_can_use_everything_on_it(monkeypatch):
     async def scenario(cluster: Cluster) -> None:
         admin, token = await secure(cluster)
@@ -103,6 +103,7 @@ def test_only_the_denied_member_of_a_batch_fails():
     run(scenario)
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("token", [None, tokens.PREFIX + "u" * 43])
 def test_invalid_credentials_fail_without_a_retry_and_blame_no_node(token):
     async def scenario(cluster: Cluster) -> None:
@@ -117,7 +118,7 @@ def test_invalid_credentials_fail_without_a_retry_and_blame_no_node(token):
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("pause", [0.0, 3.0])
 def test_a_replaced_token_fails_no_request_watch_lease_or_lock_wait(tmp_path, pause):
     async def scenario(cluster: Cluster) -> None:
@@ -145,7 +146,7 @@ def test_a_replaced_token_fails_no_request_watch_lease_or_lock_wait(tmp_path, pa
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("error", [Unauthenticated, PermissionDenied])
 def test_a_loss_of_access_ends_watches_caches_lock_waits_and_renewals(error):
     async def scenario(cluster: Cluster) -> None:
@@ -189,7 +190,7 @@ def test_a_user_without_read_can_write_after_an_abandoned_write_of_another_sessi
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_rate_limit_delays_requests_but_fails_none():
     async def scenario(cluster: Cluster) -> None:
         admin, token = await secure(cluster)
@@ -202,7 +203,7 @@ def test_a_rate_limit_delays_requests_but_fails_none():
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_ten_times_the_rate_limit_causes_no_retry_storm_and_no_unknown_outcome():
     async def scenario(cluster: Cluster) -> None:
         admin, token = await secure(cluster)
@@ -223,7 +224,7 @@ def test_ten_times_the_rate_limit_causes_no_retry_storm_and_no_unknown_outcome()
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_low_rate_limit_lets_positions_through_and_is_named_in_timeouts():
     async def scenario(cluster: Cluster) -> None:
         admin, token = await secure(cluster)
@@ -250,7 +251,7 @@ def test_a_low_rate_limit_lets_positions_through_and_is_named_in_timeouts():
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_denials_name_the_resource_in_the_users_terms():
     async def scenario(cluster: Cluster) -> None:
         admin, token = await secure(cluster)

@@ -45,6 +45,7 @@ def test_a_token_survives_a_time_with_a_wrong_clock(error_s: int) -> None:
     run(scenario, size=1)
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("error_s", [YEAR_S, -YEAR_S])
 def test_one_wrong_clock_of_three_affects_neither_the_creation_nor_the_expiry_of_a_token(error_s: int) -> None:
     async def scenario(cluster: Cluster) -> None:

@@ -12,6 +12,7 @@ from tests.simulation.stack.simulator.cluster import Cluster, run
 pytestmark = pytest.mark.simulation
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("is_forwarded", [False, True])
 def test_a_transfer_to_a_node_that_is_down_definitely_fails(is_forwarded):
     async def scenario(cluster: Cluster) -> None:

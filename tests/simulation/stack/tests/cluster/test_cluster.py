@@ -45,6 +45,7 @@ def test_a_range_of_many_pages_is_read_to_its_end() -> None:
     run(scenario)
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("node", [0, 1, 2])
 def test_every_node_serves_every_request(node: int) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -118,6 +119,7 @@ def test_the_layout_is_published_where_clients_cannot_reach_it() -> None:
     run(scenario)
 
 
+@pytest.mark.deep
 def test_load_over_a_rough_network_is_linearizable() -> None:
     async def scenario(cluster: Cluster) -> None:
         cluster.wires.frames.conditions = ROUGH
@@ -130,7 +132,7 @@ def test_load_over_a_rough_network_is_linearizable() -> None:
     run(scenario, seed=3)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_five_nodes_stay_linearizable_when_two_are_lost() -> None:
     async def scenario(cluster: Cluster) -> None:
         load = Load(cluster)
@@ -158,7 +160,7 @@ def test_a_single_node_keeps_its_data_through_a_power_loss() -> None:
     run(scenario, size=1)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_slow_store_applies_backpressure_and_backlogs_stay_bounded() -> None:
     unflushed_max = 20
 
@@ -225,14 +227,14 @@ def digest(seed: int) -> str:
     return trace.digest
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_only_equal_seeds_produce_equal_runs() -> None:
     first = digest(1)
     assert digest(1) == first
     assert digest(2) != first
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_run_does_not_depend_on_the_string_hash_seed() -> None:
     assert digest_in_subprocess(__name__, 1, "4711") == digest(1)
 

@@ -96,7 +96,7 @@ def test_a_crash_of_the_system_leader_is_recorded_once_and_an_idle_cluster_write
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize(("size", "keeps_leader"), [(3, True), (3, False), (5, False)])
 def test_an_outage_appears_afterwards_with_its_real_times(size: int, keeps_leader: bool) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -125,7 +125,7 @@ def test_an_outage_appears_afterwards_with_its_real_times(size: int, keeps_leade
     run(scenario, size=size)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("is_leader", [True, False])
 def test_a_partitioned_node_does_not_report_the_majority_as_down(is_leader: bool) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -141,7 +141,7 @@ def test_a_partitioned_node_does_not_report_the_majority_as_down(is_leader: bool
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_problem_has_one_start_and_one_end_despite_restarts() -> None:
     async def scenario(cluster: Cluster) -> None:
         reader, host = await started(cluster), cluster.nodes[1]
@@ -160,7 +160,7 @@ def test_a_problem_has_one_start_and_one_end_despite_restarts() -> None:
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("kills_one", [True, False])
 @pytest.mark.parametrize("keeps_leader", [True, False])
 def test_an_outage_with_a_frozen_node_has_its_real_times(kills_one: bool, keeps_leader: bool) -> None:
@@ -183,7 +183,7 @@ def test_an_outage_with_a_frozen_node_has_its_real_times(kills_one: bool, keeps_
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_node_that_was_reached_through_a_relay_is_down_only_from_its_crash() -> None:
     async def scenario(cluster: Cluster) -> None:
         reader, leader = await started(cluster), system_leader(cluster)
@@ -198,7 +198,7 @@ def test_a_node_that_was_reached_through_a_relay_is_down_only_from_its_crash() -
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_each_exceeded_quota_has_its_own_start_and_end() -> None:
     async def scenario(cluster: Cluster) -> None:
         reader, client = await started(cluster), cluster.client()
@@ -214,7 +214,7 @@ def test_each_exceeded_quota_has_its_own_start_and_end() -> None:
     run(scenario, size=1)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_the_completion_of_a_restore_is_recorded_once(tmp_path: Path) -> None:
     async def scenario(cluster: Cluster) -> None:
         reader = await started(cluster)
@@ -231,7 +231,7 @@ def test_the_completion_of_a_restore_is_recorded_once(tmp_path: Path) -> None:
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_automatic_splits_of_one_shard_name_their_new_shards_and_no_keys() -> None:
     async def scenario(cluster: Cluster) -> None:
         reader, host = await started(cluster), cluster.nodes[0]
@@ -246,7 +246,7 @@ def test_automatic_splits_of_one_shard_name_their_new_shards_and_no_keys() -> No
     run(scenario, size=1)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_only_admins_see_users_and_the_policy_and_nobody_sees_a_token() -> None:
     async def scenario(cluster: Cluster) -> None:
         reader = await started(cluster)
@@ -266,7 +266,7 @@ def test_only_admins_see_users_and_the_policy_and_nobody_sees_a_token() -> None:
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_nothing_is_written_until_the_upgrade_is_finished() -> None:
     async def scenario(cluster: Cluster) -> None:
         for host in cluster.nodes:
@@ -286,7 +286,7 @@ def test_nothing_is_written_until_the_upgrade_is_finished() -> None:
     from_older_releases(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_the_system_group_is_compacted_whatever_the_settings(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -303,7 +303,7 @@ def test_the_system_group_is_compacted_whatever_the_settings(
     run(scenario, history=History(age_ms=0, revisions=0))
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_ids_jump_after_a_recovery_so_that_a_follower_misses_nothing() -> None:
     async def scenario(cluster: Cluster) -> None:
         reader, lost = await started(cluster), cluster.nodes[1:]
@@ -319,7 +319,7 @@ def test_ids_jump_after_a_recovery_so_that_a_follower_misses_nothing() -> None:
     recovery.run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_shutdown_of_the_system_leader_is_not_reported_as_a_failure() -> None:
     async def scenario(cluster: Cluster) -> None:
         reader, leader = await started(cluster), system_leader(cluster)
@@ -366,7 +366,7 @@ async def follow(client: SimulatedClient, into: list[ClusterEvent]) -> None:
         into += await client.events(after=into[-1].id if into else 0, wait=60)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_the_log_explains_a_night_of_faults(tmp_path: Path) -> None:
     async def scenario(cluster: Cluster) -> None:
         await started(cluster)

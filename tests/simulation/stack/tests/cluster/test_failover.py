@@ -76,6 +76,7 @@ async def lead_everything(cluster: Cluster, host: Host) -> None:
             assert await leader.process.start(transfer(group, target, clock, clock.now() + 2.0)) is None
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("size", quick_and_deep([3], [5]))
 @pytest.mark.parametrize("route", ["direct", "forwarded"])
 @pytest.mark.parametrize("operation", ["put", "get"])
@@ -148,7 +149,7 @@ def test_a_voter_of_an_older_release_delays_the_election_until_its_timeout(older
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("size", [3, 5])
 def test_distant_nodes_share_the_shards_of_a_dead_node_with_one_election_each(size: int, monkeypatch) -> None:
     monkeypatch.setattr(leader_balancer, "CHECK_INTERVAL_S", 3600.0)  # A transfer would count as an election.
@@ -170,6 +171,7 @@ def test_distant_nodes_share_the_shards_of_a_dead_node_with_one_election_each(si
     run(scenario, size=size, placement=Placement(replicas=size))
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("network", [NEARBY, FAR_APART], ids=["nearby", "far apart"])
 @pytest.mark.parametrize("event", ["one link", "all links of the leader", "one broken link", "flapping", "proxy"])
 def test_connections_that_end_do_not_depose_a_healthy_leader(event: str, network: Conditions) -> None:
@@ -225,7 +227,7 @@ def test_a_long_outage_causes_few_retries() -> None:
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_contended_cross_shard_transactions_pause_briefly_whichever_leader_is_killed() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = await three_shards(cluster)

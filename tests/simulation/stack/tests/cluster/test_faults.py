@@ -21,7 +21,7 @@ pytestmark = pytest.mark.simulation
 GAP_MAX_S = 3.0
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("power_loss", [False, True])
 def test_a_new_leader_serves_soon_after_the_leader_crashes_under_load(power_loss: bool) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -40,6 +40,7 @@ def test_a_new_leader_serves_soon_after_the_leader_crashes_under_load(power_loss
     run(scenario, seed=4)
 
 
+@pytest.mark.deep
 def test_no_write_is_lost_when_all_nodes_lose_power_together() -> None:
     async def scenario(cluster: Cluster) -> None:
         load = Load(cluster)
@@ -58,6 +59,7 @@ def test_no_write_is_lost_when_all_nodes_lose_power_together() -> None:
     run(scenario, seed=5)
 
 
+@pytest.mark.deep
 def test_a_leader_that_is_cut_off_acknowledges_nothing_and_another_takes_over() -> None:
     async def scenario(cluster: Cluster) -> None:
         deposed = cluster.must_lead
@@ -76,7 +78,7 @@ def test_a_leader_that_is_cut_off_acknowledges_nothing_and_another_takes_over() 
     run(scenario, seed=6)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_follower_that_was_cut_off_catches_up() -> None:
     async def scenario(cluster: Cluster) -> None:
         away = cluster.followers[0]
@@ -117,7 +119,7 @@ def test_a_minority_responds_truthfully_within_the_deadline() -> None:
     run(scenario, seed=8)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_stopping_leader_hands_over_without_a_noticeable_pause() -> None:
     async def scenario(cluster: Cluster) -> None:
         load = Load(cluster)
@@ -136,7 +138,7 @@ def test_a_stopping_leader_hands_over_without_a_noticeable_pause() -> None:
     run(scenario, seed=9)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_stopping_node_flushes_all_entries_to_its_store() -> None:
     async def scenario(cluster: Cluster) -> None:
         for node in cluster.nodes:
@@ -156,7 +158,7 @@ def test_a_stopping_node_flushes_all_entries_to_its_store() -> None:
     run(scenario, seed=10)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_leadership_is_transferred_to_the_requested_node() -> None:
     async def scenario(cluster: Cluster) -> None:
         load = Load(cluster)
@@ -170,7 +172,7 @@ def test_leadership_is_transferred_to_the_requested_node() -> None:
     run(scenario, seed=11)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_disk_failure_stops_its_node_and_loses_no_data() -> None:
     async def scenario(cluster: Cluster) -> None:
         load = Load(cluster)
@@ -273,7 +275,7 @@ def test_a_cancelled_connection_attempt_leaves_no_stream_behind() -> None:
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("seed", quick_and_deep([0], [1, 2]))
 def test_random_faults_over_a_rough_network_lose_no_data(seed: int) -> None:
     async def scenario(cluster: Cluster) -> None:

@@ -18,7 +18,7 @@ from tests.simulation.stack.simulator import host as hosts
 from tests.simulation.stack.simulator.cluster import Cluster, run
 from tests.simulation.stack.simulator.streams import ClientWire
 
-pytestmark = [pytest.mark.simulation, pytest.mark.long]
+pytestmark = [pytest.mark.simulation, pytest.mark.deep]
 
 
 class BlockedWire(ClientWire):

@@ -46,7 +46,7 @@ def test_no_node_serves_until_all_founders_are_present() -> None:
     from_the_start(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_waiting_node_periodically_logs_the_missing_nodes(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "ostraka.node")
 

@@ -9,7 +9,7 @@ from ostraka_server.config import Store
 from ostraka_server.shard.status import why_not_ready
 from tests.simulation.stack.simulator.cluster import run
 
-pytestmark = [pytest.mark.simulation, pytest.mark.long]
+pytestmark = [pytest.mark.simulation, pytest.mark.deep]
 
 STORE = Store(flush_interval_ms=100, unflushed_entries_max=10)
 

@@ -29,7 +29,7 @@ async def shared_by(cluster, nodes):
     await cluster.sleep(0.5)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_manually_drained_node_stays_drained_for_a_while(monkeypatch):
     monkeypatch.setattr(leader_balancer, "DRAINED_S", 30.0)
     monkeypatch.setattr(leader_balancer, "COOLDOWN_S", 5.0)
@@ -47,7 +47,7 @@ def test_a_manually_drained_node_stays_drained_for_a_while(monkeypatch):
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_the_balancer_does_not_move_a_manually_transferred_shard():
     async def scenario(cluster: Cluster) -> None:
         client, named, (one, other) = cluster.client(), cluster.must_lead, cluster.followers
@@ -62,7 +62,7 @@ def test_the_balancer_does_not_move_a_manually_transferred_shard():
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_node_that_would_reject_writes_gets_no_shards_until_it_has_space():
     async def scenario(cluster: Cluster) -> None:
         client, first, (full, other) = cluster.client(), cluster.must_lead, cluster.followers
@@ -80,7 +80,7 @@ def test_a_node_that_would_reject_writes_gets_no_shards_until_it_has_space():
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("is_disk_full", [False, True], ids=["balancing", "full disk"])
 def test_a_node_that_is_not_ready_gets_shards_only_from_a_leader_that_must_leave(monkeypatch, is_disk_full):
     async def not_ready(*_):
@@ -101,7 +101,7 @@ def test_a_node_that_is_not_ready_gets_shards_only_from_a_leader_that_must_leave
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_node_with_a_full_disk_transfers_its_leadership_so_that_writes_continue():
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client()
@@ -115,7 +115,7 @@ def test_a_node_with_a_full_disk_transfers_its_leadership_so_that_writes_continu
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_nodes_that_are_all_full_keep_their_shards():
     async def scenario(cluster: Cluster) -> None:
         await six_shards(cluster, cluster.client())
@@ -130,7 +130,7 @@ def test_nodes_that_are_all_full_keep_their_shards():
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_drained_node_that_is_given_a_shard_gets_its_share_again():
     async def scenario(cluster: Cluster) -> None:
         client, drained, (named, _) = cluster.client(), cluster.must_lead, cluster.followers
@@ -164,7 +164,7 @@ def test_a_status_from_another_cluster_is_not_used(monkeypatch):
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_node_that_was_not_ready_is_reported_once_if_it_declines_for_another_reason(monkeypatch, caplog):
     status = StatusResponse(ready=False)
 

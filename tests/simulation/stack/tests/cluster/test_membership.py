@@ -44,7 +44,7 @@ def only(*hosts: Host) -> set[frozenset[int]]:
     return {frozenset(host.id for host in hosts)}
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_all_nodes_are_replaced_in_turn_under_load_without_a_long_pause() -> None:
     async def scenario(cluster: Cluster) -> None:
         client, (dead, wiped, running) = await ready(cluster), cluster.nodes
@@ -78,7 +78,7 @@ def test_all_nodes_are_replaced_in_turn_under_load_without_a_long_pause() -> Non
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_one_node_grows_to_three_in_one_seal_and_then_survives_its_loss() -> None:
     async def scenario(cluster: Cluster) -> None:
         client, (founder,) = await ready(cluster), cluster.nodes
@@ -94,7 +94,7 @@ def test_one_node_grows_to_three_in_one_seal_and_then_survives_its_loss() -> Non
     run(scenario, size=1)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_sole_node_is_replaced_and_its_client_follows() -> None:
     async def scenario(cluster: Cluster) -> None:
         client, (old,), new = await ready(cluster), cluster.nodes[:1], cluster.join()
@@ -128,7 +128,7 @@ def test_the_cluster_recovers_when_all_addresses_change_and_each_node_knows_one(
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("was_down", [False, True])
 def test_a_removed_node_stops_and_its_directory_is_rejected_even_without_peers(was_down: bool) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -148,7 +148,7 @@ def test_a_removed_node_stops_and_its_directory_is_rejected_even_without_peers(w
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_node_that_was_down_while_all_its_peers_were_replaced_catches_up() -> None:
     async def scenario(cluster: Cluster) -> None:
         client, (away, two, three) = await ready(cluster), cluster.nodes
@@ -169,7 +169,7 @@ def test_a_node_that_was_down_while_all_its_peers_were_replaced_catches_up() -> 
     run(scenario, log=SHORT_LOG, store=HASTY_STORE)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("delay_s", [0.0, 0.1, 0.3])
 def test_a_shard_that_is_split_during_a_move_is_moved_with_its_child(delay_s: float) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -188,7 +188,7 @@ def test_a_shard_that_is_split_during_a_move_is_moved_with_its_child(delay_s: fl
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_the_upgrade_is_finished_without_a_dead_node_which_is_then_replaced() -> None:
     async def scenario(cluster: Cluster) -> None:
         client, (one, two, dead) = cluster.client(), cluster.nodes
@@ -219,7 +219,7 @@ def test_a_leader_is_replaced_even_if_its_leadership_transfer_is_lost() -> None:
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_move_does_not_make_the_quorum_depend_on_a_node_that_the_leader_cannot_reach() -> None:
     async def scenario(cluster: Cluster) -> None:
         client, leader, (old, dead) = await ready(cluster), cluster.must_lead, cluster.followers
@@ -236,7 +236,7 @@ def test_a_move_does_not_make_the_quorum_depend_on_a_node_that_the_leader_cannot
     run(scenario, placement=Placement(stable_after_ms=0))
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_removal_that_is_cancelled_leaves_the_node_active() -> None:
     async def scenario(cluster: Cluster) -> None:
         client, old = await ready(cluster), cluster.nodes[0]
@@ -251,13 +251,13 @@ def test_a_removal_that_is_cancelled_leaves_the_node_active() -> None:
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_child_shard_enters_its_next_epoch_only_with_its_own_store() -> None:
     slow_child.seal_before_the_copy(seed=0)
     assert hunt("borrower enters epoch", [0]).invariant == "M5"
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_replacement_survives_a_crash_at_a_sample_of_its_crash_points() -> None:
     found = move_sweep.crashes(seed=1)
     assert {crash.host for crash in found} == {1, 2, 3, 4}
@@ -268,7 +268,7 @@ def test_a_replacement_survives_a_crash_at_a_sample_of_its_crash_points() -> Non
 # Bad input
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_invalid_names_are_rejected_and_change_nothing() -> None:
     async def scenario(cluster: Cluster) -> None:
         client, before = await ready(cluster), cluster.watch.membership.directory
@@ -307,7 +307,7 @@ def start_unreachable(cluster: Cluster) -> Host:
     return cluster.join(advertise_replica=Address("mistyped", 2))
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize(
     ("start", "reason"),
     [
@@ -332,7 +332,7 @@ def test_an_unsuitable_node_is_rejected_with_the_reason(start: Callable[[Cluster
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_of_two_concurrent_replacements_one_is_rejected() -> None:
     async def scenario(cluster: Cluster) -> None:
         await ready(cluster)

@@ -60,7 +60,7 @@ def effects(**settings) -> set[str]:
     return done
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("setting", EFFECTS)
 def test_a_limit_has_its_effect_without_the_related_one(setting: str) -> None:
     settings, effect = EFFECTS[setting]
@@ -93,7 +93,7 @@ async def restart_as_leader(cluster: Cluster, node: Host) -> None:
         await cluster.client().transfer_leader(1, node.name)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("section", ["limits", "log", "store"])
 def test_one_node_restarts_with_one_changed_setting_and_loses_nothing(section: str) -> None:
     async def scenario(cluster: Cluster) -> None:

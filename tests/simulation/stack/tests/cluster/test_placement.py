@@ -32,7 +32,7 @@ from tests.simulation.stack.simulator.disk import PLENTY
 from tests.simulation.stack.workloads.background import Load
 from tests.simulation.stack.workloads.leases import LeaseById
 
-pytestmark = [pytest.mark.simulation, pytest.mark.long]
+pytestmark = [pytest.mark.simulation, pytest.mark.deep]
 
 DEAD_AFTER_S = 5.0
 IMPATIENT = Placement(replicas=3, dead_after_ms=int(DEAD_AFTER_S * 1000), stable_after_ms=4000)

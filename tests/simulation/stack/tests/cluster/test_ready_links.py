@@ -30,7 +30,7 @@ async def holds(cluster: Cluster, expected: dict[Host, bool], seconds: float) ->
         await cluster.sleep(0.05)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_leader_transfer_makes_no_node_unready():
     async def scenario(cluster: Cluster) -> None:
         await all_ready(cluster)
@@ -61,7 +61,7 @@ def block_connections(source: Host, target: Host) -> set[str]:
     return blocked
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("direction", ["inbound", "outbound", "both"])
 def test_a_restarted_node_is_ready_only_when_the_next_one_can_be_stopped(direction):
     async def scenario(cluster: Cluster) -> None:
@@ -97,6 +97,7 @@ def test_a_node_that_receives_but_cannot_send_is_the_only_unready_one():
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_link_that_breaks_later_makes_both_of_its_ends_unready_until_it_is_restored():
     async def scenario(cluster: Cluster) -> None:
         await all_ready(cluster)
@@ -111,7 +112,7 @@ def test_a_link_that_breaks_later_makes_both_of_its_ends_unready_until_it_is_res
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("fault", ["killed", "partitioned", "frozen"])
 def test_the_survivors_stay_ready_and_can_restart_while_a_node_is_down(fault):
     async def scenario(cluster: Cluster) -> None:
@@ -131,7 +132,7 @@ def test_the_survivors_stay_ready_and_can_restart_while_a_node_is_down(fault):
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_one_broken_link_is_tolerated_among_five_nodes():
     async def scenario(cluster: Cluster) -> None:
         await all_ready(cluster)

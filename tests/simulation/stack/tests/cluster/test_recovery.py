@@ -42,6 +42,7 @@ async def token(client: SimulatedClient, name: str = "lock") -> int:
         return lock.token
 
 
+@pytest.mark.deep
 def test_the_survivor_keeps_its_accepted_writes_and_the_cluster_grows_again() -> None:
     async def scenario(cluster: Cluster) -> None:
         client, leader, (first, survivor) = cluster.client(timeout=20), cluster.must_lead, cluster.followers
@@ -122,7 +123,7 @@ def test_positions_in_the_lost_history_are_rejected_and_earlier_ones_continue() 
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_client_that_knows_lost_splits_continues_and_their_numbers_are_not_reused() -> None:
     async def scenario(cluster: Cluster) -> None:
         client, (survivor, *lost) = cluster.client(timeout=20), cluster.nodes
@@ -198,7 +199,7 @@ def test_a_wiped_node_under_a_lost_name_does_not_count_as_running() -> None:
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_only_groups_without_a_quorum_change_and_a_shard_without_a_copy_needs_consent() -> None:
     async def scenario(cluster: Cluster) -> None:
         client, (n1, n2, n3, _, n5, n6, n7) = await paused(cluster, "h", "p"), cluster.nodes
@@ -232,7 +233,7 @@ def test_only_groups_without_a_quorum_change_and_a_shard_without_a_copy_needs_co
     run(scenario, size=7)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_missed_splits_are_repeated_without_overriding_a_surviving_child() -> None:
     async def scenario(cluster: Cluster) -> None:
         plan = await recover(cluster, await miss_two_splits(cluster))
@@ -250,7 +251,7 @@ def test_missed_splits_are_repeated_without_overriding_a_surviving_child() -> No
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_child_that_is_created_again_keeps_the_entries_of_a_survivor_without_a_store() -> None:
     async def scenario(cluster: Cluster) -> None:
         lost, (_, n4) = await miss_two_splits(cluster), cluster.nodes
@@ -336,7 +337,7 @@ SHORT_LOGS = {
 }
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_entries_that_only_a_survivor_without_a_store_has_are_kept() -> None:
     async def scenario(cluster: Cluster) -> None:
         await recover(cluster, await _lose_all_but_a_copy_and_a_log(cluster))
@@ -352,7 +353,7 @@ def test_entries_that_only_a_survivor_without_a_store_has_are_kept() -> None:
         run(scenario, **SHORT_LOGS)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_staged_transaction_whose_anchor_is_lost_releases_its_keys() -> None:
     async def scenario(cluster: Cluster) -> None:
         client, (n1, n2, n3, n4, n5) = await paused(cluster, "m"), cluster.nodes
@@ -376,7 +377,7 @@ def test_a_staged_transaction_whose_anchor_is_lost_releases_its_keys() -> None:
     run(scenario, size=5)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_second_plan_replaces_one_whose_survivor_is_lost_too() -> None:
     async def scenario(cluster: Cluster) -> None:
         client, (first, second, *lost) = cluster.client(timeout=20), cluster.nodes
@@ -395,7 +396,7 @@ def test_a_second_plan_replaces_one_whose_survivor_is_lost_too() -> None:
     run(scenario, size=5, placement=Placement(replicas=5))
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_two_operators_confirm_at_the_same_time_and_the_nodes_finish_without_them() -> None:
     async def scenario(cluster: Cluster) -> None:
         client, (first, second, *lost) = cluster.client(timeout=20), cluster.nodes
@@ -412,14 +413,14 @@ def test_two_operators_confirm_at_the_same_time_and_the_nodes_finish_without_the
     run(scenario, size=5, placement=Placement(replicas=5))
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_recovery_resumes_after_a_survivor_has_crashed() -> None:
     points = crash_points()
     for number, point in points[len(points) // 6 :: len(points) // 3]:
         survive_crash(number, point)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("seed", range(1, 3))
 def test_random_losses_under_load_with_splits(seed: int) -> None:
     random_loss(seed)

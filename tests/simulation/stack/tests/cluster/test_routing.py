@@ -15,7 +15,7 @@ from tests.simulation.stack.checkers.health import DETECTION_S
 from tests.simulation.stack.simulator.cluster import Cluster, run
 from tests.simulation.stack.simulator.host import Host
 
-pytestmark = [pytest.mark.simulation, pytest.mark.long]
+pytestmark = [pytest.mark.simulation, pytest.mark.deep]
 
 
 async def two_shards(cluster: Cluster) -> None:

@@ -21,7 +21,7 @@ async def fall_behind(cluster, node):
         put_behind(node, 0.09)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("size", [3, 5])
 def test_a_leader_with_a_long_backlog_transfers_its_leadership(size):
     async def scenario(cluster: Cluster) -> None:
@@ -37,6 +37,7 @@ def test_a_leader_with_a_long_backlog_transfers_its_leadership(size):
     run(scenario, size=size)
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("may_lead", [True, False])
 def test_the_quickest_follower_takes_over_if_it_can(may_lead):
     async def scenario(cluster: Cluster) -> None:
@@ -51,7 +52,7 @@ def test_the_quickest_follower_takes_over_if_it_can(may_lead):
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_node_that_stays_behind_is_given_no_shards():
     async def scenario(cluster: Cluster) -> None:
         slow, client = cluster.must_lead, cluster.client()
@@ -66,7 +67,7 @@ def test_a_node_that_stays_behind_is_given_no_shards():
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_leader_that_is_only_occasionally_late_keeps_its_leadership():
     async def scenario(cluster: Cluster) -> None:
         leader = cluster.must_lead
@@ -81,7 +82,7 @@ def test_a_leader_that_is_only_occasionally_late_keeps_its_leadership():
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_nodes_that_are_all_slow_keep_their_leaderships(caplog):
     async def scenario(cluster: Cluster) -> None:
         for node in cluster.nodes:
@@ -95,7 +96,7 @@ def test_nodes_that_are_all_slow_keep_their_leaderships(caplog):
     assert "too slow to lead" not in caplog.text
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_load_that_overwhelms_every_leader_does_not_keep_circling():
     async def scenario(cluster: Cluster) -> None:
         leaders = [cluster.must_lead]

@@ -6,7 +6,7 @@ import pytest
 
 from tests.simulation.stack.scenarios.throughput import DISK_BYTES_PER_S, VALUE_BYTES, measure
 
-pytestmark = [pytest.mark.simulation, pytest.mark.long]
+pytestmark = [pytest.mark.simulation, pytest.mark.deep]
 
 
 def test_six_nodes_write_almost_twice_as_much_as_three() -> None:

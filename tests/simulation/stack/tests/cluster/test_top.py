@@ -30,6 +30,7 @@ def lines(caplog: pytest.LogCaptureFixture, message: str) -> list[dict[str, Any]
     return [vars(each)["fields"] for each in caplog.records if each.msg == message]
 
 
+@pytest.mark.deep
 def test_top_covers_all_nodes_and_both_apis_and_only_an_admin_sees_other_users() -> None:
     async def scenario(cluster: Cluster) -> None:
         await enable(cluster)
@@ -65,6 +66,7 @@ def test_top_covers_all_nodes_and_both_apis_and_only_an_admin_sees_other_users()
     run(scenario, etcd=True)
 
 
+@pytest.mark.deep
 def test_large_deletes_and_throttled_users_are_events_whose_details_only_admins_see() -> None:
     async def scenario(cluster: Cluster) -> None:
         admin, _ = await enable(cluster)
@@ -90,6 +92,7 @@ def test_large_deletes_and_throttled_users_are_events_whose_details_only_admins_
     run(scenario, etcd=True)
 
 
+@pytest.mark.deep
 def test_a_write_is_audited_once_and_without_its_value(caplog: pytest.LogCaptureFixture) -> None:
     async def scenario(cluster: Cluster) -> None:
         await enable(cluster)

@@ -47,7 +47,7 @@ def test_nodes_can_be_upgraded_and_rolled_back_until_the_upgrade_is_finished() -
     from_older_releases(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_node_that_was_rolled_back_while_the_upgrade_finished_is_rejected_by_its_peers() -> None:
     async def scenario(cluster: Cluster) -> None:
         one, two, late = cluster.nodes

@@ -39,6 +39,7 @@ def test_a_wrong_clock_is_reported_until_it_is_corrected(caplog):
     assert [each for each in caplog.messages if each.startswith("problem")] == ["problem found", "problem resolved"]
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize(("zones", "is_reported"), [(0, False), (1, False), (2, True), (3, False)])
 def test_a_majority_in_one_of_several_zones_is_reported_once(zones, is_reported):
     async def scenario(cluster):
@@ -64,6 +65,7 @@ def test_a_limit_is_reported_for_a_minute_after_its_last_rejection():
     run(scenario, size=1, limits=replace(LIMITS, watches_max=1))
 
 
+@pytest.mark.deep
 def test_an_upgrade_is_reported_until_it_is_finished():
     async def scenario(cluster):
         assert await warnings(cluster) == []

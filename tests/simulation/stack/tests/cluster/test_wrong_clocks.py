@@ -36,6 +36,7 @@ async def value_at(client: SimulatedClient, unix_ms: int) -> bytes | None:
         return None
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize(("offset_s", "earlier"), [(YEAR_S, b"0"), (600, b"0"), (-600, None), (-YEAR_S, None)])
 def test_reads_at_a_time_are_right_or_rejected(offset_s: float, earlier: bytes | None) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -52,6 +53,7 @@ def test_reads_at_a_time_are_right_or_rejected(offset_s: float, earlier: bytes |
     run(scenario, size=1)
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("offset_s", [YEAR_S, -YEAR_S])
 def test_a_leader_with_the_only_wrong_clock_of_three_records_the_right_times(offset_s):
     async def scenario(cluster):
@@ -67,6 +69,7 @@ def test_a_leader_with_the_only_wrong_clock_of_three_records_the_right_times(off
     run(scenario)
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("offset_s", [YEAR_S, -YEAR_S])
 def test_an_idle_shard_whose_last_write_has_a_wrong_time_heals(offset_s: float) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -79,6 +82,7 @@ def test_an_idle_shard_whose_last_write_has_a_wrong_time_heals(offset_s: float) 
     run(scenario, size=1)
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("restarts", [False, True])
 @pytest.mark.parametrize("offset_s", [YEAR_S, -YEAR_S])
 def test_history_is_compacted_at_its_real_age(offset_s: float, restarts: bool) -> None:

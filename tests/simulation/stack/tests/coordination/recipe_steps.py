@@ -27,7 +27,7 @@ async def keys(client):
     return [each.key async for each in client.range(prefix="_recipes/")]
 
 
-@pytest.fixture(autouse=True, params=["node", pytest.param("client", marks=pytest.mark.long)])
+@pytest.fixture(autouse=True, params=["node", pytest.param("client", marks=pytest.mark.deep)])
 def claimed_by(request, monkeypatch):
     """Run each test with the nodes' service, and as on a cluster of an earlier release."""
     if request.param == "client":

@@ -26,7 +26,7 @@ def test_a_cache_has_a_cross_shard_transaction_after_sync() -> None:
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("keys", [{"prefix": ""}, {"prefix": "z"}, {"key": "z"}])
 def test_sync_waits_for_a_committed_transaction_that_is_unresolved(keys) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -58,7 +58,7 @@ def test_sync_returns_promptly_if_only_other_keys_have_changed() -> None:
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("seed", range(3))
 def test_concurrent_syncs_see_their_own_writes_during_splits(seed: int) -> None:
     async def scenario(cluster: Cluster) -> None:

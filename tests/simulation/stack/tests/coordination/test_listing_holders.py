@@ -9,6 +9,7 @@ from tests.simulation.stack.tests.coordination.recipe_steps import keys, started
 pytestmark = pytest.mark.simulation
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("is_split", [False, True])
 def test_a_semaphore_lists_its_holders_and_waiters_in_order(is_split):
     async def scenario(cluster):

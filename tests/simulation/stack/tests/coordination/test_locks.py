@@ -89,6 +89,7 @@ def _waiters(cluster):
     return cluster.must_lead.up.group.machine.lessor.locks.waiting
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("how", ["cancelled", "killed", "killed with the leader"])
 def test_a_cancelled_or_killed_waiter_is_removed_from_the_queue(how):
     async def scenario(cluster):
@@ -131,7 +132,7 @@ def test_fenced_writes_fail_after_the_holder_was_paused_beyond_its_ttl():
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_only_fencing_prevents_lost_updates_to_a_set_if_writers_are_paused():
     """Jepsen's lock-set test: read a set, add an element and write it back, under a lock.
 
@@ -193,6 +194,7 @@ async def _churn(cluster, random):
             leader.process.resume()
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("seed", quick_and_deep([0], [1, 2, 3]))
 def test_two_clients_never_consider_the_same_lock_held(seed):
     """The leader is killed, partitioned or paused at intervals of half the lock's TTL."""
@@ -242,6 +244,7 @@ def test_two_clients_never_consider_the_same_lock_held(seed):
     run(scenario, seed=seed, store=Store(flush_interval_ms=500))
 
 
+@pytest.mark.deep
 def test_leases_and_locks_survive_a_restart_of_all_nodes(monkeypatch):
     digests, apply = {}, Machine.apply
 

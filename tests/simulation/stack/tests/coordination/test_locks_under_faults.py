@@ -17,7 +17,7 @@ from tests.simulation.stack.simulator.cluster import run
 pytestmark = pytest.mark.simulation
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_an_exception_in_on_lost_is_logged_and_does_not_affect_other_locks(caplog):
     def fail(_):
         raise RuntimeError("callback failed")
@@ -68,7 +68,7 @@ def test_one_renewal_reports_all_lost_locks():
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_lock_that_a_split_has_moved_is_not_considered_lost():
     async def scenario(cluster):
         other = cluster.client()
@@ -81,7 +81,7 @@ def test_a_lock_that_a_split_has_moved_is_not_considered_lost():
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_lock_that_is_often_extended_by_a_little_is_still_renewed():
     async def scenario(cluster):
         lock = cluster.client().lock("door", timeout=10)
@@ -145,7 +145,7 @@ def test_an_unrenewed_lock_is_not_considered_held_after_a_cancelled_call_has_sho
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_lock_can_be_extended_after_a_cancelled_call_has_shortened_it():
     async def scenario(cluster):
         lock = cluster.client().lock("door", timeout=60, renew=False)
@@ -159,7 +159,7 @@ def test_a_lock_can_be_extended_after_a_cancelled_call_has_shortened_it():
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_the_late_response_to_an_earlier_renewal_does_not_undo_a_shortening():
     async def scenario(cluster):
         client = cluster.client()
@@ -176,7 +176,7 @@ def test_the_late_response_to_an_earlier_renewal_does_not_undo_a_shortening():
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_renewal_that_overtakes_a_shortening_is_not_trusted_beyond_the_shorter_ttl():
     async def scenario(cluster):
         lock = cluster.client().lock("door", timeout=60)
@@ -202,7 +202,7 @@ def test_a_ttl_that_is_rejected_as_too_short_does_not_lose_the_lock():
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("after_s", [0.5, 2.5, 3.0, 3.2])
 @pytest.mark.parametrize("fault", ["cut off", "paused"])
 def test_a_holder_outlives_a_leader_that_hangs(fault, after_s):
@@ -220,7 +220,7 @@ def test_a_holder_outlives_a_leader_that_hangs(fault, after_s):
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_holder_keeps_its_lock_if_each_response_takes_nearly_half_the_ttl():
     async def scenario(cluster):
         call, lock = Caller.call, cluster.client().lock("door", timeout=10)
@@ -243,7 +243,7 @@ def leader_of(cluster, shard):
     return next(node for node in cluster.nodes if node.up.replicas.groups[shard].replica.serving)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_revoke_has_an_unknown_outcome_if_one_shard_rejects_it_and_anothers_response_is_lost():
     async def scenario(cluster):
         client, other = cluster.client(), cluster.client()
@@ -265,7 +265,7 @@ def test_a_revoke_has_an_unknown_outcome_if_one_shard_rejects_it_and_anothers_re
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_new_ttl_that_only_one_shard_has_applied_has_an_unknown_outcome():
     async def scenario(cluster):
         client = cluster.client()
@@ -281,7 +281,7 @@ def test_a_new_ttl_that_only_one_shard_has_applied_has_an_unknown_outcome():
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("named_by", ["a put", "a split"])
 def test_locks_that_are_renewed_with_a_lease_survive_the_outage_of_one_of_its_shards(named_by):
     async def scenario(cluster):
@@ -300,7 +300,7 @@ def test_locks_that_are_renewed_with_a_lease_survive_the_outage_of_one_of_its_sh
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_leases_that_a_split_has_copied_are_not_renewed_one_by_one():
     async def scenario(cluster):
         client = cluster.client()
@@ -315,7 +315,7 @@ def test_leases_that_a_split_has_copied_are_not_renewed_one_by_one():
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("change", ["transfer", "kill"])
 def test_a_waiter_keeps_its_place_when_the_leader_changes(change):
     async def scenario(cluster):
@@ -342,7 +342,7 @@ def test_a_waiter_keeps_its_place_when_the_leader_changes(change):
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_waiter_keeps_its_place_even_if_its_ttl_is_much_shorter_than_its_wait():
     async def scenario(cluster):
         holder, served = cluster.client().lock("door"), []
@@ -363,7 +363,7 @@ def test_a_waiter_keeps_its_place_even_if_its_ttl_is_much_shorter_than_its_wait(
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("by_id", [False, True])
 def test_concurrent_puts_copy_their_lease_to_each_shard_once(by_id):
     async def scenario(cluster):
@@ -403,6 +403,7 @@ def test_a_put_copies_its_lease_itself_if_the_put_that_it_waited_for_is_cancelle
     run(scenario)
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("outage_s", [1.0, 4.0])
 def test_a_lease_whose_grant_has_waited_for_a_leader_is_not_lost(outage_s):
     async def scenario(cluster):

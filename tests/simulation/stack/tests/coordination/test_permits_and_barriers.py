@@ -12,7 +12,7 @@ from tests.simulation.stack.tests.coordination.recipe_steps import keys, started
 pytestmark = pytest.mark.simulation
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_semaphore_admits_in_order_through_a_split_a_compaction_and_a_leader_change():
     async def scenario(cluster):
         client = cluster.client()
@@ -115,7 +115,7 @@ def test_a_waiter_that_loses_its_lease_joins_again_and_a_holder_reports_the_loss
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize(
     ("end", "error"),
     [("cancel", WaitCancelled), ("task", asyncio.CancelledError), ("close", ClientClosed)],
@@ -142,7 +142,7 @@ def test_an_ended_wait_leaves_nothing_behind(end, error):
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_barrier_opens_in_rounds_and_counts_neither_dead_nor_departed_parties():
     async def scenario(cluster):
         client, dead = cluster.client(), cluster.client()
@@ -179,7 +179,7 @@ def test_a_party_that_is_paused_beyond_its_ttl_still_learns_that_it_has_passed()
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("is_cancelled", [False, True])
 def test_a_party_that_waits_again_after_an_outage_is_not_counted_twice(is_cancelled):
     async def scenario(cluster):
@@ -221,7 +221,7 @@ def test_cancel_ends_the_waits_for_a_job_but_not_later_ones():
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_the_largest_barrier_opens():
     async def scenario(cluster):
         client = cluster.client()

@@ -108,7 +108,7 @@ def test_waiting_callers_get_jobs_in_the_order_of_their_calls():
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_running_job_is_kept_through_a_change_of_leader():
     async def scenario(cluster):
         client, _ = await filled(cluster, 1)
@@ -173,7 +173,7 @@ def test_a_dropped_job_is_redelivered():
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("after_ms", [0, 1, 2, 3, 4, 6, 9])
 def test_a_cancelled_take_holds_no_job(after_ms):
     async def scenario(cluster):
@@ -202,6 +202,7 @@ def test_closing_the_client_releases_its_jobs_and_ends_its_waits():
     run(scenario)
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("knows_the_level", [False, True])
 def test_an_outage_is_not_reported_as_an_empty_queue(knows_the_level):
     async def scenario(cluster):
@@ -244,7 +245,7 @@ def test_a_repeated_ack_never_denies_an_earlier_one(is_applied):
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_splits_between_jobs_and_their_claims_change_nothing():
     async def scenario(cluster):
         client, queue = await filled(cluster, 4)
@@ -262,7 +263,7 @@ def test_splits_between_jobs_and_their_claims_change_nothing():
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_reads_skip_finished_jobs_but_a_slow_put_is_not_overtaken_by_a_later_one(claimed_by):
     async def scenario(cluster):
         client, queue = await filled(cluster, 0)
@@ -279,7 +280,7 @@ def test_reads_skip_finished_jobs_but_a_slow_put_is_not_overtaken_by_a_later_one
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_many_running_jobs_do_not_hide_the_available_ones():
     async def scenario(cluster):
         client, queue = await filled(cluster, 40)
@@ -290,7 +291,7 @@ def test_many_running_jobs_do_not_hide_the_available_ones():
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize(("clients", "requests_per_job_max"), [(1, 0.6), (8, 3.5)])
 def test_eight_workers_need_few_requests(clients, requests_per_job_max):
     async def scenario(cluster):

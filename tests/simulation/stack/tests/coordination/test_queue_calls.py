@@ -106,6 +106,7 @@ def test_fail_skips_the_remaining_attempts_and_frees_the_key(policy):
     run(scenario, size=1)
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("policy", POLICIES)
 def test_postpone_never_uses_an_attempt_and_keeps_the_key(policy):
     async def scenario(cluster):

@@ -11,7 +11,7 @@ from tests.simulation.stack.workloads.recipes.context import Scene
 from tests.simulation.stack.workloads.recipes.failing_jobs import FailingJobs
 from tests.simulation.violation import Violation
 
-pytestmark = [pytest.mark.simulation, pytest.mark.long]
+pytestmark = [pytest.mark.simulation, pytest.mark.deep]
 
 STEPS = 12
 PATHS = ("job failed", "job abandoned", "job retried", "job deduplicated")

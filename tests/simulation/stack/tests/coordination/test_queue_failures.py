@@ -87,6 +87,7 @@ def test_a_job_that_kills_its_worker_backs_off_and_ends_as_failed():
     run(scenario, size=1)
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("fatal_at", [0, 2, 4])
 def test_the_jobs_that_run_next_to_one_that_kills_its_worker_do_not_fail(fatal_at):
     async def scenario(cluster):
@@ -264,7 +265,7 @@ def test_delayed_jobs_add_no_requests_to_a_take_and_a_due_one_passes_the_backlog
     run(scenario, size=1)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("error_s", [-DAY_S, 5, DAY_S])
 def test_a_delay_survives_restarts_a_split_and_one_wrong_clock(error_s):
     async def scenario(cluster):
@@ -299,7 +300,7 @@ def test_a_worker_whose_clock_is_fast_delivers_nothing_early():
     run(scenario, size=1)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_good_jobs_take_effect_once_despite_a_poison_job_an_outage_and_crashes():
     async def scenario(cluster):
         admin, recovers_at = cluster.client(timeout=30), cluster.now + 30
@@ -372,7 +373,7 @@ def test_jobs_are_listed_counted_and_deleted_by_state():
     run(scenario, size=1)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_tight_loop_is_reported_once(caplog):
     def warnings():
         return [record.getMessage() for record in caplog.records if record.name == "ostraka"]

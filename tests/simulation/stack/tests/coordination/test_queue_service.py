@@ -237,6 +237,7 @@ def test_an_abandoned_attempt_cannot_take_the_job_from_its_retry(policy):
     run(scenario, size=1)
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("after_ms", [0, 1, 2, 4, 8])
 def test_a_take_whose_rpc_is_cancelled_uses_no_attempt(after_ms):
     async def scenario(cluster):
@@ -351,7 +352,7 @@ def test_a_lost_response_costs_no_attempt(method):
     run(scenario, size=1)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("is_split", [False, True])
 def test_a_take_does_not_read_past_the_running_jobs_but_finds_one_that_returns(is_split):
     async def scenario(cluster):
@@ -646,7 +647,7 @@ def counts_of(cluster):
     return [counts for host in cluster.alive if (counts := host.up.node.serving.census.counts)]
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_one_node_counts_the_jobs_of_a_queue_in_each_state():
     async def scenario(cluster):
         client, queue, _ = await prepared(cluster, "failed", "running")

@@ -49,6 +49,7 @@ class Sleeper:
         self.finished.append(job.text)
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("burst", [False, True])
 def test_no_more_jobs_are_claimed_than_can_run(burst):
     async def scenario(cluster):
@@ -64,6 +65,7 @@ def test_no_more_jobs_are_claimed_than_can_run(burst):
     run(scenario)
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("error", [KeyError("address"), SystemExit(3), asyncio.CancelledError(), JobLost("another")])
 def test_any_exception_is_logged_and_costs_an_attempt_but_no_slot(error, caplog):
     async def handler(job):
@@ -141,6 +143,7 @@ def test_a_stopped_worker_finishes_what_it_can_and_releases_the_rest_without_usi
     run(scenario)
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("queues", [1, 2])
 @pytest.mark.parametrize("ending", ["stop", "cancel"])
 def test_a_job_that_arrives_during_the_shutdown_is_finished_or_unused(ending, queues):
@@ -367,6 +370,7 @@ def test_queues_are_served_by_priority_or_in_turn(rotate, expected):
     run(scenario)
 
 
+@pytest.mark.deep
 def test_idle_slots_cost_nothing_and_a_backlog_fills_them_from_the_higher_queue():
     async def scenario(cluster):
         high, low = await filled(client := cluster.client()), await filled(client, name="low")
@@ -427,7 +431,7 @@ def test_a_typed_worker_skips_invalid_jobs_and_decodes_each_queue_with_its_type(
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("seed", range(5))
 def test_workers_apply_each_effect_once_while_leaders_and_workers_are_stopped(seed):
     async def scenario(cluster):

@@ -29,7 +29,7 @@ def delay_renewals(cluster, seconds):
     return received
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_slow_leader_receives_each_renewal_once():
     async def scenario(cluster):
         async with cluster.client().lease(TTL_S) as lease:
@@ -41,7 +41,7 @@ def test_a_slow_leader_receives_each_renewal_once():
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_slow_renewals_leave_capacity_for_other_calls():
     holders = 4
 

@@ -69,7 +69,7 @@ async def add_outsider(cluster: Cluster) -> Host:
 # The changes command
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("size", [3, 5])
 def test_a_watcher_on_any_follower_sees_a_put_within_50_ms(size: int) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -103,7 +103,7 @@ def test_an_idle_request_reports_progress_after_30_s_and_an_unwatched_shard_drop
     run(scenario, size=1)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("role", ["leader", "follower", "outsider"])
 def test_a_node_that_is_cut_off_releases_its_watchers_and_rejects_their_next_requests(role: str) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -120,7 +120,7 @@ def test_a_node_that_is_cut_off_releases_its_watchers_and_rejects_their_next_req
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_compaction_refreshes_an_idle_watcher_and_spares_one_that_continues_from_the_buffer() -> None:
     async def scenario(cluster: Cluster) -> None:
         client, host = cluster.client(), cluster.followers[0]
@@ -137,7 +137,7 @@ def test_a_compaction_refreshes_an_idle_watcher_and_spares_one_that_continues_fr
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_node_without_the_shard_forwards_requests_and_their_cancellations() -> None:
     async def scenario(cluster: Cluster) -> None:
         outsider, client = await add_outsider(cluster), cluster.client()
@@ -153,7 +153,7 @@ def test_a_node_without_the_shard_forwards_requests_and_their_cancellations() ->
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_forwarded_request_that_has_waited_for_a_while_follows_a_new_leader_without_an_error() -> None:
     async def scenario(cluster: Cluster) -> None:
         outsider, client = await add_outsider(cluster), cluster.client()
@@ -289,7 +289,7 @@ def test_a_large_revision_is_streamed_in_fragments_and_only_the_last_has_a_posit
     run(scenario, size=1)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_stream_continues_through_two_splits_and_each_position_resumes_it_on_another_node() -> None:
     async def scenario(cluster: Cluster) -> None:
         client, (one, other) = cluster.client(), cluster.followers
@@ -311,7 +311,7 @@ def test_a_stream_continues_through_two_splits_and_each_position_resumes_it_on_a
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("is_outsider", [False, True])
 def test_a_stream_continues_through_elections(is_outsider: bool) -> None:
     async def scenario(cluster: Cluster) -> None:

@@ -30,6 +30,7 @@ def messages(caplog, text):
     return [message for message in caplog.messages if text in message]
 
 
+@pytest.mark.deep
 def test_a_watch_delivers_the_initial_state_and_then_the_changes() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client()
@@ -63,7 +64,7 @@ def test_a_watch_continues_through_leader_crashes_and_a_split() -> None:
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("is_replayed", [False, True])
 def test_a_revision_that_exceeds_a_response_arrives_whole(is_replayed: bool) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -84,7 +85,7 @@ def test_a_revision_that_exceeds_a_response_arrives_whole(is_replayed: bool) -> 
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_watch_can_start_at_the_compaction_revision_but_not_before_it() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client()
@@ -236,7 +237,7 @@ def test_a_watch_with_an_end_position_delivers_whole_transactions_and_then_ends(
     run(scenario, size=1)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("fault", ["frozen", "cut off", "unreachable"])
 @pytest.mark.parametrize("is_leader", [False, True])
 def test_a_watch_leaves_a_node_that_gets_no_more_changes(fault: str, is_leader: bool) -> None:
@@ -292,7 +293,7 @@ def test_a_slow_consumer_gets_its_queued_events_and_then_compacted() -> None:
     run(scenario, size=1)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_an_idle_watch_that_is_not_iterated_outlives_compactions() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client()

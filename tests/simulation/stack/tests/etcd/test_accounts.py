@@ -48,7 +48,7 @@ from tests.simulation.stack.simulator.cluster import Cluster, run
 from tests.simulation.stack.simulator.host import Host
 from tests.simulation.stack.simulator.streams import Credentials
 
-pytestmark = [pytest.mark.simulation, pytest.mark.long]
+pytestmark = [pytest.mark.simulation, pytest.mark.deep]
 
 ADA, PUT, EMPTY = as_user("ada"), etcd.PutRequest(key=b"app/1"), etcd.Empty()
 

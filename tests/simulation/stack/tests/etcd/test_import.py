@@ -145,7 +145,7 @@ def test_keys_and_leases_are_kept_and_the_application_can_renew_them(etcd: FakeE
     run(scenario, size=1, etcd=True)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("abandons", [False, True])
 def test_a_crash_after_any_step_serves_nothing_and_can_be_repaired(etcd: FakeEtcd, abandons: bool) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -177,7 +177,7 @@ def test_a_crash_after_any_step_serves_nothing_and_can_be_repaired(etcd: FakeEtc
     run(scenario, size=1, etcd=True)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_an_import_continues_through_failures_of_both_clusters(etcd: FakeEtcd) -> None:
     async def scenario(cluster: Cluster) -> None:
         shard, seen = (await (await enabled(cluster)).etcd_status()).shard, set[str]()

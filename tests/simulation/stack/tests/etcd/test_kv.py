@@ -41,7 +41,7 @@ class Endpoint:
         return [each.TTL async for each in self.leases.keep_alive(lease_ids([lease]), rpc)]
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_writes_are_applied_at_most_once_and_leases_survive_while_the_leader_is_killed() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = await sharded(cluster, paused=True)

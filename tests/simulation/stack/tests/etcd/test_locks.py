@@ -39,7 +39,7 @@ async def keys(port: Port) -> list[bytes]:
     return [kv.key for kv in (await port.call("Range", key=b"n/", range_end=b"n0")).kvs]
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_waiters_acquire_in_order_through_a_leader_kill_and_a_compaction():
     async def scenario(cluster: Cluster) -> None:
         port = await start(cluster)
@@ -83,7 +83,7 @@ def test_a_waiter_that_has_lost_its_key_does_not_acquire_or_let_its_successor_ac
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_cancelled_call_removes_its_key_but_not_that_of_a_retry_or_a_holder():
     async def cancelled(port: Port, lease: int, after_s: float) -> None:
         task = port.call("Lock", name=b"n", lease=lease)
@@ -107,7 +107,7 @@ def test_a_cancelled_call_removes_its_key_but_not_that_of_a_retry_or_a_holder():
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_an_observer_sees_each_leader_and_value_once():
     async def scenario(cluster: Cluster) -> None:
         port = await start(cluster)
@@ -140,7 +140,7 @@ def test_an_observer_sees_each_leader_and_value_once():
     run(scenario, size=4, placement=Placement(replicas=3))
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_locks_and_observers_need_permissions_on_their_keys():
     async def scenario(cluster: Cluster) -> None:
         await enabled(cluster)

@@ -49,7 +49,7 @@ def test_a_node_reports_the_remedy_until_the_api_is_enabled() -> None:
     run(scenario, size=1, etcd=True)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_every_node_reports_the_members_and_the_leader_of_the_pinned_shard() -> None:
     async def scenario(cluster: Cluster) -> None:
         _, shard = await enable(cluster)
@@ -93,7 +93,7 @@ def test_every_node_reports_the_members_and_the_leader_of_the_pinned_shard() -> 
     run(scenario, **FOUR_NODES)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_all_nodes_compute_the_same_hash_for_a_revision(monkeypatch: pytest.MonkeyPatch) -> None:
     async def hashes(cluster: Cluster, revision: int) -> set[tuple[int, int, int]]:
         request = etcd.HashKVRequest(revision=revision)
@@ -120,7 +120,7 @@ def test_all_nodes_compute_the_same_hash_for_a_revision(monkeypatch: pytest.Monk
     run(scenario, **FOUR_NODES)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_raised_alarm_stops_puts_and_grants_on_every_node_until_it_is_cleared() -> None:
     nested_put = etcd.TxnRequest(failure=[{"request_txn": {"success": [{"request_put": PUT}]}}])
     delete = etcd.TxnRequest(success=[{"request_delete_range": {"key": b"k"}}])
@@ -156,7 +156,7 @@ def test_a_raised_alarm_stops_puts_and_grants_on_every_node_until_it_is_cleared(
     run(scenario, **FOUR_NODES)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_full_disk_and_a_diverged_replica_are_alarms_until_their_cause_ends(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(cluster: Cluster) -> None:
         _, shard = await enable(cluster)

@@ -16,7 +16,7 @@ from tests.simulation.stack.helpers.etcd_rpcs import enable
 from tests.simulation.stack.simulator.cluster import Cluster, run
 from tests.simulation.stack.simulator.host import Host
 
-pytestmark = [pytest.mark.simulation, pytest.mark.long]
+pytestmark = [pytest.mark.simulation, pytest.mark.deep]
 
 HAS_LEADER, CHANGES = "etcd_server_has_leader", "etcd_server_leader_changes_seen_total"
 SIZE, QUOTA = "etcd_mvcc_db_total_size_in_bytes", "etcd_server_quota_backend_bytes"

@@ -101,7 +101,7 @@ class Load:
         assert not is_error(response, Known.NO_LEADER), "the Go client would abandon its leases"
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("name", ["n4", ""], ids=["running", "wiped"])
 def test_replacing_the_leader_under_load_causes_no_error_but_unavailable(name: str) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -136,7 +136,7 @@ def test_replacing_the_leader_under_load_causes_no_error_but_unavailable(name: s
     run(scenario, etcd=True, placement=Placement(removed_linger_ms=60_000))
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("absence", ["down", "cut off", "lost store", "power loss"])
 def test_a_node_that_has_missed_the_prefix_does_not_claim_that_the_api_is_disabled(absence: str) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -184,7 +184,7 @@ def test_a_keep_alive_stream_reports_no_leader_only_after_an_election_would_have
     run(scenario, etcd=True)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("size", [3, 5])
 @pytest.mark.parametrize("name", ["keep-alive", "observe"])
 def test_an_idle_stream_that_requires_a_leader_outlasts_an_election_but_not_the_quorum(name: str, size: int) -> None:
@@ -214,7 +214,7 @@ def test_an_idle_stream_that_requires_a_leader_outlasts_an_election_but_not_the_
     run(scenario, size=size, etcd=True, placement=Placement(replicas=size))
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_an_idle_stream_that_requires_a_leader_ends_although_its_node_still_has_a_relay() -> None:
     async def scenario(cluster: Cluster) -> None:
         _, shard = await enable(cluster)
@@ -235,7 +235,7 @@ def test_an_idle_stream_that_requires_a_leader_ends_although_its_node_still_has_
     run(scenario, size=5, etcd=True, placement=Placement(replicas=3))
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_dead_member_keeps_its_latest_client_url_after_restarts_and_on_a_new_node() -> None:
     async def scenario(cluster: Cluster) -> None:
         client, _ = await enable(cluster)

@@ -31,6 +31,7 @@ async def follower_that_has_acknowledged_a_write(cluster: Cluster) -> tuple[Host
     return host, shard, revision
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("kind", READS)
 def test_a_follower_returns_the_write_that_it_has_acknowledged(kind: str) -> None:
     async def scenario(cluster: Cluster) -> None:

@@ -59,7 +59,7 @@ async def check_never_divided(cluster: Cluster) -> None:
     assert pinned(cluster) == {(PREFIX, END)}
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_no_split_divides_the_prefix_and_the_splitter_logs_that_once(caplog: pytest.LogCaptureFixture) -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client_through(next(host for host in cluster.nodes if not host.leads_group(0)))
@@ -102,7 +102,7 @@ def test_an_existing_split_inside_the_prefix_is_explained_and_nothing_changes() 
     run(scenario, size=1)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("step", ["start", "first split", "second split", "pin"])
 def test_either_enabling_or_a_concurrent_split_succeeds(step: str) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -149,7 +149,7 @@ def test_the_pins_are_made_to_agree_with_the_stored_prefix() -> None:
     run(scenario, size=1)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("is_lost", [False, True])
 def test_the_pin_survives_a_move_and_a_recovery(is_lost: bool) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -167,7 +167,7 @@ def test_the_pin_survives_a_move_and_a_recovery(is_lost: bool) -> None:
     recovery.run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_large_values_are_forwarded_watched_backed_up_and_restored_with_the_pin(tmp_path: Path) -> None:
     path, large = tmp_path / "backup.db", bytes(VALUE_BYTES_MAX)
     defaults: dict[str, Any] = {"limits": Limits(), "log": Log(), "paxos": Paxos()}

@@ -112,7 +112,7 @@ def test_start_revisions():
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_revision_is_divided_only_on_request_and_its_size_is_limited(monkeypatch):
     monkeypatch.setattr(watch, "FRAGMENT_BYTES_MAX", 25_000)
 
@@ -139,7 +139,7 @@ def test_a_revision_is_divided_only_on_request_and_its_size_is_limited(monkeypat
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_only_idle_watches_that_request_it_are_notified_of_progress(monkeypatch):
     async def scenario(cluster: Cluster) -> None:
         client = await enabled(cluster)
@@ -161,7 +161,7 @@ def test_only_idle_watches_that_request_it_are_notified_of_progress(monkeypatch)
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("has_replica", [True, False])
 def test_events_and_progress_are_exact_through_leader_kills_moves_and_compactions(has_replica):
     async def scenario(cluster: Cluster) -> None:
@@ -274,7 +274,7 @@ def test_no_watch_passes_the_revision_of_a_progress_request_that_waits_for_anoth
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_slow_reader_costs_bounded_memory_and_misses_nothing(monkeypatch):
     monkeypatch.setattr(watch, "QUEUED_BYTES_MAX", 20_000)
     monkeypatch.setattr(inbox, "HELD_BYTES_MAX", 20_000)
@@ -298,7 +298,7 @@ def test_a_slow_reader_costs_bounded_memory_and_misses_nothing(monkeypatch):
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_watch_beyond_the_limit_of_the_node_is_cancelled():
     async def scenario(cluster: Cluster) -> None:
         client, stream = await start(cluster)
@@ -311,7 +311,7 @@ def test_a_watch_beyond_the_limit_of_the_node_is_cancelled():
     run(scenario, limits=replace(LIMITS, watches_max=1))
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_denial_cancels_only_its_watch_and_withholds_queued_events():
     denied = "rpc error: code = PermissionDenied desc = etcdserver: permission denied"
 
@@ -340,7 +340,7 @@ def test_a_denial_cancels_only_its_watch_and_withholds_queued_events():
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_only_streams_that_require_a_leader_end_without_one():
     async def scenario(cluster: Cluster) -> None:
         client, patient = await start(cluster)
@@ -362,7 +362,7 @@ def test_only_streams_that_require_a_leader_end_without_one():
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_node_that_restarts_or_lags_does_not_report_that_there_is_no_leader(monkeypatch):
     """etcd's Go client abandons its watches after that error, and resumes them after any other UNAVAILABLE."""
 

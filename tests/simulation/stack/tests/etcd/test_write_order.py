@@ -30,7 +30,7 @@ async def replayed(port: Port, revision: int) -> list[bytes]:
     return keys
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_every_node_has_the_order_after_crashes_a_compaction_and_a_snapshot():
     async def scenario(cluster: Cluster) -> None:
         client = await enabled(cluster)
@@ -70,6 +70,7 @@ def test_every_node_has_the_order_after_crashes_a_compaction_and_a_snapshot():
     run(scenario, size=4, placement=Placement(replicas=3))
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("is_in_key_order", [False, True])
 def test_a_revision_of_several_pages_arrives_once_and_in_order(is_in_key_order):
     async def scenario(cluster: Cluster) -> None:

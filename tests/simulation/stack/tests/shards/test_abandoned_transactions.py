@@ -69,7 +69,7 @@ async def check_atomic(client, *, not_applied: bool) -> None:
     assert values == [b"old" if not_applied else values[0]] * len(KEYS)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("cancel", [False, True], ids=["timeout", "cancel"])
 @pytest.mark.parametrize("name", REQUESTS)
 def test_claims_are_released_while_a_request_or_its_reply_is_in_flight(name: str, cancel: bool) -> None:
@@ -91,7 +91,7 @@ def test_claims_are_released_while_a_request_or_its_reply_is_in_flight(name: str
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize(
     ("blocked", "name", "cancel"),
     [("a", "read", False), ("a", "write", True), ("i", "read", True), ("i", "write", False)],
@@ -117,7 +117,7 @@ def test_claims_are_released_while_a_part_waits_for_another_transaction(blocked:
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("cancel", [False, True], ids=["timeout", "cancel"])
 @pytest.mark.parametrize("name", ["position", "write"])
 def test_claims_are_released_whenever_a_request_ends_in_a_healthy_cluster(name: str, cancel: bool) -> None:

@@ -120,7 +120,7 @@ def test_a_lost_response_does_not_report_a_skipped_transaction_as_applied():
         run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_cross_shard_fenced_and_leased_transactions_are_sent_alone(sent):
     async def scenario(cluster):
         client = await three_shards(cluster)
@@ -151,7 +151,7 @@ def test_a_batch_that_a_split_has_divided_is_applied_once(sent):
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_claimed_key_delays_only_its_own_transaction(sent):
     async def scenario(cluster):
         client, other = await three_shards(cluster), await connected(cluster)

@@ -36,6 +36,7 @@ class Delays:
         await asyncio.gather(*(send() for send in self.in_flight), return_exceptions=True)
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("is_cancelled_first", [True, False])
 def test_a_late_write_is_ignored_if_its_key_was_split_off(monkeypatch, is_cancelled_first: bool) -> None:
     async def scenario(cluster: Cluster) -> None:

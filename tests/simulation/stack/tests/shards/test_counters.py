@@ -36,14 +36,14 @@ def test_a_wrong_history_is_detected(history):
     assert list(problems_of(history))
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_resent_increments_take_effect_once():
     resend_increments(1)
     with MUTANTS["increments not saved"].alive(), pytest.raises(Violation, match="counter"):
         resend_increments(1)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_cross_shard_transaction_reports_its_updates():
     async def scenario(cluster):
         client = await three_shards(cluster)
@@ -59,7 +59,7 @@ def test_a_cross_shard_transaction_reports_its_updates():
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("text", "az")
 def test_a_failed_increment_in_any_shard_cancels_the_transaction_and_its_leases(text):
     async def scenario(cluster):

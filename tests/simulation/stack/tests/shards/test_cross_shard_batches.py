@@ -65,6 +65,7 @@ def test_transactions_share_a_batch_if_they_span_the_same_shards_and_set_no_expi
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_skipped_member_is_sent_again_and_a_false_compare_is_final(sent):
     async def scenario(cluster):
         client = await connected(cluster)
@@ -90,7 +91,7 @@ def test_a_cluster_below_the_feature_level_gets_no_batches(sent):
         run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("full", ["b/", "y/"], ids=["anchor", "participant"])
 def test_a_quota_rejects_only_the_members_that_exceed_it(sent, full):
     async def scenario(cluster):
@@ -150,7 +151,7 @@ def test_a_cancelled_member_is_not_applied_after_a_later_write_to_its_other_shar
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("restart", [False, True], ids=["lost", "all nodes restart"])
 @pytest.mark.parametrize("case", ["stage reply", "commit", "commit reply and resolve", "outcome"])
 def test_recovery_applies_exactly_the_committed_members(sent, case, restart):
@@ -180,7 +181,7 @@ def test_recovery_applies_exactly_the_committed_members(sent, case, restart):
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_the_txns_tier_sends_batches(sent):
     tier = Subject("txns").the_tier
     with patch.dict(KINDS, {kind: 0 for kind in KINDS if not kind.endswith("_across")}):

@@ -25,7 +25,7 @@ def without_leader_balancing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(LeaderBalancer, "_choose", lambda balancer, system: None)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.usefixtures("without_leader_balancing")
 def test_a_leader_that_has_not_applied_the_split_responds_truthfully_to_a_retried_transaction() -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -64,7 +64,7 @@ def test_a_leader_that_has_not_applied_the_split_responds_truthfully_to_a_retrie
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_an_invalid_operation_in_the_untaken_branch_is_ignored() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = await three_shards(cluster)
@@ -82,7 +82,7 @@ def test_an_invalid_operation_in_the_untaken_branch_is_ignored() -> None:
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.usefixtures("without_leader_balancing")
 def test_a_commit_names_its_anchor_even_if_it_writes_nothing_there() -> None:
     """Otherwise a shard that has just split off the anchor would accept the commit, and the child would abort it."""
@@ -102,7 +102,7 @@ def test_a_commit_names_its_anchor_even_if_it_writes_nothing_there() -> None:
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_an_empty_range_where_a_shard_begins_has_no_keys() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = await three_shards(cluster)
@@ -129,7 +129,7 @@ def test_a_range_without_keys_is_not_changed_by_a_split() -> None:
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_large_results_can_be_read_but_are_rejected_if_the_log_would_have_to_hold_them() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = await three_shards(cluster)
@@ -149,7 +149,7 @@ def test_large_results_can_be_read_but_are_rejected_if_the_log_would_have_to_hol
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_key_expires_in_time_although_transactions_read_it_continually() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = await three_shards(cluster)
@@ -169,7 +169,7 @@ def test_a_key_expires_in_time_although_transactions_read_it_continually() -> No
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_writers_of_a_key_are_as_quick_after_a_transaction_as_before() -> None:
     async def scenario(cluster: Cluster) -> None:
         client, written = await three_shards(cluster), []

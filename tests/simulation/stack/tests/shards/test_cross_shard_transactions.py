@@ -36,6 +36,7 @@ def test_every_operation_is_applied_in_its_shard() -> None:
     run(scenario)
 
 
+@pytest.mark.deep
 def test_compares_and_ranges_behave_as_in_a_single_shard() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = await three_shards(cluster)
@@ -53,7 +54,7 @@ def test_compares_and_ranges_behave_as_in_a_single_shard() -> None:
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_lock_in_one_shard_fences_writes_in_another() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = await three_shards(cluster)
@@ -73,7 +74,7 @@ def test_a_lock_in_one_shard_fences_writes_in_another() -> None:
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_transfers_in_all_directions_keep_the_sum() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = await three_shards(cluster)
@@ -105,7 +106,7 @@ def test_transfers_in_all_directions_keep_the_sum() -> None:
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_an_invalid_transaction_is_rejected_with_its_reason_and_claims_nothing() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = await three_shards(cluster)
@@ -148,7 +149,7 @@ def test_a_transaction_has_no_effect_if_one_of_its_shards_is_unavailable() -> No
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_any_replica_serves_a_fresh_commit_without_waiting_for_a_heartbeat() -> None:
     async def scenario(cluster: Cluster) -> None:
         client, took = cluster.client(), []
@@ -164,7 +165,7 @@ def test_any_replica_serves_a_fresh_commit_without_waiting_for_a_heartbeat() -> 
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_range_at_a_position_returns_past_data_or_is_rejected() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client()
@@ -202,7 +203,7 @@ def test_a_position_that_a_transaction_would_ignore_is_rejected() -> None:
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_rejections_of_cross_shard_reads_name_the_remedy() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = await three_shards(cluster)

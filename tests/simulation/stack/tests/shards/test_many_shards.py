@@ -30,7 +30,7 @@ async def keys_of(scan):
     return [kv.key async for kv in scan]
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_concurrent_splits_do_not_exceed_the_logs_limit_of_groups(monkeypatch) -> None:
     monkeypatch.setattr("ostraka_server.disk.log.acceptor.MAX_GROUPS", 8)
     monkeypatch.setattr("ostraka_server.gateway.routing.MAX_GROUPS", 8)
@@ -87,7 +87,7 @@ async def load_32_keys(cluster, make_call, per_s):
             calls.create_task(make_call(client, number))
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.usefixtures("splits_when_busy")
 @pytest.mark.parametrize(
     ("make_call", "per_s", "expected"),
@@ -154,7 +154,7 @@ def test_revisions_can_be_compared_only_if_they_belong_to_one_shards_history() -
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_partial_compaction_has_an_unknown_outcome() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client()
@@ -188,7 +188,7 @@ def test_a_compaction_does_not_use_a_layout_that_lacks_shards_of_its_position() 
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_the_first_write_of_a_client_needs_no_other_shard() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client()
@@ -231,7 +231,7 @@ def client_latency(seconds):
         yield
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_lease_outlives_a_long_chain_of_splits() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client()
@@ -248,7 +248,7 @@ def test_a_lease_outlives_a_long_chain_of_splits() -> None:
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_lease_is_not_lost_with_a_shard_that_was_only_guessed_to_have_it() -> None:
     async def scenario(cluster: Cluster) -> None:
         holder, other = cluster.client(), cluster.client()
@@ -264,7 +264,7 @@ def test_a_lease_is_not_lost_with_a_shard_that_was_only_guessed_to_have_it() -> 
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_lease_is_copied_to_all_shards_of_a_transaction_concurrently() -> None:
     async def scenario(cluster: Cluster) -> None:
         keys, client = await many_shards(cluster, 12), cluster.client()
@@ -278,7 +278,7 @@ def test_a_lease_is_copied_to_all_shards_of_a_transaction_concurrently() -> None
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("first_is_led", [True, False])
 def test_a_lease_that_is_revoked_while_its_shards_are_guessed_is_released(first_is_led) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -299,7 +299,7 @@ def test_a_lease_that_is_revoked_while_its_shards_are_guessed_is_released(first_
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("descending", [False, True])
 @pytest.mark.parametrize("written", ["a", "m"])
 @pytest.mark.parametrize("limit", [1, 2, 3])

@@ -16,7 +16,7 @@ from tests.simulation.stack.helpers.transactions import nothing_is_left, three_s
 from tests.simulation.stack.injectors.messages import Withholder
 from tests.simulation.stack.simulator.cluster import Cluster, run
 
-pytestmark = [pytest.mark.simulation, pytest.mark.long]
+pytestmark = [pytest.mark.simulation, pytest.mark.deep]
 
 KEY, END, NEIGHBOR = "y", "yy", "q"
 """The key that is written and read, the end of a range around it, and another key in the same shard."""

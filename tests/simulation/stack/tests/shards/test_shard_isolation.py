@@ -19,7 +19,7 @@ def leader_of(cluster, number):
     return next(node for node in cluster.nodes if node.name == cluster.groups(number)[0].leader_node)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("seed", range(3))
 def test_reads_of_a_silent_leaders_shard_do_not_send_other_writes_to_it(seed):
     async def scenario(cluster):
@@ -34,7 +34,7 @@ def test_reads_of_a_silent_leaders_shard_do_not_send_other_writes_to_it(seed):
     run(scenario, seed=seed)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize(("number", "key"), [(1, "a"), (2, "i")])
 def test_no_node_is_ejected_for_a_shard_that_has_no_leader_anywhere(number, key):
     async def scenario(cluster):
@@ -47,7 +47,7 @@ def test_no_node_is_ejected_for_a_shard_that_has_no_leader_anywhere(number, key)
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_node_that_reaches_no_leader_is_ejected():
     async def scenario(cluster):
         client, alone = await three_shards(cluster), cluster.nodes[0]
@@ -85,7 +85,7 @@ async def cancel_one_of_a_batch(cluster, client, after_s):
     return other
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_cancelled_put_does_not_overwrite_a_later_transaction_that_begins_in_another_shard():
     async def scenario(cluster):
         client = await three_shards(cluster)
@@ -98,7 +98,7 @@ def test_a_cancelled_put_does_not_overwrite_a_later_transaction_that_begins_in_a
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_cancelled_put_holds_back_the_writes_of_its_shard_only():
     async def scenario(cluster):
         client = await three_shards(cluster)
@@ -113,7 +113,7 @@ def test_a_cancelled_put_holds_back_the_writes_of_its_shard_only():
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("writes", [False, True])
 def test_a_long_lived_claim_does_not_fail_the_other_keys_of_a_batch(writes):
     async def scenario(cluster):
@@ -133,7 +133,7 @@ def test_a_long_lived_claim_does_not_fail_the_other_keys_of_a_batch(writes):
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_calls_that_wait_for_a_leader_do_not_overload_other_shards():
     async def scenario(cluster):
         client = await three_shards(cluster)
@@ -149,7 +149,7 @@ def test_calls_that_wait_for_a_leader_do_not_overload_other_shards():
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_node_that_forwards_a_split_to_a_dead_leader_is_not_ejected():
     async def scenario(cluster):
         await three_shards(cluster)

@@ -34,7 +34,7 @@ def test_both_shards_serve_after_a_split() -> None:
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_requests_do_not_wait_for_a_leaderless_system_group() -> None:
     """One further split of each shard also works, because the child's number was reserved in advance."""
 
@@ -59,6 +59,7 @@ def test_requests_do_not_wait_for_a_leaderless_system_group() -> None:
     run(scenario)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("away", ["before", "meanwhile"])
 def test_a_node_that_was_down_during_a_split_gets_the_new_shard(away: str) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -102,7 +103,7 @@ def test_a_read_at_a_position_is_the_same_on_a_node_that_has_missed_the_split() 
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_range_may_span_more_shards_than_the_limit_of_calls_per_stream() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client()
@@ -115,7 +116,7 @@ def test_a_range_may_span_more_shards_than_the_limit_of_calls_per_stream() -> No
     run(scenario, limits=replace(LIMITS, calls_per_stream_max=1))
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_an_idle_shard_applies_the_entries_decided_during_a_snapshot_transfer() -> None:
     """Once there are several shards, idle groups are not stepped for heartbeats."""
 
@@ -139,7 +140,7 @@ def test_an_idle_shard_applies_the_entries_decided_during_a_snapshot_transfer() 
     run(scenario, log=Log(segment_bytes=512 * KiB, retain_entries=10))
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_leadership_is_balanced_across_the_nodes() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client()
@@ -152,7 +153,7 @@ def test_leadership_is_balanced_across_the_nodes() -> None:
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_locks_and_leases_survive_a_split_and_tokens_keep_increasing() -> None:
     async def scenario(cluster: Cluster) -> None:
         holder, other = cluster.client(), cluster.client()

@@ -22,7 +22,7 @@ from tests.simulation.stack.injectors.leaderless import without_a_leader
 from tests.simulation.stack.injectors.messages import Withholder
 from tests.simulation.stack.simulator.cluster import PAXOS, Cluster, run
 
-pytestmark = [pytest.mark.simulation, pytest.mark.long]
+pytestmark = [pytest.mark.simulation, pytest.mark.deep]
 
 KEYS = "a", "i", "z"
 """One key in each shard. The first is the anchor."""

@@ -15,7 +15,7 @@ from ostraka_server.gateway.routing import SYSTEM_GROUP
 from tests.simulation.network import Conditions
 from tests.simulation.stack.simulator.cluster import PAXOS, Cluster, SimulatedClient, run
 
-pytestmark = [pytest.mark.simulation, pytest.mark.long]
+pytestmark = [pytest.mark.simulation, pytest.mark.deep]
 
 ROUND_TRIP_S = 0.12
 SHARDS = 16

@@ -16,7 +16,7 @@ from tests.simulation.stack.simulator.cluster import Cluster, run
 from tests.simulation.stack.tests.shards.withheld_cases import CASES
 from tests.simulation.subject import Subject
 
-pytestmark = [pytest.mark.simulation, pytest.mark.long]
+pytestmark = [pytest.mark.simulation, pytest.mark.deep]
 
 KEYS = "a", "i", "z"
 """One key in each shard. The first is the anchor."""

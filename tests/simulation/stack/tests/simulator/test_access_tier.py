@@ -34,7 +34,7 @@ def digest(seed: int) -> str:
     return run(seed).digest
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_seeds_pass_reach_every_path_and_are_the_same_in_another_process() -> None:
     outcomes = [run(seed) for seed in SEEDS]
     counts = sum((outcome.counts for outcome in outcomes), Counter[str]())
@@ -42,7 +42,7 @@ def test_seeds_pass_reach_every_path_and_are_the_same_in_another_process() -> No
     assert digest_in_subprocess(__name__, SEEDS[0], "4711") == outcomes[0].digest
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("name", ["confirmed before durable", "long poll not rechecked"])
 def test_the_checker_detects_a_seeded_bug(name: str) -> None:
     mutant = MUTANTS[name]

@@ -14,7 +14,7 @@ from tests.simulation.stack.simulator.disk import Disk
 pytestmark = pytest.mark.simulation
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("seed", range(4))
 def test_corruption_of_one_disk_loses_no_data(seed: int) -> None:
     tally: Tally = Counter()

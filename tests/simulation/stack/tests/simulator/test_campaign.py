@@ -12,7 +12,7 @@ from tests.simulation.stack.tiers.stack import StackTier
 from tests.simulation.subject import Subject
 from tests.simulation.swarm import Size, Summary, Unit, campaign
 
-pytestmark = [pytest.mark.simulation, pytest.mark.long, pytest.mark.first]
+pytestmark = [pytest.mark.simulation, pytest.mark.deep, pytest.mark.first]
 
 SUBJECT = Subject("stack")
 PART_SEEDS = 12

@@ -13,13 +13,14 @@ pytestmark = pytest.mark.simulation
 TIER = TIERS["contention"]
 
 
+@pytest.mark.deep
 def test_a_rush_on_one_node_passes_and_is_judged() -> None:
     outcome = TIER.run(replace(TIER.draw(0), members=1, duration_s=1.0, lasting=frozenset(), injections=()))
     assert outcome.failure is None, outcome.failure.detail
     assert outcome.counts[JUDGED] >= 20
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_some_seeds_pass_and_reach_every_path() -> None:
     counts = Counter()
     for seed in range(4):

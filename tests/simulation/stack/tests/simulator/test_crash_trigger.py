@@ -31,7 +31,7 @@ def test_the_next_process_crashes_too_unless_the_crash_is_cancelled() -> None:
     assert not any(map(crash_trigger.reaches, POINTS * 10))
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.simulation
 @pytest.mark.parametrize("loses_power", [False, True])
 def test_a_cluster_survives_crashes_at_a_sample_of_crash_points(loses_power: bool) -> None:

@@ -97,7 +97,7 @@ def test_a_seeded_bug_breaks_its_invariant(bug):
     assert violation.value.invariant == bug.split()[0]
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_the_invariants_hold_under_a_random_load():
     tier = LeasesTier()
     outcome = tier.run(replace(tier.draw(1), members=1, clients=1, keys=30, duration_s=10.0))

@@ -54,13 +54,13 @@ def write_during(outage):
     return run(scenario).counts
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("outage", OUTAGES)
 def test_a_write_is_judged_across_a_failover(outage):
     assert write_during(outage)[liveness.JUDGED_IN_FAILOVER] == 1
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("outage", ["frozen", "cut off from its peers", "isolated"])
 def test_a_write_that_waits_at_the_former_leader_is_reported(outage):
     with (
@@ -107,7 +107,7 @@ def transact_with_link_down(links):
     return run(scenario).counts
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("links", [[(1, 2)], [(2, 1)], [(1, 2), (2, 1)]], ids=str)
 def test_a_transaction_across_a_broken_link_is_judged_and_stalls_without_relaying(links):
     assert transact_with_link_down(links)[liveness.JUDGED_WITH_LINK_DOWN] == 1
@@ -131,7 +131,7 @@ def test_a_shard_that_elects_no_leader_is_reported():
         run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("failure", GRAY_FAILURES)
 def test_there_is_no_healthy_majority_during_a_gray_failure_or_without_a_quorum(failure):
     async def scenario(cluster):
@@ -143,7 +143,7 @@ def test_there_is_no_healthy_majority_during_a_gray_failure_or_without_a_quorum(
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("tier", [StackTier, ShardsTier, TxnsTier, LocksTier, LeasesTier])
 def test_every_tier_judges_operations_during_an_outage(tier):
     plan = tier().draw(7)

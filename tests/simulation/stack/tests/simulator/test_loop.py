@@ -44,6 +44,7 @@ def test_a_deadlock_fails_the_run() -> None:
         run(Timeline(), main())
 
 
+@pytest.mark.deep
 def test_a_livelock_fails_the_run() -> None:
     timeline = Timeline()
     process = new_process(timeline)

@@ -22,12 +22,12 @@ def digest(seed: int) -> str:
     return outcome.digest
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_run_is_the_same_in_another_process() -> None:
     assert digest_in_subprocess(__name__, 0, "4711") == digest(0)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("seed", [19, 2], ids=["transactions", "leases"])
 def test_a_workload_is_correct_while_the_membership_changes(seed: int) -> None:
     assert digest(seed)

@@ -22,7 +22,7 @@ def digest(seed: int) -> str:
     return outcome.digest
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_run_is_the_same_in_another_process() -> None:
     assert digest_in_subprocess(__name__, 3, "4711") == digest(3)
 

@@ -14,7 +14,7 @@ PATHS = (
 )  # fmt: skip
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_seed_passes_and_reaches_every_path() -> None:
     outcome = TIER.run(TIER.draw(SEED))
     assert outcome.failure is None, outcome.failure.detail

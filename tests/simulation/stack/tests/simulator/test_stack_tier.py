@@ -39,6 +39,7 @@ def only(chosen: set[Fault], seed: int) -> StackPlan:
     return replace(plan, members=3, duration_s=SECONDS, lasting=frozenset(faults & LASTING), injections=injections)
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("group", quick_and_deep(GROUPS[::2], GROUPS[1::2]), ids="+".join)
 def test_every_fault_class_fires_and_breaks_nothing(group: list[Fault]) -> None:
     """A class that has not fired yet is tried again with the next seed."""
@@ -52,7 +53,7 @@ def test_every_fault_class_fires_and_breaks_nothing(group: list[Fault]) -> None:
     pytest.fail(f"{sorted(missing)} did nothing in {TRIES} seeds")
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_the_cluster_heals_without_a_node_that_falls_behind_the_truncated_log() -> None:
     """Few random plans end this way, so the campaign cannot require it."""
     for seed in range(20):
@@ -71,12 +72,12 @@ def digest(seed: int) -> str:
     return outcome.digest
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_different_seeds_are_different_runs() -> None:
     assert digest(2) != digest(1)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_recording_does_not_change_a_run_and_captures_messages_and_leaders() -> None:
     plan = replace(TIER.draw(1, TIER.faults), members=3, duration_s=6.0)
     recording = Recording()
@@ -87,6 +88,6 @@ def test_recording_does_not_change_a_run_and_captures_messages_and_leaders() -> 
     assert {note.host for note in recording.notes if note.text.startswith("log ")} >= {1, 2, 3}
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_run_is_the_same_in_a_process_with_another_string_hash_seed() -> None:
     assert digest_in_subprocess(__name__, 1, "4711") == digest(1)

@@ -34,7 +34,7 @@ def digest(seed: int) -> str:
     return run(seed).digest
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_seeds_pass_reach_every_path_and_are_the_same_in_another_process() -> None:
     outcomes = [run(seed) for seed in SEEDS]
     counts = sum((outcome.counts for outcome in outcomes), Counter[str]())

@@ -166,18 +166,18 @@ def totals_under_faults(path: Path, seed: int, *, kills: int = 2, is_shard_by_sh
     return [sum(int(values[account]) for account in ACCOUNTS) for values in values_of_cuts(path)]
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_every_cut_has_the_same_total_while_shards_split_and_leaders_are_killed(path: Path) -> None:
     assert set(totals_under_faults(path, seed=1)) == {BALANCE * len(ACCOUNTS)}
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_cut_that_is_taken_shard_by_shard_has_a_wrong_total(tmp_path: Path) -> None:
     runs = (totals_under_faults(tmp_path / f"{seed}.db", seed, kills=0, is_shard_by_shard=True) for seed in range(9))
     assert any(total != BALANCE * len(ACCOUNTS) for totals in runs for total in totals)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_pages_that_end_inside_a_revision_continue_after_splits_and_leader_kills(path: Path, monkeypatch) -> None:
     async def scenario(cluster: Cluster) -> None:
         client, keys = cluster.client(timeout=30), [b"%03d" % number + bytes(900) for number in range(120)]
@@ -244,7 +244,7 @@ def back_up_with_short_history(path: Path, monkeypatch: pytest.MonkeyPatch) -> N
     run(scenario, size=1, history=SHORT_HISTORY)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_backup_completes_and_follows_without_a_gap_if_the_history_is_short(path: Path, monkeypatch) -> None:
     back_up_with_short_history(path, monkeypatch)
 
@@ -275,7 +275,7 @@ def test_a_gap_in_the_history_needs_a_new_backup_and_changes_nothing(path: Path)
 # Outages
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_follower_waits_for_a_cluster_that_is_down_for_minutes(path: Path) -> None:
     async def scenario(cluster: Cluster) -> None:
         client, (node,) = cluster.client(), cluster.nodes
@@ -363,7 +363,7 @@ def test_a_follower_waits_for_a_query_and_continues_in_a_replaced_file(path: Pat
     run(scenario, size=1)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_the_history_is_held_while_an_update_verifies_the_file(path: Path) -> None:
     async def scenario(cluster: Cluster) -> None:
         client, verified = cluster.client(), list[int]()
@@ -545,6 +545,7 @@ def test_a_stale_backup_needs_no_quorum_and_does_not_count_as_a_backup(path: Pat
 # Leases and time
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("is_update", [False, True])
 def test_leases_have_the_remaining_time_of_the_cut_or_10_seconds(path: Path, monkeypatch, is_update: bool) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -572,7 +573,7 @@ def test_leases_have_the_remaining_time_of_the_cut_or_10_seconds(path: Path, mon
     run(scenario, size=1)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_the_time_of_a_cut_comes_from_the_cluster_unless_that_is_behind(path: Path) -> None:
     async def scenario(cluster: Cluster) -> None:
         client, wall = cluster.client(), cluster.nodes[0].wall

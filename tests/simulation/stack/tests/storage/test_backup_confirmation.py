@@ -23,7 +23,7 @@ def confirmations(path: Path) -> list[Confirmation]:
         return [cut.confirmation for cut in backup.cuts()]
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_each_cut_records_its_confirmation_even_in_a_file_of_release_0_3(tmp_path: Path) -> None:
     path = tmp_path / "backup.db"
 

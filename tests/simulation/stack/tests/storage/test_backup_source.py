@@ -79,7 +79,7 @@ async def put_in_system_group(cluster: Cluster, key: bytes, value: bytes) -> Non
     assert replies[0].HasField("put")
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("is_held", [True, False])
 def test_only_a_held_cut_stays_readable_under_load_through_a_leader_kill_and_a_split(is_held: bool) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -102,7 +102,7 @@ def test_only_a_held_cut_stays_readable_under_load_through_a_leader_kill_and_a_s
     run(scenario, history=SHORT)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_hold_follows_its_shard_to_another_node() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = await sharded(cluster, paused=True)
@@ -120,7 +120,7 @@ def test_a_hold_follows_its_shard_to_another_node() -> None:
     run(scenario, size=4, placement=THREE_REPLICAS, history=SHORT)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_new_leader_waits_for_a_client_that_is_briefly_unreachable() -> None:
     async def scenario(cluster: Cluster) -> None:
         client, writer = cluster.client(), cluster.client()
@@ -152,7 +152,7 @@ def test_a_cut_is_held_before_it_is_taken(monkeypatch: pytest.MonkeyPatch) -> No
     run(scenario, size=1, history=SHORT)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_hold_moves_only_when_it_is_advanced_and_does_not_block_a_manual_compaction() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client()
@@ -297,7 +297,7 @@ def test_a_restarted_node_without_a_quorum_returns_its_local_data(monkeypatch: p
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_node_reports_the_ranges_of_which_it_has_no_replica() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = await sharded(cluster, paused=True)

@@ -11,7 +11,7 @@ from ostraka_server.shard.checkpoint.compaction import CHECK_INTERVAL_S
 from ostraka_server.shard.checkpoint.holds import NEW_LEADER_GRACE_S
 from tests.simulation.stack.simulator.cluster import Cluster, run
 
-pytestmark = [pytest.mark.simulation, pytest.mark.long]
+pytestmark = [pytest.mark.simulation, pytest.mark.deep]
 
 SHORT = History(age_ms=10_000, revisions=200)
 """A history that is short enough for leaders to compact during a run."""

@@ -181,7 +181,7 @@ def test_a_cluster_below_the_feature_level_rejects_a_check_and_runs_none():
     run(scenario, Check(interval_ms=1000), older_releases=True)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("is_leader", [False, True], ids=["follower", "leader"])
 @pytest.mark.parametrize("corruption", CORRUPTIONS)
 def test_the_periodic_comparison_finds_and_repairs_a_row_without_failing_a_write(corruption, is_leader):
@@ -200,7 +200,7 @@ def test_the_periodic_comparison_finds_and_repairs_a_row_without_failing_a_write
     run(scenario, Check(interval_ms=2000))
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_check_names_the_replica_and_the_range_even_in_the_system_group():
     async def scenario(cluster: Cluster) -> None:
         diverged = cluster.followers[0]
@@ -228,7 +228,7 @@ def test_a_leader_whose_digest_is_outvoted_hands_over_and_is_repaired():
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize(
     ("second_key", "finding"), [(KEYS[25], "NO_MAJORITY"), (KEYS[5], "DIVERGED")], ids=["one range", "two ranges"]
 )
@@ -257,7 +257,7 @@ def test_a_repair_first_looks_for_other_corruptions_that_it_would_copy():
     assert not run(scenario).counts["snapshot installed"]
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_repair_waits_for_a_voter_that_is_down():
     async def scenario(cluster: Cluster) -> None:
         diverged, down = cluster.followers
@@ -273,7 +273,7 @@ def test_a_repair_waits_for_a_voter_that_is_down():
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_replica_is_repaired_at_most_once_a_day_even_if_it_restarts(monkeypatch):
     async def scenario(cluster: Cluster) -> None:
         diverged = cluster.followers[0]
@@ -293,7 +293,7 @@ def test_a_replica_is_repaired_at_most_once_a_day_even_if_it_restarts(monkeypatc
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_without_repair_a_finding_survives_restarts_until_the_row_is_written_again():
     async def scenario(cluster: Cluster) -> None:
         diverged = cluster.followers[0]
@@ -309,7 +309,7 @@ def test_without_repair_a_finding_survives_restarts_until_the_row_is_written_aga
     assert not run(scenario, ALERT_ONLY).counts["snapshot installed"]
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_replica_that_has_diverged_neither_leads_nor_sends_a_snapshot_for_a_move():
     async def scenario(cluster: Cluster) -> None:
         client, diverged = cluster.client(), cluster.must_lead
@@ -326,7 +326,7 @@ def test_a_replica_that_has_diverged_neither_leads_nor_sends_a_snapshot_for_a_mo
     run(scenario, ALERT_ONLY, size=4)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("is_leader", [False, True], ids=["follower", "leader"])
 def test_an_outvoted_replica_serves_no_reads_but_its_rows_can_be_saved(tmp_path, is_leader):
     async def values_through(cluster: Cluster, host: Host) -> set[bytes]:
@@ -356,7 +356,7 @@ def test_an_outvoted_replica_serves_no_reads_but_its_rows_can_be_saved(tmp_path,
     run(scenario, ALERT_ONLY)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_learner_is_repaired_before_it_votes():
     async def scenario(cluster: Cluster) -> None:
         client, leader = cluster.client(), cluster.must_lead
@@ -377,7 +377,7 @@ def test_a_learner_is_repaired_before_it_votes():
     run(scenario, size=4)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_copy_of_a_replica_that_has_diverged_does_not_become_a_voter(monkeypatch):
     monkeypatch.setattr(checker, "RECHECK_INTERVAL_S", 5.0)
 
@@ -407,7 +407,7 @@ def test_a_check_is_incomplete_while_a_voter_is_down():
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_checks_finish_without_false_alarms_during_writes_compaction_and_splits(monkeypatch):
     monkeypatch.setattr(compaction, "CHECK_INTERVAL_S", 0.05)
     monkeypatch.setattr(compaction, "NEW_LEADER_GRACE_S", 0.0)
@@ -427,7 +427,7 @@ def test_checks_finish_without_false_alarms_during_writes_compaction_and_splits(
     run(scenario, history=History(revisions=2))
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_the_periodic_comparison_keeps_its_rate_position_and_time_across_leader_changes_and_restarts():
     settings = Check(interval_ms=15_000, keys_per_s=RANGE_KEYS // 2)
 
@@ -449,7 +449,7 @@ def test_the_periodic_comparison_keeps_its_rate_position_and_time_across_leader_
     run(scenario, settings)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_the_periodic_comparison_does_not_wake_an_idle_shard():
     async def scenario(cluster: Cluster) -> None:
         await cluster.client().split("m")

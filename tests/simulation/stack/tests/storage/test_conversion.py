@@ -74,7 +74,7 @@ async def verify(cluster: Cluster, client: SimulatedClient) -> None:
         assert not any(group.stats.damaged_stores for group in cluster.groups(number))
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("loses_power", [False, True])
 @pytest.mark.parametrize("step", range(STEPS + 1))
 def test_a_node_is_killed_at_every_step_of_a_conversion(step: int, loses_power: bool) -> None:
@@ -96,7 +96,7 @@ def test_a_node_is_killed_at_every_step_of_a_conversion(step: int, loses_power: 
     before_the_upgrade_is_finished(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_conversion_runs_under_load_with_a_split_and_a_node_replacement(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(MemoryFactory, "thresholds", MemoryFactory.thresholds._replace(step_bytes=1))
     monkeypatch.setattr(reclaimer, "PAUSE_S", 0.5)
@@ -117,7 +117,7 @@ def test_a_conversion_runs_under_load_with_a_split_and_a_node_replacement(monkey
     before_the_upgrade_is_finished(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_full_disk_postpones_a_conversion_and_replicas_with_different_layouts_agree() -> None:
     async def scenario(cluster: Cluster) -> None:
         client, full = cluster.client(), cluster.followers[0]

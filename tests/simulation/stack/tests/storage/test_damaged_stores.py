@@ -52,6 +52,7 @@ async def until_rebuilt(cluster: Cluster, node: Host, group: int = FIRST_GROUP) 
     assert node.ended_by is None
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("leads", [False, True])
 def test_a_damaged_row_is_not_served_and_another_replica_serves_the_read(leads: bool) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -68,7 +69,7 @@ def test_a_damaged_row_is_not_served_and_another_replica_serves_the_read(leads: 
     run(scenario, seed=1, store=COLD)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("leads", [False, True])
 @pytest.mark.parametrize("statement", [WRONG_VALUE, WRONG_STATE], ids=["at apply", "at a flush"])
 def test_no_write_is_lost_if_writes_detect_the_damage(leads: bool, statement: str) -> None:
@@ -89,7 +90,7 @@ def test_no_write_is_lost_if_writes_detect_the_damage(leads: bool, statement: st
     run(scenario, seed=2, store=COLD, log=SHORT)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_damage_that_is_detected_during_a_snapshot_does_not_spread() -> None:
     """The leader, which must send the snapshot, has a damaged row that nothing else has read."""
 
@@ -114,7 +115,7 @@ def test_damage_that_is_detected_during_a_snapshot_does_not_spread() -> None:
     run(scenario, seed=6, store=COLD, log=SHORT)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_the_known_layout_stays_usable_while_the_system_groups_store_is_rebuilt() -> None:
     async def scenario(cluster: Cluster) -> None:
         await filled(cluster)
@@ -131,7 +132,7 @@ def test_the_known_layout_stays_usable_while_the_system_groups_store_is_rebuilt(
     run(scenario, seed=6, store=COLD)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("truncated", [False, True])
 def test_a_store_that_is_found_damaged_at_startup_is_rebuilt(truncated: bool) -> None:
     """It is rebuilt from the node's own log if that is untruncated, and otherwise from the other nodes."""
@@ -164,7 +165,7 @@ def all_stores_are_scrubbed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(MemoryFactory, "thresholds", MemoryFactory.thresholds._replace(verified_bytes=0))
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.usefixtures("all_stores_are_scrubbed")
 @pytest.mark.parametrize("statement", [WRONG_VALUE, "DELETE FROM version WHERE key = CAST('row 7' AS BLOB)"])
 def test_a_scrub_finds_damage_that_no_request_reads(statement: str) -> None:
@@ -181,7 +182,7 @@ def test_a_scrub_finds_damage_that_no_request_reads(statement: str) -> None:
     run(scenario, seed=1, store=COLD)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.usefixtures("all_stores_are_scrubbed")
 def test_a_child_shard_scrubs_the_rows_that_its_parent_had_not_verified(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("ostraka_server.shard.checkpoint.reclaimer.SCRUB_PAUSE_S", 1.0)

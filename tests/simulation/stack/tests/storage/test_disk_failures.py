@@ -38,7 +38,7 @@ def hang(cluster, host, seconds, *runners):
     host.disk.hung_until = dict.fromkeys(runners or ("log", "store", "snapshot"), cluster.now + seconds)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_locks_leases_deletes_and_compaction_work_down_to_the_last_part_of_the_reserve():
     async def scenario(cluster):
         client = cluster.client(timeout=2.0)
@@ -163,7 +163,7 @@ def test_the_reserve_and_its_floor_grow_by_the_space_that_merges_need():
     run(scenario, store=Store(flush_interval_ms=200))
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("later_deletes", [0, 1])
 def test_a_compaction_frees_the_values_of_the_last_delete_only_on_a_full_disk(later_deletes):
     async def scenario(cluster):
@@ -190,7 +190,7 @@ def test_a_compaction_frees_the_values_of_the_last_delete_only_on_a_full_disk(la
     run(scenario, store=Store(flush_interval_ms=200))
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_disk_that_stays_full_reclaims_the_log_that_a_stopped_replica_needs():
     async def scenario(cluster):
         client, log = cluster.client(), cluster.must_lead.up.replicas.log
@@ -205,7 +205,7 @@ def test_a_disk_that_stays_full_reclaims_the_log_that_a_stopped_replica_needs():
     run(scenario, log=Log(segment_bytes=512 * KiB))
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_replica_moves_to_a_node_with_space_while_all_its_voters_are_full():
     async def scenario(cluster):
         client = await sharded(cluster, paused=True)
@@ -219,7 +219,7 @@ def test_a_replica_moves_to_a_node_with_space_while_all_its_voters_are_full():
     run(scenario, size=4, placement=THREE)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_leader_with_a_hung_disk_sends_its_clients_to_the_new_leader_and_returns_later():
     async def scenario(cluster):
         hung, client = cluster.must_lead, cluster.client(timeout=8.0)
@@ -281,7 +281,7 @@ def test_a_sole_voter_waits_for_its_disk():
     run(scenario, size=1)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_leader_whose_store_hangs_steps_down_once_it_cannot_apply_entries():
     async def scenario(cluster):
         hung, client = cluster.must_lead, cluster.client(timeout=5.0)

@@ -62,7 +62,7 @@ def start_writes(cluster: Cluster) -> list[asyncio.Task[None]]:
     return [asyncio.create_task(write(cluster.client(), key)) for key in "anz"]
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("is_loaded", [False, True], ids=["idle", "loaded"])
 @pytest.mark.parametrize("is_leader", [False, True], ids=["follower", "leader"])
 def test_every_node_names_the_replica_that_has_diverged(is_leader, is_loaded, caplog):
@@ -83,7 +83,7 @@ def test_every_node_names_the_replica_that_has_diverged(is_leader, is_loaded, ca
     assert caplog.messages.count("replica diverged") == 3, "each node logs it once"
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_the_report_survives_a_leader_change_and_restarts_and_clears_after_a_rebuild():
     async def scenario(cluster: Cluster) -> None:
         client, first, (diverged, second) = cluster.client(), cluster.must_lead, cluster.followers
@@ -108,7 +108,7 @@ def test_the_report_survives_a_leader_change_and_restarts_and_clears_after_a_reb
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_no_replica_is_blamed_until_a_majority_agrees():
     async def scenario(cluster: Cluster) -> None:
         leader, (diverged, down) = cluster.must_lead, cluster.followers
@@ -136,7 +136,7 @@ def test_the_status_page_names_the_replica():
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_restarts_snapshots_splits_and_leader_changes_cause_no_false_alarm(caplog):
     async def scenario(cluster: Cluster) -> None:
         client, writes = cluster.client(), start_writes(cluster)
@@ -166,7 +166,7 @@ def test_restarts_snapshots_splits_and_leader_changes_cause_no_false_alarm(caplo
     assert "replica diverged" not in caplog.messages
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_comparisons_do_not_wake_idle_shards():
     async def scenario(cluster: Cluster) -> None:
         await cluster.client().split("m")

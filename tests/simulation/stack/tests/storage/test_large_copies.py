@@ -19,7 +19,7 @@ from tests.simulation.network import Conditions
 from tests.simulation.stack.simulator.cluster import KiB, run
 from tests.simulation.stack.simulator.disk import PLENTY
 
-pytestmark = [pytest.mark.simulation, pytest.mark.long]
+pytestmark = [pytest.mark.simulation, pytest.mark.deep]
 
 
 def make_large(cluster, copy_s):

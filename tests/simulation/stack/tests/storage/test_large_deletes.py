@@ -35,7 +35,7 @@ def one_small_step_per_iteration(monkeypatch):
     monkeypatch.setattr(ApplyBudget, "charge", charge)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_watchers_and_readers_see_a_cross_shard_delete_whole() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client(timeout=10)
@@ -56,7 +56,7 @@ def test_watchers_and_readers_see_a_cross_shard_delete_whole() -> None:
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_long_delete_costs_no_election_no_lease_and_no_other_shard(monkeypatch) -> None:
     is_held = False
 
@@ -121,6 +121,7 @@ def test_a_lock_is_renewed_during_a_delete_that_outlasts_its_timeout(monkeypatch
     run(scenario)
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("ending", ["revoke", "release"])
 def test_a_renewal_does_not_overtake_the_end_of_its_lease_behind_a_delete(monkeypatch, ending) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -150,7 +151,7 @@ def test_a_renewal_does_not_overtake_the_end_of_its_lease_behind_a_delete(monkey
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_the_claim_of_a_job_and_a_lock_that_is_renewed_with_it_survive_a_long_delete(monkeypatch) -> None:
     async def scenario(cluster: Cluster) -> None:
         client, lost = cluster.client(timeout=20), []
@@ -171,6 +172,7 @@ def test_the_claim_of_a_job_and_a_lock_that_is_renewed_with_it_survive_a_long_de
     run(scenario)
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("write", ["delete", "put", "txn", "resolve"])
 def test_a_renewal_does_not_overtake_a_write_that_ends_the_lease_of_a_key(monkeypatch, write) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -213,7 +215,7 @@ def delay_flushes(cluster: Cluster, seconds: float) -> None:
         host.disk.hung_until["store"] = cluster.now + seconds
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_shard_keeps_serving_while_a_large_delete_is_flushed(monkeypatch) -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client(timeout=1)
@@ -237,7 +239,7 @@ def test_a_shard_keeps_serving_while_a_large_delete_is_flushed(monkeypatch) -> N
     run(scenario, store=config.Store(flush_interval_ms=500, unflushed_entries_max=8))
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_second_large_delete_waits_for_the_flush_of_the_first_without_delaying_other_writes() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client(timeout=20)
@@ -270,6 +272,7 @@ def test_a_follower_with_a_slow_store_holds_one_large_delete_at_a_time() -> None
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_small_entry_with_several_steps_does_not_wait_for_the_delete_of_another_shard() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client(timeout=1)
@@ -304,7 +307,7 @@ def test_a_node_holds_the_large_delete_of_one_shard_at_a_time(monkeypatch) -> No
     run(scenario, size=1)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_many_leased_keys_are_loaded_outside_the_event_loop_after_a_split_a_snapshot_and_a_restart(monkeypatch) -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client(timeout=20)

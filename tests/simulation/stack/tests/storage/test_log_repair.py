@@ -52,7 +52,7 @@ async def starts(cluster: Cluster, node: Host, damaged: list[tuple[str, int]]) -
     return True
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("seed", range(3))
 def test_corrupted_entries_are_fetched_from_peers_and_no_acknowledged_write_is_lost(seed: int) -> None:
     async def scenario(cluster: Cluster) -> None:

@@ -16,7 +16,7 @@ from tests.simulation.stack.helpers.placement import outsiders, sharded
 from tests.simulation.stack.scenarios.scale_out import THREE
 from tests.simulation.stack.simulator.cluster import LIMITS, LOG, run
 
-pytestmark = [pytest.mark.simulation, pytest.mark.long]
+pytestmark = [pytest.mark.simulation, pytest.mark.deep]
 
 VALUE = bytes(15 * KiB)
 WRITE_INTERVAL_S = 0.2

@@ -81,7 +81,7 @@ async def _assert_rejected(cluster: Cluster, node: Host, copy: Disk) -> None:
     assert all(call.args[0] in others for call in receive.call_args_list)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("size", [3, 5])
 def test_the_evidence_survives_when_the_other_nodes_crash_one_after_another(size: int) -> None:
     async def scenario(cluster: Cluster) -> None:

@@ -45,7 +45,7 @@ async def limit(cluster: Cluster, client: SimulatedClient, prefix: str | bytes, 
     await cluster.sleep(SETTLED_S)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_quota_contains_a_runaway_writer_while_another_application_keeps_working() -> None:
     quota, bytes_per_s = 100_000, 50_000
 
@@ -241,7 +241,7 @@ def test_etcds_clients_get_the_name_of_the_quota_and_can_join_a_lock() -> None:
     run(scenario, size=1, etcd=True)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_the_usage_stays_exact_through_splits_expiry_restarts_a_move_and_a_recovery() -> None:
     async def scenario(cluster: Cluster) -> None:
         client, (n1, n2, n3) = await recovery.paused(cluster), cluster.nodes
@@ -267,7 +267,7 @@ def test_the_usage_stays_exact_through_splits_expiry_restarts_a_move_and_a_recov
     recovery.run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_an_unavailable_shard_keeps_its_usage_even_on_a_node_that_restarts() -> None:
     async def scenario(cluster: Cluster) -> None:
         client, (n1, n2, n3) = await recovery.paused(cluster, "a/m"), cluster.nodes
@@ -290,7 +290,7 @@ def test_an_unavailable_shard_keeps_its_usage_even_on_a_node_that_restarts() -> 
     recovery.run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_restore_brings_back_the_quotas_and_is_not_blocked_by_them(tmp_path: Path) -> None:
     async def back_up(cluster: Cluster) -> None:
         client = cluster.client()

@@ -21,7 +21,7 @@ from tests.simulation.stack.simulator import cluster as simulated
 from tests.simulation.stack.simulator.cluster import Cluster, Scenario
 from tests.simulation.stack.simulator.host import Host
 
-pytestmark = [pytest.mark.simulation, pytest.mark.long]
+pytestmark = [pytest.mark.simulation, pytest.mark.deep]
 
 KEY, RIGHT, WRONG = KEYS[25], b"value", b"wrong"
 

@@ -82,7 +82,7 @@ async def interrupt(cluster: Cluster, path: Path, step: str, skipped: int = 0) -
         await restore_into(cluster, path)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("size", [1, 5])
 def test_a_cluster_of_any_size_gets_the_rows_shards_and_settings(file: Path, size: int) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -103,7 +103,7 @@ def test_a_cluster_of_any_size_gets_the_rows_shards_and_settings(file: Path, siz
     run(scenario, size=size)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize(
     ("step", "skipped"),
     [
@@ -131,7 +131,7 @@ def test_an_interrupted_restore_survives_a_restart_and_is_resumed(file: Path, st
     run(scenario, size=1)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("size", [1, 5])
 def test_the_cluster_completes_a_restore_that_has_opened_its_first_shard(file: Path, size: int) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -181,7 +181,7 @@ def test_an_earlier_restore_of_the_first_shard_does_not_open_the_others() -> Non
     run(scenario, size=1)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_closed_cluster_serves_nothing_but_its_nodes_stay_ready(file: Path, tmp_path: Path) -> None:
     async def scenario(cluster: Cluster) -> None:
         watcher = cluster.client(timeout=60)
@@ -211,7 +211,7 @@ def test_a_closed_cluster_serves_nothing_but_its_nodes_stay_ready(file: Path, tm
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_restore_continues_through_leader_kills_and_splits(file: Path) -> None:
     async def scenario(cluster: Cluster) -> None:
         keys, seen = iter(["a20", "n20", "o"]), set[str]()
@@ -233,7 +233,7 @@ def test_a_restore_continues_through_leader_kills_and_splits(file: Path) -> None
     run(scenario)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_leases_are_linked_and_expire_counted_from_the_finish(file: Path) -> None:
     async def scenario(cluster: Cluster) -> None:
         await interrupt(cluster, file, "restore_finish")
@@ -412,7 +412,7 @@ async def token(client: SimulatedClient, name: str) -> int:
         return lock.token
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("history", ["formed", "upgraded", "raised floor", "recovered"])
 def test_tokens_exceed_those_of_the_source_and_of_an_earlier_restore(tmp_path: Path, history: str) -> None:
     """The source issues tokens after its backup. All clusters are formed within the same minute."""

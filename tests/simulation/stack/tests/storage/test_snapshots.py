@@ -34,7 +34,7 @@ async def until_truncated(cluster: Cluster, slot: int) -> None:
     await cluster.until(lambda: all(base(node) > slot for node in cluster.nodes if node.serves), 30.0)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("seed", range(3))
 def test_a_replica_that_was_down_catches_up_by_snapshot_under_load(seed: int) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -90,7 +90,7 @@ def test_a_snapshot_contains_exactly_the_uncompacted_history() -> None:
     run(scenario, seed=8, store=FLUSHING, log=SHORT)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("everywhere", [False, True])
 def test_a_lost_store_is_rebuilt_and_its_replica_votes_meanwhile(everywhere: bool) -> None:
     """With `everywhere` every node loses its store, one after the other."""
@@ -112,7 +112,7 @@ def test_a_lost_store_is_rebuilt_and_its_replica_votes_meanwhile(everywhere: boo
     run(scenario, seed=5, store=FLUSHING, log=SHORT)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 def test_a_node_that_has_lost_its_store_still_counts_toward_a_quorum() -> None:
     """Its promise and its votes are in the log. Any node with a store can send the snapshot, even without a leader."""
 
@@ -136,7 +136,7 @@ def test_a_node_that_has_lost_its_store_still_counts_toward_a_quorum() -> None:
     run(scenario, seed=6, store=FLUSHING, log=SHORT)
 
 
-@pytest.mark.long
+@pytest.mark.deep
 @pytest.mark.parametrize("seed", quick_and_deep([0], [1, 2]))
 def test_a_snapshot_transfer_survives_a_power_loss_at_any_time(seed: int) -> None:
     """The receiver or the sender loses power. All replicas must then agree, and keep every acknowledged write."""

@@ -8,7 +8,7 @@ from ostraka_server.config import KiB, Log
 from ostraka_server.hosting.split_preparation import SplitPreparation
 from tests.simulation.stack.simulator.cluster import run
 
-pytestmark = [pytest.mark.simulation, pytest.mark.long]
+pytestmark = [pytest.mark.simulation, pytest.mark.deep]
 
 SHORT_LOG = Log(segment_bytes=512 * KiB, retain_entries=10)
 
