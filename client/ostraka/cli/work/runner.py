@@ -197,7 +197,7 @@ def _connection(session: Session, core: Core | None) -> dict[str, Any]:
     if core is None:
         return {}
 
-    transport = core.twin().options.transport
+    transport: Any = core.twin().options.transport
     source = None
     if isinstance(transport, WithToken):
         source = transport._source

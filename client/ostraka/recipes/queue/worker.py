@@ -136,6 +136,17 @@ def start_task(handler: Handler, job: Job) -> asyncio.Task[BaseException | None]
     return task
 
 
+def _report_failure(job: Job, problem: str, error: BaseException | None = None) -> None:
+    """Log a failed attempt. The queue's own warning about a tight loop misses a worker, which pauses between them."""
+    claim = job._claim
+    if not claim._mover.policy:
+        problem += (
+            "; it blocks the jobs behind it until it succeeds: pass backoff=(1, 300) and max_deliveries=10 to "
+            "client.queue()"
+        )
+    _logger.error("%s has failed in attempt %d: %s", claim.name, job.attempts, problem, exc_info=error)
+
+
 def _report_late(job: Job, problem: str) -> bool:
     """Log why a handler is abandoned, if it has finished its job or may have. Return whether that is the case."""
     claim = job._claim
@@ -349,7 +360,7 @@ class Worker:
             ending = UNUSED
             _logger.error("%s is returned without using an attempt, because %s", job._claim.name, BLOCKED)
         else:
-            _logger.error("%s has failed in attempt %d: %s", job._claim.name, job.attempts, problem)
+            _report_failure(job, problem)
 
         await asyncio.wait((self._finish(self._take_away(job, handling, ending)),))
         if blockers and not self._is_stopping:  # The slot's next job would wait for the same executor.
@@ -391,7 +402,7 @@ class Worker:
         if claim.is_finished:
             _logger.error(AFTER_FINISHING, claim.name, problem, exc_info=error)
         else:
-            _logger.error("%s has failed in attempt %d: %s", claim.name, job.attempts, problem, exc_info=error)
+            _report_failure(job, problem, error)
         return self._finish(self._release(job, Ending("failed", problem)))
 
     def _finish(self, work: Coroutine[Any, Any, Result]) -> asyncio.Task[Result]:

@@ -84,6 +84,20 @@ def test_any_exception_is_logged_and_costs_an_attempt_but_no_slot(error, caplog)
     assert record.getMessage().startswith("job 1 of queue 'work' has failed in attempt 1: ")
 
 
+@pytest.mark.parametrize("backoff", [None, (1, 300)])
+@pytest.mark.parametrize("value", ["not a number", "100"])
+def test_a_failure_that_blocks_the_queue_names_the_remedy(backoff, value, caplog):
+    async def scenario(cluster):
+        queue = await filled(cluster.client(), value, backoff=backoff, max_deliveries=None)
+        running = asyncio.create_task(queue.run(Sleeper(cluster), time_limit=0.5))
+        await cluster.sleep(1)
+        queue.stop()
+        await running
+
+    run(scenario, size=1)
+    assert ("pass backoff=(1, 300)" in warnings(caplog)[0]) == (backoff is None)
+
+
 def test_a_handler_can_finish_its_job_and_a_burst_includes_the_jobs_that_it_adds(caplog):
     async def scenario(cluster):
         async def handler(job):
