@@ -7,9 +7,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from ostraka import Client, QuotaExceeded, Retryable, aio
+from ostraka import Client, QuotaExceeded, aio
 from ostraka._routing import ambient
-from ostraka.integrations._outages import Breaker
 from ostraka.testing import ClusterMixin, _pool, mixin, run_jobs
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
@@ -154,16 +153,6 @@ def test_a_quota_ends_with_its_test(pool):
             client.put(f"orders/{client.increment('count')}", "paid")
     with pool.lend(OPTIONS) as cluster:
         cluster.client(timeout=60).put("orders/1", "paid")
-
-
-def test_an_outage_of_a_rate_limiter_ends_with_its_test(pool):
-    breaker = Breaker(None, lambda probe: probe.close() or (lambda: True))
-    with pool.lend(OPTIONS):
-        for _ in range(2):
-            with suppress(Retryable), breaker.guard("key"):
-                raise Retryable("outage")
-    with breaker.guard("key"):
-        pass
 
 
 @pytest.mark.parametrize("base", [unittest.TestCase, unittest.IsolatedAsyncioTestCase])

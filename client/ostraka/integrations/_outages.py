@@ -9,7 +9,6 @@ from contextlib import contextmanager
 from typing import Any, Final
 
 from ostraka import OstrakaError, OutcomeUnknown, Retryable
-from ostraka._shared import isolation
 
 FAILURES_MAX: Final = 2
 """The number of calls that must fail one after another. One failure can be due to an election."""
@@ -53,7 +52,6 @@ class Breaker:
             yield
         except (Retryable, OutcomeUnknown) as error:
             if changes == self._changes:
-                isolation.restore_after_test(self, "_failures", "_error")
                 self._count(self._failures + 1)
                 if self._failures >= FAILURES_MAX:
                     self._error, self._key, self._idle_probes = error.again(), key, 0
@@ -71,8 +69,6 @@ class Breaker:
             try:
                 await self._read(self._key)
             except Retryable as error:
-                if self._error is None:  # The test kit has reset the breaker.
-                    break
                 self._error = error.again()
             except OstrakaError:  # The next call reports this error itself.
                 break
