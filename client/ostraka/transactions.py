@@ -23,19 +23,22 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import suppress
 from contextvars import ContextVar
 from datetime import datetime
+from itertools import islice
+from operator import index
 from types import TracebackType
 from typing import Any, Final, Protocol, Self, SupportsBytes, TypeVar, overload
 
 from ostraka._calls.bulk import key_windows
 from ostraka._calls.caller import Caller
 from ostraka._calls.reservations import READS, WRITES, CommitCompares, Footprint, Reservation, Values
-from ostraka._calls.scan import Scan
+from ostraka._calls.scan import PAGE_KEYS, Scan
 from ostraka._calls.write_buffer import WriteBuffer
 from ostraka._client.transactional import check_not_generator
-from ostraka._codec import END_OF_KEYS, Bytes, Duration, Fence, Leased, as_bytes, key_or_range, key_range
+from ostraka._codec import END_OF_KEYS, Bytes, Duration, Fence, Leased, as_bytes, key_or_range, key_range, next_key
 from ostraka._shared.deprecation import deprecated, warns_of_positional_end
 from ostraka.clock import Clock
 from ostraka.errors import Aborted, AnswerLost, OstrakaError, OutcomeUnknown, TooLarge
+from ostraka.position import Position
 from ostraka.txn import Compare, Enqueue, Increment, Operation, Put, Txn, mod_revision
 from ostraka.v1 import kv_pb2
 from ostraka.v1.common_pb2 import RESERVED
@@ -66,7 +69,9 @@ class _Store(Protocol):
 
     async def get_many(self, keys: Iterable[bytes], *, timeout: float | None) -> list[KeyValue | None]: ...
 
-    def range(self, start: bytes, end: bytes | None, *, timeout: float | None) -> Scan: ...
+    def range(
+        self, start: bytes, end: bytes | None, *, page_size: int, descending: bool, timeout: float | None
+    ) -> Scan: ...
 
     async def txn(self, compares: Iterable[Compare], *, timeout: float | None) -> TxnResult: ...
 
@@ -201,30 +206,60 @@ class Transaction:
             self._known |= await self._reservation.add(keys, deadline)
 
     async def range(
-        self, start: Bytes | None = None, end: Bytes | None = None, *, prefix: Bytes | None = None
+        self,
+        start: Bytes | None = None,
+        end: Bytes | None = None,
+        *,
+        prefix: Bytes | None = None,
+        limit: int | None = None,
+        descending: bool = False,
     ) -> list[KeyValue]:
         """Read the keys in [start, end) or with `prefix`, taking the transaction's own writes into account.
 
-        The commit fails if another client creates, changes or deletes a key in the range in the meantime.
+        The commit fails if another client creates, changes or deletes a key in the range in the meantime. If the result
+        has `limit` keys, that applies only to the part of the range up to the last of them.
+
+        Args:
+            start, end: The first key, and the excluded end of the range. Each is unbounded by default.
+            prefix: Read all keys that start with this, instead of `start` and `end`.
+            limit: The maximum number of keys to return. Available since 0.6.
+            descending: If true, begin with the highest key. Available since 0.6.
 
         Returns:
-            The keys and their values, in key order.
+            The keys and their values, sorted by key.
 
         Raises:
             OstrakaError: The read failed, as in `Client.range`.
             RuntimeError: The transaction function has already returned.
+
+        Example:
+            newest = await tx.range(prefix="ledger/", limit=1, descending=True)
         """
         first, last = key_range(start, end, prefix)
+        timeout = self._left()
+        if limit is not None and index(limit) < 0:
+            raise ValueError(f"limit must be 0 or more; got {limit}")
+        if limit == 0:
+            return []
+
         self._reservation.will_use((first,))
-        scan = self._client.range(first, None if last == END_OF_KEYS else last, timeout=self._left())
-        found = {kv.key: kv async for kv in scan}
+        page_size = PAGE_KEYS if limit is None else int(min(limit + self._writes.deletes_max(first, last), PAGE_KEYS))
+        until = None if last == END_OF_KEYS else last
+        scan = self._client.range(first, until, page_size=page_size, descending=descending, timeout=timeout)
+
+        # Buffered puts of new keys do not count toward the limit here, because unread keys may precede them.
+        found: dict[bytes, KeyValue] = {}
+        while not scan.ended and (limit is None or self._writes.count_kept(found) < limit):
+            found.update((kv.key, kv) for kv in await scan.page())
+        rows = list(islice(self._writes.apply_to(found, first, last, descending=descending), limit))
+
+        if len(rows) == limit and descending:
+            first = rows[-1].key
+        elif len(rows) == limit:
+            last = next_key(rows[-1].key)
         assert scan.position is not None, "the scan has read a page"
-        parts = scan.position.wire.parts
-        for number, part in enumerate(parts):
-            until = parts[number + 1].start if number + 1 < len(parts) else last
-            compare = kv_pb2.Compare(key=max(part.start, first), range_end=until, unchanged_since=part.revision)
-            self._ranges.append(Compare(compare))
-        return self._writes.apply_to(found, first, last)
+        self._ranges += _unchanged_since(scan.position, first, last)
+        return rows
 
     def put(
         self,
@@ -595,6 +630,17 @@ class Attempts:
         if self._is_at_head:
             self._is_at_head = False
             self._queue.leave()
+
+
+def _unchanged_since(position: Position, start: bytes, range_end: bytes) -> Iterator[Compare]:
+    """Yield a compare for each shard of a position that overlaps a range: its part of the range has not changed."""
+    parts = position.wire.parts
+    ends = [*(part.start for part in parts[1:]), END_OF_KEYS]
+    for part, part_end in zip(parts, ends, strict=True):
+        key = max(part.start, start)
+        until = min({part_end, range_end} - {END_OF_KEYS}, default=END_OF_KEYS)
+        if until == END_OF_KEYS or key < until:
+            yield Compare(kv_pb2.Compare(key=key, range_end=until, unchanged_since=part.revision))
 
 
 def _revision_of(kv: KeyValue | None) -> int:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import math
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from operator import index
 from typing import Any, Final
@@ -94,11 +95,24 @@ class WriteBuffer:
             value = as_bytes(write.value)
         return KeyValue(key, value, _PUT_NOW, _PUT_NOW, _PUT_NOW)
 
-    def apply_to(self, found: dict[bytes, KeyValue], start: bytes, range_end: bytes) -> list[KeyValue]:
-        """Return the keys of a range after applying the buffered writes to `found`."""
-        kept: dict[bytes, KeyValue | None] = {key: kv for key, kv in found.items() if not self.has(key)}
-        kept.update((key, self.get(key, found.get(key))) for key in self._puts if _within(key, start, range_end))
-        return [kv for key in sorted(kept) if (kv := kept[key]) is not None]
+    def deletes_max(self, start: bytes, range_end: bytes) -> float:
+        """Return an upper bound, which may be infinite, on the number of keys that are deleted in a range."""
+        if any(_within(key, start, range_end) or _within(start, key, end) for key, end in self._deleted_ranges):
+            return math.inf
+        return sum(put is None and _within(key, start, range_end) for key, put in self._puts.items())
+
+    def count_kept(self, keys: Iterable[bytes]) -> int:
+        """Count those of some stored keys that are not deleted."""
+        return sum(self._puts.get(key) is not None or not self.has(key) for key in keys)
+
+    def apply_to(
+        self, found: dict[bytes, KeyValue], start: bytes, range_end: bytes, *, descending: bool
+    ) -> Iterator[KeyValue]:
+        """Yield the keys of a range in order, after applying the buffered writes to `found`. Raises NotACounter."""
+        added = (key for key in self._puts if key not in found and _within(key, start, range_end))
+        for key in sorted([*found, *added], reverse=descending):
+            if (kv := self.get(key, found.get(key))) is not None:
+                yield kv
 
     def operations(self) -> Iterator[Operation[Any]]:
         """Yield the buffered writes as operations.
