@@ -15,34 +15,37 @@ run, the transaction reserves its keys, so that transactions on the same keys ta
 
 from __future__ import annotations
 
-import asyncio
 import inspect
-import random
-import weakref
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import suppress
-from contextvars import ContextVar
 from datetime import datetime
 from itertools import islice
 from operator import index
 from types import TracebackType
-from typing import Any, Final, Protocol, Self, SupportsBytes, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, Protocol, Self, SupportsBytes, TypeVar, cast, overload
 
 from ostraka._calls.bulk import key_windows
-from ostraka._calls.caller import Caller
 from ostraka._calls.reservations import READS, WRITES, CommitCompares, Footprint, Reservation, Values
+from ostraka._calls.retry_queue import RetryQueue
 from ostraka._calls.scan import PAGE_KEYS, Scan
 from ostraka._calls.write_buffer import WriteBuffer
+from ostraka._client import enclosing
 from ostraka._client.transactional import check_not_generator
 from ostraka._codec import END_OF_KEYS, Bytes, Duration, Fence, Leased, as_bytes, key_or_range, key_range, next_key
 from ostraka._shared.deprecation import deprecated, warns_of_positional_end
 from ostraka.clock import Clock
 from ostraka.errors import Aborted, AnswerLost, OstrakaError, OutcomeUnknown, TooLarge
 from ostraka.position import Position
+from ostraka.recipes.queue.acks import Acks
+from ostraka.recipes.queue.job import Job
+from ostraka.recipes.store import KeyStore
 from ostraka.txn import Compare, Enqueue, Increment, Operation, Put, Txn, mod_revision
 from ostraka.v1 import kv_pb2
 from ostraka.v1.common_pb2 import RESERVED
 from ostraka.values import KeyValue, TxnResult
+
+if TYPE_CHECKING:
+    from ostraka._typed.queue import TypedJob
 
 __all__ = ["Transaction"]
 
@@ -50,16 +53,6 @@ Result = TypeVar("Result")
 
 QUEUE_WAIT_S: Final = 0.5
 """The maximum time for which a conflicting transaction waits for the retries of the client's other transactions."""
-PAUSE_S: Final = 0.002
-PAUSE_MAX_S: Final = 0.05
-"""The upper limit of the random pause before a conflicting transaction is retried.
-
-The pause's range grows by `PAUSE_S` with each conflict until it reaches this limit.
-"""
-
-_enclosing: Final = ContextVar[tuple["weakref.ref[Transaction]", ...]]("ostraka_transactions", default=())
-"""The transactions that this thread or task has entered. Those that are no longer active are removed lazily, because a
-block can be left in another context than the one in which it was entered."""
 
 
 class _Store(Protocol):
@@ -116,6 +109,7 @@ class Transaction:
         self._ranges: list[Compare] = []
         self._writes = WriteBuffer()
         self._jobs: list[Enqueue] = []
+        self._acks = Acks(cast(KeyStore, client))
         self._required: list[Compare] = []
         self._outcome: bool | Exception | None = None
         """The result or exception of `commit`, or None while the transaction is open."""
@@ -134,7 +128,8 @@ class Transaction:
             state = "outcome unknown"
         else:
             state = "committed" if self._outcome is True or isinstance(self._outcome, AnswerLost) else "not committed"
-        return f"{state}, reads={len(self._reads) + len(self._ranges)}, writes={len(self._writes) + len(self._jobs)}"
+        writes = len(self._writes) + len(self._jobs) + len(self._acks.jobs)
+        return f"{state}, reads={len(self._reads) + len(self._ranges)}, writes={writes}"
 
     async def get(self, key: Bytes, *, for_update: bool = False) -> KeyValue | None:
         """Read a key, taking the transaction's own writes into account.
@@ -277,7 +272,7 @@ class Transaction:
         Raises:
             RuntimeError: The transaction has ended.
         """
-        self._check_open()
+        self._begin_write()
         self._writes.put(Put(as_bytes(key), as_bytes(value), lease=lease, ttl=ttl, keep_ttl=keep_ttl))
 
     def increment(self, key: Bytes, by: int = 1, *, ttl: Duration | None = None) -> None:
@@ -290,7 +285,7 @@ class Transaction:
             NotACounter: The transaction itself has put a value that is not an integer, or its increments overflow.
             RuntimeError: The transaction has ended.
         """
-        self._check_open()
+        self._begin_write()
         self._writes.increment(Increment(as_bytes(key), by, ttl=ttl))
 
     @overload
@@ -309,7 +304,7 @@ class Transaction:
         Raises:
             RuntimeError: The transaction has ended.
         """
-        self._check_open()
+        self._begin_write()
         self._writes.delete(*key_or_range(key, end, prefix))
 
     def enqueue(
@@ -328,8 +323,35 @@ class Transaction:
         Raises:
             RuntimeError: The transaction has ended.
         """
-        self._check_open()
+        self._begin_write()
         self._jobs.append(Enqueue(queue, value, delay=delay, at=at, key=key))
+
+    def ack(self, job: Job | TypedJob[Any]) -> None:
+        """Acknowledge a job if and when the transaction commits, so that its writes take effect exactly once.
+
+        If the job's claim has ended, the commit writes nothing and raises `JobLost`, which is not retried. If the
+        transaction fails, `Queue.run` and the job's `with` block release the job. Available since 0.6.
+
+        Args:
+            job: A job of a plain or typed queue in the same cluster.
+
+        Raises:
+            JobLost: `Queue.run` has already released the job, for example at its time limit.
+            RuntimeError: The transaction has ended, or the job was already acknowledged or released.
+
+        Example:
+            @client.transactional
+            async def credit(tx, job):
+                account = await tx.get("account")
+                tx.put("account", str(int(account.value) + int(job.text)))
+                tx.ack(job)
+        """
+        plain = getattr(job, "raw", job)
+        if not isinstance(plain, Job):
+            raise TypeError(f"job must come from take() or run() of a queue of ostraka.aio.Client; got {job!r:.100}")
+
+        self._check_open()
+        self._acks.add(plain)
 
     def require(self, *compares: Compare) -> None:
         """Add conditions that must be true for the transaction to commit, for example `tx.require(held(lock))`.
@@ -350,24 +372,28 @@ class Transaction:
 
         Raises:
             Aborted: A compare that was passed to `require` is false, or the keys did not become free in time.
+            JobLost: The claim on a job that was passed to `ack` has ended. Nothing was written.
             OutcomeUnknown: No response arrived. The transaction was applied completely or not at all.
         """
         if self._outcome is None:
             self._outcome = OutcomeUnknown("the commit was cancelled or is still in flight")
+            self._acks.is_open = False
             try:
                 self._outcome = await self._commit()
             except Exception as error:
                 self._outcome = error
             finally:
                 if self._owns_reservation or self._outcome is not False:
-                    self._reservation.release()
+                    self._release()
         if isinstance(self._outcome, Exception):
             raise self._outcome
         return self._outcome
 
     async def _commit(self) -> bool:
         operations = [*self._writes.operations(), *self._jobs]
-        if not operations and not self._required and self._fence is None:
+        if self._acks.jobs:
+            await self._reservation.reserver.move_to_loop()  # Only the event loop may change a claim.
+        elif not operations and not self._required and self._fence is None:
             return await self.holds()
 
         timeout = self._timeout()
@@ -393,7 +419,11 @@ class Transaction:
         unchanged = self._unchanged()
         reads = [Txn(unchanged)] if self._required else []  # Distinguishes a conflict from a false requirement.
         compares = CommitCompares([*unchanged, *self._required], reservation if operations else None)
-        done = await self._txn(compares, timeout, then=operations, otherwise=reads, fence=self._fence)
+        if self._acks.jobs:
+            txn = Txn(compares, then=operations, otherwise=reads)
+            done = await self._explained(self._acks.commit(txn, self._fence, timeout, compares.reservation))
+        else:
+            done = await self._txn(compares, timeout, then=operations, otherwise=reads, fence=self._fence)
         self.revision = done.revision
 
         if done.succeeded and compares.reservation:
@@ -420,6 +450,7 @@ class Transaction:
         """Yield the start of each key and range that was read or written."""
         for key, _ in (*self._read_keys(), *self._writes.written()):
             yield key
+        yield from self._acks.keys()
 
     def _note_changed(self, values: Values) -> bool:
         """Return whether one of `values` differs from what the transaction has read, and record its key for errors."""
@@ -461,16 +492,14 @@ class Transaction:
         if self._outcome is not None or self._is_sealed:
             raise RuntimeError("the transaction has ended, so this write would be lost: start a new transaction")
 
+    def _begin_write(self) -> None:
+        self._check_open()
+        self._acks.note_write()
+
     def _enter(self) -> None:
         """Mark the transaction as active in this thread or task. Raises RuntimeError if it would be nested."""
-        active = [each for ref in _enclosing.get() if (each := ref()) and each._is_active and each._outcome is None]
-        if any(each._client is self._client and each is not self for each in active):
-            raise RuntimeError(
-                "transactions cannot be nested, because the inner one would commit even if the outer one fails: "
-                "pass the outer transaction to the inner function, as in `inner(tx, ...)`"
-            )
+        enclosing.enter(self)
         self._is_active = True
-        _enclosing.set(tuple(map(weakref.ref, (*active, self))))
 
     def _seal(self) -> None:
         """Reject further reads, such as those of a lazy iterator, once the transaction function has returned."""
@@ -482,8 +511,11 @@ class Transaction:
         return len(compares) < 2 or (await self._txn(compares, self._timeout())).succeeded
 
     async def _txn(self, compares: list[Compare], timeout: float | None, **rest: Any) -> TxnResult:
+        return await self._explained(self._client.txn(compares, **rest, timeout=timeout))
+
+    async def _explained(self, request: Awaitable[TxnResult]) -> TxnResult:
         try:
-            return await self._client.txn(compares, **rest, timeout=timeout)
+            return await request
         except TooLarge as error:
             if self._ranges:
                 error.add_note("The commit compares everything that was read: each key, and each range once per shard.")
@@ -512,36 +544,13 @@ class Transaction:
         """End the transaction without a commit. This makes no call, and any thread may use it."""
         self._outcome = self._outcome or False
         if self._owns_reservation:
-            self._reservation.release()
+            self._release()
 
-
-class RetryQueue:
-    """Serializes the retries of one client's transaction functions, if the cluster has no reservations."""
-
-    def __init__(self, caller: Caller, clock: Clock, rng: random.Random) -> None:
-        self._caller = caller
-        self._clock = clock
-        self._rng = rng
-        self._head = asyncio.Lock()
-
-    async def enter(self, deadline: float) -> bool:
-        """Wait until `deadline` for this transaction's turn to retry. If this returns True, call `leave` afterwards."""
-        entering = asyncio.ensure_future(self._head.acquire())
-        try:
-            await self._caller.pause(deadline, entering)
-        except BaseException:
-            if not entering.cancel():
-                self.leave()
-            raise
-        return not entering.cancel()
-
-    async def back_off(self, conflicts: int, seconds_max: float) -> None:
-        """Pause for a random time before a transaction's retry, to avoid another conflict with other clients."""
-        await self._clock.sleep(min(self._rng.uniform(0, min(PAUSE_MAX_S, PAUSE_S * conflicts)), seconds_max))
-
-    def leave(self) -> None:
-        """End this transaction's turn, so that the next conflicting transaction in the queue can retry."""
-        self._head.release()
+    def _release(self) -> None:
+        """Give up the reserved keys and the unacknowledged jobs, because no further run follows."""
+        self._reservation.release()
+        if self._outcome is not True:
+            self._acks.abandon()
 
 
 class Attempts:
@@ -582,15 +591,22 @@ class Attempts:
 
     def transaction(self) -> Transaction:
         """Return the transaction for the next run of a transaction function, active in the calling thread or task."""
+        previous = self._current
         self._seal()
+
         self._current = Transaction(self._client, self._fence, self._left, self._reservation)
+        if previous is not None:
+            self._current._acks.continue_from(previous._acks)
         self._current._enter()
         return self._current
 
     def finish(self) -> None:
         """End the last attempt, and release its keys. Any thread may call this."""
+        last = self._current
         self._seal()
         self._reservation.release()
+        if last is not None and last._outcome is not True:
+            last._acks.abandon()
 
     def _seal(self) -> None:
         """Reject further reads in the current attempt's transaction, because the transaction function has returned."""
@@ -610,10 +626,12 @@ class Attempts:
 
     async def pause(self) -> None:
         """Wait for the transaction's turn to run again. Raises Aborted if the timeout has expired."""
+        assert self._current is not None, "a run must precede a pause"
+        await self._current._acks.prepare_retry()
+
         reservation = self._reservation
         reservation.conflicts += 1
         if reservation.is_supported and reservation.values is None:  # Otherwise the commit has already waited.
-            assert self._current is not None, "a run must precede a pause"
             await self._current._reserve_again(self._deadline, was_rejected=False)
 
         if reservation.is_supported:

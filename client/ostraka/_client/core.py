@@ -16,6 +16,7 @@ from google.protobuf.message import Message
 from ostraka._calls.batcher import Batcher
 from ostraka._calls.caller import Caller
 from ostraka._calls.reservations import Reserver
+from ostraka._calls.retry_queue import RetryQueue
 from ostraka._calls.writer import CLOSE_TIMEOUT_S, Writer
 from ostraka._client import loops
 from ostraka._codec import Duration, seconds_of
@@ -27,7 +28,6 @@ from ostraka._shared.waiting import Backoff, Retry
 from ostraka.balancing import Policy
 from ostraka.clock import BootClock, Clock
 from ostraka.errors import OstrakaError, OutcomeUnknown, Unsupported, _RpcNotUpgraded
-from ostraka.transactions import RetryQueue
 from ostraka.transport import Method, Response, Transport, process
 from ostraka.transport.credentials import WithToken
 from ostraka.transport.grpc import GrpcTransport

@@ -22,6 +22,7 @@ from typing import Any, Final, Literal
 
 from ostraka._calls.scan import PAGE_KEYS
 from ostraka._client.base import core_of
+from ostraka._client.enclosing import outside_transactions
 from ostraka._codec import Bytes, Duration, Fence, seconds_of, ttl_of
 from ostraka._leases.waits import Waits
 from ostraka.errors import WaitCancelled
@@ -273,7 +274,7 @@ class Queue:
         settings = Settings.checked(concurrency, time_limit, shutdown_timeout, burst, rotate, stop_on_sigterm)
         routes = routes_of(self, handler, lower_priority, is_blocking=False)
         worker = Worker([(queue, partial(start_task, function)) for queue, function in routes], settings)
-        with worker.stoppable():
+        with outside_transactions(), worker.stoppable():
             await worker.run()
 
     def cancel(self) -> None:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import weakref
-from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any, cast
 
@@ -56,6 +56,7 @@ class Claim:
         self.is_finished = False
         """Whether the job was acknowledged or released through this claim."""
         self.ack_was_tried = False
+        """Whether the program has asked for an acknowledgement, so that the SDK must not send one of its own."""
         self.ack_error = ""
         """The description of the error with which the latest acknowledgement failed."""
         self._leasing = core_of(mover.client).leasing
@@ -110,35 +111,73 @@ class Claim:
         `send` replaces the transaction, unless an earlier acknowledgement is in doubt.
         """
         self.ack_was_tried = True
+        self.check_can_ack()
+        was_in_doubt = self._ack_is_in_doubt
+        try:
+            with self.sending_ack():
+                if send is not None and not was_in_doubt:
+                    done = await send()
+                else:
+                    done = await self._finish(operations, [Get(self.job.key)] if was_in_doubt else [], timeout)
+        except Retryable as error:
+            if was_in_doubt:
+                raise OutcomeUnknown(f"the earlier acknowledgement of {self.name} may have been applied") from error
+            raise
+
+        if done:
+            self.note_acknowledged()
+            return TxnResult(done.revision, True, done.results[: len(operations)], tuple(operations))
+        self._ack_is_in_doubt = was_in_doubt and done.results[0] is None
+        raise self.note_lost()
+
+    def check_can_ack(self) -> None:
+        """Raise JobLost if the claim belongs to another process, or RuntimeError if it is finished."""
         if self.is_inherited:
             raise JobLost(f"{self.name} belongs to the parent of this process")
         if self.is_finished:
             raise RuntimeError(f"{self.name} was already acknowledged or released: call ack() at most once")
-        was_in_doubt, self._ack_is_in_doubt = self._ack_is_in_doubt, True
-        report, self.held.on_lost = self.held.on_lost, lambda: None  # A renewal may find the lease already ended.
+
+    @contextmanager
+    def sending_ack(self) -> Iterator[None]:
+        """Record whether the acknowledgement that a `with` block sends stays in doubt."""
+        was_in_doubt = self._ack_is_in_doubt
+        self._ack_is_in_doubt = True
+        report = self.held.on_lost
+        self.held.on_lost = lambda: None  # A renewal may find the lease already ended.
         try:
-            if send is not None and not was_in_doubt:
-                done = await send()
-            else:
-                done = await self._finish(operations, [Get(self.job.key)] if was_in_doubt else [], timeout)
+            yield
         except AnswerLost as lost:  # The transaction was applied, but its condition may have been false.
             raise OutcomeUnknown(f"the response to the acknowledgement of {self.name} was lost: {lost.why}") from None
         except (Retryable, Permanent, TypeError, ValueError) as error:
-            self._ack_is_in_doubt, self.ack_error = was_in_doubt, describe(error)
-            if was_in_doubt and isinstance(error, Retryable):
-                raise OutcomeUnknown(f"the earlier acknowledgement of {self.name} may have been applied") from error
+            self._ack_is_in_doubt = was_in_doubt
+            self.ack_error = describe(error)
             raise
+        else:
+            self._ack_is_in_doubt = was_in_doubt
         finally:
             self.held.on_lost = report
+
+    def note_acknowledged(self) -> None:
+        """Record that the cluster has confirmed the acknowledgement."""
         self._keeper.drop(self.held)
-        self.held.is_lost = not done
-        if done:
-            self.is_finished = True
-            return TxnResult(done.revision, True, done.results[: len(operations)], tuple(operations))
-        if was_in_doubt and done.results[0] is None:
-            raise OutcomeUnknown(f"{self.name} was finished by the earlier acknowledgement, or another worker took it")
-        self._ack_is_in_doubt = False
-        raise JobLost(f"the claim on {self.name} ended before delivery {self.entry.deliveries} was acknowledged")
+        self.held.is_lost = False
+        self.is_finished = True
+
+    def note_lost(self) -> OstrakaError:
+        """Record that the claim no longer exists, and return the error for the acknowledgement (invariant 7)."""
+        self._keeper.drop(self.held)
+        self.held.is_lost = True
+        if self._ack_is_in_doubt:
+            return OutcomeUnknown(f"{self.name} was finished by the earlier acknowledgement, or another worker took it")
+        return JobLost(f"the claim on {self.name} ended before delivery {self.entry.deliveries} was acknowledged")
+
+    def markers_passed_on(self, operations: Sequence[Operation[Any]]) -> list[bytes]:
+        """Return the job's marker if the operations add a job with the same deduplication key, and otherwise none."""
+        keys = self._mover.keys
+        key = self.entry.key
+        if key and any((each.queue, each.key) == (keys.raw_name, key) for each in puts.enqueued(operations)):
+            return [keys.marker(key)]
+        return []
 
     def acknowledging(self, operations: Sequence[Operation[Any]] = (), *, frees_key: bool = True) -> Txn:
         """Return the transaction that acknowledges the job. `frees_key` deletes the marker of its deduplication key."""
@@ -151,15 +190,14 @@ class Claim:
     async def _finish(
         self, operations: Sequence[Operation[Any]], otherwise: Sequence[Operation[Any]], timeout: Duration | None
     ) -> TxnResult:
-        client, keys, key = self._mover.client, self._mover.keys, self.entry.key
-        successors = puts.enqueued(operations) if key else ()
-        passes_key_on = any((each.queue, each.key) == (keys.raw_name, key) for each in successors)
-        txn = self.acknowledging(operations, frees_key=not passes_key_on)
+        client = self._mover.client
+        passed_on = self.markers_passed_on(operations)
+        txn = self.acknowledging(operations, frees_key=not passed_on)
         if otherwise:
             txn = Txn(txn.compares, then=txn.then, otherwise=otherwise)
 
-        if passes_key_on:
-            return await puts.execute(client, txn, None, timeout, freed=keys.marker(key))
+        if passed_on:
+            return await puts.execute(client, txn, None, timeout, freed=passed_on)
         if operations or timeout is not None:
             return await client.txn(txn.compares, then=txn.then, otherwise=otherwise, timeout=timeout)
         return await self.claimant.combiner.execute(txn, self.job.key)

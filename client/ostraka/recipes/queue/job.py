@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
+import weakref
 from types import TracebackType
 from typing import Any, Self
 
 from ostraka._client.base import core_of
+from ostraka._client.enclosing import running_acks
 from ostraka._codec import Duration, delay_of
 from ostraka._leases.lease import logging_failure
 from ostraka._shared.background import shielded
@@ -35,6 +38,10 @@ class Job:
         self._claim = claim
         self._revocation = ""
         """The reason why `Queue.run` has taken the job away from its handler, if it has."""
+        self._has_joined = False
+        """Whether the acknowledgement has been part of a transaction, which the program may repeat."""
+        self._taken_in = {weakref.ref(acks): asyncio.get_running_loop() for acks in running_acks()}
+        """The runs of transactions within which the job was taken, each with the job's event loop."""
 
     def __repr__(self) -> str:
         return f"<ostraka {self._claim.name}, delivery {self.deliveries}>"
@@ -96,6 +103,9 @@ class Job:
 
         After any error but `JobLost`, the claim is still renewed, and it is safe to call this method again.
 
+        Inside a transaction, use `Transaction.ack` instead. If a running transaction of the same client has already
+        buffered a write, this call becomes part of its commit, and returns no results (since 0.6).
+
         Args:
             operations: Operations from `ostraka.txn` that are executed atomically with the acknowledgement.
                 An `Enqueue` may reuse the deduplication key of this job.
@@ -110,11 +120,20 @@ class Job:
             OutcomeUnknown: No response arrived in time. The job may have been acknowledged, with the operations.
             RuntimeError: This delivery was already acknowledged or released.
         """
-        process.check_fork()
-        if self._revocation:
-            raise JobLost(f"{self._claim.name} can no longer be acknowledged, because {self._revocation}")
+        self._check_not_revoked()
         self._check_loop()
-        return await self._claim.ack(operations, timeout)
+        running = running_acks()
+        for acks in running:
+            if (earlier := acks.separate.get(self)) is not None and not (operations or earlier.results):
+                return earlier  # The function runs again after a conflict, and must still reach its commit.
+        for acks in running:
+            if acks.accepts(self):
+                return acks.add(self, operations)
+
+        done = await self._claim.ack(operations, timeout)
+        for acks in running:
+            acks.note_separate(self, done)
+        return done
 
     async def release(self, *, delay: Duration | None = None, error: BaseException | str | None = None) -> None:
         """End this delivery as a failed attempt. The release continues if the call is cancelled.
@@ -160,6 +179,15 @@ class Job:
         """
         await self._end(Ending.postponed(delay))
 
+    def _check_not_revoked(self) -> None:
+        process.check_fork()
+        if self._revocation:
+            raise JobLost(f"{self._claim.name} can no longer be acknowledged, because {self._revocation}")
+
+    def _check_can_ack(self) -> None:
+        self._check_not_revoked()
+        self._claim.check_can_ack()
+
     def _check_loop(self) -> None:
         """Raise RuntimeError if the job is unfinished, and belongs to another event loop that has not ended.
 
@@ -194,12 +222,13 @@ class Job:
             return
 
         self._check_loop()
-        if error is not None or claim.ack_was_tried:
+        joins_again = self._has_joined and any(acks.accepts(self) for acks in running_acks())
+        if error is not None or (claim.ack_was_tried and not joins_again):
             with logging_failure(unless=False, what=claim.name):
                 await self._release(Ending.of(claim.ack_error if error is None else error))
             return
         try:
-            await claim.ack((), None)
+            await self.ack()
         except BaseException as failure:
             claim.release(Ending.of(failure))
             raise

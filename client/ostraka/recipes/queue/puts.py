@@ -88,12 +88,12 @@ async def execute(
     fence: Fence | Iterable[Fence] | None,
     timeout: Duration | None,
     *,
-    freed: bytes = b"",
+    freed: Sequence[bytes] = (),
     reservation: int | None = None,
 ) -> TxnResult:
-    """Execute a transaction that adds jobs.
+    """Execute a transaction that may add jobs.
 
-    `freed` is the marker of a job that the same transaction acknowledges. `reservation` is that of a commit.
+    `freed` has the markers of jobs that the same transaction acknowledges. `reservation` is that of a commit.
     """
     result, _ = await _execute(Call(client, timeout), txn, fence, freed, reservation)
     return result
@@ -150,7 +150,11 @@ async def put_many(
 
 
 async def _execute(
-    call: Call, txn: Txn, fence: Fence | Iterable[Fence] | None, freed: bytes = b"", reservation: int | None = None
+    call: Call,
+    txn: Txn,
+    fence: Fence | Iterable[Fence] | None,
+    freed: Sequence[bytes] = (),
+    reservation: int | None = None,
 ) -> tuple[TxnResult, _Plan]:
     """Execute a transaction that adds jobs, and return its result with the attempt that has succeeded."""
     client, jobs = call.client, list(enqueued([txn]))
@@ -177,12 +181,12 @@ async def _execute(
 class _Plan:
     """One attempt to execute a transaction that adds jobs."""
 
-    def __init__(self, call: Call, freed: bytes) -> None:
+    def __init__(self, call: Call, freed: Sequence[bytes]) -> None:
         self.guards: list[Compare] = []
         self._call = call
         self._keys: dict[bytes, Keys] = {}
         """The keys of each queue, by its name."""
-        self._holders: dict[bytes, int | None] = {freed: None}
+        self._holders: dict[bytes, int | None] = dict.fromkeys(freed)
         """The id of the unfinished job for each marker."""
         self._ids: dict[bytes, Iterator[int]] = {}
         """The reserved ids for each queue."""

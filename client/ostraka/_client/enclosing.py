@@ -1,0 +1,49 @@
+"""Tracks the transactions whose function or `with` block the current thread or task is running."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from ostraka.recipes.queue.acks import Acks
+    from ostraka.transactions import Transaction
+
+_enclosing: Final = ContextVar[tuple["weakref.ref[Transaction]", ...]]("ostraka_transactions", default=())
+"""The transactions that this thread or task has entered. Those that are no longer active are removed lazily, because a
+block can be left in another context than the one in which it was entered."""
+
+
+def enter(transaction: Transaction) -> None:
+    """Record that this thread or task runs a transaction. Raises RuntimeError if it would be nested."""
+    others = [each for each in _active() if each._outcome is None and each is not transaction]
+    if any(each._client is transaction._client for each in others):
+        raise RuntimeError(
+            "transactions cannot be nested, because the inner one would commit even if the outer one fails: "
+            "pass the outer transaction to the inner function, as in `inner(tx, ...)`"
+        )
+    _enclosing.set(tuple(map(weakref.ref, (*others, transaction))))
+
+
+def running_acks() -> list[Acks]:
+    """Return the acknowledgements of each enclosing transaction that has not committed."""
+    return [each._acks for each in _active() if each._outcome is not True] if _enclosing.get() else []
+
+
+@contextmanager
+def outside_transactions() -> Iterator[None]:
+    """Hide the enclosing transactions from a `with` block, and from the tasks that it starts."""
+    before = _enclosing.get()
+    _enclosing.set(())
+    try:
+        yield
+    finally:
+        if before:
+            _enclosing.set(before)
+
+
+def _active() -> Iterator[Transaction]:
+    return (each for reference in _enclosing.get() if (each := reference()) and each._is_active)
