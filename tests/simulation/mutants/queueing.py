@@ -9,9 +9,11 @@ from ostraka._client.core import Core
 from ostraka.recipes.queue import claims as queue_claims
 from ostraka.recipes.queue import moves as queue_moves
 from ostraka.recipes.queue import puts as queue_puts
+from ostraka.recipes.queue.acks import Acks
 from ostraka.recipes.queue.keys import Keys
 from ostraka.transactions import Transaction
 from ostraka.txn import Compare, Delete, Txn, exists
+from ostraka.values import TxnResult
 from tests.simulation.mutants.mutant import Patches
 
 
@@ -96,3 +98,29 @@ def enqueue_precedes_commit() -> Patches:
         return await original(tx)
 
     return [patch.object(Transaction, "_commit", commit)]
+
+
+def commit_ignores_claim() -> Patches:
+    """A transaction deletes its job without comparing the claim, so a worker that has lost the job commits too."""
+    original = queue_claims.Claim.acknowledging
+
+    def acknowledging(claim: queue_claims.Claim, *arguments: Any, **options: Any) -> Txn:
+        return Txn(then=original(claim, *arguments, **options).then)
+
+    return [patch.object(queue_claims.Claim, "acknowledging", acknowledging)]
+
+
+def ack_follows_commit() -> Patches:
+    """A transaction leaves its job to the worker, which acknowledges it after the commit."""
+    return [patch.object(Transaction, "ack", lambda tx, job: None)]
+
+
+def conflict_acknowledges_job() -> Patches:
+    """A commit that has conflicted deletes its jobs all the same."""
+    original = Acks.commit
+
+    async def commit(acks: Acks, txn: Txn, *arguments: Any) -> TxnResult:
+        deletes = [each for job in acks.jobs for each in job._claim.acknowledging().then]
+        return await original(acks, Txn(txn.compares, then=txn.then, otherwise=deletes), *arguments)
+
+    return [patch.object(Acks, "commit", commit)]

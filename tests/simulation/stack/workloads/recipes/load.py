@@ -18,13 +18,14 @@ from tests.simulation.stack.simulator.cluster import Cluster, SimulatedClient
 from tests.simulation.stack.tiers.plan import StackPlan
 from tests.simulation.stack.workloads.recipes.barriers import Barriers
 from tests.simulation.stack.workloads.recipes.context import Scene, Workload
+from tests.simulation.stack.workloads.recipes.credits import Credits
 from tests.simulation.stack.workloads.recipes.failing_jobs import FailingJobs
 from tests.simulation.stack.workloads.recipes.permits import ReadWriteLocks, Semaphores
 from tests.simulation.stack.workloads.recipes.queues import Queues
 from tests.simulation.violation import Violation
 
 WORKLOADS: tuple[Callable[[Scene], Workload], ...] = (Semaphores, ReadWriteLocks, Barriers)
-QUEUE_WORKLOADS: tuple[Callable[[Scene], Workload], ...] = (Queues, FailingJobs)
+QUEUE_WORKLOADS: tuple[Callable[[Scene], Workload], ...] = (Queues, FailingJobs, Credits)
 """Each run has one of these, because they send most of its requests."""
 CLIENTS = 4
 SPLITS_MAX = 4
