@@ -25,6 +25,7 @@ from ostraka._client.base import core_of
 from ostraka._client.enclosing import outside_transactions
 from ostraka._codec import Bytes, Duration, Fence, seconds_of, ttl_of
 from ostraka._leases.waits import Waits
+from ostraka._shared import isolation
 from ostraka.errors import WaitCancelled
 from ostraka.recipes.queue import puts
 from ostraka.recipes.queue.claims import Claim
@@ -266,7 +267,8 @@ class Queue:
 
         Raises:
             Permanent: No job can be taken, for example because a permission is missing or the client was closed.
-            RuntimeError: More than `concurrency` + 100 handlers still run after their time limit.
+            RuntimeError: More than `concurrency` + 100 handlers still run after their time limit, or they block an
+                executor that other jobs need.
 
         Example:
             await queue.run(send_email, concurrency=8, time_limit=60)
@@ -286,6 +288,7 @@ class Queue:
 
         Running jobs can still be finished. `run` waits for them, as it does after SIGTERM, and then returns.
         """
+        isolation.restore_after_test(self, "_is_stopped")
         self._is_stopped = True
         for stop in self._on_stop.copy():
             stop()
@@ -396,6 +399,7 @@ class _LoopWarning:
         if now - at > LOOP_S:
             self._first[job.id] = now, job.deliveries
         elif job.deliveries - deliveries >= LOOP_DELIVERIES:
+            isolation.restore_after_test(self, "_has_warned")
             self._has_warned = True
             _logger.warning(
                 "%s has been delivered %d times and is retried in a tight loop, which delays the jobs behind it: "

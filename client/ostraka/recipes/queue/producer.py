@@ -8,6 +8,7 @@ from typing import Final, TypeVar
 
 from ostraka._client.base import core_of
 from ostraka._codec import Duration, at_ms_of, delay_of, ms_of
+from ostraka._shared import isolation
 from ostraka.errors import OstrakaError, OutcomeUnknown, PermissionDenied
 from ostraka.recipes.queue.keys import Keys
 from ostraka.recipes.queue.remote import SERVICE_LEVEL
@@ -55,6 +56,7 @@ class Producer:
                 responses.append(
                     await core.caller.call_leader(PUT, request, self._keys.jobs, write=True, timeout=seconds)
                 )
+                isolation.restore_after_test(self, "_needs_service")
                 self._needs_service = True
         except OstrakaError as error:
             if not responses:
