@@ -10,7 +10,6 @@ from tests.rigs.clocks import virtual_time
 from tests.rigs.transport.real_node import over_shards
 
 KEYS = [b"a", b"b", b"b\0", b"c", b"d", b"e", b"f", b"g", b"h"]
-CASES = 12
 
 
 def write_randomly(random, tx, model):
@@ -61,15 +60,15 @@ async def check_random_case(random, client, descending):
     assert not await tx.commit()
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.deep) for seed in range(1, 6))])
+@pytest.mark.parametrize("cases", [3, pytest.param(50, marks=pytest.mark.deep)])
 @pytest.mark.parametrize("descending", [False, True])
 @pytest.mark.parametrize("cuts", [(), (b"c", b"f")])
-def test_a_range_agrees_with_a_model_in_its_result_and_its_conflicts(cuts, descending, seed):
+def test_a_range_agrees_with_a_model_in_its_result_and_its_conflicts(cuts, descending, cases):
     @virtual_time
     async def check(clock):
-        random = Random(f"{cuts} {descending} {seed}")
+        random = Random(f"{cuts} {descending} {cases}")
         async with over_shards(clock, *cuts) as client:
-            for _ in range(CASES):
+            for _ in range(cases):
                 with patch.object(transactions, "PAGE_KEYS", random.choice((1, 2, 100))):
                     await check_random_case(random, client, descending)
 

@@ -15,6 +15,7 @@ from typing import Any, Self
 from ostraka._blocking.generated.queue import JobMethods, QueueMethods
 from ostraka._blocking.locks import _block_exit, _Resource
 from ostraka._blocking.worker_threads import HandlerThreads
+from ostraka._client.enclosing import outside_transactions
 from ostraka._codec import Bytes, Duration, Fence, delay_of
 from ostraka.errors import ClientClosed
 from ostraka.recipes import queue as aio
@@ -251,14 +252,16 @@ class Queue(QueueMethods):
 
         Raises:
             Permanent: No job can be taken, for example because a permission is missing or the client was closed.
-            RuntimeError: More than `concurrency` + 100 handlers still run after their time limit.
+            RuntimeError: More than `concurrency` + 100 handlers still run after their time limit, or they block an
+                executor that other jobs need.
 
         Example:
             queue.run(send_email, concurrency=8, time_limit=60)
         """
         settings = Settings.checked(concurrency, time_limit, shutdown_timeout, burst, rotate, stop_on_sigterm)
         routes = routes_of(self, handler, lower_priority, is_blocking=True)
-        threads = HandlerThreads(self._portal)
+        with outside_transactions():  # The handlers run in copies of this context.
+            threads = HandlerThreads(self._portal)
         starts = [(each._inner, partial(threads.start, partial(self._handle, function))) for each, function in routes]
         worker = Worker(starts, settings)
         with worker.stoppable():

@@ -6,17 +6,21 @@ import inspect
 from collections.abc import Callable, Iterable
 from datetime import datetime
 from types import TracebackType
-from typing import Self, SupportsBytes, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Self, SupportsBytes, TypeVar, overload
 
 from ostraka import transactions
 from ostraka._blocking.generated.transactions import TransactionMethods
 from ostraka._blocking.loop_thread import Portal
+from ostraka._blocking.queue import Job
 from ostraka._calls.bulk import key_windows
 from ostraka._client.transactional import check_not_generator
 from ostraka._codec import Bytes, Duration, Leased
 from ostraka._shared.deprecation import deprecated, warns_of_positional_end
 from ostraka.txn import Compare
 from ostraka.values import KeyValue
+
+if TYPE_CHECKING:
+    from ostraka._blocking.typed_queue import TypedJob
 
 __all__ = ["Transaction"]
 
@@ -134,6 +138,31 @@ class Transaction(TransactionMethods):
             RuntimeError: The transaction has ended.
         """
         self._inner.enqueue(queue, value, delay=delay, at=at, key=key)
+
+    def ack(self, job: Job | TypedJob[Any]) -> None:
+        """Acknowledge a job if and when the transaction commits, so that its writes take effect exactly once.
+
+        If the job's claim has ended, the commit writes nothing and raises `JobLost`, which is not retried. If the
+        transaction fails, `Queue.run` and the job's `with` block release the job. Available since 0.6.
+
+        Args:
+            job: A job of a plain or typed queue in the same cluster.
+
+        Raises:
+            JobLost: `Queue.run` has already released the job, for example at its time limit.
+            RuntimeError: The transaction has ended, or the job was already acknowledged or released.
+
+        Example:
+            @client.transactional
+            def credit(tx, job):
+                account = tx.get("account")
+                tx.put("account", str(int(account.value) + int(job.text)))
+                tx.ack(job)
+        """
+        plain = getattr(job, "raw", job)
+        if not isinstance(plain, Job):
+            raise TypeError(f"job must come from take() or run() of a queue of ostraka.Client; got {job!r:.100}")
+        self._inner.ack(plain._inner)
 
     def require(self, *compares: Compare) -> None:
         """Add conditions that must be true for the transaction to commit, for example `tx.require(held(lock))`.

@@ -25,6 +25,9 @@ class JobMethods(Wrapper[aio.Job]):
 
         After any error but `JobLost`, the claim is still renewed, and it is safe to call this method again.
 
+        Inside a transaction, use `Transaction.ack` instead. If a running transaction of the same client has already
+        buffered a write, this call becomes part of its commit, and returns no results (since 0.6).
+
         Args:
             operations: Operations from `ostraka.txn` that are executed atomically with the acknowledgement.
                 An `Enqueue` may reuse the deduplication key of this job.

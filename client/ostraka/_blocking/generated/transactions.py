@@ -42,6 +42,7 @@ class TransactionMethods(Wrapper[aio.Transaction]):
 
         Raises:
             Aborted: A compare that was passed to `require` is false, or the keys did not become free in time.
+            JobLost: The claim on a job that was passed to `ack` has ended. Nothing was written.
             OutcomeUnknown: No response arrived. The transaction was applied completely or not at all.
         """
         return self._call(lambda inner: inner.commit(), is_short=True)
@@ -51,17 +52,35 @@ class TransactionMethods(Wrapper[aio.Transaction]):
         return self._call(lambda inner: inner.holds(), is_short=True)
 
     def range(
-        self, start: Bytes | None = None, end: Bytes | None = None, *, prefix: Bytes | None = None
+        self,
+        start: Bytes | None = None,
+        end: Bytes | None = None,
+        *,
+        prefix: Bytes | None = None,
+        limit: int | None = None,
+        descending: bool = False,
     ) -> list[KeyValue]:
         """Read the keys in [start, end) or with `prefix`, taking the transaction's own writes into account.
 
-        The commit fails if another client creates, changes or deletes a key in the range in the meantime.
+        The commit fails if another client creates, changes or deletes a key in the range in the meantime. If the result
+        has `limit` keys, that applies only to the part of the range up to the last of them.
+
+        Args:
+            start, end: The first key, and the excluded end of the range. Each is unbounded by default.
+            prefix: Read all keys that start with this, instead of `start` and `end`.
+            limit: The maximum number of keys to return. Available since 0.6.
+            descending: If true, begin with the highest key. Available since 0.6.
 
         Returns:
-            The keys and their values, in key order.
+            The keys and their values, sorted by key.
 
         Raises:
             OstrakaError: The read failed, as in `Client.range`.
             RuntimeError: The transaction function has already returned.
+
+        Example:
+            newest = tx.range(prefix="ledger/", limit=1, descending=True)
         """
-        return self._call(lambda inner: inner.range(start=start, end=end, prefix=prefix))
+        return self._call(
+            lambda inner: inner.range(start=start, end=end, prefix=prefix, limit=limit, descending=descending)
+        )
