@@ -1,7 +1,8 @@
-"""Retakes the screenshots of the status page.
+"""Retakes the screenshots of the status page and the data browser.
 
-    .venv/bin/python -m scripts.screenshot        # docs/status-page.png: three nodes under a light load
-    .venv/bin/python -m scripts.screenshot --map  # docs/shard-map.png: nine nodes that repair the loss of one
+    .venv/bin/python -m scripts.screenshot         # docs/status-page.png: three nodes under a light load
+    .venv/bin/python -m scripts.screenshot --map   # docs/shard-map.png: nine nodes that repair the loss of one
+    .venv/bin/python -m scripts.screenshot --data  # docs/data-browser.png: a JSON value and its history
 
 The script starts a temporary cluster on free ports, and captures the page in headless Chromium. `make tools` installs
 Chromium.
@@ -14,6 +15,7 @@ import asyncio
 import json
 import random
 import tempfile
+from collections.abc import Callable, Coroutine
 from pathlib import Path
 
 from selenium.webdriver import Chrome
@@ -34,6 +36,8 @@ PREFIXES = ("accounts/", "orders/", "sessions/", "users/")
 """The load uses one shard for each prefix."""
 LOAD_SECONDS = 60
 """Long enough to draw the charts of the page, which gain a point every 5 seconds."""
+
+DATA_PICTURE = ROOT / "docs" / "data-browser.png"
 
 MAP_PICTURE = ROOT / "docs" / "shard-map.png"
 MAP_NODES, MAP_ZONES, MAP_SHARDS = 9, 3, 100
@@ -68,7 +72,7 @@ def capture(page: Chrome, picture: Path = PICTURE, through: str = "html") -> Non
     size = {"width": WIDTH, "height": 900, "deviceScaleFactor": 1, "mobile": False}
     page.execute_cdp_cmd("Emulation.setScrollbarsHidden", {"hidden": True})
     page.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", size)
-    bottom = "showMap(mapped); return document.querySelector(arguments[0]).getBoundingClientRect().bottom"
+    bottom = "window.showMap?.(mapped); return document.querySelector(arguments[0]).getBoundingClientRect().bottom"
     size["height"] = round(page.execute_script(bottom, through)) + 16
     page.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", size)
     picture.write_bytes(page.get_screenshot_as_png())
@@ -117,25 +121,45 @@ async def take_map(directory: Path) -> None:
             capture(page, MAP_PICTURE, through="[aria-labelledby=moves-title]")
 
 
-def take_overview(directory: Path) -> None:
-    """Take the screenshot of a cluster with three nodes and four shards."""
+async def capture_history(page: Chrome, endpoints: list[str]) -> None:
+    """Write several versions of an order, and take the screenshot of the last one."""
+
+    async def shows_changes() -> bool:
+        return "</ins>" in page.page_source
+
+    order: dict[str, object] = {"customer": "ada", "item": "tea", "quantity": 1, "state": "new"}
+    async with Client(endpoints, timeout=30) as client:
+        for change in ({}, {"quantity": 2}, {"state": "paid"}, {"state": "shipped", "parcel": "JD0146"}):
+            order.update(change)
+            await client.put("orders/18", json.dumps(order), ttl=3600)
+
+    page.get(f"{page.current_url}data#key=orders/18")
+    await until(shows_changes, "the page shows the order")
+    capture(page, DATA_PICTURE)
+
+
+def take(directory: Path, scene: Callable[[Chrome, list[str]], Coroutine[None, None, None]]) -> None:
+    """Open the status page of a cluster with three nodes and four shards, and let `scene` take the screenshot."""
     command = [tool("ostraka"), "dev", "--base-port", "0", *(f"--split-at={prefix}" for prefix in PREFIXES[1:])]
     with in_foreground(command, directory, environment()):
         cluster = json.loads((directory / "data" / "cluster.json").read_text())
         with browser(directory / "profile", width=WIDTH) as page:
             page.get(f"http://{cluster['nodes'][0]['http_address']}/")  # The page refreshes itself.
-            asyncio.run(capture_under_load(page, cluster["endpoints"]))
+            asyncio.run(scene(page, cluster["endpoints"]))
 
 
 def main() -> None:
     """Start a cluster, take the screenshot and stop the cluster."""
     parser = argparse.ArgumentParser(description="Retake a screenshot of the status page.")
     parser.add_argument("--map", action="store_true", help=f"take {MAP_PICTURE.name} instead of {PICTURE.name}")
+    parser.add_argument("--data", action="store_true", help=f"take {DATA_PICTURE.name} instead of {PICTURE.name}")
+    options = parser.parse_args()
+
     with tempfile.TemporaryDirectory() as name:
-        if parser.parse_args().map:
+        if options.map:
             asyncio.run(take_map(Path(name)))
         else:
-            take_overview(Path(name))
+            take(Path(name), capture_history if options.data else capture_under_load)
 
 
 if __name__ == "__main__":

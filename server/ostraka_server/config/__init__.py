@@ -18,6 +18,7 @@ from ostraka_server.config.parsers import (
     parse_address_or_empty,
     parse_address_or_off,
     parse_directory,
+    parse_hosts,
     parse_join,
     parse_keys,
     parse_loopback,
@@ -178,6 +179,22 @@ class Config:
             "Serve a status page at / on the HTTP port. The page reveals lock names and the keys at shard boundaries."
         ),
     ] = True
+    data_browser: Annotated[
+        bool,
+        About(
+            "Add a read-only view of keys, values and queues to the status page. Without access control, anyone who "
+            "can reach the HTTP port can then read all data."
+        ),
+    ] = False
+    data_browser_hosts: Annotated[
+        tuple[str, ...],
+        About(
+            "Further host names at which the data browser may be opened, such as that of a proxy. IP addresses, "
+            "localhost and the host of advertise_http always work. Write NAME,... or, in the file, a list.",
+            parse=parse_hosts,
+            default="none",
+        ),
+    ] = ()
     rpc_engine: Annotated[
         Literal["builtin", "grpcio"],
         About(

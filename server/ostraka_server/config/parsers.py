@@ -125,6 +125,18 @@ def parse_name_patterns(raw: object) -> tuple[str, ...]:
     return tuple(text.strip() for text in texts)
 
 
+def parse_hosts(raw: object) -> tuple[str, ...]:
+    """Parse a list of host names, and convert them to lowercase."""
+    texts = addresses.several(raw) if isinstance(raw, str) else raw
+    if not isinstance(texts, list) or not all(isinstance(each, str) for each in texts):
+        raise ValueError(f"expected NAME,... or a list of strings, got {raw!r}")
+
+    for text in texts:
+        if not re.fullmatch(r"[A-Za-z0-9._-]+", text):
+            raise ValueError(f"{text!r} is not a host name: write it like ops.example.com, without a scheme or port")
+    return tuple(text.lower() for text in texts)
+
+
 def parse_join(raw: object) -> tuple[Address, ...]:
     """Parse a list of replica addresses whose ports are optional. An empty list is the same as no setting."""
     texts = [raw] if isinstance(raw, str) else raw

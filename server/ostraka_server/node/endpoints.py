@@ -14,6 +14,7 @@ from ostraka_server.api.grpc.interceptor import RpcStats
 from ostraka_server.api.grpc.orca import LoadService
 from ostraka_server.api.grpc.server import Server, check_address, listen, new_server
 from ostraka_server.api.grpc.services import FrontEnd, add_services, service_names
+from ostraka_server.api.http.browser.pages import data_browser
 from ostraka_server.api.http.page_server import Handler, PageServer, Restricted
 from ostraka_server.api.http.pages import pages
 from ostraka_server.api.http.status_page import status_page
@@ -108,8 +109,14 @@ class MachinePorts:
         if node.config.status_page:
             document = self._overview.document
             handlers |= status_page(
-                document, node.guard, lambda: node.status.header.cluster != 0, lambda: node.events, node.top
+                document,
+                node.guard,
+                lambda: node.status.header.cluster != 0,
+                lambda: node.events,
+                node.top,
+                has_data_browser=node.config.data_browser,
             )
+            handlers |= data_browser(node.config, node.gateway, node.guard, node.surroundings.clock)
         return handlers
 
     def _times_full(self) -> int:

@@ -273,10 +273,11 @@ def test_the_page_is_small_and_loads_no_external_resources(tmp_path: Path) -> No
     async def fetch() -> None:
         async with running(tmp_path / "cluster", size=1) as cluster:
             parts = {}
-            for path in ("", "status.css", "status.js", "map.js", "status.json"):
+            for path in ("", "status.css", "common.js", "status.js", "map.js", "status.json"):
                 with urllib.request.urlopen(address(cluster) + path, timeout=10) as response:
                     parts[path] = response.read()
                     assert "default-src 'self'" in response.headers["Content-Security-Policy"]
+            assert b"<nav hidden" in parts[""], "the data browser is off by default"
             assert sum(map(len, parts.values())) < BYTES_MAX
             assert not any(
                 b"//" in part.replace(b"http://www.w3.org/2000/svg", b"") for part in (parts[""], parts["status.css"])

@@ -27,7 +27,7 @@ from ostraka._devcluster.plan import (
     plan_named,
     settings,
 )
-from ostraka._devcluster.ports import in_use, in_use_message
+from ostraka._devcluster.ports import HOST, in_use, in_use_message
 from ostraka._shared.etcd_prefix import DEFAULT_PREFIX, is_inside
 from ostraka._shared.extras import unable_to_run_nodes
 from ostraka.cli.commands.security.certs import Subject, create_certificates
@@ -106,6 +106,7 @@ def dev(
     Each node has a subdirectory of the data directory that contains its node.toml and node.log. The file cluster.json
     lists the addresses and process IDs. Environment variables such as OSTRAKA_LOGGING_LEVEL are passed on to the nodes.
     If you turn access control on, the file admin.token in the data directory always works as --token-file.
+    Each node's status page includes the data browser, unless you set OSTRAKA_DATA_BROWSER=false.
 
     To change the running cluster, use --add-node or --replace-node in another terminal. A node that is removed with
     `ostraka node` stops and is not restarted. The original command later restarts the cluster with its current nodes.
@@ -240,6 +241,8 @@ def run_cluster(
         click.echo(banner([node.endpoint for node in files.nodes], data_dir, nodes[0].certs, files.nodes))
 
     variables = environment(os.environ, nodes, split_at, placement)
+    # This is safe because the nodes listen only on loopback: `environment` omits the variables that would change that.
+    variables.setdefault(variable_of("data_browser"), "true")
     keys = _split_keys(nodes[0], variables)
     processes = Processes(files, command, variables, probe=probe, log=click.echo, ready=ready, clock=BootClock())
     click.echo(f"starting {counted(len(nodes), 'node')} in {data_dir}")
@@ -269,12 +272,13 @@ def _split_keys(node: Node, variables: Mapping[str, str]) -> Sequence[bytes]:
 def banner(endpoints: Sequence[str], data_dir: Path, certs: Path | None = None, nodes: Sequence[Node] = ()) -> str:
     """Return the message that announces a ready cluster and suggests first commands.
 
-    The message also lists the addresses at which `nodes` serve etcd's API.
+    The message also lists the addresses at which `nodes` serve etcd's API and the status page.
     """
     program = _client_command(endpoints, endpoints[0], certs)
+    scheme = "http" if certs is None else "https"
     etcd_addresses, etcd_commands = [], []
     if serving := [node for node in nodes if node.etcd_ports]:
-        scheme, ca = ("http", "") if certs is None else ("https", f" --cacert {shlex.quote(str(certs / 'ca.crt'))}")
+        ca = "" if certs is None else (f" --cacert {shlex.quote(str(certs / 'ca.crt'))}")
         etcd_addresses = [
             "etcd API: " + ", ".join(f"{node.etcd_address}" for node in serving),
             "etcd API (JSON only): " + ", ".join(f"{scheme}://{node.etcd_http_address}" for node in serving),
@@ -284,6 +288,7 @@ def banner(endpoints: Sequence[str], data_dir: Path, certs: Path | None = None, 
         (
             f"ready: {', '.join(endpoints)}",
             *etcd_addresses,
+            *(f"Status and data in a browser: {scheme}://{HOST}:{node.http_port}/" for node in nodes[:1]),
             "Try these commands in another terminal:",
             f"  {program} put greeting hello",
             f"  {program} get greeting",

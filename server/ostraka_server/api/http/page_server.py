@@ -9,13 +9,12 @@ from typing import Final, NamedTuple
 import h11
 
 from ostraka.clock import Clock, interruptible
-from ostraka_server.access.guard import Credentials
 from ostraka_server.api.http.server import Connection, Exchange, Headers, HttpError, HttpServer, InvalidHttp, Page, Peer
 from ostraka_server.calls.call import NODE, Caller
 from ostraka_server.config import Limits
 
-REQUEST_BYTES_MAX: Final = 8 << 10
-"""The maximum size of the request line and the headers together."""
+REQUEST_BYTES_MAX: Final = 16 << 10
+"""The maximum size of the request line and the headers together. It has space for a percent-encoded binary key."""
 
 CONNECTION_S: Final = 5.0
 """The deadline for a whole connection, from accepting it to sending the last byte. It also cancels the handler."""
@@ -30,7 +29,7 @@ Handler = Callable[[], Page]
 class Restricted(NamedTuple):
     """A handler whose response depends on who sends the request. It may wait."""
 
-    respond: Callable[[Credentials], Awaitable[Page]]
+    respond: Callable[[Exchange], Awaitable[Page]]
 
 
 class PageServer(HttpServer):
@@ -68,7 +67,7 @@ class _Pages:
         if (handler := self._pages.get(exchange.path)) is None:
             page = _plain(HTTPStatus.NOT_FOUND, f": the available paths are {', '.join(self._pages)}")
         elif isinstance(handler, Restricted):
-            page = await handler.respond(exchange.peer.credentials(exchange.header("authorization")))
+            page = await handler.respond(exchange)
         else:
             page = handler()
         is_unauthorized = page.status is HTTPStatus.UNAUTHORIZED

@@ -1,15 +1,33 @@
-"""The HTTP endpoints /metrics, /healthz and /readyz."""
+"""The HTTP endpoints /metrics, /healthz and /readyz, and the parts that the pages for browsers share."""
 
 from __future__ import annotations
 
 import json
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from http import HTTPStatus
+from importlib.resources import files
+from typing import Final
 
+from ostraka.errors import Status
+from ostraka.v1.exchange_pb2 import Reply
+from ostraka_server.access.guard import ClientCaller, Guard
+from ostraka_server.activity.records import printable
 from ostraka_server.api.http.page_server import Handler
-from ostraka_server.api.http.server import JSON, Page
+from ostraka_server.api.http.server import JSON, Exchange, Page
+from ostraka_server.status.overview import mode_name
 
 PROMETHEUS_TEXT = "text/plain; version=0.0.4; charset=utf-8"
+
+_CONTENT_TYPES: Final = {"html": "text/html", "css": "text/css", "js": "text/javascript"}
+
+_STATUSES: Final[Mapping[int, HTTPStatus]] = {
+    Status.INVALID_ARGUMENT: HTTPStatus.BAD_REQUEST,
+    Status.OUT_OF_RANGE: HTTPStatus.BAD_REQUEST,
+    Status.UNAUTHENTICATED: HTTPStatus.UNAUTHORIZED,
+    Status.PERMISSION_DENIED: HTTPStatus.FORBIDDEN,
+    Status.RESOURCE_EXHAUSTED: HTTPStatus.TOO_MANY_REQUESTS,
+}
 
 
 def pages(metrics: Callable[[], bytes], problems: Callable[[], Sequence[str]]) -> dict[str, Handler]:
@@ -41,3 +59,28 @@ def readiness(missing: Sequence[str]) -> Page:
 def json_page(status: HTTPStatus, document: Mapping[str, object]) -> Page:
     """Return a response with one line of JSON."""
     return Page(status, JSON, json.dumps(document).encode() + b"\n")
+
+
+def error_page(rejection: Reply) -> Page:
+    """Return the response for a request that has failed with this error."""
+    status = _STATUSES.get(rejection.error.code, HTTPStatus.SERVICE_UNAVAILABLE)
+    return json_page(status, {"error": rejection.error.message})
+
+
+def static_file(name: str) -> Handler:
+    """Read a file in `static/`, and return the handler that serves it."""
+    content_type = _CONTENT_TYPES[name.rpartition(".")[2]]
+    content = (files(__package__) / "static" / name).read_bytes()
+    return partial(Page, HTTPStatus.OK, f"{content_type}; charset=utf-8", content)
+
+
+def caller_of(exchange: Exchange, guard: Guard) -> ClientCaller:
+    """Return the client of a request, who is identified by a token or a certificate."""
+    return guard.caller(exchange.peer.credentials(exchange.header("authorization")))
+
+
+def access_of(caller: ClientCaller, guard: Guard) -> dict[str, object]:
+    """Describe the mode of access control and the viewer's user."""
+    mode = guard.source.policy.mode
+    user = printable(caller.name.encode()) if mode else ""
+    return {"mode": mode_name(mode), "user": user or None}

@@ -439,10 +439,10 @@ class Exchange(ABC):
         """Return the values of all headers with this lowercase name."""
         return self.headers.get(name, ())
 
-    def query(self) -> dict[str, list[str]]:
+    def query(self, encoding: str = "utf-8") -> dict[str, list[str]]:
         """Return the values of each parameter in the query. Excess parameters are ignored."""
         parameters = self._query.split("&", _PARAMETERS_MAX)[:_PARAMETERS_MAX]
-        return parse_qs("&".join(parameters), keep_blank_values=True)
+        return parse_qs("&".join(parameters), keep_blank_values=True, encoding=encoding)
 
     @abstractmethod
     def check(self) -> None:

@@ -4,45 +4,30 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
-from functools import partial
 from heapq import nlargest
 from http import HTTPStatus
-from importlib.resources import files
 from typing import Final
 
 from ostraka._shared.top import top_document
-from ostraka.errors import Status
 from ostraka.transport import STATUS
 from ostraka.v1.events_pb2 import ClusterEvent
 from ostraka.v1.top_pb2 import TopRequest
-from ostraka_server.access.guard import ClientCaller, Credentials, Guard
+from ostraka_server.access.guard import ClientCaller, Guard
 from ostraka_server.activity.records import printable
 from ostraka_server.api.http.page_server import Handler, Restricted
-from ostraka_server.api.http.pages import json_page
-from ostraka_server.api.http.server import Page
+from ostraka_server.api.http.pages import access_of, caller_of, error_page, json_page, static_file
+from ostraka_server.api.http.server import Exchange, Page
 from ostraka_server.events.kinds import redact
 from ostraka_server.events.log import NoStore
 from ostraka_server.events.recorder import Recorder
-from ostraka_server.status.overview import mode_name
 from ostraka_server.status.top import ClusterTop
 
-_FILES: Final = {
-    "/": ("status.html", "text/html; charset=utf-8"),
-    "/status.css": ("status.css", "text/css; charset=utf-8"),
-    "/map.js": ("map.js", "text/javascript; charset=utf-8"),
-    "/status.js": ("status.js", "text/javascript; charset=utf-8"),
-}
+_FILES: Final = ("status.css", "common.js", "map.js", "status.js")
 
 EVENTS_PER_KIND, EVENTS_MAX = 5, 50
 """How many of the latest events the page shows. The first limit keeps frequent kinds from hiding the others."""
 
 TOP_ROWS: Final = 5
-
-_STATUSES: Final[Mapping[int, HTTPStatus]] = {
-    Status.UNAUTHENTICATED: HTTPStatus.UNAUTHORIZED,
-    Status.PERMISSION_DENIED: HTTPStatus.FORBIDDEN,
-    Status.RESOURCE_EXHAUSTED: HTTPStatus.TOO_MANY_REQUESTS,
-}
 
 
 def status_page(
@@ -51,6 +36,8 @@ def status_page(
     is_formed: Callable[[], bool],
     recorder: Callable[[], Recorder | None] = lambda: None,
     top: ClusterTop | None = None,
+    *,
+    has_data_browser: bool = False,
 ) -> Mapping[str, Handler | Restricted]:
     """Return the handlers of the status page by path. `document` returns the content of /status.json.
 
@@ -58,26 +45,24 @@ def status_page(
     whether the node belongs to a cluster yet. `recorder` returns None until the node serves.
     """
 
-    async def status_json(credentials: Credentials) -> Page:
-        caller = guard.caller(credentials)
+    async def status_json(exchange: Exchange) -> Page:
+        caller = caller_of(exchange, guard)
         rejection = caller.check_rpc(STATUS.path)
         if rejection is None and is_formed() and guard.source.rejection is not None and not caller.is_local_admin:
             rejection = guard.source.rejection  # A node without a policy must not pass on the data of other nodes.
         if rejection is not None:
-            status = _STATUSES.get(rejection.error.code, HTTPStatus.SERVICE_UNAVAILABLE)
-            return json_page(status, {"error": rejection.error.message})
-        mode = guard.source.policy.mode
-        user = printable(caller.name.encode()) if mode else ""
-        access = {"mode": mode_name(mode), "user": user or None}
+            return error_page(rejection)
+
+        access = access_of(caller, guard)
         overview, load = await asyncio.gather(document(), _load(top, caller))
         return json_page(HTTPStatus.OK, overview | load | {"access": access, "events": _events(recorder(), caller)})
 
-    static = files(__package__) / "static"
-    pages: dict[str, Handler | Restricted] = {
-        path: partial(Page, HTTPStatus.OK, kind, (static / name).read_bytes()) for path, (name, kind) in _FILES.items()
-    }
-    pages["/status.json"] = Restricted(status_json)
-    return pages
+    home = static_file("status.html")()
+    if has_data_browser:  # A user who may read keys but not the status needs the links too.
+        home = home._replace(body=home.body.replace(b"<nav hidden", b"<nav"))
+
+    files = {f"/{name}": static_file(name) for name in _FILES}
+    return {"/": lambda: home, **files, "/status.json": Restricted(status_json)}
 
 
 async def _load(top: ClusterTop | None, caller: ClientCaller) -> dict[str, object]:

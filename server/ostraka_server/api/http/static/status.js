@@ -1,67 +1,18 @@
 // Polls /status.json and renders it. Names chosen by users are inserted as text, never as markup.
 "use strict";
 
-const EVERY_MS = 2000;
-const TIMEOUT_MS = 5000;
 const OUTDATED_MS = 6000;
 const CHECK_EVERY_MS = 250;
 const PLANNED_MAX = 3;
 const WIDTH = 120, HEIGHT = 28;
 
-const byId = (id) => document.getElementById(id);
-const whole = new Intl.NumberFormat("en", { maximumFractionDigits: 0 });
-const fine = new Intl.NumberFormat("en", { maximumSignificantDigits: 2 });
 const STATES = { serving: "serving", starting: "not ready", silent: "not responding", unreachable: "unreachable" };
 const REASONS = { decommission: "node is leaving", surplus: "too many voters", zones: "zone spread", space: "disk space" };
-const counted = (count, noun) => `${whole.format(count)} ${noun}${count === 1 ? "" : "s"}`;
-
-function duration(ms) {
-  const seconds = ms / 1000;
-  if (seconds < 10) return `${fine.format(seconds)} s`;
-  if (seconds < 120) return `${whole.format(seconds)} s`;
-  if (seconds < 7200) return `${whole.format(seconds / 60)} min`;
-  return seconds < 172800 ? `${whole.format(seconds / 3600)} h` : `${whole.format(seconds / 86400)} days`;
-}
-
-// Formats a Unix time like "2030-01-31 23:59:59", in the browser's time zone.
-const dateTime = (ms) => new Date(ms - 60000 * new Date(ms).getTimezoneOffset()).toISOString().slice(0, 19).replace("T", " ");
 
 function size(bytes) {
   if (bytes === null) return "";
   if (bytes < 2 ** 20) return `${whole.format(bytes / 2 ** 10)} KiB`;
   return bytes < 2 ** 30 ? `${whole.format(bytes / 2 ** 20)} MiB` : `${fine.format(bytes / 2 ** 30)} GiB`;
-}
-
-// Sets the text only if it has changed, so that text selections and screen readers are not disturbed.
-function say(element, text) {
-  if (element.textContent !== text) element.textContent = text;
-}
-
-function make(tag, className = "", ...children) {
-  const element = document.createElement(tag);
-  if (className) element.className = className;
-  element.append(...children);
-  return element;
-}
-
-// Gives `parent` one child per item, in order. A child is created once per key, and updated afterwards.
-function list(parent, items, key, create, update) {
-  const present = new Map([...parent.children].map((child) => [child.dataset.key, child]));
-  const taken = new Set();
-  items.forEach((item, index) => {
-    let name = String(key(item));
-    while (taken.has(name)) name += "'"; // Different names may look the same.
-    taken.add(name);
-    let child = present.get(name);
-    present.delete(name);
-    if (!child) {
-      child = create(item);
-      child.dataset.key = name;
-    }
-    if (parent.children[index] !== child) parent.insertBefore(child, parent.children[index] ?? null);
-    update(child, item);
-  });
-  for (const child of present.values()) child.remove();
 }
 
 // Renders the rows of a table. Each cell is [text, class]. On narrow screens, each cell shows its column's heading.
@@ -287,22 +238,12 @@ const msSince = (time) => Math.max(Date.now() - time.wall, performance.now() - t
 let latest = null; // The last response, and the time at which it was requested.
 let hasFailed = false;
 let rejection = ""; // Why the node has refused to return the data, if it has.
-let token = ""; // It is never put into a URL, a cookie or the browser's storage.
 
 const REJECTIONS = [401, 403, 429, 503];
-const IS_PRIVATE = location.protocol === "https:" || /^(localhost|127(\.\d+){3}|\[::1\])$/.test(location.hostname);
-
-function showAccess({ mode = "off", user = null } = {}) {
-  byId("access").hidden = mode === "off";
-  byId("identity").hidden = user === null;
-  byId("forget").hidden = !token;
-  say(byId("mode"), mode);
-  say(byId("user"), user ?? "");
-}
 
 // Hides the data, and asks for a token unless it would be sent without encryption.
 function askForToken(why) {
-  if (!IS_PRIVATE) rejection = "This page needs a token, which it sends only over HTTPS or to a loopback address.";
+  if (!IS_PRIVATE) rejection = NOT_PRIVATE;
   else rejection = why;
   token = "";
   latest = null;
@@ -360,8 +301,7 @@ async function refresh() {
   nextRefresh = null;
   const requestedAt = now(), request = ++requests;
   try {
-    const headers = token ? { Authorization: `Bearer ${token}` } : {};
-    const response = await fetch("/status.json", { headers, signal: AbortSignal.timeout(TIMEOUT_MS) });
+    const response = await fetch("status.json", { headers: authorization(), signal: AbortSignal.timeout(TIMEOUT_MS) });
     if (!response.ok && !REJECTIONS.includes(response.status)) throw new Error(`HTTP status ${response.status}`);
     const body = await response.json();
     if (request !== requests) return;
@@ -385,17 +325,7 @@ async function refresh() {
   nextRefresh = setTimeout(refresh, EVERY_MS);
 }
 
-function useToken(text) {
-  token = text.trim();
-  byId("token").value = "";
-  refresh();
-}
-
-byId("login").addEventListener("submit", (event) => {
-  event.preventDefault();
-  useToken(byId("token").value);
-});
-byId("forget").addEventListener("click", () => useToken(""));
+onToken(refresh);
 
 // Browsers slow down or stop the timers of a hidden tab.
 function wakeUp() {

@@ -1,0 +1,1 @@
+"""The read-only data browser. Its page is in `../static/`."""

@@ -1,0 +1,127 @@
+"""Describes the work queues: the number of jobs in each state, the running jobs and the failed ones."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Final
+from urllib.parse import quote, unquote_to_bytes
+
+from ostraka._shared.recipe_keys import QUEUES
+from ostraka.recipes.queue.keys import CLAIM, Entry, Keys
+from ostraka.v1.common_pb2 import KeyValue
+from ostraka_server.activity.records import printable
+from ostraka_server.api.http.browser.folders import list_prefix
+from ostraka_server.api.http.browser.reader import Reader
+from ostraka_server.api.http.browser.text import Document, command_line, name_of
+from ostraka_server.calls.errors import RequestFailed, invalid
+from ostraka_server.commands.bounds import after_prefix
+from ostraka_server.queues.census import PAGE_KEYS
+
+PAGE_QUEUES: Final = 20
+PAGE_JOBS: Final = 20
+TEXT_BYTES_MAX: Final = 4000
+"""The SDK writes no longer error."""
+
+
+async def queues_document(reader: Reader, first: bytes) -> Document:
+    """List one page of queues with their counts."""
+    folders, following = await list_prefix(reader, QUEUES, first, PAGE_QUEUES)
+    queues: list[Document] = []
+    for folder, row in folders.items():
+        if queues and reader.is_late:
+            following = folder
+            break
+        name = unquote_to_bytes(folder.removesuffix(b"/"))
+        if row is None and name and reader.may_read(QUEUES + folder):
+            counts, _ = await _count(reader, Keys(name))
+            queues.append(name_of(name) | counts)
+
+    return {
+        "queues": queues,
+        "next": None if following is None else quote(following),
+        "is_restricted": not reader.may_read(QUEUES),
+    }
+
+
+async def queue_document(reader: Reader, endpoint: str, name: bytes, running_from: int, failed_from: int) -> Document:
+    """Describe a queue, with one page each of its running and its failed jobs. The pages start at these job ids."""
+    if not name:
+        raise RequestFailed(invalid("the name of a queue must not be empty"))
+
+    keys = Keys(name)
+    counts, claimed = await _count(reader, keys)
+    first_running = keys.job(running_from)
+    running, next_running = _page(keys, [row for row in claimed if row.key >= first_running])
+    found = await reader.keys(keys.failed + Entry(failed_from).encode(), after_prefix(keys.failed), PAGE_JOBS + 1)
+    failed, next_failed = _page(keys, found.kvs)
+
+    wanted = [key + CLAIM for key in running] + [keys.error(entry.id) for entry in failed.values()]
+    texts = {key: printable(value[:TEXT_BYTES_MAX]) for key, value in (await reader.values(wanted)).items()}
+    commands = {
+        "Retry all failed jobs": command_line(endpoint, "queue retry --all", name),
+        "Delete all failed jobs": command_line(endpoint, "queue purge --state failed", name),
+    }
+    return {
+        "name": name_of(name),
+        "counts": counts,
+        "running": [
+            _job(key, entry, worker=texts.get(key + CLAIM, "").partition(" ")[2]) for key, entry in running.items()
+        ],
+        "failed": [
+            _job(
+                key,
+                entry,
+                error=texts.get(keys.error(entry.id), ""),
+                retry=command_line(endpoint, "queue retry", name, b"%d" % entry.id),
+            )
+            for key, entry in failed.items()
+        ],
+        "next_running": next_running,
+        "next_failed": next_failed,
+        "commands": commands if failed else {},
+    }
+
+
+async def _count(reader: Reader, keys: Keys) -> tuple[Document, list[KeyValue]]:
+    """Return the counts and the running jobs. The search for these ends at the first page that has none."""
+    start = keys.jobs
+    end = after_prefix(keys.jobs)
+    ready: dict[bytes, KeyValue] = {}
+    running: list[KeyValue] = []
+    while True:
+        page = await reader.keys(start, end, PAGE_KEYS)
+        before = len(running)
+        for row in page.kvs:
+            start = row.key + b"\0"
+            if not row.key.endswith(CLAIM):
+                ready[row.key] = row
+            elif (job := ready.pop(row.key.removesuffix(CLAIM), None)) is not None:
+                running.append(job)
+        if len(running) == before or not page.more:
+            break
+
+    counts: Document = {
+        "ready": len(ready) + (await reader.count(start, end) if page.more else 0),
+        "running": len(running),
+        "delayed": await reader.count(keys.later, keys.end),
+        "failed": await reader.count(keys.failed, after_prefix(keys.failed)),
+        "is_exact": not page.more,
+    }
+    return counts, running
+
+
+def _page(keys: Keys, rows: Iterable[KeyValue]) -> tuple[dict[bytes, Entry], int | None]:
+    """Return the first jobs by their keys, and the id of the job that follows them."""
+    jobs: dict[bytes, Entry] = {}
+    for row in rows:
+        with suppress(ValueError):  # An application has written another key under the queue's prefix.
+            entry = keys.entry(row.key).delivered(row.version - 1)
+            if len(jobs) == PAGE_JOBS:
+                return jobs, entry.id
+            jobs[row.key] = entry
+    return jobs, None
+
+
+def _job(key: bytes, entry: Entry, **details: object) -> Document:
+    return {"id": entry.id, "key": quote(key), "deliveries": entry.deliveries, "time_ms": entry.time_ms, **details}

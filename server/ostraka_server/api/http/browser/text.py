@@ -1,0 +1,46 @@
+"""Writes a key or the name of a queue for the page, for an address and for a shell."""
+
+from __future__ import annotations
+
+import shlex
+from urllib.parse import quote
+
+Document = dict[str, object]
+
+
+def name_of(name: bytes) -> Document:
+    """Describe a name. `text` is for display, and `id` is its exact form in an address."""
+    return {"text": _escaped(name), "id": quote(name)}
+
+
+def command_line(endpoint: str, command: str, *arguments: bytes) -> str | None:
+    """Return an `ostraka` command for bash or zsh, or None if an argument has a zero byte, which no shell can pass.
+
+    It names the node, because the terminal's default may be another cluster.
+    """
+    if any(b"\0" in each for each in arguments):
+        return None
+
+    separator = ["--"] if any(each.startswith(b"-") for each in arguments) else []
+    return " ".join(["ostraka --endpoints", shlex.quote(endpoint), command, *separator, *map(_quoted, arguments)])
+
+
+def _escaped(name: bytes) -> str:
+    """Return one line of text with an escape for each unprintable byte. Different names have different texts."""
+    text = name.decode(errors="surrogateescape").replace("\\", "\\\\")
+    if text.isprintable():
+        return text
+
+    unprintable = (each for each in set(text) if not each.isprintable())
+    return text.translate({ord(each): _byte_escapes(each) for each in unprintable})
+
+
+def _byte_escapes(character: str) -> str:
+    return "".join(f"\\x{byte:02x}" for byte in character.encode(errors="surrogateescape"))
+
+
+def _quoted(argument: bytes) -> str:
+    text = argument.decode(errors="surrogateescape")
+    if text.isprintable() and not text.startswith("="):  # zsh expands a leading "=", which shlex does not quote.
+        return shlex.quote(text)
+    return "$'" + _escaped(argument).replace("'", r"\x27").replace("!", r"\x21") + "'"

@@ -1,0 +1,333 @@
+"""The documents of the data browser, requested over HTTP from one real node in memory."""
+
+from __future__ import annotations
+
+import subprocess
+from base64 import b64decode
+from dataclasses import replace
+from random import Random
+from urllib.parse import unquote_to_bytes, urlencode
+
+import pytest
+
+from ostraka.recipes.queue.keys import CLAIM, Entry, Keys, owner_of
+from ostraka.v1.access_pb2 import ACCESS_AUDIT, ACCESS_OFF, ACCESS_ON, MONITOR, WRITE
+from ostraka.v1.exchange_pb2 import Command
+from ostraka.v1.top_pb2 import TopRequest
+from ostraka_server.activity.ranking import rank
+from ostraka_server.api.http.browser import folders, queues, versions
+from ostraka_server.api.http.browser.pages import data_browser
+from ostraka_server.api.http.browser.text import command_line, name_of
+from ostraka_server.api.http.page_server import PageServer
+from ostraka_server.calls.conditions import Condition
+from ostraka_server.config.parsers import parse_hosts
+from tests.access.guarded_node import GuardedNode, token_of
+from tests.api.etcd.http.client import Client
+from tests.rigs.clocks import ManualClock, virtual_time
+from tests.rigs.node.base import CONFIG
+
+ENABLED = replace(CONFIG, data_browser=True, data_browser_hosts=parse_hosts("Ops.example"))
+EVERY_PARAMETER = {"prefix": "b/", "key": "b/secret", "queue": "b/mail", "until": 2, "revision": 2}
+
+
+class Site(GuardedNode):
+    """A node with the data browser. `user` is the viewer."""
+
+    def __init__(self, clock, user=None):
+        super().__init__(clock)
+        self.user = user
+        self.set_mode(ACCESS_ON if user else ACCESS_OFF)
+        pages = data_browser(ENABLED, self.gateway, self.guard, clock)
+        self.views = [path[len("/data/") : -len(".json")] for path in pages if path.endswith(".json")]
+        self._server = PageServer(pages, clock)
+
+    def apply(self, **command):
+        (reply,) = self.submit(Command(**command))
+        assert not reply.HasField("error"), reply
+        return getattr(reply, next(iter(command))).header.revision
+
+    def write(self, key, value=b""):
+        return self.apply(put={"key": key, "value": value})
+
+    def fill(self, keys):
+        puts = [{"put": {"key": key}} for key in keys]
+        for start in range(0, len(puts), 100):
+            self.apply(txn={"then": puts[start : start + 100]})
+
+    async def request(self, view, headers=None, method="GET", **query):
+        defaults = {"Host": "127.0.0.1:9401", "Ostraka-Browser": "1"}
+        defaults["Authorization"] = self.user and f"Bearer {token_of(self.user)}"
+        lines = "".join(f"{name}: {value}\r\n" for name, value in (defaults | (headers or {})).items() if value)
+        client = Client(self._server)
+        client.send(f"{method} /data/{view}.json?{urlencode(query)} HTTP/1.1\r\n{lines}\r\n".encode())
+        return await client.response()
+
+    async def get(self, view, **query):
+        response = await self.request(view, **query)
+        assert response.status == 200, response
+        return response.json
+
+    async def names(self, prefix=b"", view="folder", field="entries"):
+        """Return the names on all pages of a list."""
+        names = []
+        page = {"next": ""}
+        while page["next"] is not None:
+            page = await self.get(view, prefix=prefix, **{"from": unquote_to_bytes(page["next"])})
+            names += [unquote_to_bytes(entry["id"]) for entry in page[field]]
+        return names
+
+    async def history(self, key):
+        """Return the revisions and versions on all pages of a key's history."""
+        found = []
+        page = {"next": (await self.get("key", key=key))["read_revision"]}
+        while page["next"]:
+            page = await self.get("history", key=key, until=page["next"])
+            found += [(each["revision"], each["version"]) for each in page["versions"]]
+        return found
+
+    async def value(self, key, revision):
+        value = (await self.get("value", key=key, revision=revision))["value"]
+        return None if value is None else b64decode(value)
+
+
+def test_it_is_off_by_default():
+    node = GuardedNode(ManualClock())
+    assert data_browser(CONFIG, node.gateway, node.guard, node.clock) == {}
+
+
+@pytest.mark.parametrize("seed", range(4))
+@virtual_time
+async def test_the_pages_of_a_prefix_list_each_key_and_folder_once(clock, seed, monkeypatch):
+    monkeypatch.setattr(folders, "PAGE_ENTRIES", 4)
+    random = Random(seed)
+    keys = sorted({bytes(random.choices(b"\0//0a\xff", k=random.randint(1, 4))) for _ in range(120)})
+    site = Site(clock)
+    site.fill(keys)
+    site.split(*random.sample(keys[1:], seed))
+
+    for prefix in (b"", b"/", b"a", b"a/", b"\xff", b"\0", b"none"):
+        expected = {b"".join(key[len(prefix) :].partition(b"/")[:2]) for key in keys if key.startswith(prefix)}
+        assert await site.names(prefix) == sorted(expected)
+
+
+@virtual_time
+async def test_the_cost_of_a_page_does_not_grow_with_the_number_of_keys(clock):
+    async def cost(keys_per_folder):
+        def record(call, reply, now):
+            assert call.request.keys_only
+            assert call.request.without_count
+            rows.append(len(reply.range.kvs))
+
+        rows = []
+        site = Site(clock)
+        site.fill(b"%d/%04d" % (folder, key) for folder in range(3) for key in range(keys_per_folder))
+        site.gateway.observer.end = record
+        assert len((await site.get("folder"))["entries"]) == 3
+        assert len((await site.get("folder", prefix="1/"))["entries"]) == 50
+        return rows
+
+    assert await cost(60) == await cost(600) == [51, 2, 2, 0, 51]
+
+
+@pytest.mark.parametrize("seed", range(4))
+@virtual_time
+async def test_the_history_has_every_retained_write_across_deletes_and_a_split(clock, seed, monkeypatch):
+    monkeypatch.setattr(versions, "PAGE_VERSIONS", 4)
+    monkeypatch.setattr(versions, "SEARCH_REVISIONS", 1)
+    random = Random(seed)
+    site = Site(clock)
+    writes = []
+    version = 0
+    for step in range(15):
+        version = 0 if version and random.random() < 0.5 else version + 1
+        revision = site.write(b"k", b"%d" % step) if version else site.apply(delete={"key": b"k"})
+        writes.insert(0, (revision, version))
+        for _ in range(random.choice((0, 0, 6))):
+            site.write(b"other")
+        if step == 7:
+            site.split(b"c")
+
+    assert await site.history(b"k") == writes
+    assert await site.history(b"never") == []
+    for step, (revision, version) in enumerate(reversed(writes)):
+        assert await site.value(b"k", revision) == (b"%d" % step if version else None)
+
+
+@virtual_time
+async def test_a_version_that_outlives_a_compaction_stays_readable_after_its_delete(clock):
+    site = Site(clock)
+    dropped = site.write(b"k", b"dropped")
+    kept = site.write(b"k", b"kept")
+    oldest = site.write(b"other")
+    deleted = site.apply(delete={"key": b"k"})
+    site.apply(compact={"revision": oldest})
+
+    assert await site.history(b"k") == [(deleted, 0), (kept, 2)]
+    assert (await site.get("history", key="k", until=deleted))["oldest"] == oldest
+    assert await site.value(b"k", kept) == b"kept"
+    assert not (await site.get("value", key="k", revision=dropped))["is_retained"]
+
+
+@virtual_time
+async def test_a_poll_notices_every_change_of_its_key_and_no_other(clock):
+    async def has_changed(since):
+        return (await site.get("key", key="k", since=since))["has_changed"]
+
+    site = Site(clock)
+    absent = site.write(b"other")
+    written = site.write(b"k")
+    site.write(b"other")
+    assert [await has_changed(each) for each in (0, absent, written)] == [True, True, False]
+
+    deleted = site.apply(delete={"key": b"k"})
+    latest = site.write(b"other")
+    assert [await has_changed(each) for each in (absent, written, deleted)] == [True, True, False]
+
+    site.apply(compact={"revision": latest})
+    assert await has_changed(written)
+
+
+@pytest.mark.deep
+@virtual_time
+async def test_the_longest_binary_keys_and_the_largest_value_work(clock, monkeypatch):
+    monkeypatch.setattr(folders, "PAGE_ENTRIES", 1)
+    site = Site(clock)
+    keys = [b"\xfe" * 4095 + last for last in (b"\0", b"+", b"\xff")]
+    value = Random(0).randbytes(1 << 20)
+    site.fill(keys)
+    revision = site.write(keys[0], value)
+
+    assert await site.names() == keys
+    assert await site.value(keys[0], revision) == value
+    assert len(await site.history(keys[0])) == 2
+
+
+@virtual_time
+async def test_a_queue_has_counts_holders_and_errors_in_pages(clock, monkeypatch):
+    for name, size in {"PAGE_JOBS": 2, "PAGE_KEYS": 3, "PAGE_QUEUES": 1}.items():
+        monkeypatch.setattr(queues, name, size)
+    site = Site(clock)
+    keys = Keys("a/mail")
+    site.fill([*map(keys.job, range(4, 15)), keys.delayed(Entry(15, 1)), Keys("z").counter, b"_recipes/queue/stray"])
+    for number in (1, 2, 3):
+        site.write(keys.failed + Entry(number, deliveries=5).encode())
+        site.write(keys.error(number), b"error %d\xff" % number)
+        site.write(keys.job(number + 3) + CLAIM, owner_of(1, 2, f"host:{number}"))
+    site.split(keys.error(2), keys.job(5) + CLAIM)
+
+    first = await site.get("queue", queue="a/mail")
+    second = await site.get("queue", queue="a/mail", running=first["next_running"], failed=first["next_failed"])
+
+    assert first["counts"] == {"ready": 8, "running": 3, "delayed": 1, "failed": 3, "is_exact": False}
+    assert [job["worker"] for job in first["running"] + second["running"]] == ["host:1", "host:2", "host:3"]
+    assert [job["error"] for job in first["failed"] + second["failed"]] == [rf"error {n}\xff" for n in (1, 2, 3)]
+    assert second["failed"][0]["retry"] == "ostraka --endpoints h:2 queue retry a/mail 3"
+    assert second["next_running"] is second["next_failed"] is None
+    assert await site.names(view="queues", field="queues") == [b"a/mail", b"z"]
+
+
+@virtual_time
+async def test_a_user_sees_only_what_it_may_read(clock):
+    site = Site(clock, "a")
+    site.fill([b"a", b"a/own", b"a0", b"b/secret", Keys("a/mail").job(1), Keys("b/mail").job(1)])
+
+    assert [await site.names(prefix) for prefix in (b"", b"a/", b"b/")] == [[b"a/"], [b"own"], []]
+    assert await site.names(view="queues", field="queues") == []
+    assert (await site.get("queue", queue="a/mail"))["counts"]["ready"] == 1
+    for view in set(site.views) - {"folder", "queues"}:
+        assert (await site.request(view, **EVERY_PARAMETER)).status == 403
+
+    site.set_user("a", may=(WRITE, MONITOR))
+    assert await site.names() == []
+
+    site.set_mode(ACCESS_AUDIT)
+    assert await site.names(b"b/") == [b"secret"]
+
+
+@virtual_time
+async def test_every_view_needs_a_user_and_a_current_policy(clock):
+    async def statuses(headers=None):
+        return {(await site.request(view, headers, **EVERY_PARAMETER)).status for view in site.views}
+
+    site = Site(clock, "b")
+    site.write(b"b/secret")
+    assert await statuses() == {200}
+    assert await statuses({"Authorization": None}) == {401}
+    assert await statuses({"Authorization": f"Bearer {token_of('unknown')}"}) == {401}
+
+    site.set_rejection(Condition.LOADING.reply("the policy is too stale"))
+    assert await statuses() == {503}
+
+
+@virtual_time
+async def test_reads_are_attributed_to_the_viewer_and_keep_its_rate_limit(clock):
+    site = Site(clock, "a")
+    site.set_user("a", operations_per_s=2)
+    site.fill(b"a/%02d/%d" % (folder, key) for folder in range(20) for key in range(52))
+    began = clock.now()
+
+    assert await site.names(b"a/") == [b"%02d/" % folder for folder in range(20)]
+
+    assert clock.now() - began >= 8
+    top = rank(site.gateway.observer.samples, TopRequest())
+    assert [row.name for row in (*top.users, *top.addresses)] == ["a", "127.0.0.1:50000"]
+
+
+@pytest.mark.parametrize(
+    ("headers", "status"),
+    [
+        ({"Host": "localhost:8080", "Origin": "http://localhost:8080", "Sec-Fetch-Site": "same-origin"}, 200),
+        ({"Host": "[::1]:9401"}, 200),
+        ({"Host": "h:3"}, 200),
+        ({"Host": "OPS.example"}, 200),
+        ({"X-Forwarded-Host": "ops.example", "Origin": "https://ops.example"}, 200),
+        ({"Host": "other.example:9401", "Sec-Fetch-Site": "same-origin"}, 403),
+        ({"Host": "other.example", "X-Forwarded-Host": "localhost"}, 403),
+        ({"Host": "127.0.0.1.other.example"}, 403),
+        ({"Host": "localhost.other.example"}, 403),
+        ({"Host": None}, 403),
+        ({"X-Forwarded-Host": "localhost, other.example"}, 403),
+        ({"Origin": "http://127.0.0.1:8000"}, 403),
+        ({"Origin": "null"}, 403),
+        ({"Sec-Fetch-Site": "same-site"}, 403),
+        ({"Ostraka-Browser": None}, 403),
+    ],
+)
+@virtual_time
+async def test_only_the_own_site_gets_data(clock, headers, status):
+    site = Site(clock)
+    site.write(b"b/secret")
+    for view in site.views:
+        response = await site.request(view, headers, **EVERY_PARAMETER)
+        assert response.status == status
+        assert "access-control-allow-origin" not in response.headers
+    assert (await site.request("key", headers, "OPTIONS")).status == 405
+
+
+@virtual_time
+async def test_invalid_parameters_are_rejected(clock):
+    site = Site(clock)
+    for revision in ("-1", "x", "9" * 30, "1000"):
+        assert (await site.request("value", key="k", revision=revision)).status == 400
+    for view in ("key", "value", "queue"):
+        assert (await site.request(view)).status == 400
+    assert (await site.request("folder", prefix="x" * 5000)).status == 400
+
+
+@pytest.mark.parametrize("text", ["https://ops.example", "ops.example:443", "*"])
+def test_the_setting_accepts_only_host_names(text):
+    with pytest.raises(ValueError, match="is not a host name"):
+        parse_hosts(text)
+
+
+def test_different_names_are_shown_differently():
+    names = (b"\xff", rb"\xff", "é\u202e\n".encode())
+    assert [name_of(name)["text"] for name in names] == [r"\xff", r"\\xff", r"é\xe2\x80\xae\x0a"]
+
+
+@pytest.mark.parametrize("name", [b"it's $(echo a) `echo b` *", b"--all", b"~", b"=a", b"\\n\n", bytes(range(1, 256))])
+def test_a_shell_passes_the_exact_name_to_a_command(name):
+    script = r"""ostraka() { printf '%s\0' "$@"; }; """ + command_line("[::1]:1", "del", name)
+    arguments = subprocess.check_output(["bash", "-c", script]).split(b"\0")[:-1]
+    assert arguments == [b"--endpoints", b"[::1]:1", b"del", *([b"--"] if name == b"--all" else []), name]
+    assert command_line("h:1", "del", name + b"\0") is None

@@ -1,0 +1,284 @@
+"""The data browser of `ostraka dev` in Chromium. The tests use only the keyboard."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+from contextlib import closing
+from http.client import HTTPConnection
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from random import Random
+from threading import Thread
+
+import pytest
+from selenium.webdriver import ActionChains
+from selenium.webdriver.common.by import By
+from selenium.webdriver.common.keys import Keys
+from selenium.webdriver.support.wait import WebDriverWait
+
+from ostraka import Client
+from ostraka._devcluster.ports import HOST
+from tests.e2e.foreground import in_foreground
+from tests.e2e.harness import tool
+from tests.e2e.member import environment
+from tests.e2e.tools.browser import browser
+
+pytestmark = [pytest.mark.e2e, pytest.mark.long]
+
+MARKUP = "<img src=x onerror=document.title='broken'>"
+TIMEOUT_S = 30
+
+
+class Viewer:
+    """A person at a browser window as narrow as a phone."""
+
+    def __init__(self, window, address):
+        self.window = window
+        self.address = address
+
+    def open(self, path, base=None):
+        self.window.get("about:blank")
+        self.window.get(f"http://{base or self.address}/{path}")
+
+    def text(self, selector="body"):
+        return self.window.execute_script("return document.querySelector(arguments[0])?.innerText ?? ''", selector)
+
+    def sees(self, text, selector="body"):
+        """Wait for a text, and check that the page fits the window and has not interpreted any markup."""
+        WebDriverWait(self.window, TIMEOUT_S, 0.05).until(lambda _: text in self.text(selector), f"no {text!r}")
+        assert not self.window.find_elements(By.TAG_NAME, "img")
+        assert self.window.execute_script("return document.documentElement.scrollWidth <= innerWidth")
+
+    def types(self, *keys):
+        ActionChains(self.window).send_keys(*keys).perform()
+
+    def tabs_to(self, label):
+        focused = "const it = document.activeElement; return it.ariaLabel ?? it.textContent"
+        for _ in range(100):
+            self.types(Keys.TAB)
+            if self.window.execute_script(focused).startswith(label):
+                return
+        pytest.fail(f"the keyboard does not reach {label!r}")
+
+    def chooses(self, label):
+        self.tabs_to(label)
+        self.types(Keys.ENTER)
+
+    def runs_copied_command(self):
+        field = self.window.find_element(By.ID, "name")
+        field.clear()
+        field.send_keys(Keys.CONTROL, "v")
+        path = f"{Path(tool('ostraka')).parent}:{os.environ['PATH']}"
+        subprocess.run(["bash", "-c", field.get_property("value")], env={**environment(), "PATH": path}, check=True)
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    directory = tmp_path_factory.mktemp("dev")
+    command = [tool("ostraka"), "dev", "--nodes", "1", "--base-port", "0", "--split-at", "m"]
+    with in_foreground(command, directory, environment()) as printed:
+        cluster = json.loads((directory / "data" / "cluster.json").read_text())
+        assert f"http://{cluster['nodes'][0]['http_address']}/" in printed
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def client(cluster):
+    token = Path(cluster["admin_token_file"]).read_text().strip()
+    with Client(cluster["endpoints"], token=token, timeout=TIMEOUT_S) as client:
+        yield client
+
+
+@pytest.fixture(scope="module")
+def viewer(cluster, tmp_path_factory):
+    with browser(tmp_path_factory.mktemp("profile")) as window:
+        size = {"width": 390, "height": 800, "deviceScaleFactor": 1, "mobile": False}
+        window.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", size)
+        yield Viewer(window, cluster["nodes"][0]["http_address"])
+
+
+def test_folders_lead_to_a_key_whose_changes_and_history_are_shown(viewer, client):
+    key = f"orders/{MARKUP}"
+    for number in range(50):
+        client.put(f"orders/{number}/item", "")
+    first = client.put(key, json.dumps({"id": 2**64 + 1, "note": MARKUP, "paid": False}), ttl=3 * 86400).revision
+
+    viewer.open("")
+    viewer.chooses("Keys")
+    for label in ("orders/", "Next page", MARKUP):
+        viewer.sees(label, "main")
+        viewer.chooses(label)
+    viewer.sees(f'{{\n  "id": {2**64 + 1},\n  "note": "{MARKUP}",\n  "paid": false\n}}')
+    assert viewer.text("#totals").split("\n")[1::2] == ["98 bytes", str(first), "2", "in 3 days"]
+
+    viewer.tabs_to("Hex")
+    client.put(key, json.dumps({"id": 2**64 + 1, "note": MARKUP, "paid": True}))
+    viewer.sees('+   "paid": true', "ins")
+    assert viewer.text("del") == '-   "paid": false'
+    assert viewer.text(":focus") == "Hex"
+
+    client.delete(key)
+    viewer.sees("Value before the delete")
+    viewer.chooses(str(first))
+    viewer.window.refresh()
+    viewer.sees('"paid": false', "pre")
+
+
+def test_a_binary_key_with_a_large_value_is_opened_by_name_and_deleted_by_its_command(viewer, client):
+    key = b"-it's \xff\\&#+%41\n"
+    value = Random(0).randbytes((1 << 20) - 4)
+    client.put(key, value + b"old!")
+    client.put(key, value + b"new!")
+
+    viewer.open("data")
+    viewer.tabs_to("Prefix or key")
+    viewer.types(r"-it's \xff\\&#+%41\x0a")
+    viewer.chooses("Open key")
+    viewer.sees("1,048,576 bytes")
+    assert viewer.text("pre").startswith(f"000000  {value[:16].hex(' ')}")
+    assert viewer.text("ins").endswith("new!")
+
+    viewer.tabs_to("Copy")
+    viewer.chooses("Copy")
+    viewer.runs_copied_command()
+    viewer.sees("deleted", "#totals")
+
+
+def test_the_rest_of_a_long_text_is_shown_on_request(viewer, client):
+    client.put("long", "a line of text\n" * 4000 + MARKUP)
+    viewer.open("data#key=long")
+    viewer.sees("Show the rest")
+    viewer.chooses("Show the rest")
+    viewer.sees(MARKUP, "pre")
+
+
+def test_json_is_only_indented_and_differences_reproduce_both_values(viewer):
+    viewer.open("data")
+    document = {'a\\"{,': [[], {}, [1.5, None]], "2": " : ", "1": "\\", "é😀": "\\u00e9\0"}
+    indented = viewer.window.execute_script("return indented(arguments[0])", json.dumps(document))
+    assert indented == json.dumps(document, indent=2, ensure_ascii=False)
+
+    random = Random(0)
+    pairs = [[random.choices("abc", k=random.randrange(9)) for _ in "ab"] for _ in range(300)]
+    pairs.append([["a"] * 600, ["b"] * 600])
+    results = viewer.window.execute_script("return arguments[0].map((pair) => differences(...pair))", pairs)
+    for (before, after), lines in zip(pairs, results, strict=True):
+        remaining = iter(before)
+        patched = []
+        for line in lines:
+            if "unchanged" in line:
+                patched += [next(remaining) for _ in range(int(line.split()[1]))]
+            else:
+                assert line[0] == "+" or next(remaining) == line[2:]
+                patched += [] if line[0] == "-" else [line[2:]]
+        assert (patched, list(remaining)) == (after, [])
+
+
+def test_a_failed_job_is_shown_and_retried_by_its_command(viewer, client):
+    queue = client.queue(f"-mail/{MARKUP}")
+    queue.put("first")
+    queue.put("second")
+    queue.put("later", delay=3600)
+    queue.take().fail(f"ValueError: {MARKUP}")
+
+    with queue.take():
+        viewer.open("data#queues")
+        viewer.sees("-mail/")
+        viewer.chooses("-mail/")
+        viewer.sees(f"ValueError: {MARKUP}", "[data-key=failed]")
+        viewer.sees(f":{os.getpid()}", "[data-key=running]")
+        assert viewer.text("#totals").split() == ["Ready", "0", "Running", "1", "Delayed", "1", "Failed", "1"]
+
+        viewer.chooses("Copy")
+        viewer.runs_copied_command()
+        viewer.sees("Ready\n1")
+        viewer.chooses("2")
+        viewer.sees("second", "pre")
+
+
+def test_with_access_control_a_user_sees_only_its_own_data(viewer, client):
+    client.put("shop/cart", "tea")
+    client.put("payroll/ann", "secret")
+    client.queue("shop/mail").put("hello")
+    client.access.grant("admins", "admin")
+    client.access.grant("shop", "read", prefix="shop/")
+    for name in ("admins", "shop"):
+        client.access.add_user(name, roles=[name])
+        token = client.access.create_token(name).token
+
+    client.access.set_mode("on")
+    try:
+        viewer.open("data")
+        viewer.sees("Enter a token")
+        viewer.types(token, Keys.ENTER)
+        viewer.sees("shop/", "tbody")
+        assert viewer.text("tbody").split() == ["shop/"]
+        assert (
+            viewer.window.execute_script("return localStorage.length + sessionStorage.length + document.cookie") == "0"
+        )
+
+        for place, text in (
+            ("key=payroll/ann", "Access denied"),
+            ("queues", "Enter the name of a queue"),
+            ("queue=shop/mail", "Ready\n1"),
+            ("key=shop/cart", "tea"),
+        ):
+            viewer.window.get(f"http://{viewer.address}/data#{place}")
+            viewer.sees(text)
+
+        client.access.remove_user("shop")
+        viewer.sees("has been revoked")
+        assert viewer.text("main") == ""
+    finally:
+        client.access.set_mode("off")
+
+
+@pytest.fixture
+def proxy(viewer):
+    """Serve the node's HTTP port under /ostraka/ on another port."""
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_GET(self):
+            if server.is_down or not self.path.startswith("/ostraka/"):
+                return self.send_error(502)
+            with closing(HTTPConnection(viewer.address)) as connection:
+                connection.request("GET", self.path.removeprefix("/ostraka"), headers=dict(self.headers))
+                response = connection.getresponse()
+                self.send_response(response.status)
+                for header in response.getheaders():
+                    self.send_header(*header)
+                self.end_headers()
+                self.wfile.write(response.read())
+
+    with ThreadingHTTPServer((HOST, 0), Handler) as server:
+        server.is_down = False
+        Thread(target=server.serve_forever).start()
+        yield server
+        server.shutdown()
+
+
+def test_both_pages_work_under_a_proxys_path_and_an_outage_is_shown(viewer, client, proxy):
+    client.put("proxied", "")
+    viewer.open("ostraka/", f"{HOST}:{proxy.server_port}")
+    viewer.sees("Healthy")
+    viewer.chooses("Keys")
+    viewer.sees("proxied")
+
+    proxy.is_down = True
+    viewer.sees("The data below is outdated")
+    proxy.is_down = False
+    viewer.sees("proxied", "body:not(.outdated)")
+    viewer.chooses("Status")
+    viewer.sees("Healthy")
+
+
+def test_another_site_gets_no_data(viewer, proxy):
+    fetch = "return fetch(arguments[0], {headers: {'Ostraka-Browser': '1'}}).then((it) => it.status, (it) => it.name)"
+    viewer.open("other-site", f"{HOST}:{proxy.server_port}")
+    assert viewer.window.execute_script(fetch, "/ostraka/data/folder.json") == 200
+    assert viewer.window.execute_script(fetch, f"http://{viewer.address}/data/folder.json") == "TypeError"
+
+    viewer.open("data", viewer.address.replace(HOST, "rebound.localhost"))  # Chromium resolves this name to loopback.
+    viewer.sees("data_browser_hosts", "#summary")
