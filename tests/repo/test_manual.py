@@ -39,7 +39,7 @@ def broken_references(manual: Manual, path: Path) -> Iterator[str]:
 
 
 def test_the_wheel_has_the_same_pages_as_a_checkout(shipped: Manual) -> None:
-    assert shipped.pages.keys() == Manual().pages.keys() >= {"limits", "deploy"}
+    assert shipped.pages.keys() == Manual().pages.keys() >= {"limits", "deploy", "changelog"}
 
 
 @pytest.mark.deep

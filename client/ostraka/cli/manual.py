@@ -14,15 +14,17 @@ from difflib import get_close_matches
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from ostraka.cli.docstrings import describe
+
 _PACKAGE: Final = Path(__file__).resolve().parents[1]
 
-_OUTSIDE_DOCS: Final = {"deploy": "deploy/README.md"}
+_OUTSIDE_DOCS: Final = {"deploy": "deploy/README.md", "changelog": "CHANGELOG.md"}
 """The pages that are not in `docs/`, by name. `pyproject.toml` lists the same files for the wheel and the sdist."""
 
 _SUGGESTIONS_MAX: Final = 3
 
 _HEADING: Final = re.compile(r"(#{1,6}) +(.*)")
-_API_DIRECTIVE: Final = re.compile(r"^::: (\S+)(?:\n {4}.*)*", re.MULTILINE)
+_API_DIRECTIVE: Final = re.compile(r"^::: (\S+)((?:\n {4}.*)*)", re.MULTILINE)
 """The place where `make docs` inserts the docstrings of an object, with its options."""
 
 
@@ -46,13 +48,13 @@ class Page:
 
     def title(self) -> str:
         """Return the text of the page's first heading."""
-        headings = _headings(self.text().splitlines())
+        headings = _headings(self.path.read_text(encoding="utf-8").splitlines())
         return headings[0].title if headings else self.name
 
     def text(self) -> str:
-        """Return the page. The API reference is built from docstrings, so it gets the commands that show them."""
+        """Return the page. For a page of the API reference, this imports the objects and inserts their docstrings."""
         source = self.path.read_text(encoding="utf-8")
-        return _API_DIRECTIVE.sub(r"### \1\n\nRun `python -m pydoc \1`.", source)
+        return _API_DIRECTIVE.sub(lambda directive: describe(directive[1], directive[2]) + "\n", source)
 
     def section(self, anchor: str) -> str:
         """Return the section that has this anchor or heading, with its subsections. Raises NotInManual."""

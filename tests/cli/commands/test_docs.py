@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import pydoc
 import re
 import sys
 from pathlib import Path
@@ -14,6 +13,7 @@ import pytest
 from ostraka.cli.manual import Manual, NotInManual
 from ostraka.cli.output import markdown
 from tests.cli.fakes import Runner
+from tests.repo.api_reference import directives
 from tests.repo.sources import ROOT
 
 GUIDE = """\
@@ -47,7 +47,7 @@ def test_without_a_page_it_lists_the_pages_with_their_titles(ostraka: Runner) ->
     listed = ostraka("docs")
     rows = dict(line.split(maxsplit=1) for line in listed.out.decode().splitlines()[1:])
     assert listed.code == 0 and rows["command-line"] == "The command line"
-    assert rows.keys() == {path.stem.lower() for path in ROOT.glob("docs/*.md")} | {"deploy"}
+    assert rows.keys() == {path.stem.lower() for path in ROOT.glob("docs/*.md")} | {"deploy", "changelog"}
     assert {each["page"]: each["title"] for each in json.loads(ostraka("docs", "--json").out)["pages"]} == rows
 
 
@@ -57,6 +57,7 @@ def test_without_a_page_it_lists_the_pages_with_their_titles(ostraka: Runner) ->
         *((each, "docs/limits.md") for each in ("limits", "Limits", "limits.md", "docs/limits.md", "limits#")),
         *((each, "docs/limits.md") for each in ("../docs/limits.md", "(docs/limits.md).", "docs\\limits.md")),
         *((each, "deploy/README.md") for each in ("deploy", "../deploy/README.md")),
+        *((each, "CHANGELOG.md") for each in ("changelog", "../CHANGELOG.md")),
         ("README.md", "docs/README.md"),
     ],
 )
@@ -101,11 +102,36 @@ def test_an_installation_without_the_manual_says_so(tmp_path: Path) -> None:
         Manual(tmp_path)
 
 
-def test_the_api_reference_names_commands_that_show_the_docstrings() -> None:
+@pytest.mark.deep
+def test_the_api_reference_describes_every_object() -> None:
     text = "".join(page.text() for name, page in Manual().pages.items() if name.startswith("api-"))
-    names = re.findall(r"`python -m pydoc (\S+)`", text)
-    assert "ostraka.Client.put" in names and ":::" not in text and "options: {" not in text
-    assert [name for name in names if pydoc.locate(name) is None] == []
+    assert [path for path, _ in directives() if not re.search(rf"(?m)^### {path}\n\n[^#\n]", text)] == []
+    assert re.findall(r":::|options: \{|needs a package that|.* at 0x.*|Alias for field|\b_clock:", text) == []
+
+
+@pytest.mark.parametrize(
+    ("reference", "expected"),
+    [
+        ("api-client#ostraka.Client.put", "```python\nput(\n    key: Bytes,\n"),
+        ("api-client#ostraka.Client.ttl", "**Args:**\n\n- `key`: The key.\n"),
+        ("api-client#ostraka.Client", "- `endpoints`: "),
+        ("api-client#ostraka.KeyValue.version", "The number of puts since the key was created."),
+        ("api-asyncio#ostraka.aio.Scan", "```python\nscan = client.range("),
+        ("api-asyncio#ostraka.aio.Scan.page", "async page() -> list[KeyValue]"),
+        ("api-asyncio#ostraka.aio.Scan.revision", "The revision that the scan reads"),
+        ("api-errors", "#### ostraka.errors.Compacted\n"),
+    ],
+)
+def test_the_api_reference_shows_signatures_and_docstrings(ostraka: Runner, reference: str, expected: str) -> None:
+    assert expected in ostraka("docs", reference).out.decode()
+
+
+@pytest.mark.deep
+def test_a_missing_extra_hides_only_its_own_objects(ostraka: Runner, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr("ostraka.integrations.celery", raising=False)
+    monkeypatch.setitem(sys.modules, "ostraka.integrations.celery", None)
+    shown = ostraka("docs", "api-integrations")
+    assert (shown.code, shown.out.count(b"needs a package that is not installed")) == (0, 1)
 
 
 def test_a_terminal_shows_a_long_page_rendered_in_the_pager(

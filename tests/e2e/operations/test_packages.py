@@ -38,7 +38,7 @@ GRPC_SERVICES = {"grpcio-channelz", "grpcio-health-checking", "grpcio-reflection
 CRYPTOGRAPHY = {"cffi", "cryptography", "pycparser"}
 NODE = CLI | GRPC_SERVICES | CRYPTOGRAPHY | {"h11", "prometheus-client", "sortedcontainers", "uvloop"}
 
-MANUAL = (":(glob)docs/*.md", "deploy/README.md")
+MANUAL = (":(glob)docs/*.md", "deploy/README.md", "CHANGELOG.md")
 
 WRONG_PROGRAM = """\
 from ostraka import Client
@@ -92,7 +92,7 @@ def test_the_wheel_holds_the_two_packages_the_manual_the_licence_and_nothing_els
 
 
 def test_the_sdist_contains_the_sources_of_the_wheel(built: Built) -> None:
-    sources = tracked("client", "server", "proto", "README.md", "CHANGELOG.md", "LICENSE", "pyproject.toml", *MANUAL)
+    sources = tracked("client", "server", "proto", "README.md", "LICENSE", "pyproject.toml", *MANUAL)
     with tarfile.open(built.sdist) as sdist:
         names = {name.partition("/")[2] for name in sdist.getnames()}
     assert names == sources | {".gitignore", "PKG-INFO"}

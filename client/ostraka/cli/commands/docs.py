@@ -35,6 +35,8 @@ def docs(session: Session, page: str | None) -> None:
     Examples:
       ostraka docs
       ostraka docs getting-started
+      ostraka docs changelog
+      ostraka docs api-client#ostraka.Client.put
       ostraka docs runbook#OstrakaNoQuorum
       ostraka docs limits | grep -i watch
     """
