@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import sys
 
 import pytest
 
@@ -53,6 +54,25 @@ def test_each_shard_has_a_line_with_the_statistics_from_its_leader(ostraka: Runn
         ["2", "m", "orders/", "n2", "h:7402", "22", "2.0", "MiB", "2", "3"],
         ["3", "orders/", "no", "end", "n1", "h:7401", "31", "3.0", "MiB", "3", "3"],
     ]
+
+
+@pytest.mark.parametrize(
+    ("width", "is_counting", "shown"),
+    [(80, True, set()), (80, False, {"HISTORY"}), (100, True, {"ADDRESS", "HISTORY"})],
+)
+def test_each_shard_takes_one_line_of_a_terminal(
+    ostraka: Runner, client: FakeClient, monkeypatch: pytest.MonkeyPatch, width: int, is_counting: bool, shown: set[str]
+) -> None:
+    serve(client, b"", b"accounts/m")
+    client.shards_response.shards[0].leader_address = "127.0.0.1:7401"
+    client.statuses["h:7401"].replicas[0].recounting = is_counting
+    monkeypatch.setenv("COLUMNS", str(width))
+    monkeypatch.setenv("TERM", "dumb")
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+
+    lines = ostraka("shards").out.decode().splitlines()
+    assert len(lines) == 3 and max(map(len, lines)) <= width
+    assert {"ADDRESS", "HISTORY"}.intersection(lines[0].split()) == shown
 
 
 def test_the_leaders_reasons_for_not_splitting_shards_are_shown_once(ostraka: Runner, client: FakeClient) -> None:

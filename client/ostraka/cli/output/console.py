@@ -81,12 +81,16 @@ def _for_terminal(text: str) -> bytes:
 
 
 def write_table(
-    columns: Sequence[str], rows: Iterable[Sequence[object]], breakable: Collection[str] | None = None
+    columns: Sequence[str],
+    rows: Iterable[Sequence[object]],
+    breakable: Collection[str] | None = None,
+    optional: Sequence[str] = (),
 ) -> None:
     """Write an aligned table. Cells are formatted with `str`, and numeric columns are right-aligned.
 
     In a narrow terminal, cells wrap between words. Words are broken only in the `breakable` columns, by default all.
-    An address that fits the terminal is never broken.
+    An address that fits the terminal is never broken. Before any cell is wrapped, the `optional` columns are left out,
+    in that order. A file or pipe receives all columns.
     """
     from ostraka.cli.output.table import Column, aligned, fitted
 
@@ -103,7 +107,7 @@ def write_table(
             )
         )
     if sys.stdout.isatty():
-        head, *lines = fitted(table, shutil.get_terminal_size().columns)
+        head, *lines = fitted(table, shutil.get_terminal_size().columns, optional)
         lines.insert(0, head if os.environ.get("TERM", "dumb") == "dumb" else click.style(head, bold=True))
     else:
         lines = list(aligned(table))

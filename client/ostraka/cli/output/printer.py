@@ -19,6 +19,7 @@ class Table:
     breakable: Collection[str] | None = None
     hidden: Collection[str] = ()
     """The columns to leave out, although the rows have cells for them."""
+    optional: Sequence[str] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,4 +46,4 @@ def write_report(report: Report) -> None:
             case Table():
                 shown = [index for index, name in enumerate(part.columns) if name not in part.hidden]
                 rows = ([row[index] for index in shown] for row in part.rows)
-                write_table([part.columns[index] for index in shown], rows, part.breakable)
+                write_table([part.columns[index] for index in shown], rows, part.breakable, part.optional)

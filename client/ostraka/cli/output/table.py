@@ -68,12 +68,17 @@ def _aligned_width(cells: Sequence[str]) -> int:
     return width
 
 
-def fitted(columns: Sequence[Column], width: int) -> Iterator[str]:
+def fitted(columns: Sequence[Column], width: int, optional: Sequence[str] = ()) -> Iterator[str]:
     """Yield the rows of a table for a terminal of the given width. A row may span several lines.
 
-    Long cells are wrapped. If the columns still do not fit, the last ones are placed below the first ones.
+    If the table is too wide, the columns with the `optional` headings are left out, and then long cells are wrapped.
+    If the columns still do not fit, the last ones are placed below the first ones.
     """
     columns = [replace(column, width=max(map(cell_len, column.cells))) for column in columns]
+    for heading in optional:
+        if _total(columns) > width:
+            columns = [column for column in columns if column.cells[0] != heading]
+
     if _total(columns) > width:
         columns = _narrowed(columns, width)
     bands = _bands(columns, width)

@@ -79,6 +79,8 @@ def shards(session: Session) -> None:
     Unless every node stores every shard, REPLICAS lists the nodes of each shard. While replicas are moving, MOVE shows
     each shard's next move. `ostraka placement` shows the same as a map.
 
+    A terminal that is too narrow omits the leader's ADDRESS, and then HISTORY. A pipe or file receives all columns.
+
     If a shard exceeds a threshold for automatic splits but has not been split, a note below the table gives the reason.
 
     \b
@@ -93,7 +95,8 @@ def shards(session: Session) -> None:
     found = [(shard, statistics.get(shard.shard, {}), moves.get(shard.shard)) for shard in response.shards]
     listed = [as_json(shard) | counts | {"move": move_json(move) if move else None} for shard, counts, move in found]
     hidden = ("REPLICAS", "MOVE") if has_only_voters(report) else () if moves else ("MOVE",)
-    table = Table(SHARD_COLUMNS, (_shard_row(*each) for each in found), breakable=("FROM", "BEFORE"), hidden=hidden)
+    rows = (_shard_row(*each) for each in found)
+    table = Table(SHARD_COLUMNS, rows, breakable=("FROM", "BEFORE"), hidden=hidden, optional=("ADDRESS", "HISTORY"))
     session.print(as_json(response) | {"shards": listed}, [table, *_postponed_splits(statistics)])
 
 
