@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from random import Random
 from typing import Any, NamedTuple, Self, cast
 
 import pytest
 
-from ostraka.aio import Client
+from ostraka.aio import Client, Scan
 from ostraka.cli.app import run
 from ostraka.cli.session import Session
 from ostraka.clock import BootClock
@@ -18,7 +18,7 @@ from ostraka.position import Position
 from ostraka.txn import Compare, Operation, Txn, TxnResult
 from ostraka.v1 import cluster_pb2, lock_pb2
 from ostraka.v1.exchange_pb2 import Command
-from ostraka.v1.kv_pb2 import TxnRequest
+from ostraka.v1.kv_pb2 import RangeRequest, RangeResponse, TxnRequest
 from ostraka.values import DeleteResult, KeyValue, PutResult
 from ostraka_server.machine import Machine
 from tests.machine.bases import apply, empty
@@ -112,7 +112,7 @@ class FakeClient:
         deleted = tuple(self.rows.pop(each) for each in selected)
         return DeleteResult(self.revision, len(deleted), deleted if prev else ())
 
-    async def range(
+    def range(
         self,
         start: bytes | None = None,
         end: bytes | None = None,
@@ -121,11 +121,16 @@ class FakeClient:
         limit: int | None = None,
         keys_only: bool = False,
         **options: object,
-    ) -> AsyncIterator[KeyValue]:
-        self._called("range", start, end, prefix, limit, keys_only, given(options))
-        for key in self._between(start, end, prefix)[:limit]:
-            row = self.rows[key]
-            yield KeyValue(key, b"" if keys_only else row.value, row.create_revision, row.mod_revision, row.version)
+    ) -> Scan:
+        async def read(request: RangeRequest) -> RangeResponse:
+            self._called("range", start, end, prefix, limit, keys_only, given(options))
+            response = RangeResponse(read_revision=self.revision)
+            for key in self._between(start, end, prefix)[:limit]:
+                row = self.rows[key]._replace(value=b"") if keys_only else self.rows[key]
+                response.kvs.add(**row._asdict())
+            return response
+
+        return Scan(read, RangeRequest(key=b"\0", range_end=b"\0"), limit=None)
 
     async def count(
         self, start: bytes | None = None, end: bytes | None = None, *, prefix: bytes | None = None, **options: object

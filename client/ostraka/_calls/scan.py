@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from typing import Any, Final, Self
 
 from ostraka._codec import key_values, next_key, position_of, position_range
@@ -20,6 +20,7 @@ from ostraka.clock import next_turn
 from ostraka.errors import ServerFault, TooLarge
 from ostraka.position import Position
 from ostraka.v1.common_pb2 import SERIALIZABLE
+from ostraka.v1.common_pb2 import KeyValue as WireKeyValue
 from ostraka.v1.kv_pb2 import BY_KEY, DESCENDING, RangeRequest, RangeResponse
 from ostraka.values import KeyValue
 
@@ -94,6 +95,9 @@ class Scan(AsyncIterator[KeyValue]):
             TooLarge: The result is not sorted by key, and does not fit in one response.
             Retryable: The cluster did not respond in time.
         """
+        return key_values(await self._wire_page())
+
+    async def _wire_page(self) -> Sequence[WireKeyValue]:
         if self._undelivered is None:
             if self.ended:
                 return []
@@ -107,7 +111,7 @@ class Scan(AsyncIterator[KeyValue]):
                 for _ in range(TURNS_TO_SEND):  # The node reads the next page while the caller handles this one.
                     await next_turn()
         answer, self._undelivered = self._undelivered, None
-        return key_values(answer.kvs)
+        return answer.kvs
 
     async def _next(self) -> RangeResponse:
         """Return the response with the scan's next page of keys, which may have been prefetched."""
@@ -161,3 +165,9 @@ class Scan(AsyncIterator[KeyValue]):
                 raise StopAsyncIteration
             self._unread.extend(await self.page())
         return self._unread.popleft()
+
+
+async def wire_pages(scan: Scan) -> AsyncIterator[Sequence[WireKeyValue]]:
+    """Yield the pages of a scan as the nodes have sent them. Unlike a `KeyValue`, such a row names its lease."""
+    while page := await scan._wire_page():
+        yield page

@@ -2,10 +2,23 @@
 
 from __future__ import annotations
 
+import re
 from typing import Final
 
 ROOT: Final = b"_recipes/"
 QUEUES: Final = ROOT + b"queue/"
+
+_HOLDER: Final = re.compile(
+    ROOT + rb"(queue/[^/]+/jobs/.+/claim|(semaphore|rwlock|barrier)/[^/]+/(line|passed)/.+)", re.DOTALL
+)
+
+
+def is_holder_key(key: bytes) -> bool:
+    """Return whether a key stands for a running process: the claim of a job, a place in a line, or a barrier's pass.
+
+    Such a key must never exist without a lease, because nothing else removes it if that process is gone.
+    """
+    return _HOLDER.fullmatch(key) is not None
 
 
 def escaped(name: bytes) -> bytes:

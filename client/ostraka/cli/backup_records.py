@@ -24,7 +24,8 @@ def backup_records(backup: BackupReader, cut: Cut, prefix: bytes) -> Iterator[Re
         leases = backup.find_leases(cut, (row[-1] for row in page))
         for key, value, *_, lease in page:
             done += len(key) + len(value)
-            yield Record(None, key, value, done, lease=leases.get(lease))
+            ttl_ms = leases[lease].remaining_ms if lease in leases else None
+            yield Record(None, key, value, done, ttl_ms=ttl_ms, lease=lease)
 
 
 def require_prefix(backup: BackupReader, cut: Cut, prefix: bytes) -> None:

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import math
 import os
 import stat
 import sys
+from collections.abc import Sequence
 from datetime import datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO
 
 import click
 
+from ostraka._shared.recipe_keys import is_holder_key
 from ostraka.cli.formats import token_floor
 from ostraka.cli.formats.records import encode_record
 from ostraka.cli.output.console import escape_json, warn
@@ -23,16 +26,17 @@ from ostraka.cli.session import Session, pass_session
 if TYPE_CHECKING:
     from ostraka.aio import Client
 
-CHUNK_BYTES = 256 << 10
-"""The amount of output that is collected before it is written."""
+TTL_READS_MAX = 128
+"""The number of keys whose remaining time is read concurrently."""
 
 
 @click.command()
 @click.argument("file", type=PathType(dir_okay=False, path_type=Path, allow_dash=True), default="-")
 @click.option("--prefix", help="Export only the keys with this prefix.")
+@click.option("--keep-ttl", is_flag=True, help="Record the time that each key with a TTL or a lease has left.")
 @at_option
 @pass_session
-def dump(session: Session, file: Path, prefix: str | None, at: datetime | None) -> None:
+def dump(session: Session, file: Path, prefix: str | None, keep_ttl: bool, at: datetime | None) -> None:
     """Export keys and values to FILE.
 
     Records are written in key order, to standard output if FILE is omitted. Each line is a JSON object such as
@@ -50,8 +54,10 @@ def dump(session: Session, file: Path, prefix: str | None, at: datetime | None) 
     A regular file is replaced only when the dump is complete, and keeps its permissions. Symbolic links are followed. A
     pipe or device is written to directly.
 
-    Leases and locks are not exported. A key with a TTL or a lease is exported like any other key, and does not expire
-    after it is loaded.
+    Leases and locks are not exported. By default, a key with a TTL or a lease does not expire after it is loaded, and a
+    warning counts these keys. With --keep-ttl, its record gets the field ttl_ms, and the key expires that long after it
+    is loaded. The field is 0 if the key has expired or was deleted while the dump ran. Loading such a file needs the
+    command line of 0.6 or later.
 
     The token floor is written to FILE.token-floor. Keep that file with the dump: `ostraka load` uses it to keep fencing
     tokens increasing. If the dump goes to a pipe, the floor is printed on standard error instead.
@@ -63,41 +69,73 @@ def dump(session: Session, file: Path, prefix: str | None, at: datetime | None) 
       ostraka dump --prefix user/ users.jsonl
       ostraka dump --prefix orders/ --at 10m orders.jsonl
     """
+    from ostraka._calls.scan import wire_pages
     from ostraka.backup.hold import held_cut
+
+    if keep_ttl and at is not None:
+        raise click.UsageError(
+            "--keep-ttl cannot be used with --at, because the history does not record when keys expire: "
+            "omit one of them, or load a backup instead"
+        )
 
     key_prefix = optional_bytes(prefix)
 
-    async def dumping(client: Client, out: BinaryIO) -> tuple[int, int | None]:
+    async def dumping(client: Client, out: BinaryIO) -> tuple[int, int, int | None]:
         past = None if at is None else await client.position(at=at)
 
         # Counting the keys takes time and is needed only for the progress bar.
         total = await client.count(prefix=key_prefix, revision=past) if sys.stderr.isatty() else None
         encode = _terminal_record if out.isatty() else encode_record
-        records, chunk = 0, bytearray()
+        records = 0
+        expiring = 0
         with progress("dump", total, "records") as advance:
             async with held_cut(client, past, required=False) as hold:
-                async for kv in client.range(prefix=key_prefix, revision=hold.cut if past is None else past):
-                    chunk += encode(kv.key, kv.value)
-                    records += 1
-                    advance(1)
-                    if len(chunk) >= CHUNK_BYTES:
-                        await _write(out, chunk)
-                        chunk = bytearray()
-            await _write(out, chunk)
-        return records, await token_floor.of_cluster(client, key_prefix)
+                scan = client.range(prefix=key_prefix, revision=hold.cut if past is None else past)
+                async for page in wire_pages(scan):
+                    # A holder key gets no TTL, so that `load` skips it.
+                    leased = [kv.key for kv in page if kv.lease and not is_holder_key(kv.key)]
+                    ttls = await _remaining_ms(client, leased) if keep_ttl else {}
+                    await _write(out, b"".join(encode(kv.key, kv.value, ttls.get(kv.key)) for kv in page))
+
+                    records += len(page)
+                    expiring += len(leased)
+                    advance(len(page))
+        return records, expiring, await token_floor.of_cluster(client, key_prefix)
 
     with opened(file) as out:
-        records, floor = session.run(lambda client: dumping(client, out))
+        records, expiring, floor = session.run(lambda client: dumping(client, out))
         # The floor is replaced before the dump. After a crash in between, it is higher than necessary, which is safe.
         is_stored = floor is not None and not is_stream(file) and _store_floor(floor, token_floor.file_of(file))
     if floor is None:
         warn("the dump has no token floor, because reading it needs the permission lock")
     elif floor and not is_stored:
         click.echo(f"To keep fencing tokens increasing, load this dump with --token-floor {floor}", err=True)
+    if expiring and not keep_ttl:
+        remedy = "dump with --keep-ttl" if at is None else "load a backup instead"
+        warn(f"{counted(expiring, 'key')} with a TTL or a lease will never expire once loaded; to avoid that, {remedy}")
     click.echo(counted(records, "record"), err=True)
 
 
-async def _write(out: BinaryIO, data: bytearray) -> None:
+async def _remaining_ms(client: Client, keys: Sequence[bytes]) -> dict[bytes, int]:
+    """Return the time that each key has left now. It is 0 if the key is gone, and absent if it has become permanent.
+
+    Listing all leases would take fewer requests, but needs more than the permission to read these keys.
+    """
+    import asyncio
+
+    from ostraka.backup.model import TTL_MS_MAX
+
+    seconds: list[float | None] = []
+    for start in range(0, len(keys), TTL_READS_MAX):
+        seconds += await asyncio.gather(*map(client.ttl, keys[start : start + TTL_READS_MAX]))
+    return {
+        key: min(round((left or 0) * 1000), TTL_MS_MAX)
+        for key, left in zip(keys, seconds, strict=True)
+        if left != math.inf
+    }
+
+
+async def _write(out: BinaryIO, data: bytes) -> None:
     """Write `data`. A pipe is written to in a thread, so that the hold is still renewed while its reader is slow."""
     from ostraka.cli.interrupts import in_daemon_thread
 
@@ -134,6 +172,6 @@ def _store_floor(floor: int, file: Path) -> bool:
     return True
 
 
-def _terminal_record(key: bytes, value: bytes) -> bytes:
+def _terminal_record(key: bytes, value: bytes, ttl_ms: int | None = None) -> bytes:
     """Encode a key and its value as a line of JSON for a terminal, with control characters escaped."""
-    return escape_json(encode_record(key, value))
+    return escape_json(encode_record(key, value, ttl_ms))

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, get_args
 
 import click
 
+from ostraka._shared.recipe_keys import is_holder_key
 from ostraka._shared.unix_time import timestamp
 from ostraka._shared.waiting import Backoff, Retry
 from ostraka.backup import source
@@ -64,6 +65,8 @@ class LoadResult:
     """Whether the input had records in the format of `ostraka dump`."""
     expiring: int = 0
     """The number of keys that were stored with a lease or a TTL."""
+    skipped: int = 0
+    """The number of holder keys of recipes that were not stored, because they would never have expired."""
     cut: int | None = None
     """The number of the cut that was loaded, if the input was a backup."""
 
@@ -108,7 +111,8 @@ def load(session: Session, file: BinaryIO, at: datetime | None, cut: int | None,
     Formats:
       json    {"key":"k","value":"v"} objects, in sequence or in an array. Use
               key_base64 or value_base64 for data that is not valid UTF-8.
-              The output of `ostraka range --json` is also accepted.
+              The output of `ostraka range --json` is also accepted. A key
+              with the field ttl_ms expires that long after it is loaded.
       csv     A header row must name the columns key (or key_base64) and value
               (or value_base64).
       etcd    The output of `etcdctl get --prefix "" -w json`. Leases are ignored.
@@ -121,6 +125,9 @@ def load(session: Session, file: BinaryIO, at: datetime | None, cut: int | None,
     otherwise expires after the time that the lease had left. Loading a whole backup of another cluster raises the token
     floor. To recreate a cluster with its revisions, use `ostraka restore` instead. The command fails if the cut has no
     key with the --prefix.
+
+    The claims of running jobs, and the holders and waiters of semaphores, read-write locks and barriers, are skipped
+    unless the input records their expiry, as a backup does. Those jobs are then delivered again.
 
     A put is retried after a temporary error, even if its outcome is unknown. A retried put may therefore increase the
     key's version twice, and may overwrite a concurrent write to the same key. A load is not atomic: if it stops early,
@@ -149,10 +156,12 @@ def load(session: Session, file: BinaryIO, at: datetime | None, cut: int | None,
     retries = f", {done.retries} repeated" if done.retries else ""
     text = f"{counted(done.records, 'record')} in {done.seconds:.1f} s ({rate:,} per second){retries}"
     session.print(summary | {"records_per_second": rate} | ({"cut": done.cut} if done.cut else {}), text)
+    if done.skipped:
+        _warn(f"Skipped {counted(done.skipped, 'key')} that would have held a job, a permit or a barrier forever.")
     if done.problem is not None:
         outcome = "the preceding records were loaded" if done.records else "nothing was loaded"
         raise click.ClickException(f"{done.problem}; {outcome}")
-    if not done.records:
+    if not done.records and not done.skipped:
         origin = f"cut {done.cut}" if done.cut else "the input"
         selection = f" with the prefix '{printable(job.prefix)}'" if job.prefix else ""
         _warn(f"warning: nothing was loaded, because {origin} has no records{selection}")
@@ -294,7 +303,7 @@ class _Writer:
         while (record := await queue.get()) is not None:
             await self._put(record)
             self.records += 1
-            self.expiring += record.lease is not None
+            self.expiring += record.ttl_ms is not None
             self._pending_bytes -= record.size
             self._put_finished.set()
             if record.end > self._reported_bytes:
@@ -322,15 +331,15 @@ class _Writer:
 
     async def _put_once(self, record: Record) -> None:
         """Store a record. If its lease has not ended, the key joins it, so that the lease's owner keeps it alive."""
-        lease, put = record.lease, self._client.put
-        if lease is None:
+        put = self._client.put
+        if record.ttl_ms is None:
             await put(record.key, record.value, fence=self._fence)
             return
-        if lease.id in self._live_leases:
+        if record.lease in self._live_leases:
             with suppress(NoSuchLease, PermissionDenied):  # The lease has ended, or belongs to another user.
-                await put(record.key, record.value, lease=lease.id, fence=self._fence)
+                await put(record.key, record.value, lease=record.lease, fence=self._fence)
                 return
-        ttl_ms = min(max(lease.remaining_ms, TTL_MS_MIN), TTL_MS_MAX)
+        ttl_ms = min(max(record.ttl_ms, TTL_MS_MIN), TTL_MS_MAX)
         await put(record.key, record.value, ttl=ttl_ms / 1000, fence=self._fence)
 
 
@@ -341,6 +350,7 @@ class _Reader:
         self._records = records
         self.problem: str | None = None
         self.is_native = False
+        self.skipped = 0
 
     async def records(self) -> AsyncIterator[Record]:
         """Yield records until the end of the file or the first malformed record, which sets `problem`."""
@@ -353,6 +363,10 @@ class _Reader:
         size = 0
         try:
             for record in self._records:
+                if record.ttl_ms is None and is_holder_key(record.key):
+                    self.skipped += 1
+                    continue
+
                 batch.append(record)
                 size += record.size
                 self.is_native |= record.is_native
@@ -397,4 +411,6 @@ async def _put_records(
     except ExceptionGroup as group:
         raise group.exceptions[0] from None
     seconds = clock.now() - began
-    return LoadResult(writer.records, writer.retries, seconds, reader.problem, reader.is_native, writer.expiring)
+    return LoadResult(
+        writer.records, writer.retries, seconds, reader.problem, reader.is_native, writer.expiring, reader.skipped
+    )

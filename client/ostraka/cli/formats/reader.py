@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Callable, Generator, Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, BinaryIO, Literal
+from typing import BinaryIO, Literal
 
+from ostraka.backup.model import TTL_MS_MAX
 from ostraka.cli.formats.csv_reader import csv_documents
 from ostraka.cli.formats.encoding import Input
 from ostraka.cli.formats.json_reader import JsonReader
-from ostraka.cli.formats.records import BadFile, BadRecord, bytes_of, record_of
-
-if TYPE_CHECKING:
-    from ostraka.backup.model import Lease
+from ostraka.cli.formats.records import TTL_FIELD, BadFile, BadRecord, bytes_of, record_of
 
 Format = Literal["json", "csv", "etcd", "consul"]
 
@@ -40,8 +39,10 @@ class Record:
     """The number of bytes of the file that had been read when this record was parsed."""
     is_native: bool = False
     """Whether the record is in the format of `ostraka dump`."""
-    lease: Lease | None = None
-    """The lease that the key had. Only a backup records leases."""
+    ttl_ms: int | None = None
+    """The time that the key had left, or None if the input records no expiry."""
+    lease: int = 0
+    """The id of the lease that the key had, or 0. Only a backup records leases."""
 
     @property
     def size(self) -> int:
@@ -66,7 +67,7 @@ def read_records(file: BinaryIO, format: Format | None, warn: Callable[[str], No
     try:
         for line, document in documents:
             is_native = format in (None, "json") and isinstance(document, dict) and not _is_consul(document)
-            yield Record(line, *convert(document), source.bytes_read, is_native)
+            yield Record(line, *convert(document), source.bytes_read, is_native, _ttl_ms_of(document))
     except BadRecord as error:
         raise BadFile(line, str(error)) from error
     except UnicodeDecodeError as error:  # UTF-16 cannot represent invalid bytes as surrogates.
@@ -74,6 +75,14 @@ def read_records(file: BinaryIO, format: Format | None, warn: Callable[[str], No
             line,
             f"the text after this line is not valid {error.encoding.upper()}: {error.reason}; save the file in UTF-8",
         ) from error
+
+
+def _ttl_ms_of(document: object) -> int | None:
+    """Return the time that a record's key has left, or None if it is permanent. Raises BadRecord if it is invalid."""
+    ttl_ms = document.get(TTL_FIELD) if isinstance(document, dict) else None
+    if ttl_ms is None or (type(ttl_ms) is int and 0 <= ttl_ms <= TTL_MS_MAX):
+        return ttl_ms
+    raise BadRecord(f"{TTL_FIELD!r} must be an integer from 0 to {TTL_MS_MAX} (366 days); got {json.dumps(ttl_ms):.40}")
 
 
 def _json_documents(

@@ -3,6 +3,8 @@
 A record is one line of compact JSON in UTF-8, with the fields in this order: `{"key":"k","value":"v"}`. Data that is
 not valid UTF-8 is encoded in base64 under `key_base64` or `value_base64` instead. Every record therefore has exactly
 one canonical line, and `load` followed by `dump` reproduces a sorted file of such lines byte for byte.
+
+`dump --keep-ttl` appends the field `ttl_ms` to the record of a key that expires.
 """
 
 from __future__ import annotations
@@ -13,6 +15,8 @@ import json
 FIELDS = ("key", "key_base64", "value", "value_base64")
 METADATA_FIELDS = ("create_revision", "mod_revision", "version")
 """Metadata fields that `range --json` prints and that are ignored when a record is loaded."""
+TTL_FIELD = "ttl_ms"
+_KNOWN_FIELDS = frozenset((*FIELDS, *METADATA_FIELDS, TTL_FIELD))
 
 
 class BadRecord(ValueError):
@@ -44,18 +48,21 @@ def encode_json(document: object) -> bytes:
     return json.dumps(document, ensure_ascii=False, separators=(",", ":")).encode()
 
 
-def encode_record(key: bytes, value: bytes) -> bytes:
+def encode_record(key: bytes, value: bytes, ttl_ms: int | None = None) -> bytes:
     """Return a key and its value as one line of JSON in the format of `ostraka dump`, including the newline."""
-    return encode_json(dict([text_field("key", key), text_field("value", value)])) + b"\n"
+    fields: dict[str, object] = dict([text_field("key", key), text_field("value", value)])
+    if ttl_ms is not None:
+        fields[TTL_FIELD] = ttl_ms
+    return encode_json(fields) + b"\n"
 
 
 def record_of(document: object) -> tuple[bytes, bytes]:
     """Return the key and value of a record written by `dump` or `range --json`. Raises BadRecord if it is invalid."""
     if not isinstance(document, dict):
         raise BadRecord('the record is not a JSON object: write it as {"key":"k","value":"v"}')
-    unknown = [name for name in document if name not in FIELDS and name not in METADATA_FIELDS]
+    unknown = [name for name in document if name not in _KNOWN_FIELDS]
     if unknown:
-        raise BadRecord(f"unknown field {unknown[0]!r}: a record has only a key and a value")
+        raise BadRecord(f"unknown field {unknown[0]!r}: a record has only a key, a value and optionally {TTL_FIELD}")
     return _one_of(document, "key"), _one_of(document, "value")
 
 

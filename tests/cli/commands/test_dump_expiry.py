@@ -1,0 +1,146 @@
+"""What `dump` and `load` do with keys that have a TTL or a lease, including those of the recipes."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import math
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from ostraka._shared.background import ignore_outcome
+from ostraka._shared.recipe_keys import ROOT, is_holder_key
+from ostraka.aio import Client
+from ostraka.cli.commands.dump import TTL_READS_MAX
+from ostraka.cli.exits import Exit
+from tests.cli.in_memory import InMemory, in_memory
+
+NAME = "jobs/line/\n/claim"
+"""A name and a deduplication key that resemble the end of a holder key."""
+
+
+@pytest.fixture(autouse=True)
+def without_threads(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Read the input of `load` on the event loop, because virtual time does not wait for a thread."""
+
+    async def inline(work: Callable[[], object]) -> object:
+        return work()
+
+    monkeypatch.setattr("ostraka.cli.commands.load.in_daemon_thread", inline)
+
+
+@pytest.fixture
+def file(tmp_path: Path) -> Path:
+    return tmp_path / "dump.jsonl"
+
+
+async def hold_every_recipe(client: Client) -> list[object]:
+    queue = client.queue(NAME)
+    await queue.put("running", key=NAME)
+    await queue.put("ready", key="other/claim")
+    await queue.put("delayed", delay=3600)
+
+    permits = [client.semaphore(NAME, 1), client.rwlock(NAME).write(), client.rwlock("other").read()]
+    for permit in permits:
+        await permit.acquire()
+
+    await asyncio.gather(*(client.barrier(NAME, 2).wait() for _ in range(2)))
+    waiting = asyncio.create_task(client.barrier(NAME, 2).wait())
+    ignore_outcome(waiting)  # It fails when the client is closed.
+    return [await queue.take(), permits, waiting]
+
+
+async def expiries(client: Client) -> dict[bytes, float | None]:
+    return {row.key: await client.ttl(row.key) async for row in client.range()}
+
+
+def test_the_holder_keys_are_exactly_the_keys_that_the_recipes_write_with_a_lease(shell: InMemory) -> None:
+    async def written() -> dict[bytes, bool]:
+        async with shell.client.watch(prefix=ROOT, only="put") as watch:
+            _held = await hold_every_recipe(shell.client)
+            return {event.key: bool(event.lease) async for event in watch.events(timeout=1)}
+
+    has_lease = shell.runner.run(written())
+    assert {key: is_holder_key(key) for key in has_lease} == has_lease
+    assert {key.split(b"/")[3] for key in has_lease if has_lease[key]} == {b"jobs", b"line", b"passed"}
+    assert not any(is_holder_key(b"copy/" + key) for key in has_lease)
+
+
+@pytest.mark.parametrize("export", ["dump", "dump --keep-ttl", "range --json"])
+def test_no_recipe_is_held_after_a_load(capfdbinary: pytest.CaptureFixture[bytes], file: Path, export: str) -> None:
+    async def use(client: Client) -> None:
+        async with await client.queue(NAME).take(timeout=1) as job:
+            assert job.text == "running"
+        for permit in (client.semaphore(NAME, 1), client.rwlock(NAME).read(), client.rwlock("other").write()):
+            assert await permit.acquire(blocking=False)
+        with pytest.raises(TimeoutError):
+            await client.barrier(NAME, 2).wait(timeout=1)
+
+    with in_memory(capfdbinary) as old:
+        _held = old.runner.run(hold_every_recipe(old.client))
+        old.advance(1)
+        before = old.runner.run(expiries(old.client))
+        exported = old(export)
+    assert b"never expire" not in exported.err
+    file.write_bytes(exported.out)
+
+    with in_memory(capfdbinary) as new:
+        assert b"Skipped 5 keys" in new(f"load {file}").err
+        assert new.runner.run(expiries(new.client)) == {key: left for key, left in before.items() if left == math.inf}
+        new.runner.run(use(new.client))
+
+
+def test_a_dump_counts_the_keys_that_lose_their_expiry(shell: InMemory) -> None:
+    shell("put a 1 --ttl 60s")
+    shell("put b 2")
+
+    dumped = shell("dump")
+    assert dumped.out == b'{"key":"a","value":"1"}\n{"key":"b","value":"2"}\n'
+    assert b"1 key with a TTL or a lease will never expire" in dumped.err and b"--keep-ttl" in dumped.err
+    assert b"expire" not in shell("dump --prefix b").err
+
+
+def test_keep_ttl_restores_the_time_that_each_key_had_left(shell: InMemory, file: Path) -> None:
+    for number in range(TTL_READS_MAX + 1):
+        shell.runner.run(shell.client.put(f"k{number}", "v", ttl=60 + 10 * number))
+    shell("put kept v")
+    shell.advance(20)
+    before = shell.runner.run(expiries(shell.client))
+
+    assert b"expire" not in shell(f"dump --keep-ttl {file}").err
+    shell("del --prefix k")
+    assert shell(f"load {file}").code == 0
+    assert shell.runner.run(expiries(shell.client)) == pytest.approx(before, abs=2)
+
+
+def test_a_key_that_ends_during_the_dump_does_not_become_permanent(
+    shell: InMemory, file: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def late_ttl(client: Client, key: bytes) -> float | None:
+        await client.expire("kept", None)
+        await shell.clock.sleep(10)
+        return await ttl(client, key)
+
+    ttl = Client.ttl
+    shell("put gone v --ttl 5s")
+    shell("put kept v --ttl 5s")
+    with monkeypatch.context() as patch:
+        patch.setattr(Client, "ttl", late_ttl)
+        shell(f"dump --keep-ttl {file}")
+
+    assert shell(f"load {file}").out.startswith(b"2 records")
+    assert shell.runner.run(expiries(shell.client)) == {b"gone": pytest.approx(0.1, abs=0.1), b"kept": math.inf}
+
+
+def test_the_expiry_of_past_keys_cannot_be_kept(shell: InMemory) -> None:
+    outcome = shell("dump --keep-ttl --at 1m")
+    assert outcome.code == Exit.USAGE and b"load a backup" in outcome.err
+
+
+@pytest.mark.parametrize("ttl_ms", [-1, 1.5, "60", True, [], 10**30])
+def test_an_invalid_ttl_is_reported_with_its_line(shell: InMemory, file: Path, ttl_ms: object) -> None:
+    file.write_text(json.dumps({"key": "k", "value": "v", "ttl_ms": ttl_ms}))
+    outcome = shell(f"load {file}")
+    assert outcome.code == Exit.USAGE and b"line 1: 'ttl_ms' must be an integer" in outcome.err
