@@ -126,7 +126,7 @@ _OSTRAKA: Mapping[str, Mapping[Effect, str]] = {
 }
 
 _OSTRAKA_RESTRICTED: Mapping[str, str] = {
-    "CompactRequest": "shard revision",
+    "CompactRequest": "shard revision all_history",
     "TokenFloorRequest": "name floor",
     "AgeLeasesRequest": "key leases elapsed_ms",
     "PinRequest": "key end release",

@@ -94,6 +94,7 @@ def test_valid_requests_pass(command: Command) -> None:
         (Command(get=GetRequest(key=b"k", strength=3)), common_pb2.INVALID, "strength 3"),  # type: ignore[arg-type]
         (Command(range=RangeRequest(key=b"k", strength=3)), common_pb2.INVALID, "strength 3"),  # type: ignore[arg-type]
         (Command(compact=CompactRequest()), common_pb2.INVALID, "revision must be at least 1"),
+        (Command(compact=CompactRequest(revision=1, all_history=True)), common_pb2.INVALID, "cannot be combined"),
         (Command(range=RangeRequest(key=b"k", sort_order=4)), common_pb2.INVALID, "sort_order 4"),  # type: ignore[arg-type]
         (Command(range=RangeRequest(key=b"k", sort_target=5)), common_pb2.INVALID, "sort_target 5"),  # type: ignore[arg-type]
         (put(b"k", b"nine byte"), common_pb2.TOO_LARGE, "value_bytes_max (8)"),

@@ -57,6 +57,8 @@ REPLICATION_FACTORS: Final = (1, 3, 5, 7)
 
 Progress: TypeAlias = Callable[[cluster_pb2.NodesResponse], object]
 
+_PARTLY_COMPACTED: Final = "only some shards are compacted (it is safe to repeat the call)"
+
 
 class AdminMethods(BaseClient):
     """The part of the client that inspects and changes the cluster."""
@@ -147,9 +149,8 @@ class AdminMethods(BaseClient):
                 return error
             return None
 
-        change = "only some shards are compacted (it is safe to repeat the call)"
         skipped = await scatter(
-            compact_shard, lambda: shards, lambda done: None if all(done) else change, in_order=True
+            compact_shard, lambda: shards, lambda done: None if all(done) else _PARTLY_COMPACTED, in_order=True
         )
         if skipped[0] and all(skipped):
             raise skipped[0]
@@ -609,6 +610,24 @@ class AdminMethods(BaseClient):
             if not await retry.pause():
                 why = f"the position refers to a shard that starts at key {min(unknown)!r}, but no node knows it"
                 raise DeadlineExceeded(f"{why}: the position may come from another cluster")
+
+
+async def compact_all(client: AdminMethods, now: Position) -> None:
+    """Discard the whole history of every shard. The current position `now` reveals the newest shards.
+
+    The client's timeout applies to each shard.
+    """
+    core = client._core
+    shards = await client._shards_of(now, core.deadline(None))
+
+    async def compact_shard(target: tuple[int, bytes, int]) -> None:
+        shard, key, _ = target
+        command = Command()
+        command.compact.shard = shard
+        command.compact.all_history = True
+        await core.writer.write(command, key, core.timeout)
+
+    await scatter(compact_shard, lambda: shards, lambda done: _PARTLY_COMPACTED if done else None, in_order=True)
 
 
 def _wait_seconds(wait_timeout: Duration | None) -> float:

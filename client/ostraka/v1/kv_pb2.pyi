@@ -999,19 +999,25 @@ class CompactRequest(_message.Message):
 
     SHARD_FIELD_NUMBER: _builtins.int
     REVISION_FIELD_NUMBER: _builtins.int
+    ALL_HISTORY_FIELD_NUMBER: _builtins.int
     shard: _builtins.int
     """The shard to compact. It may be 0 if the cluster has only one shard."""
     revision: _builtins.int
     """The oldest revision to keep. It remains readable."""
+    all_history: _builtins.bool
+    """Discards the whole history, including the values that the shard's last write has replaced or deleted. `revision`
+    must be 0, which older nodes reject. It is not an error if there is no history. Available since 0.6.
+    """
     def __init__(
         self,
         *,
         shard: _builtins.int = ...,
         revision: _builtins.int = ...,
+        all_history: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["revision", b"revision", "shard", b"shard"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["all_history", b"all_history", "revision", b"revision", "shard", b"shard"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

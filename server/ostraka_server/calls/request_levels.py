@@ -52,6 +52,7 @@ GUARDED: Final[Mapping[str, Feature]] = {
     "ostraka.v1.TxnRequest.reservation": _COMMANDS[RESERVE],
     "ostraka.v1.TxnsRequest.reserved": _COMMANDS[RESERVE],
     "ostraka.v1.Attempt.reservation": _COMMANDS[RESERVE],
+    "ostraka.v1.CompactRequest.all_history": Feature(Level.RELEASE_0_6, "compacting the whole history"),
     # No shard executes a request with a permission. `access/editor.py` checks these two.
     "ostraka.v1.Permission.PRODUCE": Feature(Level.RELEASE_0_5, "the permission produce"),
     "ostraka.v1.Permission.BACKUP": Feature(Level.RELEASE_0_5, "the permission backup"),

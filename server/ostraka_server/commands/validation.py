@@ -334,6 +334,8 @@ def limit_puts(request: kv.PutsRequest, limits: Limits) -> Rejected | None:
 
 
 def limit_compact(request: kv.CompactRequest, limits: Limits) -> Rejected | None:
+    if request.all_history:
+        return invalid("all_history cannot be combined with a revision: omit one of them") if request.revision else None
     return (
         None
         if request.revision

@@ -582,6 +582,13 @@ class Machine:
 
     def _compact(self, request: CompactRequest, digest: StateDigest) -> CompactResult | Rejected:
         revision = request.revision
+        if request.all_history and self._level >= Level.RELEASE_0_6:
+            self._discard_history(self._revision)
+            self._history.discard_changes()
+            digest.compact(self._revision)
+            digest.compact(0)
+            return CompactResult(self._revision)
+
         if not revision and self._history.compact_revision and self._level >= Level.DISCARDING_CHANGES:
             self._history.discard_changes()  # Only a leader proposes this. The gateway rejects revision 0.
             digest.compact(revision)

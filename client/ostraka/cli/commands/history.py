@@ -11,6 +11,7 @@ from ostraka.cli.parameters import REVISION, at_option
 from ostraka.cli.session import Session, pass_session
 
 if TYPE_CHECKING:
+    from ostraka.aio import Client
     from ostraka.position import Position
 
 
@@ -35,9 +36,10 @@ def position(session: Session, at: datetime | None) -> None:
 
 
 @click.command()
-@click.argument("revision", type=REVISION)
+@click.argument("revision", type=REVISION, required=False)
+@click.option("--all", "is_all", is_flag=True, help="Discard the whole history of every shard. Available since 0.6.")
 @pass_session
-def compact(session: Session, revision: int | Position) -> None:
+def compact(session: Session, revision: int | Position | None, is_all: bool) -> None:
     """Discard the history before REVISION.
 
     REVISION and later revisions remain readable with --revision. Current values are never affected. The values that
@@ -47,14 +49,32 @@ def compact(session: Session, revision: int | Position) -> None:
     The command fails with exit code 4 if REVISION has already been compacted or does not exist yet. In a cluster with
     several shards, pass a position from `ostraka position` as REVISION.
 
+    To free the space of keys that you have just deleted, pass --all instead of REVISION. It keeps only the current
+    values, so a watch that has not yet received the last change fails, and a running backup can fail too.
+
     \b
     Examples:
+      ostraka compact --all
       ostraka compact 1000
       ostraka get greeting --json | jq .mod_revision | xargs ostraka compact
       ostraka compact "$(ostraka position --at 30m)"
     """
+    if is_all == (revision is not None):
+        raise click.UsageError("specify either REVISION, the oldest revision to keep, or --all")
+
+    if revision is None:
+        session.run(_compact_all)
+        session.print({"compact_all": True}, "compacted: the whole history was discarded")
+        return
+
     session.run(lambda client: client.compact(revision))
     if isinstance(revision, int):
         session.print({"compact_revision": revision}, f"compacted: the oldest revision that can be read is {revision}")
     else:
         session.print({"compact_position": str(revision)}, "compacted: the history before this position was discarded")
+
+
+async def _compact_all(client: Client) -> None:
+    from ostraka._client.admin import compact_all
+
+    await compact_all(client, await client.position())
