@@ -7,9 +7,10 @@ from collections.abc import Callable, Iterable, Iterator
 from types import EllipsisType, TracebackType
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, Unpack, overload
 
+from ostraka._blocking.queue import Job
 from ostraka._blocking.rows import Rows
 from ostraka._blocking.transactions import Transaction
-from ostraka._blocking.typed_queue import TypedQueue
+from ostraka._blocking.typed_queue import TypedJob, TypedQueue
 from ostraka._blocking.watches import Subscription, Watch
 from ostraka._codec import Bytes, Duration, Leased
 from ostraka._typed.codec import Codec, Functions
@@ -400,10 +401,19 @@ class TypedTransaction(Generic[Value]):
         return [self._schema.value(found) for found in rows]
 
     def range(
-        self, start: Bytes | None = None, end: Bytes | None = None, *, prefix: Bytes | None = None
+        self,
+        start: Bytes | None = None,
+        end: Bytes | None = None,
+        *,
+        prefix: Bytes | None = None,
+        limit: int | None = None,
+        descending: bool = False,
     ) -> list[TypedItem[Value]]:
-        """Read all keys of the typed client, those in [start, end), or those with a further prefix."""
-        rows = self._tx.range(**self._schema.range(start, end, prefix))
+        """Read all keys of the typed client, those in [start, end), or those with a further prefix.
+
+        `limit` and `descending` work as in `Transaction.range`. They are available since 0.6.
+        """
+        rows = self._tx.range(**self._schema.range(start, end, prefix), limit=limit, descending=descending)
         return [TypedItem(self._schema, row) for row in rows]
 
     def put(self, key: Bytes, value: Value, **options: Unpack[ExpiryOptions]) -> None:
@@ -413,6 +423,10 @@ class TypedTransaction(Generic[Value]):
     def delete(self, key: Bytes | None = None, *, prefix: Bytes | None = None) -> None:
         """Delete one key, or all keys with a further prefix, when the transaction commits."""
         self._tx.delete(**self._schema.selection(key, prefix))
+
+    def ack(self, job: Job | TypedJob[Any]) -> None:
+        """Acknowledge a job if and when the transaction commits, as `Transaction.ack` does. Available since 0.6."""
+        self._tx.ack(job)
 
 
 class TypedRows(Iterator[TypedItem[Value]]):

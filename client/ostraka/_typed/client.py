@@ -23,9 +23,10 @@ from ostraka._typed.options import (
     WatchOptions,
     WriteOptions,
 )
-from ostraka._typed.queue import TypedQueue
+from ostraka._typed.queue import TypedJob, TypedQueue
 from ostraka._typed.schema import BaseTypedClient, Items, Schema, TypedEvent, TypedItem, expiry_of_update
 from ostraka.position import Position
+from ostraka.recipes.queue import Job
 from ostraka.transactions import Transaction
 from ostraka.values import DeleteResult, PutResult
 from ostraka.watches import Subscription, Watch
@@ -401,10 +402,19 @@ class TypedTransaction(Generic[Value]):
         return [self._schema.value(found) for found in rows]
 
     async def range(
-        self, start: Bytes | None = None, end: Bytes | None = None, *, prefix: Bytes | None = None
+        self,
+        start: Bytes | None = None,
+        end: Bytes | None = None,
+        *,
+        prefix: Bytes | None = None,
+        limit: int | None = None,
+        descending: bool = False,
     ) -> list[TypedItem[Value]]:
-        """Read all keys of the typed client, those in [start, end), or those with a further prefix."""
-        rows = await self._tx.range(**self._schema.range(start, end, prefix))
+        """Read all keys of the typed client, those in [start, end), or those with a further prefix.
+
+        `limit` and `descending` work as in `Transaction.range`. They are available since 0.6.
+        """
+        rows = await self._tx.range(**self._schema.range(start, end, prefix), limit=limit, descending=descending)
         return [TypedItem(self._schema, row) for row in rows]
 
     def put(self, key: Bytes, value: Value, **options: Unpack[ExpiryOptions]) -> None:
@@ -414,6 +424,10 @@ class TypedTransaction(Generic[Value]):
     def delete(self, key: Bytes | None = None, *, prefix: Bytes | None = None) -> None:
         """Delete one key, or all keys with a further prefix, when the transaction commits."""
         self._tx.delete(**self._schema.selection(key, prefix))
+
+    def ack(self, job: Job | TypedJob[Any]) -> None:
+        """Acknowledge a job if and when the transaction commits, as `Transaction.ack` does. Available since 0.6."""
+        self._tx.ack(job)
 
 
 class TypedScan(AsyncIterator[TypedItem[Value]]):

@@ -157,6 +157,25 @@ async def test_conditions_compare_values_and_not_their_encodings(client, users):
     assert await done(users.delete("ada", if_value=ADA))
 
 
+@with_both_clients
+async def test_a_transaction_reads_the_last_key_and_acknowledges_a_job(client, users):
+    signups = client.typed(User).queue("signups")
+    await done(signups.put(GRACE))
+    await done(users.put_many({"ada": ADA, "bob": ADA}))
+    await done(client.put("users0", "outside the prefix"))
+    job = await done(signups.take(timeout=0))
+
+    async with entered(client.transaction()) as tx:
+        view = users.within(tx)
+        (last,) = await done(view.range(limit=1, descending=True))
+        view.put(last.key, job.value)
+        view.ack(job)
+        assert await done(signups.size()) == 1
+
+    assert await done(users.get("bob")) == GRACE
+    assert await done(signups.size()) == 0
+
+
 @dataclass
 class NewerUser(User):
     id: UUID = field(default_factory=uuid4)

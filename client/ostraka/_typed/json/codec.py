@@ -66,7 +66,7 @@ class JsonCodec(Generic[Value]):
         return value
 
     def could_return(self, data: bytes, expected: Value) -> bool:
-        """Return whether valid JSON differs from `expected` only in defaults that each read generates anew."""
+        """Return whether valid JSON differs from `expected` only in defaults that each read generates again."""
         stored = self.decode(data)
         changes = list(differences(self._layouts, stored, expected))
         if not changes:  # Private attributes and other fields that are never stored can have factories too.
