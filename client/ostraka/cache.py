@@ -22,6 +22,7 @@ from functools import partial
 from types import TracebackType
 from typing import Any, Final, Self, TypeVar, overload
 
+from ostraka._calls.caller import Caller
 from ostraka._calls.watching import RETRY_PAUSE_S
 from ostraka._codec import END_OF_KEYS, Bytes, Duration, as_bytes, key_value, seconds_of
 from ostraka._feed.cursor import Cursor
@@ -105,6 +106,11 @@ class Mirror:
         self.lock = _thread.RLock()  # Another thread may have held it.
         self._advance(self._applying)
         self._was_forked = True
+
+    @property
+    def caller(self) -> Caller:
+        """The object that sends this copy's requests."""
+        return self._watching.caller
 
     @property
     def is_closed(self) -> bool:

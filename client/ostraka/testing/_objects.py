@@ -39,7 +39,7 @@ def sync_caches(endpoints: Collection[str]) -> None:
         if mirror is None or mirror.is_closed or mirror.is_inherited or not mirror.has_started:
             continue
 
-        caller = mirror._watching.caller
+        caller = mirror.caller
         if _uses(caller, endpoints):
             with suppress(OstrakaError):  # The cache was closed meanwhile, or its reads raise the same error.
                 try:
@@ -59,7 +59,9 @@ async def _call(function: Callable[[Any], object], argument: object) -> None:
 def _run_on_loop(caller: Caller, work: Callable[[], Coroutine[Any, Any, None]]) -> bool:
     """Run a coroutine function on a client's event loop. Return False if this thread cannot wait for that loop."""
     loop = caller.loop
-    current = asyncio._get_running_loop()
+    current = None
+    with suppress(RuntimeError):
+        current = asyncio.get_running_loop()
     if loop is None or loop is current or loop.is_closed():
         return False
 

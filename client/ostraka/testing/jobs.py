@@ -10,8 +10,8 @@ from typing import Any, TypeVar, overload
 from ostraka import aio
 from ostraka._blocking.queue import Job, Queue
 from ostraka._blocking.typed_queue import TypedJob, TypedQueue
+from ostraka._typed.inspection import codec_of
 from ostraka.errors import QueueEmpty, WaitCancelled
-from ostraka.recipes.queue.moves import UNUSED
 from ostraka.recipes.queue.worker import Handler, check_has_run, routes_of
 
 __all__ = ["run_jobs"]
@@ -67,7 +67,7 @@ def run_jobs(queue: Any, handler: Handler) -> int | Coroutine[Any, Any, int]:
     def handle(job: Job | aio.Job) -> object:
         if queue is raw:
             return handler(job)
-        value = queue._codec.decode(job.value, bytes(raw), job.id)
+        value = codec_of(queue).decode(job.value, bytes(raw), job.id)
         return handler(TypedJob(job, value) if isinstance(job, Job) else aio.TypedJob(job, value))
 
     return _run_jobs(raw, handle) if isinstance(raw, Queue) else _run_jobs_async(raw, handle)
@@ -87,7 +87,7 @@ def _run_jobs(queue: Queue, handler: Handler) -> int:
                 break
 
             if job.id in seen:  # It stays claimed until the end, because it would hide the jobs behind it.
-                held.callback(job._end, UNUSED)
+                held.callback(job.postpone, 0)
                 continue
 
             seen.add(job.id)
@@ -110,7 +110,7 @@ async def _run_jobs_async(queue: aio.Queue, handler: Handler) -> int:
                 break
 
             if job.id in seen:
-                held.push_async_callback(job._end, UNUSED)
+                held.push_async_callback(job.postpone, 0)
                 continue
 
             seen.add(job.id)

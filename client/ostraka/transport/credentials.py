@@ -112,6 +112,13 @@ def with_token(transport: Transport, token: str | None, file: str | os.PathLike[
     return transport if source is None else WithToken(cast(TokenTransport, transport), source)
 
 
+def without_token(transport: Transport) -> tuple[TokenTransport, TokenSource | None]:
+    """Undo `with_token`: return the underlying transport, and the source of the token if there is one."""
+    if isinstance(transport, WithToken):
+        return transport._transport, transport._source
+    return cast(TokenTransport, transport), None
+
+
 class TokenStream:
     """A `Stream` whose token came from a file, and can therefore be replaced."""
 

@@ -19,14 +19,15 @@ from ostraka._blocking.wrapping import unwrapped
 from ostraka._client.base import core_of
 from ostraka._client.core import Core
 from ostraka._routing.endpoints import TLS_FILES, asks_for_tls, endpoints_of, tls_of
+from ostraka._typed.inspection import codec_of
 from ostraka.cli.exits import Exit
 from ostraka.cli.session import Session
 from ostraka.cli.work import handlers
 from ostraka.cli.work.application import Application
-from ostraka.recipes.queue.moves import UNUSED
 from ostraka.recipes.queue.worker import StuckHandlers
 from ostraka.recipes.queue.worker_signals import on_sigterm
-from ostraka.transport.credentials import WithToken
+from ostraka.recipes.queue.worker_sources import call_on_stop, client_of, options_of
+from ostraka.transport.credentials import WithToken, without_token
 from ostraka.transport.grpc import GrpcTransport
 
 EXIT_S: Final = 5.0
@@ -79,7 +80,7 @@ class Runner:
             session = replace(session, endpoints=core.options.seeds)
 
         for queue in self._declared:
-            queue._on_stop.add(self._stop)
+            call_on_stop(queue, self._stop)
 
         handler = self._application.handler
         with on_sigterm(self._stop):
@@ -122,14 +123,14 @@ class Runner:
             self._is_async = True
             self._first.stop()
             _logger.info("the handler returns a coroutine, so the worker restarts with asyncio")
-        getattr(job, "raw", job)._end(UNUSED)
+        job.postpone(0)
         return None
 
     def _choose_core(self, session: Session) -> Core | None:
         """Return the application's client whose connection settings the worker copies, or None to use `session`."""
         application = self._application
         named = map(unwrapped, application.instances(sync.Client, aio.Client))
-        clients = [queue._client for queue in self._declared] or [*named, *application.clients]
+        clients = [client_of(queue) for queue in self._declared] or [*named, *application.clients]
         cores = [core for core in map(core_of, clients) if not core.leasing.is_closed]
         if not cores:
             return None
@@ -156,8 +157,7 @@ class Runner:
         """Create the worker's object for a queue."""
         options = dict(self._queue_options)
         for queue in reversed([each for each in self._declared if bytes(each) == name]):
-            policy = queue._mover.policy
-            declared = {"ttl": queue._ttl, "backoff": policy.backoff, "max_deliveries": policy.max_deliveries}
+            declared = options_of(queue)
             options.update({key: value for key, value in declared.items() if value and key not in self._given})
 
         value_type = self._application.value_type
@@ -177,7 +177,7 @@ class Runner:
 
         if typed is not None:
             wrap: Any = TypedQueue if isinstance(client, sync.Client) else aio.TypedQueue
-            return wrap(client, client.queue(name, **options), typed._codec)
+            return wrap(client, client.queue(name, **options), codec_of(typed))
         if value_type is handlers.UNKNOWN:
             raise click.UsageError("the handler takes a TypedJob of an unknown type: pass --type MODULE:CLASS")
         return client.typed(value_type).queue(name, **options)
@@ -197,14 +197,9 @@ def _connection(session: Session, core: Core | None) -> dict[str, Any]:
     if core is None:
         return {}
 
-    transport: Any = core.twin().options.transport
-    source = None
-    if isinstance(transport, WithToken):
-        source = transport._source
-        transport = transport._transport
-
+    transport, source = without_token(core.twin().options.transport)
     if session.tls or asks_for_tls(session.endpoints):
         transport = GrpcTransport(tls=tls_of(session.endpoints, *map(session.tls.get, TLS_FILES)))
     if source is not None and not session.credentials():
-        transport = WithToken(transport, source)
+        return {"_transport": WithToken(transport, source)}
     return {"_transport": transport}

@@ -46,6 +46,8 @@ class ExecutorCalls:
         self._changed = asyncio.Event()
         self._loop: asyncio.AbstractEventLoop | None = None
         """The worker's loop, from its first job until `close`."""
+        self._thread = 0
+        """The id of that loop's thread."""
         self._active_max = slots * THREADS_PER_SLOT
         self._active: set[_Call] = set()
         """The calls that have one of the worker's threads, and are not stuck."""
@@ -57,6 +59,7 @@ class ExecutorCalls:
     def tracking(self, job: object) -> Iterator[None]:
         """Attribute the calls of the tasks that are created in the block, and of their descendants, to a job."""
         self._loop = loop = asyncio.get_running_loop()
+        self._thread = threading.get_ident()
         if "_ostraka_tracks_calls" not in vars(loop):
             wrapper = partial(_run_in_executor, loop, loop.run_in_executor)
             vars(loop).update(run_in_executor=wrapper, _ostraka_tracks_calls=True)
@@ -171,7 +174,7 @@ def _run_in_executor(
     *args: object,
 ) -> Any:
     calls, job = _current.get() or (None, None)
-    if calls is None or calls._loop is not loop or asyncio._get_running_loop() is not loop:
+    if calls is None or calls._loop is not loop or calls._thread != threading.get_ident():
         return original(executor, func, *args)
     return calls._submit(job, executor or _chosen_default(loop), partial(func, *args))
 

@@ -35,6 +35,7 @@ class Queue(Protocol):
 
     _client: Store
     _mover: Mover
+    _ttl: float
     _is_stopped: bool
     _on_stop: set[Callable[[], object]]
 
@@ -44,6 +45,22 @@ class Queue(Protocol):
     def take(self, timeout: float | None = None) -> Awaitable[Job]: ...
 
     async def _ack_and_take(self, job: Job) -> Job | None: ...
+
+
+def client_of(queue: Queue) -> Store:
+    """Return the client that has created a queue object."""
+    return queue._client
+
+
+def options_of(queue: Queue) -> dict[str, Any]:
+    """Return the keyword arguments of `Client.queue` with which a queue object was created."""
+    policy = queue._mover.policy
+    return {"ttl": queue._ttl, "backoff": policy.backoff, "max_deliveries": policy.max_deliveries}
+
+
+def call_on_stop(queue: Queue, function: Callable[[], object]) -> None:
+    """Call a function whenever `stop` is called on a queue object."""
+    queue._on_stop.add(function)
 
 
 class Source:
