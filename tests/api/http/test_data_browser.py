@@ -111,6 +111,19 @@ async def test_the_pages_of_a_prefix_list_each_key_and_folder_once(clock, seed, 
 
 
 @virtual_time
+async def test_a_page_ends_before_a_shard_that_does_not_respond(clock):
+    site = Site(clock)
+    site.fill([b"a", b"z"])
+    site.split(b"m")
+    del site.groups[2]
+
+    page = await site.get("folder")
+
+    assert ([entry["id"] for entry in page["entries"]], page["next"]) == (["a"], "m")
+    assert (await site.request("folder", **{"from": "m"})).status == 503
+
+
+@virtual_time
 async def test_the_cost_of_a_page_does_not_grow_with_the_number_of_keys(clock):
     async def cost(keys_per_folder):
         def record(call, reply, now):

@@ -8,6 +8,8 @@ from urllib.parse import quote
 from ostraka.v1.common_pb2 import KeyValue
 from ostraka_server.api.http.browser.reader import Reader
 from ostraka_server.api.http.browser.text import Document, name_of
+from ostraka_server.calls.conditions import is_temporary
+from ostraka_server.calls.errors import RequestFailed
 
 PAGE_ENTRIES: Final = 50
 
@@ -44,7 +46,13 @@ async def list_prefix(reader: Reader, prefix: bytes, first: bytes, entries_max: 
             if reader.is_late:
                 return Listing(entries, cursor.removeprefix(prefix))
 
-            page = await reader.keys(cursor, end, limit)
+            try:
+                page = await reader.keys(cursor, end, limit)
+            except RequestFailed as failed:
+                if entries and is_temporary(failed.reply):  # The next page reports the error if it persists.
+                    return Listing(entries, cursor.removeprefix(prefix))
+                raise
+
             listed = len(entries)
             for row in page.kvs:
                 if row.key < cursor:  # It is in the folder that was just listed.
