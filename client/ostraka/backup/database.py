@@ -45,7 +45,7 @@ def uri_of(path: Path, options: str) -> str:
 
 def connect(uri: str) -> sqlite3.Connection:
     """Open a connection that begins no implicit transactions, and that any one thread at a time may use."""
-    connection = sqlite3.connect(uri, LOCK_WAIT_S, isolation_level=None, check_same_thread=False, uri=True)
+    connection = sqlite3.connect(uri, timeout=LOCK_WAIT_S, isolation_level=None, check_same_thread=False, uri=True)
     connection.text_factory = lambda data: data.decode(errors="backslashreplace")
     return connection
 
