@@ -73,8 +73,8 @@ class Node:
 
     @property
     def command(self) -> list[str]:
-        """The command line that runs the node."""
-        return [sys.executable, "-m", "ostraka_server", "--config", str(self.config_file)]
+        """The command line that runs the node. With -P, it imports nothing from the working directory."""
+        return [sys.executable, "-P", "-m", "ostraka_server", "--config", str(self.config_file)]
 
     @property
     def log_file(self) -> Path:

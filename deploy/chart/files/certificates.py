@@ -107,7 +107,7 @@ def issue(secrets: Secrets, ca: str, subjects: dict[str, list[str]], now: dateti
         options = [
             f"--node={each}={','.join(subjects[each])}" if subjects[each] else f"--client={each}" for each in due
         ]
-        command = [sys.executable, "-m", "ostraka", "certs", temporary, f"--days={VALID_DAYS}", *options]
+        command = [sys.executable, "-P", "-m", "ostraka", "certs", temporary, f"--days={VALID_DAYS}", *options]
         if (result := subprocess.run(command, capture_output=True, text=True)).returncode != 0:
             raise Rejected(result.stderr.strip())
 
