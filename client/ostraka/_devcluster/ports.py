@@ -13,13 +13,19 @@ from threading import Event
 
 HOST = "127.0.0.1"
 
-_PORTS_FROM, _EPHEMERAL_FROM = 10_000, 32_768
+_PORTS = range(10_000, 65_536)
+"""The ports that may be chosen. Lower ones are left to services with fixed ports."""
+_EPHEMERAL_FILE = Path("/proc/sys/net/ipv4/ip_local_port_range")
+_EPHEMERAL_ELSEWHERE = range(32_768, 65_536)
+"""The ephemeral ports that are assumed on a system without that file."""
+_CANDIDATES_MAX = 1000
+"""The number of ports that are tried in each range."""
 _CHECKS, _CHECK_INTERVAL_S = 10, 0.1
 """How often, and at what interval, a busy port is checked. A node that was just killed frees it in this time."""
 
 
 def find_free(count: int) -> list[int]:
-    """Return ports that are currently free and lie below the ephemeral range.
+    """Return ports that are currently free and, if possible, lie outside the ephemeral range.
 
     An outgoing connection therefore cannot take a node's port while the node restarts. Another process can still bind a
     port before the node does; the node then reports the error.
@@ -32,8 +38,7 @@ def find_free(count: int) -> list[int]:
 def reserved(count: int) -> Iterator[list[int]]:
     """Yield free ports, as `find_free` does, that no other cluster chooses until the block ends."""
     with ExitStack() as held:
-        candidates = Random().sample(range(_PORTS_FROM, _ephemeral_from()), k=1000)
-        yield list(islice((port for port in candidates if reserve(port, held)), count))
+        yield list(islice((port for port in _candidates() if reserve(port, held)), count))
 
 
 def reserve(port: int, held: ExitStack) -> bool:
@@ -50,12 +55,25 @@ def reserve(port: int, held: ExitStack) -> bool:
     return _is_free(port)
 
 
-def _ephemeral_from() -> int:
-    """Return the lowest port that the kernel assigns to outgoing connections."""
+def _candidates() -> Iterator[int]:
+    """Yield random ports, beginning with those that an outgoing connection is least likely to take."""
+    ephemeral = _ephemeral_ports()
+    below = range(_PORTS.start, ephemeral.start)
+    above = range(max(_PORTS.start, ephemeral.stop), _PORTS.stop)
+    # Linux gives outgoing connections the ports with the parity of the range's first port, until those run out.
+    inside = [port for port in ephemeral[1::2] if port in _PORTS]
+
+    for ports in below, above, inside:
+        yield from Random().sample(ports, k=min(len(ports), _CANDIDATES_MAX))
+
+
+def _ephemeral_ports() -> range:
+    """Return the ports that the kernel assigns to outgoing connections."""
     try:
-        return int(Path("/proc/sys/net/ipv4/ip_local_port_range").read_text(encoding="ascii").split()[0])
+        first, last = map(int, _EPHEMERAL_FILE.read_text(encoding="ascii").split())
     except (OSError, ValueError):
-        return _EPHEMERAL_FROM
+        return _EPHEMERAL_ELSEWHERE
+    return range(first, last + 1)
 
 
 def in_use(wanted: Iterable[int]) -> list[int]:

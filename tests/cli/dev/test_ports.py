@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from ostraka._devcluster.plan import plan
-from ostraka._devcluster.ports import in_use, listeners
+from ostraka._devcluster.ports import find_free, in_use, listeners
 from ostraka.cli.exits import Exit
 from tests.cli.fakes import Runner
 
@@ -48,3 +48,26 @@ def test_the_data_directory_may_begin_with_a_tilde(
         outcome = ostraka("dev", f"--data-dir={text}", "--nodes", "1", "--base-port", str(free.client_port - 1))
     assert f"cannot start a cluster in {tmp_path}/home/d: port".encode() in outcome.err
     assert [each.name for each in tmp_path.iterdir()] == ["home"]
+
+
+@pytest.mark.parametrize(
+    ("ephemeral", "expected"),
+    [
+        ("32768\t60999\n", range(10_000, 32_768)),
+        ("", range(10_000, 32_768)),
+        ("10240 65535", range(10_000, 10_240)),
+        ("1024 65000", range(65_001, 65_536)),
+        ("1024 4999", range(10_000, 65_536)),
+        ("1024 65535", range(10_001, 65_536, 2)),
+        ("1025 65535", range(10_000, 65_536, 2)),
+        ("10001 65535", range(10_000, 65_536, 2)),
+    ],
+)
+def test_free_ports_avoid_those_of_outgoing_connections_with_any_ephemeral_range(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ephemeral: str, expected: range
+) -> None:
+    (tmp_path / "range").write_text(ephemeral)
+    monkeypatch.setattr("ostraka._devcluster.ports._EPHEMERAL_FILE", tmp_path / "range")
+
+    ports = find_free(45)
+    assert len(set(ports)) == 45 and all(port in expected for port in ports)
