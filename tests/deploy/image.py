@@ -16,6 +16,7 @@ from pathlib import Path
 
 from tests.deploy.container import Container, Mount
 from tests.deploy.hosts import Host
+from tests.e2e.member import WHEELS, offline_pip
 from tests.e2e.tools.packages import tracked
 from tests.repo.sources import ROOT
 
@@ -66,9 +67,7 @@ def built(directory: Path) -> Image:
             case "COPY":
                 _copy(image, stages, rest.split())
             case "RUN":
-                Container(image.layer, {**pip_settings(), **image.environment}, builds=True).output(
-                    "sh", "-euc", f"cd {image.directory}; {rest}"
-                )
+                installer(image.layer, image.environment).output("sh", "-euc", f"cd {image.directory}; {rest}")
             case _:
                 _configure(image, instruction, rest)
     return image
@@ -83,9 +82,13 @@ def instructions(text: str) -> Iterator[tuple[str, str]]:
             yield name, rest.strip()
 
 
-def pip_settings() -> dict[str, str]:
-    """Return the environment variables that configure pip's package index."""
-    return {name: value for name, value in os.environ.items() if name.startswith("PIP_") or name == "HOME"}
+def installer(layer: Path, environment: Mapping[str, str], *mounts: Mount) -> Container:
+    """Return a container whose writes persist in `layer`, and in which pip finds the same packages as outside."""
+    settings = {name: value for name, value in os.environ.items() if name.startswith("PIP_") or name == "HOME"}
+    wheels = Mount("/tmp/wheels", WHEELS, writable=False)  # A mount point in /tmp does not become part of the layer.
+    if offline := offline_pip(Path(wheels.target)):
+        mounts += (wheels,)
+    return Container(layer, {**settings, **offline, **environment}, mounts=mounts, builds=True)
 
 
 def context() -> set[str]:

@@ -17,7 +17,7 @@ from tests.deploy import node_toml, systemd
 from tests.deploy.cluster import Node, serving
 from tests.deploy.container import Container, Mount
 from tests.deploy.hosts import Host, network
-from tests.deploy.image import PATH, pip_settings
+from tests.deploy.image import PATH, installer
 from tests.e2e.commands import output
 from tests.e2e.harness import tool, until
 from tests.e2e.tools.packages import export
@@ -114,7 +114,7 @@ def _set_up(directory: Path) -> Server:
     layer.mkdir()
     layer.chmod(0o755)
     checkout = Mount("/checkout", export(directory / "checkout"))
-    machine = Container(layer, {**pip_settings(), "PATH": PATH}, mounts=[checkout], builds=True)
+    machine = installer(layer, {"PATH": PATH}, checkout)
     machine.output("sh", "-euc", f"cd /checkout; {install}{certs}{token}{install_backup}")
     return Server(layer, checkout, _user(layer, systemd.FILE), configure + install_token, form + check, turn_on)
 

@@ -15,6 +15,9 @@ from ostraka._devcluster.launcher import Launcher, log_tail
 from ostraka._devcluster.plan import Node
 from ostraka._devcluster.ports import HOST
 
+WHEELS = Path(__file__).parents[2] / ".venv" / "wheels"
+"""`make tools` downloads the pinned packages into this directory."""
+
 STOP_SECONDS_MAX = 20.0
 LOG_LINES = 15
 KILL_WITH_PARENT = ("setpriv", "--pdeathsig", "KILL", "--")
@@ -36,7 +39,15 @@ def environment() -> dict[str, str]:
     It also disables pip's bytecode compilation, so that Python compiles only the modules that are imported.
     """
     kept = {name: text for name, text in os.environ.items() if not name.startswith("OSTRAKA_")}
-    return {**kept, "PIP_NO_COMPILE": "1"}
+    return {**kept, **offline_pip(), "PIP_NO_COMPILE": "1"}
+
+
+def offline_pip(wheels: Path = WHEELS) -> dict[str, str]:
+    """Return the variables that make pip install only from `WHEELS`, which it sees at the path `wheels`.
+
+    There are none before `make tools` has run, so pip then uses its package index.
+    """
+    return {"PIP_NO_INDEX": "1", "PIP_FIND_LINKS": wheels.as_uri()} if WHEELS.is_dir() else {}
 
 
 class Member:

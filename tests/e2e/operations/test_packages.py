@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import sys
 import tarfile
 import tomllib
 import zipfile
@@ -111,6 +112,7 @@ def test_the_guide_installs_from_a_git_url(tmp_path: Path) -> None:
     guide = (ROOT / "docs" / "installation.md").read_text()
     (block,) = re.findall(r"```text\n(.*?)```", guide, flags=re.DOTALL)
     script = block.replace("URL", f"file://localhost{tmp_path}/clone") + "venv/bin/ostraka version"
+    script = script.replace("python3 ", f"{sys.executable} ")  # The downloaded wheels are for this Python.
     assert output(*ISOLATED, "env", "-C", str(tmp_path), "bash", "-euc", script).endswith(f"ostraka {VERSION}\n")
 
 
