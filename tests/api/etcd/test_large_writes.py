@@ -27,37 +27,52 @@ from tests.rigs.clocks import VirtualClock, virtual_time
 LEASE = 7
 
 
-def random_operation(random: Random, depth: int) -> dict[str, Any]:
+def without_effect(random: Random, key: bytes) -> dict[str, Any]:
+    """Return an operation that could write, but changes nothing. It does not advance the revision."""
+    absent = key + b"-"
+    range_end = random.choice((b"", key + b".", absent, key))  # One key, and a vacant, an empty and a reversed range.
+    delete = {"request_delete_range": {"key": absent, "range_end": range_end, "prev_kv": random.random() < 0.7}}
+    untaken = {"request_txn": {"compare": [{"key": absent}], "failure": [{"request_put": {"key": key + b"+"}}]}}
+    return random.choice((delete, delete, untaken, {"request_txn": {}}))
+
+
+def random_operation(random: Random, depth: int, effective_share: float) -> dict[str, Any]:
     key, end = (b"%02d" % number for number in sorted(random.choices(range(KEYS + 3), k=2)))
     prev_kv, span = random.random() < 0.7, {"key": key, "range_end": random.choice((b"", end, end, b"\0"))}
     match random.randrange(7 if depth else 6):
+        case 0 | 1 | 2 if random.random() >= effective_share:
+            return without_effect(random, key)
         case 0 | 1:
             options = random.choice(({"value": end}, {"value": end, "lease": LEASE}, {"ignore_value": True}))
             return {"request_put": {"key": key, "prev_kv": prev_kv, **options}}
         case 2:
             return {"request_delete_range": {**span, "prev_kv": prev_kv}}
         case 6:
-            return {"request_txn": random_txn(random, depth - 1)}
+            return {"request_txn": random_txn(random, depth - 1, effective_share)}
     options = random.choice(({}, {}, {"keys_only": True}, {"count_only": True}, {"min_mod_revision": 40}))
     order = {"sort_target": random.choice((0, 0, 0, 1, 2, 3, 4)), "sort_order": random.randrange(3)}
     limits = {"limit": random.choice((0, 0, 1, 3, 9)), "revision": random.choice((0, 0, 0, 0, 30))}
     return {"request_range": {**span, **options, **order, **limits}}
 
 
-def random_txn(random: Random, depth: int) -> dict[str, Any]:
-    success, failure = ([random_operation(random, depth) for _ in range(random.randrange(7))] for _ in range(2))
+def random_txn(random: Random, depth: int, effective_share: float) -> dict[str, Any]:
+    """Return a transaction. Only the share `effective_share` of its writes can change a key."""
+    success, failure = (
+        [random_operation(random, depth, effective_share) for _ in range(random.randrange(7))] for _ in range(2)
+    )
     return {"compare": [{"key": b"%02d" % random.randrange(KEYS)}], "success": success, "failure": failure}
 
 
-@pytest.mark.deep
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize(("seed", "count"), [(3, 6), *(pytest.param(n, 45, marks=pytest.mark.deep) for n in range(3))])
 @virtual_time
-async def test_rows_from_the_history_equal_those_of_the_state_machine(clock: VirtualClock, seed: int) -> None:
+async def test_rows_from_the_history_equal_those_of_the_state_machine(
+    clock: VirtualClock, seed: int, count: int
+) -> None:
     small, large, random, compared = await filled(clock), await filled(clock), Random(seed), 0
     for each in small, large:
         await each.grant(lease=LEASE)
-    while compared < 30:
-        request = etcd.TxnRequest(**random_txn(random, 2))
+    while compared < count:
+        request = etcd.TxnRequest(**random_txn(random, 2, effective_share=(0, 0.5, 1)[compared % 3]))
         request.failure.add(request_range=ALL)
         large.rejections = [TOO_LARGE]
         calls = (each.kv.txn(request, Rpc()) for each in (small, large))
