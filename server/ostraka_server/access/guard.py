@@ -6,6 +6,7 @@ from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
+from itertools import islice
 from math import inf
 from pathlib import Path
 from typing import Any, Final
@@ -21,6 +22,7 @@ from ostraka_server.access.credentials import SCHEME, AdminToken, Credentials
 from ostraka_server.access.passwords import Passwords
 from ostraka_server.access.permissions import ETCD_METHODS, METHODS, NEEDS, Audience, needs_of
 from ostraka_server.access.policy import LOCAL_ADMIN, Policy
+from ostraka_server.access.queues import needs_to_record
 from ostraka_server.access.rate_limits import Usage, may_be_upkeep
 from ostraka_server.access.reservations import restrict
 from ostraka_server.access.rights import Need, Rights
@@ -566,7 +568,7 @@ class ClientCaller(Caller):
         for need in needs_of(spec, request):
             # etcd's API compacts only the shard of its prefix.
             if need is None or not (identity.rights.allows(need) or (spec is COMPACT and self.is_etcd_root)):
-                return self._deny(identity, spec.name, need, is_batch=operations > 1)
+                return self._deny_command(identity, spec, request, need, is_batch=operations > 1)
             needs_admin |= need.permission in (BACKUP, ADMIN)
         if needs_admin:
             bounds = spec.bounds(request)
@@ -610,10 +612,18 @@ class ClientCaller(Caller):
         self._guard.audit.unauthenticated(self.peer, operation, self._why, enforced=enforced, user=self._owner)
         return Condition.UNAUTHENTICATED.reply(self._why) if enforced else None
 
-    def _deny(self, identity: _Identity, operation: str, need: Need | None, *, is_batch: bool = False) -> Reply | None:
+    def _deny(self, identity: _Identity, operation: str, need: Need | None) -> Reply | None:
         enforced = self._source.policy.mode == ACCESS_ON
         self._guard.audit.denied(identity.name, self.peer, operation, need, enforced=enforced)
-        return denials.denied(identity.name, operation, need, is_batch=is_batch) if enforced else None
+        return denials.denied(identity.name, operation, need) if enforced else None
+
+    def _deny_command(
+        self, identity: _Identity, spec: CommandSpec[Any], request: Any, need: Need | None, *, is_batch: bool
+    ) -> Reply | None:
+        enforced = self._source.policy.mode == ACCESS_ON
+        for recorded in islice(needs_to_record(spec, request, identity.rights, enforced=enforced), 1):
+            self._guard.audit.denied(identity.name, self.peer, spec.name, recorded, enforced=enforced)
+        return denials.denied(identity.name, spec.name, need, is_batch=is_batch) if enforced else None
 
     def _limited(self, rejection: Reply | None) -> Reply | None:
         if rejection is None or self._source.policy.mode != ACCESS_ON:

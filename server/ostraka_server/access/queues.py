@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from itertools import islice
+from typing import Any
 
 from ostraka._shared.recipe_keys import QUEUES, escaped
 from ostraka.v1.access_pb2 import PRODUCE, READ, WRITE
-from ostraka_server.access.rights import Need, Rights
+from ostraka.v1.kv_pb2 import GetRequest, PutRequest
+from ostraka_server.access.permissions import needs_of
+from ostraka_server.access.rights import Need, Rights, recipe_of
+from ostraka_server.commands import table
+from ostraka_server.commands.spec import CommandSpec
 
 
 def to_consume(queue: bytes) -> Sequence[Need]:
@@ -19,3 +25,55 @@ def to_produce(queue: bytes, rights: Rights) -> Sequence[Need]:
     """Return what a user with these rights needs to add a job. A worker may also produce."""
     needs = to_consume(queue)
     return needs if all(map(rights.allows, needs)) else [needs[0]._replace(permission=PRODUCE)]
+
+
+def needs_to_record(spec: CommandSpec[Any], request: Any, rights: Rights, *, enforced: bool) -> Iterator[Need | None]:
+    """Yield the first permission that each operation lacks, unless a producer's SDK sends it to add a job.
+
+    The SDK first tries to write the queue's keys, and calls `Put` if that is denied. Its user has done nothing wrong.
+    """
+    for kind, operation in _operations(spec, request):
+        missing = (need for need in needs_of(kind, operation) if need is None or not rights.allows(need))
+        for need in islice(missing, 1):
+            prefix = _produced_queue(need, rights)
+            if prefix is None or not _is_step_of_put(kind, operation, prefix, enforced=enforced):
+                yield need
+
+
+def _produced_queue(need: Need | None, rights: Rights) -> bytes | None:
+    """Return the key prefix of the queue within which `need` lies, if the rights allow adding jobs to it."""
+    match need and recipe_of(need):
+        case "queue", name if all(map(rights.allows, to_produce(name, rights))):
+            return QUEUES + escaped(name) + b"/"
+    return None
+
+
+def _is_step_of_put(spec: CommandSpec[Any], request: Any, prefix: bytes, *, enforced: bool) -> bool:
+    markers = prefix + b"dedup/"
+    if spec is table.UPDATE:
+        return bool(request.key == prefix + b"counter" and request.increment > 0)
+    if spec is table.GET:
+        return bool(request.key.startswith(markers))
+    if enforced:  # One of the steps above comes first, so the others are reached only in mode `audit`.
+        return False
+
+    if spec is table.TXN:
+        only_puts = not request.otherwise and all(each.HasField("put") for each in request.then)
+    else:
+        only_puts = spec is table.PUT
+    places = prefix + b"jobs/", prefix + b"later/", markers
+    return only_puts and all(span.start.startswith(places) for span in spec.spans(request))
+
+
+def _operations(spec: CommandSpec[Any], request: Any) -> Iterator[table.Request]:
+    """Yield the members of a batch, or the request itself."""
+    if spec is table.BATCH:
+        yield from map(table.request_in, request.commands)
+    elif spec is table.GETS:
+        yield from ((table.GET, GetRequest(key=key)) for key in request.keys)
+    elif spec is table.PUTS:
+        yield from ((table.PUT, PutRequest(key=key)) for key in request.keys)
+    elif spec is table.TXNS or spec is table.CROSS_SHARD_TXNS:
+        yield from ((table.TXN, txn) for txn in request.txns)
+    else:
+        yield spec, request
