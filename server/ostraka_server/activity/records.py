@@ -161,6 +161,8 @@ def _writes(name: str | None, request: Any, result: Reply | OperationResponse | 
             deleted = None if result is None else result.delete.deleted
             if deleted != 0:
                 yield Write(name, *key_bounds(request.key, request.range_end), deleted)
+        case "revoke" if result is None:
+            yield Write(name, b"", None)
         case "revoke" if isinstance(result, Reply) and result.revoke.deleted:
             yield Write(name, b"", None, result.revoke.deleted)
         case "fenced":
