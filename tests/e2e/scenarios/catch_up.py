@@ -83,11 +83,16 @@ async def _write(client: Client, writes: int) -> None:
 
 
 async def _put(client: Client, key: str) -> None:
-    """Put a key, and retry once if the outcome is unknown. A node was just killed, and a duplicate is harmless."""
-    try:
-        await client.put(key, b"x" * 100)
-    except OutcomeUnknown:
-        await client.put(key, b"x" * 100)
+    """Put a key, and retry while the outcome is unknown. A node was just killed, and a duplicate is harmless."""
+
+    async def is_acknowledged() -> bool:
+        try:
+            await client.put(key, b"x" * 100)
+        except OutcomeUnknown:
+            return False
+        return True
+
+    await until(is_acknowledged, f"an acknowledged put of {key}")
 
 
 class _CaughtUp:

@@ -65,6 +65,8 @@ async def rolls(directory, old_level, rounds, callers, records_max=None, *, shor
     assert set(reports[-1]["completed"]) == FEATURES
     if old_level > Level.FIRST:
         assert all(set(each["completed"]) == FEATURES and not each["rejected"] for each in reports)
+        # Only a split has no session. If no feature is rejected, any other unknown outcome means a long outage.
+        assert all(set(each["unknown"]) <= {"split"} for each in reports), reports
     return {
         "records": records,
         "rounds": rounds,

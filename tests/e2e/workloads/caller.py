@@ -45,7 +45,7 @@ async def call(endpoints, prefix, callers, keep, pause_s):
 @asynccontextmanager
 async def _features(endpoints, prefix, pause_s):
     """Run a `FeatureLoad` if this SDK has the features. Yields a dictionary that holds its counts afterwards."""
-    counts = {"completed": {}, "rejected": {}}
+    counts = {"completed": {}, "rejected": {}, "unknown": {}}
     if not hasattr(Client, "transact"):
         yield counts
         return
@@ -57,7 +57,7 @@ async def _features(endpoints, prefix, pause_s):
         async with FeatureLoad(client, lease_client, f"{prefix}features/", extra_pause_s=10 * pause_s) as load:
             yield counts
         await load.verify()
-    counts.update(completed=load.completed, rejected=load.rejected)
+    counts.update(completed=load.completed, rejected=load.rejected, unknown=load.unknown)
 
 
 def report(document):

@@ -1,7 +1,8 @@
 """A workload for rolling upgrades that uses every feature added after the first release.
 
 It runs transactions that read ranges, transfers between shards, leases, fenced locks, reads at positions and a split.
-An operation may raise NotUpgraded, in which case it must have had no effect. Any other error fails the test.
+An operation may raise NotUpgraded, in which case it must have had no effect, or OutcomeUnknown, in which case it may
+take effect once, at any later time. Any other error fails the test.
 """
 
 import asyncio
@@ -22,6 +23,7 @@ class FeatureLoad:
     def __init__(self, client, lease_client, prefix, *, extra_pause_s=0.0):
         self.completed = Counter()
         self.rejected = Counter()
+        self.unknown = Counter()
         self._client = client
         self._lease_client = lease_client
         self._prefix = prefix
@@ -29,6 +31,7 @@ class FeatureLoad:
         self._tasks = []
         self._stopping = False
         self._tokens = [0]
+        """The last token whose put was acknowledged, and all later ones."""
         self._snapshot = None
 
     async def __aenter__(self):
@@ -49,9 +52,15 @@ class FeatureLoad:
                 await operation()
             except NotUpgraded:
                 self.rejected[operation.__name__] += 1
+            except OutcomeUnknown:
+                self.unknown[operation.__name__] += 1
             else:
                 self.completed[operation.__name__] += 1
             await asyncio.sleep(self._pause_s)
+
+    def _possible_counts(self, name):
+        """Return how often an operation may have taken effect."""
+        return range(self.completed[name], self.completed[name] + self.unknown[name] + 1)
 
     async def append(self):
         async def append_to_list(tx):
@@ -59,7 +68,7 @@ class FeatureLoad:
             tx.put(f"{self._prefix}list/{length:06}", "")
             return length
 
-        assert await self._client.transact(append_to_list, timeout=TIMEOUT_S) == self.completed["append"]
+        assert await self._client.transact(append_to_list, timeout=TIMEOUT_S) in self._possible_counts("append")
 
     async def transfer(self):
         """Move one unit between two accounts, which are on either side of the split."""
@@ -72,7 +81,7 @@ class FeatureLoad:
         await self._client.transact(move, timeout=TIMEOUT_S)
 
     async def lease(self):
-        key = f"{self._prefix}leased"
+        key = f"{self._prefix}leased/{self.unknown['lease']}"  # A late put must not affect later rounds.
         async with self._lease_client.lease(ttl=60, near=key) as lease:
             await self._lease_client.put(key, "", lease=lease, timeout=TIMEOUT_S)
             assert (await self._lease_client.read(key, timeout=TIMEOUT_S)).lease == lease.id
@@ -83,6 +92,7 @@ class FeatureLoad:
             assert lock.token > self._tokens[-1]
             self._tokens.append(lock.token)
             await self._client.put(f"{self._prefix}token", str(lock.token), fence=lock, timeout=TIMEOUT_S)
+            del self._tokens[:-1]
 
     async def read_position(self):
         """Check that a position is a consistent snapshot, and that the previous one still reads the same."""
@@ -98,14 +108,7 @@ class FeatureLoad:
         """Split between the accounts once the other operations are running. Repeating a split changes nothing."""
         while self.completed["transfer"] < ROUNDS_BEFORE_SPLIT and not self._stopping:
             await asyncio.sleep(PAUSE_S)
-        key = f"{self._prefix}account/m"
-        try:
-            await self._client.split(key, timeout=TIMEOUT_S)
-        except OutcomeUnknown as error:
-            # A split has no session. If its node is stopped and the retry is rejected, the SDK cannot know more.
-            if "then not upgraded" not in str(error):
-                raise
-            await self._client.split(key, timeout=TIMEOUT_S)
+        await self._client.split(f"{self._prefix}account/m", timeout=TIMEOUT_S)
 
     async def _accounts(self, position):
         prefix, deadline = f"{self._prefix}account/", time.monotonic() + TIMEOUT_S
@@ -120,8 +123,8 @@ class FeatureLoad:
             await asyncio.sleep(PAUSE_S)
 
     async def verify(self):
-        """Check that exactly the acknowledged operations took effect."""
-        assert await self._client.count(prefix=f"{self._prefix}list/") == self.completed["append"]
-        assert await self._accounts(None) == [-self.completed["transfer"], self.completed["transfer"]]
+        """Check that the acknowledged operations took effect once, and the rejected ones did not."""
+        assert await self._client.count(prefix=f"{self._prefix}list/") in self._possible_counts("append")
+        assert await self._accounts(None) in ([-count, count] for count in self._possible_counts("transfer"))
         token = await self._client.get(f"{self._prefix}token")
-        assert int(token.value if token else 0) == self._tokens[-1]
+        assert int(token.value if token else 0) in self._tokens
