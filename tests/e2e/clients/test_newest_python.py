@@ -23,13 +23,13 @@ IGNORED_WARNINGS = (
 )
 
 
-@pytest.mark.parametrize("folder", ["client", "testing"])
-def test_the_short_tier_of_the_sdk_passes(folder, tmp_path):
+@pytest.mark.parametrize(("folder", "selection"), [("client", "--tier=quick"), ("testing", "-m not long")])
+def test_the_tests_of_the_sdk_pass(folder, selection, tmp_path):
     if not INTERPRETER.exists():
         pytest.skip(f"Python {NEWEST_PYTHON} is not installed: run `make tools`")
     assert output(str(INTERPRETER), "--version").startswith(f"Python {NEWEST_PYTHON}.")
 
-    options = ["-q", "-m", "not long", "-p", "no:cacheprovider", f"--basetemp={tmp_path / 'inner'}"]
+    options = ["-q", selection, "-p", "no:cacheprovider", f"--basetemp={tmp_path / 'inner'}"]
     options += [f"-W{warning}" for warning in IGNORED_WARNINGS]
     command = [INTERPRETER, "-m", "pytest", *options, f"tests/{folder}"]
     result = subprocess.run(command, cwd=ROOT, stdin=subprocess.DEVNULL, capture_output=True, text=True)
