@@ -330,7 +330,7 @@ class Transaction:
         """Acknowledge a job if and when the transaction commits, so that its writes take effect exactly once.
 
         If the job's claim has ended, the commit writes nothing and raises `JobLost`, which is not retried. If the
-        transaction fails, `Queue.run` and the job's `with` block release the job. Available since 0.6.
+        transaction fails after this call, `Queue.run` and the job's `with` block release the job. Available since 0.6.
 
         Args:
             job: A job of a plain or typed queue in the same cluster.

@@ -148,7 +148,7 @@ class Acks:
                 await job._release(UNUSED)
 
     def continue_from(self, previous: Acks) -> None:
-        """Take over from the run that has conflicted. This run decides anew which jobs to acknowledge."""
+        """Take over from the run that has conflicted. This run decides again which jobs to acknowledge."""
         self.separate = previous.separate
         self._unreported = previous._unreported
         self._marked = previous._marked

@@ -8,6 +8,7 @@ Job N credits `BASE` ** N, so each digit of the balance counts the credits of on
 from __future__ import annotations
 
 import asyncio
+import weakref
 from contextlib import suppress
 from random import Random
 
@@ -88,6 +89,7 @@ class Credits:
 
     async def _work(self, client: SimulatedClient) -> None:
         scene = self._scene
+        reached_ack = weakref.WeakSet[Job]()
 
         @client.transactional
         async def credit(tx: Transaction, job: Job) -> None:
@@ -96,6 +98,7 @@ class Credits:
             found = await tx.get(self._account)
             tx.put(self._account, str((int(found.value) if found else 0) + int(job.text)))
             tx.ack(job)
+            reached_ack.add(job)
             await self._disturb(client)
 
         async def handle(job: Job) -> None:
@@ -103,7 +106,8 @@ class Credits:
                 await credit(job)
             except OstrakaError as error:
                 scene.count(f"credit {type(error).__name__}")
-                if self._random.random() < 0.5:  # A handler may also hide the error.
+                # A handler may hide an error after `tx.ack`. Before that call, returning would report a success.
+                if self._random.random() < 0.5 or job not in reached_ack:
                     raise
             except Exception as error:  # The worker would only log it.
                 scene.fail("Q9", f"the transaction of {job} raised {error!r}")
