@@ -145,3 +145,11 @@ def test_an_older_type_keeps_a_generated_field():
     value = read(typed(Newer), b'{"credit":1}')
     stored = typed(Account).encode(read(typed(Account), typed(Newer).encode(value)))
     assert read(typed(Newer), stored) == value
+
+
+@pytest.mark.parametrize("rename", RENAMES)
+def test_an_unknown_field_cannot_overwrite_the_field_that_has_its_name_as_an_alias(rename):
+    wallet = create_model("Wallet", balance=(int, RENAMES[rename]("credit")), __config__={"extra": "allow"})
+    value = wallet(credit=13).model_copy(update={"credit": 101})
+    with pytest.raises(ValueError, match=r"balance: it would be read back with other content.*alias"):
+        typed(wallet).encode(value)

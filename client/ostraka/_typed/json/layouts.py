@@ -130,7 +130,10 @@ class Layouts:
             return {key: self.unpacked(item) for key, item in value.items() if key not in excluded}
         if layout is not None and (fields := self.fields(value)) is not None:
             keys = layout.keys if self.unpacks_aliases else {}
-            return {keys.get(name, (name,))[0]: self.unpacked(field) for name, field in fields.items()}
+            content: dict[str, Any] = {}
+            for name, field in fields.items():  # An unknown field must not hide the declared one that has its key.
+                content.setdefault(keys.get(name, (name,))[0], self.unpacked(field))
+            return content
         return value
 
     def drop_copies(self, value: Any) -> None:

@@ -16,7 +16,7 @@ PROBLEMS_SHOWN_MAX: Final = 3
 DRIFT: Final = "it would change again with every read and write: make the type's validators and serializers idempotent"
 ALTERED: Final = (
     "it would be read back with other content: remove the serializer that masks, rounds or shortens it, "
-    "or make the same change in a validator"
+    "or make the same change in a validator. If the field has an alias, assign to its name and not to the alias"
 )
 
 _MISMATCH: Final = re.compile(r"(Expected `[^`\n]*`) [^\[\n]*\[(?:field_name='?(\w+))?.*input_type=([\w.]+)\]")
