@@ -348,7 +348,9 @@ class Transaction:
         """
         plain = getattr(job, "raw", job)
         if not isinstance(plain, Job):
-            raise TypeError(f"job must come from take() or run() of a queue of ostraka.aio.Client; got {job!r:.100}")
+            raise TypeError(
+                f"job must come from a queue of ostraka.aio.Client, not of the blocking client; got {job!r:.100}"
+            )
 
         self._check_open()
         self._acks.add(plain)
@@ -519,6 +521,7 @@ class Transaction:
         except TooLarge as error:
             if self._ranges:
                 error.add_note("The commit compares everything that was read: each key, and each range once per shard.")
+                error.add_note("To read fewer keys of a range, pass limit= to tx.range().")
             raise
 
     def _unchanged(self) -> list[Compare]:

@@ -5,7 +5,7 @@ from unittest.mock import patch
 
 import pytest
 
-from ostraka import NotACounter, transactions
+from ostraka import NotACounter, TooLarge, transactions
 from tests.rigs.clocks import virtual_time
 from tests.rigs.transport.real_node import over_shards
 
@@ -86,6 +86,11 @@ async def test_both_ends_of_a_range_that_is_too_large_to_compare_can_be_read(clo
             (newest,) = await tx.range(prefix="log/", limit=1, descending=True)
             tx.put("ends", oldest.key + b" " + newest.key)
         assert (await client.get("ends")).text == "log/00000 log/20999"
+
+        tx = client.transaction()
+        tx.put("count", str(len(await tx.range(prefix="log/"))))
+        with pytest.raises(TooLarge, match="pass limit= to tx"):
+            await tx.commit()
 
 
 @virtual_time

@@ -161,7 +161,9 @@ class Transaction(TransactionMethods):
         """
         plain = getattr(job, "raw", job)
         if not isinstance(plain, Job):
-            raise TypeError(f"job must come from take() or run() of a queue of ostraka.Client; got {job!r:.100}")
+            raise TypeError(
+                f"job must come from a queue of ostraka.Client, not of the asyncio client; got {job!r:.100}"
+            )
         self._inner.ack(plain._inner)
 
     def require(self, *compares: Compare) -> None:

@@ -135,7 +135,10 @@ class Claim:
         if self.is_inherited:
             raise JobLost(f"{self.name} belongs to the parent of this process")
         if self.is_finished:
-            raise RuntimeError(f"{self.name} was already acknowledged or released: call ack() at most once")
+            raise RuntimeError(
+                f"{self.name} was already acknowledged or released: finish a job at most once, with only one of "
+                "job.ack(), tx.ack(), release(), fail() and postpone()"
+            )
 
     @contextmanager
     def sending_ack(self) -> Iterator[None]:
