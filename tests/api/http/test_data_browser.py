@@ -336,6 +336,7 @@ def test_the_setting_accepts_only_host_names(text):
 def test_different_names_are_shown_differently():
     names = (b"\xff", rb"\xff", "é\u202e\n".encode())
     assert [name_of(name)["text"] for name in names] == [r"\xff", r"\\xff", r"é\xe2\x80\xae\x0a"]
+    assert name_of(b" a b / c ")["text"] == r"\x20a b\x20/\x20c\x20"
 
 
 @pytest.mark.parametrize("name", [b"it's $(echo a) `echo b` *", b"--all", b"~", b"=a", b"\\n\n", bytes(range(1, 256))])

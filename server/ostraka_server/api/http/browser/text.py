@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+import re
 import shlex
+from typing import Final
 from urllib.parse import quote
 
 Document = dict[str, object]
 
+_OUTER_SPACE: Final = re.compile(r"(?<![^/]) | (?![^/])")
+"""A space at either end of a name or of a folder in it, where it would be invisible."""
+
 
 def name_of(name: bytes) -> Document:
     """Describe a name. `text` is for display, and `id` is its exact form in an address."""
-    return {"text": _escaped(name), "id": quote(name)}
+    return {"text": _OUTER_SPACE.sub(r"\\x20", _escaped(name)), "id": quote(name)}
 
 
 def command_line(endpoint: str, command: str, *arguments: bytes) -> str | None:

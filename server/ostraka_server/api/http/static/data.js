@@ -120,7 +120,8 @@ function show(sections) {
     const focused = element.contains(document.activeElement) ? nameOf(document.activeElement) : null;
     element.replaceChildren(...build());
     if (focused === null) return;
-    const successor = [...element.querySelectorAll("a, button, pre")].find((each) => nameOf(each) === focused);
+    const controls = [...element.querySelectorAll("a, button, pre")];
+    const successor = controls.find((each) => nameOf(each) === focused) ?? controls[0]; // A busy key's whole history may be new.
     (successor ?? main).focus({ preventScroll: true });
   });
 }
