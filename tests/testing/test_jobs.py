@@ -2,11 +2,13 @@
 
 import asyncio
 import inspect
+import subprocess
+import sys
 import threading
 
 import pytest
 
-from ostraka.errors import InvalidValue, WaitCancelled
+from ostraka.errors import InvalidValue, JobLost, WaitCancelled
 from ostraka.testing import Cluster, run_jobs
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
@@ -63,6 +65,42 @@ def test_a_released_job_runs_once_and_does_not_hide_the_others(client):
     done(queue.put_many(["a", "b"]))
     assert done(run_jobs(queue, lambda job: job.release())) == 2
     assert summary(queue) == [("a", "ready", 1), ("b", "ready", 1)]
+
+
+def test_the_claim_of_a_typed_job_can_be_broken(cluster, client):
+    queue = client.typed(int).queue("jobs")
+    done(queue.put(1))
+    with pytest.raises(JobLost):
+        done(run_jobs(queue, cluster.break_lock))
+    assert done(run_jobs(queue, repr)) == 1
+
+
+DJANGO_SETTINGS = """
+INSTALLED_APPS = ["django.contrib.contenttypes", "django.contrib.auth"]
+DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}}
+"""
+DJANGO_TESTS = """
+from django.contrib.auth.models import User
+from django.test import TestCase
+from ostraka.testing import ClusterMixin, run_jobs
+
+class Tests(ClusterMixin, TestCase):
+    ostraka_options = {"nodes": 1}
+
+    def test_deactivation(self):
+        queue = self.ostraka_client.queue("departures")
+        queue.put(User.objects.create(username="ada").username)
+        run_jobs(queue, lambda job: User.objects.filter(username=job.text).update(is_active=False))
+        assert not User.objects.get().is_active
+"""
+
+
+def test_a_handler_sees_the_uncommitted_rows_of_a_django_test(tmp_path):
+    (tmp_path / "settings.py").write_text(DJANGO_SETTINGS)
+    (tmp_path / "test_users.py").write_text(DJANGO_TESTS)
+    command = [sys.executable, "-m", "django", "test", "--settings", "settings"]
+    result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
+    assert result.returncode == 0 and "Ran 1 test" in result.stderr, result.stderr
 
 
 def test_mistakes_are_raised(client):

@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from typing import Any, Final
 
 from ostraka import OstrakaError, OutcomeUnknown, Retryable
+from ostraka._shared.isolation import restore_after_test
 
 FAILURES_MAX: Final = 2
 """The number of calls that must fail one after another. One failure can be due to an election."""
@@ -52,6 +53,7 @@ class Breaker:
             yield
         except (Retryable, OutcomeUnknown) as error:
             if changes == self._changes:
+                restore_after_test(self, "_failures", "_is_probing")
                 self._count(self._failures + 1)
                 if self._failures >= FAILURES_MAX:
                     self._error, self._key, self._idle_probes = error.again(), key, 0

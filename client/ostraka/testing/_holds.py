@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from ostraka import aio
 from ostraka._blocking.loop_thread import called_here
+from ostraka._blocking.typed_queue import TypedJob
 from ostraka._blocking.wrapping import unwrapped
 from ostraka._codec import lease_id, name_and_token
 from ostraka.election import Election
@@ -31,7 +33,7 @@ def fences_of(held: object) -> list[tuple[bytes, int]] | None:
 
 def lease_of(held: object) -> int:
     """Return the id of a lease, or of the lease of a job's claim. Raises TypeError for any other object."""
-    inner = unwrapped(held)
+    inner = unwrapped(held.raw if isinstance(held, TypedJob | aio.TypedJob) else held)
     try:
         return claim_lease(inner) if isinstance(inner, Job) else lease_id(held)
     except TypeError:
