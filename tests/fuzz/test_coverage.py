@@ -22,11 +22,12 @@ READING = {
 }
 """The names of methods that decode bytes, on any object."""
 
-LOADING = {"json.load", "json.loads", "tomllib.load", "tomllib.loads", "pickle.loads", "marshal.loads"}
+LOADING = {"json.load", "json.loads", "tomllib.load", "tomllib.loads", "pickle.loads", "marshal.load", "marshal.loads"}
 
 OWN_BYTES = {
     "ostraka._calls.failover:_is_long_poll",
     "ostraka._calls.writer:_without_reservations",
+    "ostraka.cli.queue_records:DeferredJobs.records",
     "ostraka.transport.relay:Relay.unary",
     "ostraka.transport.relay:_Stream.send",
     "ostraka.transport.relay:_read",

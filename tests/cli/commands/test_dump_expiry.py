@@ -1,4 +1,4 @@
-"""What `dump` and `load` do with keys that have a TTL or a lease, including those of the recipes."""
+"""What `dump` and `load` do with keys that have a TTL or a lease, and with the keys of the recipes."""
 
 from __future__ import annotations
 
@@ -90,6 +90,49 @@ def test_no_recipe_is_held_after_a_load(capfdbinary: pytest.CaptureFixture[bytes
         assert b"Skipped 5 keys" in new(f"load {file}").err
         assert new.runner.run(expiries(new.client)) == {key: left for key, left in before.items() if left == math.inf}
         new.runner.run(use(new.client))
+
+
+@pytest.mark.parametrize(("puts", "next_id"), [(0, 4), (1, 4), (5, 6)])
+def test_a_load_never_lowers_the_counter_of_job_ids(shell: InMemory, file: Path, puts: int, next_id: int) -> None:
+    file.write_text('{"key":"_recipes/queue/q/counter","value":"3"}')
+    queue = shell.client.queue("q")
+    for _ in range(puts):
+        shell.runner.run(queue.put("before"))
+
+    assert shell(f"load {file}").code == 0
+    assert shell.runner.run(queue.put("after")) == next_id
+
+
+def test_a_repeated_load_changes_no_job(shell: InMemory, file: Path) -> None:
+    queue = shell.client.queue(NAME, max_deliveries=1)
+    shell.runner.run(queue.put_many(["failed", "running", "ready"]))
+    shell.runner.run(queue.put("delayed", delay=3600))
+
+    async def take_two() -> object:
+        await (await queue.take()).fail("no")
+        return await queue.take()
+
+    running = shell.runner.run(take_two())
+    before = shell.runner.run(queue.jobs())
+    shell(f"dump {file}")
+
+    assert shell(f"load {file}").code == 0
+    assert shell.runner.run(queue.jobs()) == before
+    shell.runner.run(running.ack())
+
+
+def test_jobs_appear_only_after_the_keys_that_their_handlers_may_change(shell: InMemory, file: Path) -> None:
+    async def values_in_order_of_writing() -> list[bytes]:
+        return [value for _, value in sorted([(row.mod_revision, row.value) async for row in shell.client.range()])]
+
+    shell.runner.run(shell.client.queue(NAME).put("job", key="once"))
+    shell.runner.run(shell.client.queue(NAME).put("job", delay=3600))
+    shell.runner.run(shell.client.put_many({f"shop/{number}": "balance" for number in range(30)}))
+    shell(f"dump {file}")
+    shell("del --prefix _recipes/")
+
+    assert shell(f"load {file} --callers 3").out.startswith(b"34 records")
+    assert shell.runner.run(values_in_order_of_writing())[-2:] == [b"job", b"job"]
 
 
 def test_a_dump_counts_the_keys_that_lose_their_expiry(shell: InMemory) -> None:

@@ -10,11 +10,12 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import datetime
 from pathlib import Path
+from tempfile import SpooledTemporaryFile
 from typing import TYPE_CHECKING, Any, BinaryIO, get_args
 
 import click
 
-from ostraka._shared.recipe_keys import is_holder_key
+from ostraka._shared.recipe_keys import QUEUES, is_holder_key
 from ostraka._shared.unix_time import timestamp
 from ostraka._shared.waiting import Backoff, Retry
 from ostraka.backup import source
@@ -33,6 +34,7 @@ from ostraka.cli.output.files import is_stream
 from ostraka.cli.output.phrases import counted
 from ostraka.cli.output.progress import progress
 from ostraka.cli.parameters import Fences, FileType, fence_option
+from ostraka.cli.queue_records import DeferredJobs, merge_queue_record
 from ostraka.cli.session import Session, pass_session
 from ostraka.cli.unreachable import OutageReport
 from ostraka.clock import BootClock, Clock
@@ -127,7 +129,8 @@ def load(session: Session, file: BinaryIO, at: datetime | None, cut: int | None,
     key with the --prefix.
 
     The claims of running jobs, and the holders and waiters of semaphores, read-write locks and barriers, are skipped
-    unless the input records their expiry, as a backup does. Those jobs are then delivered again.
+    unless the input records their expiry, as a backup does. Those jobs are then delivered again. Jobs are written after
+    all other keys, and a job that already exists is not changed.
 
     A put is retried after a temporary error, even if its outcome is unknown. A retried put may therefore increase the
     key's version twice, and may overwrite a concurrent write to the same key. A load is not atomic: if it stops early,
@@ -331,6 +334,9 @@ class _Writer:
 
     async def _put_once(self, record: Record) -> None:
         """Store a record. If its lease has not ended, the key joins it, so that the lease's owner keeps it alive."""
+        if record.key.startswith(QUEUES) and await merge_queue_record(self._client, record, self._fence):
+            return
+
         put = self._client.put
         if record.ttl_ms is None:
             await put(record.key, record.value, fence=self._fence)
@@ -346,23 +352,22 @@ class _Writer:
 class _Reader:
     """Reads the input of `ostraka load` in a thread, so that a slow pipe does not delay the puts in flight."""
 
-    def __init__(self, records: Iterator[Record]) -> None:
-        self._records = records
+    def __init__(self) -> None:
         self.problem: str | None = None
         self.is_native = False
         self.skipped = 0
 
-    async def records(self) -> AsyncIterator[Record]:
+    async def read(self, records: Iterator[Record]) -> AsyncIterator[Record]:
         """Yield records until the end of the file or the first malformed record, which sets `problem`."""
-        while batch := await in_daemon_thread(self._batch):
+        while batch := await in_daemon_thread(lambda: self._batch(records)):
             for record in batch:
                 yield record
 
-    def _batch(self) -> list[Record]:
+    def _batch(self, records: Iterator[Record]) -> list[Record]:
         batch: list[Record] = []
         size = 0
         try:
-            for record in self._records:
+            for record in records:
                 if record.ttl_ms is None and is_holder_key(record.key):
                     self.skipped += 1
                     continue
@@ -405,9 +410,13 @@ async def _put_records(
     live_leases: Container[int] = (),
 ) -> LoadResult:
     began = clock.now()
-    reader, writer = _Reader(records), _Writer(client, callers, clock, advance, fence, live_leases)
+    reader = _Reader()
+    writer = _Writer(client, callers, clock, advance, fence, live_leases)
     try:
-        await writer.put_all(reader.records())
+        with SpooledTemporaryFile(PENDING_BYTES_MAX) as file:
+            jobs = DeferredJobs(file)
+            await writer.put_all(reader.read(jobs.remove_from(records)))
+            await writer.put_all(reader.read(jobs.records()))
     except ExceptionGroup as group:
         raise group.exceptions[0] from None
     seconds = clock.now() - began
