@@ -41,7 +41,10 @@ from bench.operations import (
 from bench.steady_load import VALUE_BYTES, SteadyLoad, key
 from ostraka.aio import Client
 
-ELECTED, REPLAY, SPACE_RETURNED, KEYS = "elected s", "replay s", "space returned s", "keys"
+ELECTED = "elected s"
+REPLAY = "replay s"
+SPACE_RETURNED = "space returned s"
+KEYS = "keys"
 
 REPLAYED_CHANGES = 100_000
 DELETED_KEYS = 250_000

@@ -47,7 +47,8 @@ _PREFIX = "session/"
 _TTL_S = 86_400
 _STEADY_KEYS = 10_000
 _BATCH = 1000
-_RENEWAL_ROUNDS, _RENEWAL_INTERVAL_S = 5, 5.0
+_RENEWAL_ROUNDS = 5
+_RENEWAL_INTERVAL_S = 5.0
 _SHORTENED_PER_S = 25_000
 """A lower bound on the rate at which the row `expiry` moves the deadlines of the leases."""
 _AFTERMATH_S = 15.0
@@ -55,7 +56,8 @@ _AFTERMATH_S = 15.0
 
 
 async def _fill(cluster: Cluster, keys: int) -> None:
-    began, firsts = perf_counter(), iter(range(0, keys, _BATCH))
+    began = perf_counter()
+    firsts = iter(range(0, keys, _BATCH))
 
     async def put_batches() -> None:
         for first in firsts:
@@ -71,7 +73,8 @@ async def _fill(cluster: Cluster, keys: int) -> None:
 async def _lease_ids(cluster: Cluster) -> list[int]:
     leases: list[int] = []
     async with probe.connect(cluster.endpoints.split(",")[0]) as channel:
-        stub, request = LeaseStub(channel), LeasesRequest(key=b"s", limit=_BATCH)
+        stub = LeaseStub(channel)
+        request = LeasesRequest(key=b"s", limit=_BATCH)
         while page := (await stub.List(request, timeout=60)).leases:
             leases += [each.lease for each in page if each.ttl_ms == 1000 * _TTL_S]
             request.after = page[-1].lease

@@ -74,7 +74,9 @@ async def fill(endpoints: str, name: str, jobs: int) -> None:
 
 async def measure_idle_workers(endpoints: str, workers: int, record: Record) -> None:
     """Count the requests that idle workers, which have a client each, send for one job."""
-    label, counts, finished = f"{workers} idle workers", Counter[str](), asyncio.Semaphore(0)
+    label = f"{workers} idle workers"
+    counts = Counter[str]()
+    finished = asyncio.Semaphore(0)
 
     async def work(queue: aio.Queue) -> None:
         while True:
@@ -99,7 +101,8 @@ async def measure_idle_workers(endpoints: str, workers: int, record: Record) -> 
 
 async def measure_round_trips(endpoints: str, jobs: int, record: Record) -> None:
     """Count the requests of one busy worker. It sends one at a time, so each is a round trip."""
-    label, counts = "one busy worker", Counter[str]()
+    label = "one busy worker"
+    counts = Counter[str]()
     await fill(endpoints, label, jobs)
     async with aio.Client(endpoints, _transport=_Counting(counts)) as client:
         await client.queue(label, **POLICY).run(lambda job: None, burst=True, stop_on_sigterm=False)
@@ -124,14 +127,16 @@ def measure_processes(cluster: Cluster, processes: int, jobs: int, record: Recor
     """Empty a queue with worker processes, which call either `run`, or `take` in a loop."""
     label = f"{processes} processes" + ("" if with_run else " that call take")
     asyncio.run(fill(cluster.endpoints, label, jobs))
-    ready, results = _SPAWN.Barrier(processes + 1), _SPAWN.SimpleQueue()
+    ready = _SPAWN.Barrier(processes + 1)
+    results = _SPAWN.SimpleQueue()
     arguments = cluster.endpoints, label, with_run, ready, results
     workers = [_SPAWN.Process(target=_serve, args=arguments, daemon=True) for _ in range(processes)]
     for worker in workers:
         worker.start()
 
     ready.wait(START_SECONDS_MAX)
-    began, cpu_s = perf_counter(), -cluster.cpu_s()
+    began = perf_counter()
+    cpu_s = -cluster.cpu_s()
     outcomes: list[_Outcome] = [results.get() for _ in workers]
     elapsed = perf_counter() - began
     cpu_s += cluster.cpu_s() + sum(each.cpu_s for each in outcomes)
@@ -148,7 +153,8 @@ def measure_processes(cluster: Cluster, processes: int, jobs: int, record: Recor
 
 
 def _serve(endpoints: str, name: str, with_run: bool, ready: Barrier, results: SimpleQueue[_Outcome]) -> None:
-    times, deliveries = list[float](), list[int]()
+    times = list[float]()
+    deliveries = list[int]()
 
     def handle(job: ostraka.Job) -> None:
         times.append(perf_counter())
@@ -158,7 +164,8 @@ def _serve(endpoints: str, name: str, with_run: bool, ready: Barrier, results: S
         queue = client.queue(name, **POLICY)
         client.get(name)  # Connect before the measurement starts.
         ready.wait(START_SECONDS_MAX)
-        began, cpu_began = perf_counter(), process_time()
+        began = perf_counter()
+        cpu_began = process_time()
         try:
             if with_run:
                 queue.run(handle, burst=True)

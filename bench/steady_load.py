@@ -13,7 +13,11 @@ from ostraka.errors import OstrakaError
 
 VALUE_BYTES = 128
 LOCK_TIMEOUT_S = 10
-GET, RENEWAL, PUT, PUT_RATE, LOCKS_LOST = "get s", "renewal s", "put s", "puts per s", "locks lost"
+GET = "get s"
+RENEWAL = "renewal s"
+PUT = "put s"
+PUT_RATE = "puts per s"
+LOCKS_LOST = "locks lost"
 
 _TICK_S = 0.01
 _PUTS_IN_FLIGHT_MAX = 10_000

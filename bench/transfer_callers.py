@@ -62,7 +62,8 @@ def _etcd(endpoint: str) -> Bank:
             succeeded = False
             while not succeeded:
                 _counts["runs"] += 1
-                unchanged, puts = [], []
+                unchanged = []
+                puts = []
                 for key, change in zip(keys, (-1, 1), strict=True):
                     found = await client.get(key)
                     unchanged.append(txn.mod(key) == (0 if found is None else found.mod_revision))

@@ -17,7 +17,8 @@ from bench.client_process import ClientProcess
 from bench.comparison import ETCD, P99, RATE, Sample
 from bench.transactions import ONE_SHARD, SECOND_PREFIXES, SPLIT_KEY, TWO_SHARDS
 
-RUNS, FAILED = "runs per commit", "failed"
+RUNS = "runs per commit"
+FAILED = "failed"
 
 
 class Load(NamedTuple):

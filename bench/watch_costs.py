@@ -20,7 +20,10 @@ from bench.comparison import ETCD, OSTRAKA, Sample
 from ostraka_server.wire import etcd_pb2 as etcd
 
 CPU = "CPU ms"
-WATCHES, STREAMS, WATCHERS, PUTS = 2000, 3000, 1000, 50
+WATCHES = 2000
+STREAMS = 3000
+WATCHERS = 1000
+PUTS = 50
 NOTIFY_S = 5
 REPETITIONS = 300
 """The number of puts and of progress requests whose time is averaged. The kernel counts CPU time in steps of 10 ms."""
@@ -118,7 +121,8 @@ async def idle(cluster: Cluster, endpoint: str) -> float:
             while len(notified) < STREAMS:
                 await asyncio.sleep(0.1)
 
-        before, seconds = cluster.cpu_s(), 2 * NOTIFY_S
+        before = cluster.cpu_s()
+        seconds = 2 * NOTIFY_S
         for _ in range(seconds):
             await asyncio.gather(connections[0].put(b"/other"), asyncio.sleep(1))
         used_s = cluster.cpu_s() - before

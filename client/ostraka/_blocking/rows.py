@@ -36,7 +36,8 @@ class Rows(Iterator[KeyValue]):
 
     def close(self) -> None:
         """End the iteration. Calling this method is optional."""
-        self._is_closed, self._page = True, iter(())
+        self._is_closed = True
+        self._page = iter(())
 
     @property
     def revision(self) -> int:

@@ -43,7 +43,8 @@ COMMIT_MAX_S: Final = 0.6
 DENIED_PAUSE_S: Final = 0.05
 """The maximum pause after a request that has reserved nothing, because of a limit or an expiry. It then doubles."""
 
-READS, WRITES = 1, 2
+READS = 1
+WRITES = 2
 _USES: Final = {READS: ReservedKey.READ, WRITES: ReservedKey.WRITE, READS | WRITES: ReservedKey.UPDATE}
 
 Span: TypeAlias = tuple[bytes, bytes]
@@ -98,7 +99,9 @@ class Reserver:
 
         command = Command()
         request = command.reserve
-        request.reservation, request.client, request.no_wait = reservation, self._client, no_wait
+        request.reservation = reservation
+        request.client = self._client
+        request.no_wait = no_wait
         for (key, range_end), use in keys.items():
             request.keys.add(key=key, range_end=range_end, use=_USES[use])
         reply = await self.caller.call(command.SerializeToString(), min(keys)[0], write=False, timeout=timeout)

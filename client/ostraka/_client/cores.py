@@ -135,7 +135,8 @@ class Cores:
 
 def _close_on_its_loop(core: Core) -> Future[None] | None:
     """Start to close the core of another loop. Return a future for the end, unless that loop is not running."""
-    loop, closed = core.loop, Future[None]()
+    loop = core.loop
+    closed = Future[None]()
     assert loop is not None
 
     def start() -> None:

@@ -50,11 +50,14 @@ async def check_import(client: Client, etcd: Etcd, show: Show = lambda *_: None)
 
 class _Check:
     def __init__(self, client: Client, etcd: Etcd, show: Show) -> None:
-        self._client, self._etcd, self._show = client, etcd, show
+        self._client = client
+        self._etcd = etcd
+        self._show = show
         self._obstacles: list[str] = []
 
     async def run(self) -> Checked:
-        clock, source = core_of(self._client).clock, await Source.current(self._etcd)
+        clock = core_of(self._client).clock
+        source = await Source.current(self._etcd)
         prefix = await self._check_target()
 
         began = clock.now()
@@ -82,7 +85,8 @@ class _Check:
         ids = list[int]()
         with self._noting():
             ids = await source.lease_ids()
-        unread, advance = iter(ids), progress(self._show, "checking", len(ids), "lease", 0.0, 0.1)
+        unread = iter(ids)
+        advance = progress(self._show, "checking", len(ids), "lease", 0.0, 0.1)
 
         async def read() -> None:
             for each in unread:
@@ -95,7 +99,8 @@ class _Check:
 
     async def _check_keys(self, source: Source, sizes: Sizes) -> int:
         """Check every key, and return the size of those that can be stored."""
-        size_bytes, advance = 0, progress(self._show, "checking", source.keys, "key", 0.1, 1.0)
+        size_bytes = 0
+        advance = progress(self._show, "checking", source.keys, "key", 0.1, 1.0)
         async for page in source.latest_pages(on_too_large=lambda error: self._obstacles.append(str(error))):
             for kv in page:
                 with self._noting():

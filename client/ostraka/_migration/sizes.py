@@ -20,12 +20,15 @@ class Sizes:
     """Asks the cluster only about a size that exceeds all sizes that it has accepted."""
 
     def __init__(self, steps: Steps, prefix: bytes) -> None:
-        self._steps, self._prefix = steps, prefix
-        self._key_bytes, self._value_bytes = 0, VALUE_BYTES_MAX
+        self._steps = steps
+        self._prefix = prefix
+        self._key_bytes = 0
+        self._value_bytes = VALUE_BYTES_MAX
 
     async def check(self, key: bytes, value: bytes) -> None:
         """Raise SourceError if a key of etcd, which lacks the prefix, cannot be stored with its value."""
-        key_bytes, value_bytes = len(self._prefix) + len(key), len(value)
+        key_bytes = len(self._prefix) + len(key)
+        value_bytes = len(value)
         if 2 * key_bytes + value_bytes > _ROW_BYTES_MAX:
             raise _too_large(key, f"its value has {value_bytes} bytes, which no import can send", "shorten its value")
 

@@ -43,7 +43,8 @@ class Breaker:
     def guard(self, key: str) -> Iterator[None]:
         """Run a block that uses the shard of `key`. Raises Retryable instead during an outage."""
         if self._error is not None and self._is_probing():
-            self._key, self._idle_probes = key, 0
+            self._key = key
+            self._idle_probes = 0
             if isinstance(self._error, Retryable):
                 raise self._error.again()
             raise Retryable(f"the call was not sent, because the previous calls have failed: {self._error.why}")
@@ -56,7 +57,9 @@ class Breaker:
                 restore_after_test(self, "_failures", "_is_probing")
                 self._count(self._failures + 1)
                 if self._failures >= FAILURES_MAX:
-                    self._error, self._key, self._idle_probes = error.again(), key, 0
+                    self._error = error.again()
+                    self._key = key
+                    self._idle_probes = 0
                     self._is_probing = self._start(self._probe())
             raise
         self._count(0)

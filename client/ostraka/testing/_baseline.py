@@ -37,7 +37,8 @@ class Baseline:
 
 def combined(changes: Iterable[Baseline]) -> Baseline:
     """Return the contents of an empty cluster after these changes."""
-    keys, leases = dict[bytes, Stored | None](), frozenset[int | bytes]()
+    keys = dict[bytes, Stored | None]()
+    leases = frozenset[int | bytes]()
     quotas = dict[bytes, int]()
     for each in changes:
         keys |= each.keys

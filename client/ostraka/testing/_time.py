@@ -64,7 +64,8 @@ def _is_claim(key: bytes) -> bool:
 
 async def _observe(client: aio.Client, leases: Mapping[int, LeaseInfo], listed_at: float, ms: int) -> set[int]:
     """Wait until each lease is renewed or abandoned, or `ms` have passed. Return the ids of the renewed ones."""
-    clock, renewed = core_of(client).clock, set[int]()
+    clock = core_of(client).clock
+    renewed = set[int]()
     undecided = leases.keys() - keepalive.renewed()
     while undecided and (elapsed_ms := 1000 * (clock.now() - listed_at)) < ms:
         pending = set[int]()

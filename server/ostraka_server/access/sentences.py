@@ -33,7 +33,9 @@ def of_policy_changes(changes: Sequence[pb.PolicyChange]) -> str:
 
 def of_etcd_change(change: ChangeAccountsRequest) -> str:
     """Describe a request of etcd's Auth service."""
-    user, role, keys = f"the user {show(change.user)}", f"the role {show(change.role)}", _etcd_keys(change.grant)
+    user = f"the user {show(change.user)}"
+    role = f"the role {show(change.role)}"
+    keys = _etcd_keys(change.grant)
     permission = _joined(["read"] * change.grant.reads + ["write"] * change.grant.writes)
     actions = {
         change.ADD_USER: f"create {user}",

@@ -106,7 +106,8 @@ class Observer:
 
     def note_request(self, client: Caller, key: bytes, size_bytes: int, rejection: Reply | None) -> None:
         """Note a request for `key` that the node executes with commands of its own, such as the take of a job."""
-        now, cost = self._clock.now(), 1 + (size_bytes >> 10)
+        now = self._clock.now()
+        cost = 1 + (size_bytes >> 10)
         if self._count(client, rejection, cost, now):
             _, weight = self._sampler.choose(1, cost, now)
             record = Record(*client.origin(0), table.GET, GetRequest(key=key), rejection or Reply(), size_bytes, 0.0)

@@ -13,7 +13,8 @@ from ostraka.v1.top_pb2 import TopRates, TopRequest, TopResponse, TopRow
 from ostraka_server.activity.records import Outcome, printable
 from ostraka_server.activity.sampler import WINDOW_S, Sample
 
-ROWS_DEFAULT, ROWS_MAX = 10, 100
+ROWS_DEFAULT = 10
+ROWS_MAX = 100
 DEPTH_MAX: Final = 16
 
 REQUEST_BYTES: Final = 1024
@@ -38,13 +39,15 @@ def rank(samples: Iterable[Sample], request: TopRequest) -> TopResponse:
     """Return the tables of one node. The filters of the request do not apply to the total."""
     segments = re.compile(rb"(?:[/:]*[^/:]+[/:]){0,%d}" % min(request.depth or 1, DEPTH_MAX))
     user = request.user if request.HasField("user") else None
-    address, prefix = request.address, request.prefix
+    address = request.address
+    prefix = request.prefix
 
     def prefix_of(key: bytes) -> bytes:
         found = segments.match(key, len(prefix))
         return key[: found.end()] if found else prefix
 
-    everything, entries = [], []
+    everything = []
+    entries = []
     for each in samples:
         everything.append(rates := _rates_of(each))
         host = each.address.rpartition(":")[0]
@@ -84,7 +87,8 @@ def row_limit(request: TopRequest) -> int:
 
 def _rates_of(sample: Sample) -> tuple[float, ...]:
     requests = sample.weight / WINDOW_S
-    size, outcome = requests * sample.size_bytes, sample.outcome
+    size = requests * sample.size_bytes
+    outcome = sample.outcome
     return (
         requests + size / REQUEST_BYTES,
         requests,
@@ -119,7 +123,8 @@ def _rows(entries: Sequence[_Entry], column: int, request: TopRequest) -> list[T
         group = groups[name]
         return group[0].rates if len(group) == 1 else list(map(sum, zip(*(each.rates for each in group), strict=True)))
 
-    order, rows = _order(request), []
+    order = _order(request)
+    rows = []
     for name in nlargest(row_limit(request), groups, key=lambda name: order(totals(name))):
         group = groups[name]
         row = TopRow(name=printable(name), rates=_sum(each.rates for each in group))

@@ -136,13 +136,15 @@ def _deleted_by(response: TxnResponse) -> int:
 
 def _operation(call: Call, reply: Reply, index: int) -> tuple[CommandSpec[Any], Any, Reply]:
     """Return the kind, the request and the reply of one operation of a call."""
-    spec, command = call.spec, call.parsed
+    spec = call.spec
+    command = call.parsed
     if spec is PUTS:
         return PUT, PutRequest(key=command.puts.keys[index]), reply
     if spec is GETS:
         return GET, GetRequest(key=command.gets.keys[index]), reply
     if spec is TXNS or spec is CROSS_SHARD_TXNS:
-        request, responses = getattr(command, spec.name).txns[index], reply.txns.responses
+        request = getattr(command, spec.name).txns[index]
+        responses = reply.txns.responses
         return TXN, request, Reply(txn=responses[index]) if index < len(responses) else reply
     if spec is BATCH:
         replies = reply.batch.replies

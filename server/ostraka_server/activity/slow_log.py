@@ -80,7 +80,9 @@ class SlowLog:
 def time_by_phase(call: Call, now: float, disk_waits: Sequence[Period]) -> dict[Phase, float]:
     """Return the seconds that a call has spent in each phase. A wait for the disk holds up the queue and consensus."""
     spent = defaultdict[Phase, float](float)
-    phase, end, trail = call.phase, now, call.trail
+    phase = call.phase
+    end = now
+    trail = call.trail
     while True:
         start = call.received_at if trail is None else trail[1]
         spent[phase] += end - start

@@ -16,7 +16,8 @@ def derived_limits(values: Mapping[str, Any]) -> dict[str, int]:
 
     No limit is lowered, and none is raised beyond what the given ones allow, so a valid configuration stays valid.
     """
-    wanted, defaults = values.get("etcd.request_bytes_max", 0), Limits()
+    wanted = values.get("etcd.request_bytes_max", 0)
+    defaults = Limits()
     if wanted <= Etcd().request_bytes_max:
         return {}
 

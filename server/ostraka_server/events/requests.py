@@ -57,7 +57,8 @@ class RequestEvents:
             self._report(Kind.DELETE_INTERRUPTED, "interrupted delete", message, record.user)
 
     def throttled(self, client: Caller, rejection: Reply) -> None:
-        (user, address), now = client.origin(0), self._clock.now()
+        (user, address) = client.origin(0)
+        now = self._clock.now()
         if now < self._quiet_until.get(user, -inf):
             return
         self._quiet_until = {name: until for name, until in self._quiet_until.items() if now < until}

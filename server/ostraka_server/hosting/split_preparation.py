@@ -110,7 +110,8 @@ class SplitPreparation:
         await until(self._clock, is_prepared, poll_s=POLL_S)
 
     def _other_voters(self, hosted: HostedGroup) -> dict[NodeId, Notices]:
-        group, names = hosted.group, self._roster.names
+        group = hosted.group
+        names = self._roster.names
         return {node: each for node, each in self._board.current() if node in group.replica.others and node in names}
 
     def _plan(self, hosted: HostedGroup, key: bytes) -> _Plan:
@@ -128,7 +129,8 @@ class SplitPreparation:
 
     async def _divide(self, hosted: HostedGroup, plan: _Plan) -> None:
         """Keep a division of the replica's leases current, until the split is applied or no longer planned."""
-        group, machine = hosted.group, hosted.group.machine
+        group = hosted.group
+        machine = hosted.group.machine
 
         def is_wanted() -> bool:
             is_planned = self._plans.get(group.id) is plan and self._clock.now() < plan.kept_until

@@ -46,7 +46,8 @@ class Stragglers:
                 yield hosted.group.id, why
 
     def _obstacle(self, hosted: HostedGroup, progress: _Progress, now: float) -> str | None:
-        group, sink = hosted.group, hosted.sink
+        group = hosted.group
+        sink = hosted.sink
         if hosted in self._uncopied or sink.lacks_space:
             return "its disk has no room for a copy of the shard. Free some space or enlarge the volume"
         if (snapshots := sink.installed - progress.snapshots_before) > 1:
@@ -59,7 +60,8 @@ class Stragglers:
         if not group.has_own_store or sink.progress != (0, 0) or group.replica.leader is None:
             progress.least_missing, progress.gained_at = inf, now  # The gap grows during a copy.
         elif missing < progress.least_missing:
-            progress.least_missing, progress.gained_at = missing, now
+            progress.least_missing = missing
+            progress.gained_at = now
         if now >= progress.gained_at + NO_GAIN_S:
             return (
                 "the shard is written faster than it can fetch and apply the entries. Reduce the load, or check the "

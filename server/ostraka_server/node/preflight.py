@@ -92,7 +92,8 @@ def _certificates(config: Config) -> Iterator[str]:
 
 def _connect_to_itself(certificates: Certificates) -> frozenset[str]:
     """Complete the handshake of a replica connection in memory, and return the node's names. Raises SSLError."""
-    there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
+    there = ssl.MemoryBIO()
+    back = ssl.MemoryBIO()
     dialing = certificates.to_replicas.get().wrap_bio(back, there)
     accepting = certificates.replicas.get().wrap_bio(there, back, server_side=True)
     for side in 3 * (dialing, accepting):

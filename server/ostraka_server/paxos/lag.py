@@ -46,13 +46,16 @@ class Lag:
 
         applied = self.applied_through()
         if applied >= through:
-            self._goal, self._goal_at, self._current_at = through, now, now
+            self._goal = through
+            self._goal_at = now
+            self._current_at = now
             self.is_behind = False
             return
 
         if applied >= self._goal:
             self._current_at = self._goal_at
-            self._goal, self._goal_at = through, now
+            self._goal = through
+            self._goal_at = now
         self.is_behind = self._since(self._current_at, applied, now) > self._config.election_timeout_s
 
     def seconds(self, now: float) -> float:

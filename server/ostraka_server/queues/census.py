@@ -76,11 +76,13 @@ class Census:
                 await self.count()
                 pause_s = min(max(INTERVAL_S, PAUSE_FACTOR * (self._clock.now() - began)), PAUSE_S_MAX)
             except RequestFailed:  # A shard is unavailable, which other metrics show.
-                self._counts, pause_s = {}, INTERVAL_S
+                self._counts = {}
+                pause_s = INTERVAL_S
 
     async def count(self) -> None:
         """Count the jobs of each queue. Queues that have jobs are preferred. Raises RequestFailed."""
-        used, empty = dict[bytes, QueueCount](), dict[bytes, QueueCount]()
+        used = dict[bytes, QueueCount]()
+        empty = dict[bytes, QueueCount]()
         for name in await self._names():
             if len(used) == self._queues_max:
                 break
@@ -94,9 +96,12 @@ class Census:
 
     async def _names(self) -> list[bytes]:
         """Return the first queues whose counter is in a shard that this node leads."""
-        names, last, reads_left = list[bytes](), prefix_end(QUEUES), NAMES_FACTOR * self._queues_max
+        names = list[bytes]()
+        last = prefix_end(QUEUES)
+        reads_left = NAMES_FACTOR * self._queues_max
         for shard in self._table.layout.within(QUEUES, last):
-            start, end = max(shard.start, QUEUES), min(shard.end or last, last)
+            start = max(shard.start, QUEUES)
+            end = min(shard.end or last, last)
             while reads_left and start < end and self._leads(start):
                 reads_left -= 1
                 if not (rows := (await self._read(start, end, limit=1)).kvs):
@@ -124,9 +129,12 @@ class Census:
 
     async def _read_head(self, keys: Keys) -> tuple[int, list[int]]:
         """Return the number of running jobs, and the times of the ready jobs among and directly behind them."""
-        start, running, ready = keys.jobs, 0, dict[bytes, None]()
+        start = keys.jobs
+        running = 0
+        ready = dict[bytes, None]()
         while True:
-            page, before = await self._read(start, prefix_end(keys.jobs), limit=PAGE_KEYS), running
+            page = await self._read(start, prefix_end(keys.jobs), limit=PAGE_KEYS)
+            before = running
             for row in page.kvs:
                 if row.key.endswith(CLAIM):
                     running += 1
@@ -140,8 +148,10 @@ class Census:
     async def _read(self, start: bytes, end: bytes, limit: int = 0) -> RangeResponse:
         """Read the first keys of a range. Without a `limit`, count its keys instead."""
         request = RangeRequest(key=start, range_end=end, strength=SERIALIZABLE, keys_only=True, limit=limit)
-        request.count_only, request.without_count = not limit, bool(limit)
-        command, now = Command(range=request), self._clock.now()
+        request.count_only = not limit
+        request.without_count = bool(limit)
+        command = Command(range=request)
+        now = self._clock.now()
 
         def begin(on_reply: Callable[[Reply], None]) -> Call:
             call = Call(command.SerializeToString(), command, now + READ_TIMEOUT_S, on_reply, received_at=now)

@@ -50,7 +50,9 @@ class CursorHead(Head):
 
     async def _read_at(self, position: Position, wanted: int) -> list[KeyValue]:
         self.has_delayed = None
-        start, end, size = await self._start_at(position), self._keys.end, self._page_size(wanted)
+        start = await self._start_at(position)
+        end = self._keys.end
+        size = self._page_size(wanted)
         revision = position.revision_of_range(start, end) or position  # A number is cheaper to read at.
         scan = self._client.range(start, end, page_size=size, keys_only=True, revision=revision, serializable=True)
         found = await self._read(scan, end, wanted)
@@ -71,7 +73,8 @@ class CursorHead(Head):
         return position if len(position.revisions) == 1 else None
 
     async def _read_position(self, request: RangeRequest) -> Position:
-        request.key, request.range_end = self._keys.jobs, self._keys.end
+        request.key = self._keys.jobs
+        request.range_end = self._keys.end
         request.count_only = request.without_count = True
         reply = await core_of(self._client).query(Command(range=request), request.key)
         return position_of(reply.range, request)

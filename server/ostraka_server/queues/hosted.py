@@ -61,7 +61,8 @@ class HostedQueue:
 
     async def take(self, taker: Taker, wait_s: float) -> list[Claim] | None:
         """Return the claims of a take, or None if its id has been used up. Raises OstrakaError."""
-        claimant, clock = taker.claimant, core_of(self._client).clock
+        claimant = taker.claimant
+        clock = core_of(self._client).clock
         take_id = claimant.take_id
         if not take_id:
             return await self._matcher.wait(taker, wait_s)
@@ -84,7 +85,8 @@ class HostedQueue:
 
     async def withdraw(self, claimant: Claimant) -> bool:
         """End a take, and return its jobs unused. Return whether it had any."""
-        name, take_id = self._keys.raw_name, claimant.take_id
+        name = self._keys.raw_name
+        take_id = claimant.take_id
         self._end_attempt(take_id)
         await self._know_claims()
         if (jobs := self._recent.get(name, take_id)) is None:
@@ -113,7 +115,8 @@ class HostedQueue:
             raise error.again() from None
 
     async def _find_claims(self) -> None:
-        keys, jobs = self._keys, defaultdict[int, list[bytes]](list)
+        keys = self._keys
+        jobs = defaultdict[int, list[bytes]](list)
         scan = self._client.range(prefix=keys.jobs, page_size=SEARCH_PAGE_KEYS, keys_only=True)
         while claims := [row.key for row in await scan.page() if row.key.endswith(CLAIM)]:
             for claim in filter(None, await self._client.get_many(claims)):

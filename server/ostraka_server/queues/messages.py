@@ -131,7 +131,8 @@ def ending_of(request: pb.ReleaseJobRequest) -> Ending:
 
 def response_of(claims: Sequence[Claim] | None, received_at: float) -> pb.TakeJobsResponse:
     """Return the response to a take that arrived at the time `received_at`. None means that its id was used."""
-    response, size = pb.TakeJobsResponse(id_was_used=claims is None), 0
+    response = pb.TakeJobsResponse(id_was_used=claims is None)
+    size = 0
     for claim in claims or ():
         size += len(claim.job.value)
         is_omitted = size > VALUE_BYTES_MAX and bool(response.jobs)

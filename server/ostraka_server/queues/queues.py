@@ -190,7 +190,8 @@ class Queues:
         """Execute another node's `ForwardedTake`, and return the serialized response. Raises TransportError."""
         try:
             forwarded = ForwardedTake.FromString(data)
-            request, actor = forwarded.take, forwarded.actor if forwarded.HasField("actor") else None
+            request = forwarded.take
+            actor = forwarded.actor if forwarded.HasField("actor") else None
             self.check_available(keys := check_take(request))
             if self._leader_of(keys) != self._node:  # A take is forwarded only once.
                 raise RequestFailed(self._moved(keys))
@@ -205,7 +206,8 @@ class Queues:
     async def _take_here(
         self, request: pb.TakeJobsRequest, keys: Keys, actor: Actor | None, on_claim: Callable[[], object]
     ) -> pb.TakeJobsResponse:
-        received_at, hosted = self._clock.now(), self._host(keys)
+        received_at = self._clock.now()
+        hosted = self._host(keys)
         claimant = claimant_of(request, keys, self._clients.of(actor))
         group = claimant.mover.client, request.id or object()  # A retry inherits the claims that are in flight.
         taker = Taker(claimant, group, lambda: request.skip_suspects, request.count or 1, on_claim)
@@ -244,7 +246,8 @@ class Queues:
 
     def _moved(self, keys: Keys) -> Reply:
         """Return the error for a take that has to be sent again, because its queue has another node or none."""
-        shard, leader = self._table.layout.shard_of(keys.jobs).shard, self._leader_of(keys)
+        shard = self._table.layout.shard_of(keys.jobs).shard
+        leader = self._leader_of(keys)
         if leader is None or leader not in self._addresses:
             return errors.no_leader(shard)
         return errors.not_leader(shard, leader, self._addresses[leader])

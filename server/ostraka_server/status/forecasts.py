@@ -127,7 +127,9 @@ class DiskTrend:
 
     def __call__(self) -> Iterator[Finding]:
         """Take a sample, and yield the problems. A full disk has a problem of its own, and none of these."""
-        node, free, needed = self._node, self._reserve.free_bytes, self._reserve.needed_bytes
+        node = self._node
+        free = self._reserve.free_bytes
+        needed = self._reserve.needed_bytes
         if self._clock.now() >= self._hour_began + HOUR_S:
             self._hours.append(self._most_free or free)
             self._hour_began = self._clock.now()

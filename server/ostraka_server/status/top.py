@@ -62,7 +62,8 @@ class ClusterTop:
         return ranking.rank(self._observer.samples, request)
 
     def _shared_poll(self, request: TopRequest) -> asyncio.Task[TopResponse]:
-        now, name = self._clock.now(), request.SerializeToString()
+        now = self._clock.now()
+        name = request.SerializeToString()
         self._polls = {key: poll for key, poll in self._polls.items() if now < poll[0] + POLL_SHARED_S}
         if name not in self._polls:
             self._polls[name] = now, self._background.start(self._poll(request))

@@ -48,7 +48,8 @@ class Validity(NamedTuple):
 
 def validity(certificate: x509.Certificate, warning_s: float = WARNING_S) -> Validity:
     """Return the validity of a certificate."""
-    start, end = certificate.not_valid_before_utc, certificate.not_valid_after_utc
+    start = certificate.not_valid_before_utc
+    end = certificate.not_valid_after_utc
     return Validity(start.timestamp(), end.timestamp(), certificate.subject.rfc4514_string(), warning_s)
 
 
@@ -65,7 +66,8 @@ def path_to(trusted: Sequence[x509.Certificate], chain: Sequence[x509.Certificat
 
     Of several copies of a CA, the one that lasts longest counts.
     """
-    path, unused = [chain[0]], [*trusted, *chain[1:]]
+    path = [chain[0]]
+    unused = [*trusted, *chain[1:]]
     while path[-1] not in trusted:
         issuers = [each for each in unused if has_signed(each, path[-1])]
         if not issuers:
@@ -94,7 +96,8 @@ class ClientCertificates:
         if not (path := self._paths.get()(chain)):
             return
 
-        now, subject = self._wall.unix_ms() / 1000, path[0].subject
+        now = self._wall.unix_ms() / 1000
+        subject = path[0].subject
         first = _first_ending(path, now)
         if first is None:
             self._ending.pop(subject, None)

@@ -89,7 +89,8 @@ class Claim:
 
     def keep(self) -> None:
         """Renew the claim for as long as it is referenced. Closing the client returns the job."""
-        reference, leasing = weakref.ref(self), self._leasing
+        reference = weakref.ref(self)
+        leasing = self._leasing
         report = leasing.reporter(None, None, self.name, is_renewed=True)
 
         def on_lost() -> None:
@@ -97,7 +98,8 @@ class Claim:
                 leasing.begin(claim._mover.put_back(claim.job, CLOSED))
             report()
 
-        self.held.in_use, self.held.on_lost = lambda: reference() is not None, on_lost
+        self.held.in_use = lambda: reference() is not None
+        self.held.on_lost = on_lost
         self._keeper.keep(self.held)
 
     async def ack(
@@ -225,7 +227,8 @@ async def claim_first(claimant: Claimant, jobs: Sequence[bytes]) -> Claim | None
 
     The claim is not renewed yet. If the outcome is unknown, the claim is deleted, or else it expires.
     """
-    mover, ttl = claimant.mover, claimant.ttl
+    mover = claimant.mover
+    ttl = claimant.ttl
     leasing = core_of(mover.client).leasing
     owner = owner_of(claimant.take_id, leasing.draw(), claimant.holder)
     sent_at = leasing.clock.now()
@@ -263,11 +266,13 @@ async def claim_again(claimant: Claimant, job: bytes) -> Claim | None:
     This updates the claim's key, so that the earlier attempt can no longer discard it. It also renews the claim, which
     fails for another user.
     """
-    client, key = claimant.mover.client, job + CLAIM
+    client = claimant.mover.client
+    key = job + CLAIM
     if (found := await client.get(key)) is None or take_id_of(found.value) != claimant.take_id:
         return None
 
-    read, touch = Get(job), _Update(UpdateRequest(key=key))
+    read = Get(job)
+    touch = _Update(UpdateRequest(key=key))
     try:
         done = await client.txn([exists(job), value(key) == found.value], then=[read, touch])
         if not done:
@@ -290,7 +295,8 @@ def _claiming(jobs: Sequence[bytes], owner: bytes, ttl: float, *, only_new: bool
 
     With `only_new`, it skips a key that has been claimed before.
     """
-    job, claim = jobs[0], jobs[0] + CLAIM
+    job = jobs[0]
+    claim = jobs[0] + CLAIM
     deliver = UpdateRequest(key=job, prev_kv=True)
     hold = UpdateRequest(key=claim, value=owner, expiry=UpdateRequest.SET, ttl_ms=ms_of(ttl))
     others = [_claiming(jobs[1:], owner, ttl, only_new=only_new)] if len(jobs) > 1 else []

@@ -131,7 +131,8 @@ class Matcher(Line):
         A taker with a policy must move the abandoned jobs first. The assignment then ends, and the second result has
         the taker's mover and those jobs.
         """
-        shares, with_suspect = list[_Share](), set[Hashable]()
+        shares = list[_Share]()
+        with_suspect = set[Hashable]()
         has_abandoned = any(job.version > 1 for job in free)
         spare = CANDIDATES_MAX - 1 if self._contended_rounds else 0
         for taker in self._takers:
@@ -141,7 +142,8 @@ class Matcher(Line):
             if has_abandoned and mover.policy and (abandoned := [job for job in free if job.version > 1]):
                 return shares, (mover, abandoned)
 
-            own, index = list[bytes](), 0
+            own = list[bytes]()
+            index = 0
             while len(own) < self._count_of(taker) and index < len(free):
                 if self._is_suspect(free[index], mover.policy):
                     if taker.group in with_suspect or taker.skips_suspects():

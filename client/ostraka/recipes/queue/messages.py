@@ -49,7 +49,8 @@ def parse_receipt(data: bytes) -> tuple[JobReceipt, Keys]:
     """Return a receipt and the keys of its queue. Raises ValueError unless it names a job of that queue."""
     with suppress(DecodeError, ValueError):
         receipt = JobReceipt.FromString(data)
-        keys, key = Keys(receipt.queue), receipt.key
+        keys = Keys(receipt.queue)
+        key = receipt.key
         policy_of(receipt.retry)
         is_job = key.startswith(keys.jobs) and keys.ready(keys.entry(key)) == key
         if is_job and receipt.version > 1 and receipt.owner and receipt.lease:

@@ -101,7 +101,8 @@ class RemoteTake:
         except ValueError:
             raise ServerFault(f"the node returned a job of {self._keys} with an invalid receipt") from None
 
-        value, ttl = job.value, self._claimant.ttl
+        value = job.value
+        ttl = self._claimant.ttl
         if job.is_value_omitted:
             if (row := await self._claimant.mover.client.get(receipt.key)) is None:
                 return None

@@ -59,7 +59,8 @@ class LeaderCheck:
                     yield response
 
     def _check(self) -> None:
-        keyspace, now = self._keyspace, self._keyspace.clock.now()
+        keyspace = self._keyspace
+        now = self._keyspace.clock.now()
         if self._is_served() and keyspace.has_leader:
             self._led_at = now
         elif now >= self._led_at + LEADERLESS_S:

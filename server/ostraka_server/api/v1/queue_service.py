@@ -105,7 +105,8 @@ class QueueService(QueueServicer):
         self._admit("acknowledgement of a job", keys, to_consume(receipt.queue), request)
         self._queues.check_available(keys)
 
-        tasks, variables = list[asyncio.Task[pb.AcknowledgeJobResponse]](), copy_context()
+        tasks = list[asyncio.Task[pb.AcknowledgeJobResponse]]()
+        variables = copy_context()
 
         def start() -> asyncio.Task[pb.AcknowledgeJobResponse]:
             if not tasks:  # Another RPC's task may call this, so the context must name the caller of this one.
@@ -165,7 +166,8 @@ class QueueService(QueueServicer):
     async def _take(
         self, request: pb.TakeJobsRequest, context: Context, on_claim: Callable[[], object] = lambda: None
     ) -> pb.TakeJobsResponse:
-        keys, needs = messages.check_take(request), to_consume(request.queue)
+        keys = messages.check_take(request)
+        needs = to_consume(request.queue)
         self._admit("take of a job", keys, needs, request)
         self._queues.check_available(keys)
 

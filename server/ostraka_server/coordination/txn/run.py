@@ -72,7 +72,8 @@ class Run(ABC):
         A saved reply takes precedence over any new attempt at the transaction (rule X5 in `DESIGN.md`). This sends a
         commit whose check always fails, so it has no effect.
         """
-        key, check = self.attempt.anchor, Part.Check(compares=[never_true(b"\0")], expected=Part.Check.ALL_HOLD)
+        key = self.attempt.anchor
+        check = Part.Check(compares=[never_true(b"\0")], expected=Part.Check.ALL_HOLD)
         request = CommitRequest(attempt=self.attempt, part=Part(checks=[check]), start=key, end=key + b"\0")
         reply = await self._send(self._in_session(request))
         if reply.HasField("commit"):

@@ -247,7 +247,9 @@ class Feed:
 
     async def _offer(self, page: ChangesResponse) -> None:
         """Offer a page of whole revisions to the subscriptions whose keys it concerns."""
-        after, intake, delivered = self.through, self._feeds.intake, 0
+        after = self.through
+        intake = self._feeds.intake
+        delivered = 0
         self._head = page.through
         for subscriptions, indexes in self._match(page):
             shared: dict[Hashable, Changes] = {}

@@ -22,7 +22,8 @@ class Changes:
     def __init__(self, page: ChangesResponse, indexes: Iterable[int], request: ChangesRequest, after: int) -> None:
         """Copy those of a page's events at `indexes` that follow a revision and pass the filters of a request."""
         self.response = response = ChangesResponse(header=page.header, through=page.through)
-        events, write_indexes = page.events, page.write_indexes
+        events = page.events
+        write_indexes = page.write_indexes
         for index in indexes:
             event = events[index]
             is_filtered = request.no_deletes if event.kind == Event.DELETE else request.no_puts

@@ -42,7 +42,8 @@ class Division:
 
     def collect_changes(self) -> None:
         """Add the leases that have changed to those that `step` files."""
-        leases, changes = self._leases, self._changes
+        leases = self._leases
+        changes = self._changes
         leases.encode_changes()
 
         # The keys go first, because a lease does not know the keys that it had when it was filed.
@@ -76,7 +77,8 @@ class Division:
         self._leases.unfollow_changes(self._changes)
 
     def _file(self, number: int, *, is_claimed: bool = False) -> None:
-        lower, upper = self._lower, self._upper
+        lower = self._lower
+        upper = self._upper
         lower.unfile(number)
         upper.unfile(number)
         if (lease := self._leases.find(number)) is None:

@@ -244,7 +244,8 @@ class Queues:
             place.blocker = blocker
             blocker.followers[place] = None
         else:
-            place.wanted, place.ranges = [], ()
+            place.wanted = []
+            place.ranges = ()
             self._with_ranges.pop(place, None)
         return may_wait
 

@@ -197,7 +197,8 @@ class Reservations:
         elif reservation is not None:
             self._end(reservation)
 
-        revision, ballot_round = self._applier.machine.revision, self._replica.ballot.round
+        revision = self._applier.machine.revision
+        ballot_round = self._replica.ballot.round
         call.respond(self._replies.to_reservation(revision, ballot_round, existed=reservation is not None))
 
     def _of(self, call: Call) -> _Reservation | None:

@@ -128,7 +128,8 @@ class EarlyRenewals:
 
         self._respond()
         if self._applied_slot != (applied_slot := self._applier.machine.applied_slot) or self.next_at == inf:
-            self._applied_slot, self._stuck_at = applied_slot, now + STUCK_S
+            self._applied_slot = applied_slot
+            self._stuck_at = now + STUCK_S
         if now >= self._stuck_at:
             self._proposer.writes.admit_bulk()
 
@@ -144,7 +145,8 @@ class EarlyRenewals:
 
     def _propose(self, now: float) -> bool:
         """Propose the queued renewals whose results are certain, and return whether there were any."""
-        proposer, machine = self._proposer, self._applier.machine
+        proposer = self._proposer
+        machine = self._applier.machine
         queued = [call for call in proposer.writes.waiting() if _is_plain_renewal(call)]
         if not queued or proposer.own_change_slot > machine.applied_slot:
             return False
