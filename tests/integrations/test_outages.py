@@ -1,5 +1,7 @@
 """The circuit breaker of a global rate limiter does not pass an outage from one test to the next."""
 
+from unittest.mock import Mock
+
 import pytest
 
 from ostraka import Retryable
@@ -14,11 +16,10 @@ def never_ending(probe):
 
 def fail_once(breaker):
     """Return whether the breaker let a failing call through."""
-    calls = []
+    call = Mock(side_effect=Retryable("no leader"))
     with pytest.raises(Retryable), breaker.guard("key"):
-        calls.append(True)
-        raise Retryable("no leader")
-    return bool(calls)
+        call()
+    return call.called
 
 
 @pytest.mark.parametrize("failures", range(1, FAILURES_MAX + 1))
