@@ -127,7 +127,7 @@ docs: $(DOCS_ENV)/.installed ## Build the manual and the API reference as a site
 	NO_MKDOCS_2_WARNING=1 PATH="$(abspath $(DOCS_ENV))/bin:$$PATH" mkdocs build
 	@echo 'Open build/site/index.html'
 
-tools: $(BIN)/python ## Install the programs that the long tier needs: Debian packages, and grpcurl, Helm and rclone from conda-forge
+tools: $(BIN)/python ## Install what the long tier needs: Debian packages, programs and newer Pythons from conda-forge, and wheels
 	@scripts/tools
 
 proto: $(DEV) ## Generate the stubs in client/ostraka/v1 and server/ostraka_server/wire
