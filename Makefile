@@ -43,10 +43,12 @@ $(RUN): $(BIN)/python requirements/run.txt pyproject.toml
 	@$(PIP) --quiet --no-build-isolation --editable .
 	@touch $@
 
-$(DEV): $(BIN)/python requirements/dev.txt | $(RUN)
+# dev.txt includes run.txt, so one installation suffices.
+$(DEV): $(BIN)/python requirements/dev.txt pyproject.toml
 	@echo 'Installing the development dependencies'
 	@$(PIP) --no-compile --require-hashes --requirement requirements/dev.txt || $(NO_PACKAGES)
-	@touch $@
+	@$(PIP) --quiet --no-build-isolation --editable .
+	@touch $(RUN) $@
 
 $(DOCS_ENV)/.installed: $(BIN)/python requirements/docs.txt
 	@echo 'Installing the site generator'
@@ -92,7 +94,7 @@ $(COMPILED):
 	@mkdir -p $(@D) && touch $@
 
 test: $(DEV) ## Run the static checks and the quick tier of tests, which needs only Python
-	@$(MAKE) $(CONCURRENTLY) $(STATIC) $(COMPILED)
+	@$(MAKE) $(CONCURRENTLY) $(COMPILED) $(STATIC)
 	$(PYTEST) --tier=quick
 
 test-deep: $(DEV) ## Run the slower tests that need only Python; select folders with ONLY="paxos disk/log"
