@@ -78,7 +78,7 @@ def test_text_is_converted_to_each_type() -> None:
     assert config.store.cache_bytes == 1_000_000
 
 
-@pytest.mark.scaled
+@pytest.mark.deep
 @pytest.mark.parametrize(
     ("key", "texts", "value"),
     [

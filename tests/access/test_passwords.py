@@ -44,6 +44,7 @@ class Node:
         return asyncio.create_task(self.passwords.log_in(password, stored))
 
 
+@pytest.mark.deep
 def test_a_stored_password_keeps_its_token() -> None:
     """Data directories and backups hold such hashes, so neither the function nor its parameters may change."""
 

@@ -142,6 +142,7 @@ def test_a_reader_undoes_a_killed_append(killed, after_kill):
     assert not Path(f"{after_kill}-journal").exists()
 
 
+@pytest.mark.deep
 def test_a_killed_append_is_undone_in_a_copy_if_the_medium_is_read_only(killed, after_kill, monkeypatch):
     def uri_of(path, options):  # Permissions would not stop root.
         return database.uri_of(path, "mode=ro" if path == after_kill else options)
@@ -166,6 +167,7 @@ def test_a_new_backup_is_not_affected_by_the_files_of_a_killed_process(after_kil
     assert verified_cuts(after_kill) == [[row(b"b")]]
 
 
+@pytest.mark.deep
 def test_of_two_concurrent_backups_the_last_one_remains(path):
     with BackupWriter(path) as slow:
         slow.add_rows([row(b"slow")])

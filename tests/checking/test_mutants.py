@@ -16,10 +16,12 @@ def corpus() -> list[Specimen]:
     return [*classic(), *judged(100)]
 
 
+@pytest.mark.deep
 def test_checkers_give_the_expected_verdicts_on_the_corpus() -> None:
     assert [each.name for each in corpus() if not each.has_expected_verdict] == []
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("specimens", [list(good(80))], ids=["320 histories"])
 def test_good_histories_raise_no_alarm(specimens: list[Specimen]) -> None:
     assert [each.name for each in specimens if not each.has_expected_verdict] == []
@@ -33,6 +35,7 @@ def test_mutant_is_killed(mutant: Mutant) -> None:
     sys.stdout.write(f"{mutant.name} ({mutant.module}): killed by {killer}\n")
 
 
+@pytest.mark.deep
 def test_mutant_is_removed_afterwards() -> None:
     for mutant in MUTANTS:
         original = mutant.current_code()

@@ -156,7 +156,7 @@ def test_a_closed_pipe_ends_the_output_silently() -> None:
     assert (done.returncode, done.stderr) == (141, b"")
 
 
-@pytest.mark.scaled
+@pytest.mark.deep
 @pytest.mark.parametrize(
     ("closed", "out"),
     [

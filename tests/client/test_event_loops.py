@@ -81,7 +81,7 @@ each_runner = pytest.mark.parametrize("run", [asyncio.run, uvloop.run, run_on_a_
 # -- successive loops
 
 
-@pytest.mark.scaled
+@pytest.mark.deep
 @each_runner
 def test_successive_loops_share_one_session_and_leave_nothing_behind(cluster, client, open_sockets, caplog, run):
     loops = weakref.WeakSet()

@@ -41,6 +41,7 @@ def assert_renewed(cluster):
 # -- lifetime
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(
     ("make", "use"),
     [
@@ -227,7 +228,7 @@ def in_an_exit_stack(lock):
         yield stack.enter_context(lock)
 
 
-@pytest.mark.scaled
+@pytest.mark.deep
 @pytest.mark.parametrize("make_pool", [Worker, lambda: ThreadPoolExecutor(1)])
 @pytest.mark.parametrize("dependency", [in_a_generator, in_an_exit_stack, lambda lock: lock])
 @pytest.mark.parametrize("is_shared", [False, True])
@@ -283,6 +284,7 @@ def with_acquire(lock):
     lock.release()
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("outer", [in_a_generator, in_an_exit_stack, with_acquire, lambda lock: lock])
 def test_a_thread_that_would_wait_for_itself_gets_an_error(client, cluster, outer):
     def nest():
@@ -331,6 +333,7 @@ def test_two_requests_that_call_acquire_on_one_pool_thread_take_turns(client, cl
     pool.shutdown()
 
 
+@pytest.mark.deep
 def test_the_arguments_and_attributes_of_redis_py(client, cluster):
     lock = client.lock("door", 5, 0.1, False, 2)
     assert (lock.timeout, lock.sleep, lock.blocking, lock.blocking_timeout) == (5, 0.1, False, 2)

@@ -89,6 +89,7 @@ async def test_callers_of_the_same_keys_take_turns(clock, cuts, for_update, runs
         assert next(each.conflicts for each in contended if each.key == b"a") >= 98
 
 
+@pytest.mark.deep
 @in_one_and_two_shards
 @virtual_time
 async def test_opposite_orders_do_not_deadlock(clock, cuts):
@@ -101,7 +102,7 @@ async def test_opposite_orders_do_not_deadlock(clock, cuts):
         assert clock.now() - began < 0.5 and not expired(cluster)
 
 
-@pytest.mark.scaled
+@pytest.mark.deep
 @in_one_and_two_shards
 @pytest.mark.parametrize("reads_range", [False, True])
 @virtual_time
@@ -203,6 +204,7 @@ async def test_a_batch_continues_without_the_commits_that_meet_a_reservation(clo
         assert shard.stats.proposals - proposals == 3
 
 
+@pytest.mark.deep
 @in_one_and_two_shards
 @virtual_time
 async def test_a_frozen_client_delays_the_others_once_and_its_commits_stay_correct(clock, cuts):
@@ -441,6 +443,7 @@ async def test_a_wait_may_last_longer_than_the_longest_timeout_of_the_nodes(cloc
         assert (await one.get("a")).value == b"2"
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_a_commit_that_was_resent_without_its_reservation_releases_it(clock):
     async with clients(clock) as (cluster, one, other):

@@ -11,6 +11,7 @@ from tests.rigs.transport.cluster import client_of
 from tests.rigs.transport.real_node import ADDRESS, NodeTransport
 
 
+@pytest.mark.deep
 def test_the_synchronous_client_splits_and_reads_positions() -> None:
     with ostraka.Client(ADDRESS, _transport=NodeTransport(BootClock())) as client:
         for key in ("a", "m", "z"):

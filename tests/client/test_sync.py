@@ -115,6 +115,7 @@ def test_a_range_may_be_left_early(client: Client, cluster: FakeCluster) -> None
     assert calls(cluster) == seen + 1  # No page was prefetched.
 
 
+@pytest.mark.deep
 def test_no_response_is_an_unknown_outcome_for_a_write_but_not_for_a_read(client: Client, cluster: FakeCluster) -> None:
     for node in cluster.nodes:
         node.behaviour = silent

@@ -85,7 +85,7 @@ def test_the_ids_of_rows_that_are_gone_cost_nothing(store: Store) -> None:
     assert statements < 1.1 * middle_key.SAMPLE_KEYS
 
 
-@pytest.mark.scaled
+@pytest.mark.deep
 @pytest.mark.parametrize("own_keys", [2, 100, 1500, 4000])
 def test_the_keys_that_a_split_has_left_behind_are_ignored(store: Store, own_keys: int) -> None:
     flush(store, KEYS)

@@ -72,6 +72,7 @@ def test_the_new_backup_is_kept_although_another_has_a_later_date(backups: Path)
     assert (backups / kept).read_text() == "create --verify\n"
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("wrong", ["99990101T030000Z", "19700101T030000Z"])
 def test_a_backup_with_a_wrong_date_is_deleted_in_creation_order(backups: Path, wrong: str) -> None:
     dates, clock = [wrong, "20300101T030000Z", "20300102T030000Z"], backups.parent / "date"
@@ -88,6 +89,7 @@ def test_a_failed_run_leaves_no_file_and_deletes_none(backups: Path) -> None:
     assert files(backups) == OLD | UNRELATED
 
 
+@pytest.mark.deep
 def test_the_files_of_a_killed_run_are_removed(backups: Path) -> None:
     (backups / ".incomplete").mkdir()
     (backups / ".incomplete" / "partial.db").touch()
@@ -109,6 +111,7 @@ def test_an_invalid_number_changes_nothing(backups: Path, keep: str) -> None:
     assert files(backups) == OLD | UNRELATED
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(("setting", "kept"), [("", 1), ("3", 3)])
 def test_the_remote_has_a_retention_of_its_own(backups: Path, remote: Path, setting: str, kept: int) -> None:
     assert back_up(backups, "1", BACKUP_REMOTE=remote, BACKUP_REMOTE_KEPT=setting) == 0
@@ -116,6 +119,7 @@ def test_the_remote_has_a_retention_of_its_own(backups: Path, remote: Path, sett
     assert files(remote) == {new, *sorted(OLD, reverse=True)[: kept - 1], *UNRELATED}
 
 
+@pytest.mark.deep
 def test_a_failed_upload_deletes_nothing_and_keeps_one_copy_until_an_upload_succeeds(backups, remote) -> None:
     assert [back_up(backups, "1", "copy", BACKUP_REMOTE=remote) for _ in range(2)] == [2, 2]
     assert (files(backups), files(remote)) == (OLD | UNRELATED | {"not-uploaded.db"}, OLD | UNRELATED)
@@ -123,6 +127,7 @@ def test_a_failed_upload_deletes_nothing_and_keeps_one_copy_until_an_upload_succ
     assert files(backups) == files(remote)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("failing", ["lsf", "deletefile"])
 def test_a_failed_remote_retention_fails_the_run_but_not_the_local_retention(backups, remote, failing: str) -> None:
     assert back_up(backups, "1", failing, BACKUP_REMOTE=remote) != 0

@@ -31,7 +31,7 @@ def followers(nodes):
     return [number for number in (1, 2, 3) if nodes[number] is not nodes.leader()]
 
 
-@pytest.mark.scaled
+@pytest.mark.deep
 @pytest.mark.parametrize(
     ("founders", "voters"),
     [(3, (1, 2, 4)), (3, (1, 3, 4)), (3, (2, 3, 4)), (3, (4, 5, 6)), (1, (1, 4, 5)), (1, (4,))],
@@ -62,6 +62,7 @@ def test_a_group_moves_to_any_voters_and_is_without_a_leader_only_briefly(founde
     virtual_time(scenario)()
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_a_leader_that_is_removed_first_transfers_to_a_voter_that_stays(clock):
     async with started(clock) as nodes:
@@ -72,6 +73,7 @@ async def test_a_leader_that_is_removed_first_transfers_to_a_voter_that_stays(cl
         assert target in staying
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_a_node_that_lost_its_disk_is_replaced_under_its_name(clock):
     async with started(clock) as nodes:

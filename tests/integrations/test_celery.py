@@ -95,6 +95,7 @@ def test_only_the_active_process_sends_and_its_successor_catches_up_once(site):
     assert site.client.get(RECORD).json()["count"] == 2
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("is_recorded", [False, True])
 def test_a_process_that_pauses_at_its_write_does_not_cause_a_second_send(site, is_recorded):
     active, standby = site.started(), site.started()
@@ -133,6 +134,7 @@ def test_a_failed_write_is_logged_once_and_retried_after_a_pause(site, caplog, e
     assert site.tick(active) == ["report"]
 
 
+@pytest.mark.deep
 def test_a_process_without_a_broker_records_nothing_and_hands_over(site, monkeypatch, caplog):
     active, standby = site.started(broker_url="memory://user:secret@"), site.started()
     with monkeypatch.context() as patch:
@@ -150,6 +152,7 @@ def test_a_failed_send_is_not_repeated_and_does_not_affect_other_entries(site, c
     assert caplog.text.count(f"This run of {first} may not have reached the broker") == 1
 
 
+@pytest.mark.deep
 def test_a_process_whose_broker_hangs_hands_over(site):
     active, successor = site.started(), site.client.lock("celery-beat/shop/lock")
     active._lock.timeout = 0.1  # The lock keeps the hour with which it was acquired.
@@ -178,6 +181,7 @@ def test_a_successor_with_a_slow_clock_repeats_nothing_and_reports_the_clock(sit
     assert site.tick(standby, hours=1) == ["report"]
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("start", [datetime(2030, 11, 3, tzinfo=UTC), datetime(2030, 3, 10, tzinfo=UTC)])
 @pytest.mark.parametrize("enable_utc", [True, False])
 def test_a_daily_entry_runs_once_when_daylight_saving_time_changes(site, start, enable_utc):
@@ -187,6 +191,7 @@ def test_a_daily_entry_runs_once_when_daylight_saving_time_changes(site, start, 
     assert [task for _ in range(24) for task in site.tick(active, minutes=30)] == list(entries)
 
 
+@pytest.mark.deep
 def test_a_rolling_deployment_keeps_the_last_run_of_an_unchanged_entry(site):
     old, new = site.started({"kept": 120, "removed": 60}), site.started({"kept": 120, "added": 60})
     assert site.tick(old, minutes=1) == ["removed"]

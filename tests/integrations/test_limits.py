@@ -84,6 +84,7 @@ def test_the_previous_window_of_the_counter_is_weighted_by_its_overlap(idle_s, a
     run(scenario, size=1)
 
 
+@pytest.mark.deep
 def test_a_hit_is_admitted_if_another_caller_starts_a_window_between_its_reads():
     async def scenario(cluster):
         client, item = cluster.client(), parse("10/4 seconds")

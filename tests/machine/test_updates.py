@@ -175,6 +175,7 @@ def test_a_new_expiry_leaves_the_other_keys_of_a_lease_alone(execute):
     assert leases(shard) == {7: [b"a"]}
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("expiry", [SET, SET_IF_NONE])
 def test_increments_with_a_ttl_leave_one_lease_per_key(expiry):
     shard = Shard()

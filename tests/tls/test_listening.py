@@ -123,7 +123,7 @@ def test_the_number_of_unfinished_handshakes_is_limited(
     run(loop, connect())
 
 
-@pytest.mark.scaled
+@pytest.mark.deep
 @LOOPS
 @pytest.mark.parametrize("secure", [False, True])
 @pytest.mark.parametrize("wildcard", ["0.0.0.0", "::"])

@@ -55,7 +55,7 @@ def test_the_event_loop_applies_the_check(organization: Organization, library: s
         __import__(library).run(connect())
 
 
-@pytest.mark.scaled
+@pytest.mark.deep
 @pytest.mark.parametrize("port", [lambda node: node.http, Certificates.for_clients])
 @pytest.mark.parametrize("clients", ["clients", "people"])
 def test_http_ports_accept_only_clients_and_nodes(

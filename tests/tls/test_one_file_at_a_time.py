@@ -140,7 +140,7 @@ def test_a_port_presents_a_certificate_that_was_renewed_with_the_same_key(
     assert certificates.expiry() == expiry - timedelta(days=1).total_seconds()
 
 
-@pytest.mark.scaled
+@pytest.mark.deep
 @pytest.mark.parametrize("order", [("n1.crt", "n1.key"), ("n1.key", "n1.crt")], ids=["key last", "key first"])
 @pytest.mark.parametrize("port", PORTS)
 @both_engines
@@ -161,7 +161,7 @@ def test_a_port_keeps_the_old_pair_until_both_files_are_new(
     assert certificates.expiry() < expiry
 
 
-@pytest.mark.scaled
+@pytest.mark.deep
 @pytest.mark.parametrize("changed", CA_OF.values())
 @pytest.mark.parametrize("port", PORTS)
 @both_engines
@@ -181,7 +181,7 @@ def test_a_ca_file_changes_which_certificates_its_ports_accept(
     asyncio.run(check())
 
 
-@pytest.mark.scaled
+@pytest.mark.deep
 @pytest.mark.parametrize("name", ["n1.crt", "n1.key", "ca.crt", "own CA"])
 @pytest.mark.parametrize("port", PORTS)
 @both_engines
@@ -199,7 +199,7 @@ def test_a_port_works_while_one_file_is_empty_or_missing(port: str, name: str, c
     asyncio.run(check())
 
 
-@pytest.mark.scaled
+@pytest.mark.deep
 @pytest.mark.parametrize("changed", ["ca.crt", "n2.crt", "n2.key"])
 @pytest.mark.parametrize("port", ["replica", "client"])
 def test_a_caller_uses_its_one_changed_file(port: str, changed: str, certs: Path, tmp_path: Path) -> None:

@@ -65,6 +65,7 @@ async def test_a_compaction_between_pages_restarts_only_a_read_of_the_current_st
         assert len(await reading) == KEYS
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("target", ["KEY", "VALUE"])
 @virtual_time
 async def test_a_response_above_the_limit_fails_but_its_first_rows_can_be_read(

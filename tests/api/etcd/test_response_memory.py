@@ -91,6 +91,7 @@ async def test_a_cancelled_read_returns_its_memory(clock: VirtualClock, pages: i
     assert task.cancelled() and is_unused(services.keyspace)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("end", ["read", "close"])
 @pytest.mark.parametrize("fragment", [False, True])
 @virtual_time

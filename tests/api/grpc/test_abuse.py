@@ -205,7 +205,7 @@ async def flooded(port: MemoryPort, client: Http2Client, other: Http2Client, dat
     await asyncio.wait([reading])
 
 
-@pytest.mark.scaled
+@pytest.mark.deep
 @pytest.mark.parametrize("flood", FLOODS)
 @virtual_time
 async def test_a_flood_is_spread_over_iterations(clock: VirtualClock, flood: str) -> None:

@@ -157,6 +157,7 @@ def test_stream_cancelled_during_a_read_is_counted_as_cancelled() -> None:
     assert counted(test)["Reader"].handled == {CANCELLED: 1}
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("method", ["Unary", "Reader"])
 def test_rpc_that_times_out_is_counted_as_deadline_exceeded(method: str) -> None:
     async def test(channel: grpc.aio.Channel, service: Service) -> None:

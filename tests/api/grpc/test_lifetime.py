@@ -131,6 +131,7 @@ async def busy_client(echo: Echo, stack: AsyncExitStack) -> Http2Client:
                 return client
 
 
+@pytest.mark.deep
 @on_new_loop
 async def test_a_connection_is_idle_only_without_rpcs() -> None:
     async with echo_server(Limits(connection_idle_ms=SOON_MS)) as echo, AsyncExitStack() as stack:

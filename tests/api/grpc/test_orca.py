@@ -71,6 +71,7 @@ def test_grpcs_own_policy_weighs_nodes_by_their_reports(config: dict[str, object
     assert found == pytest.approx([each / sum(expected) for each in expected], abs=0.03)
 
 
+@pytest.mark.deep
 @both_engines
 def test_reports_are_streamed_at_the_requested_interval() -> None:
     async def scenario() -> None:

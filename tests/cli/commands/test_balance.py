@@ -21,6 +21,7 @@ def balance(cluster: FakeCluster, *options: str) -> int:
     return run(["balance", "--endpoints=a1:1", "--seconds=0.2", "--rate=1000", *options], Session(connect=connect))
 
 
+@pytest.mark.deep
 def test_the_table_shows_each_endpoints_share_of_the_reads(capsys: pytest.CaptureFixture[str]) -> None:
     cluster = FakeCluster()
     cluster.nodes[2].up = False
@@ -33,12 +34,14 @@ def test_the_table_shows_each_endpoints_share_of_the_reads(capsys: pytest.Captur
     assert "connection refused" in rows[2]
 
 
+@pytest.mark.deep
 def test_json_lists_every_endpoint(capsys: pytest.CaptureFixture[str]) -> None:
     assert balance(FakeCluster(), "--json") == Exit.OK
     endpoints = json.loads(capsys.readouterr().out)["endpoints"]
     assert [each["node"] for each in endpoints] == ["n1", "n2", "n3"] and all(each["picks"] for each in endpoints)
 
 
+@pytest.mark.deep
 def test_an_unreachable_cluster_is_reported(capsys: pytest.CaptureFixture[str]) -> None:
     cluster = FakeCluster()
     for node in cluster.nodes:

@@ -113,6 +113,7 @@ def test_a_cluster_that_is_being_restored_is_unavailable(ostraka: Runner, client
     assert ostraka("health").code == 0, "a replica that is further ahead has seen the restore finish"
 
 
+@pytest.mark.deep
 def test_a_leader_in_another_cluster_does_not_count(ostraka: Runner, client: FakeClient) -> None:
     forget_leader(client, 1)
     client.statuses["n3:1"].header.cluster = 8
@@ -245,6 +246,7 @@ def test_three_nodes_are_not_healthy_until_all_of_them_vote(ostraka: Runner, rep
     )
 
 
+@pytest.mark.deep
 def test_a_replacement_is_not_advised_without_a_quorum(ostraka: Runner, client: FakeClient) -> None:
     del client.statuses["n3:1"]
     assert b"`ostraka node replace`" in ostraka("health").out
@@ -254,6 +256,7 @@ def test_a_replacement_is_not_advised_without_a_quorum(ostraka: Runner, client: 
     assert b"Start it." in out and b"`ostraka recover`" in out
 
 
+@pytest.mark.deep
 def test_a_shard_that_no_responding_node_stores_is_not_overlooked(ostraka: Runner, client: FakeClient, report) -> None:
     shard = report.shards.add(shard=3)
     assert ostraka("health").out.splitlines()[-1] == (

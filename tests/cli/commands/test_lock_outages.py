@@ -57,7 +57,7 @@ def _no_real_command(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(child, "start", ExitsWith7)
 
 
-@pytest.mark.scaled
+@pytest.mark.deep
 @pytest.mark.parametrize("holder", HOLDERS)
 @pytest.mark.parametrize("wait", ["", "--wait 90"])
 def test_the_command_runs_after_an_outage(holder: str, wait: str) -> None:
@@ -66,6 +66,7 @@ def test_the_command_runs_after_an_outage(holder: str, wait: str) -> None:
     assert session.elapsed >= 60 and session.cluster.locks.owners == []
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("holder", HOLDERS)
 @pytest.mark.parametrize("wait", [2, 30])
 def test_the_wait_ends_on_time_during_an_outage(holder: str, wait: int) -> None:
@@ -126,7 +127,7 @@ def recover(session: Outage) -> None:
     session.cluster.is_down, node.up, node.behaviour = False, True, session.cluster.nodes[0].serve
 
 
-@pytest.mark.scaled
+@pytest.mark.deep
 @pytest.mark.parametrize("holder", HOLDERS)
 @pytest.mark.parametrize("fault", [reject_connections, lose_the_leader, fill_the_disk])
 def test_a_waiting_holder_reports_the_cause_once_and_then_the_recovery(
@@ -140,6 +141,7 @@ def test_a_waiting_holder_reports_the_cause_once_and_then_the_recovery(
     assert reports(capfd) == ["The cluster is available again."]
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("command", ["lock door -- job", "elect --listen door"])
 def test_each_outage_during_a_long_wait_is_reported(command: str, capfd: pytest.CaptureFixture[str]) -> None:
     session, seen = Outage(0), list[list[str]]()

@@ -90,6 +90,7 @@ def test_no_node_can_form_a_new_cluster_after_a_change(files: ClusterFiles) -> N
         assert (len(config.join), len(config.members)) == (2, 0)
 
 
+@pytest.mark.deep
 def test_a_new_node_avoids_a_busy_port_and_the_name_of_a_removed_node(files: ClusterFiles) -> None:
     (port,) = find_free(1)
     files.base_port = port - 4

@@ -14,6 +14,7 @@ from ostraka.cli.exits import Exit
 from tests.cli.fakes import Runner
 
 
+@pytest.mark.deep
 def test_a_port_in_use_is_reported_with_its_program_and_the_remedy(ostraka: Runner, tmp_path: Path) -> None:
     (free,) = plan(1, tmp_path, 0)
     with socket.create_server(("127.0.0.1", free.client_port)):
@@ -37,6 +38,7 @@ def test_programs_that_cannot_be_inspected_are_omitted(tmp_path: Path) -> None:
     assert listeners([7401], tmp_path) == []
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("text", ["~/d", "~/d/"])
 def test_the_data_directory_may_begin_with_a_tilde(
     ostraka: Runner, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, text: str

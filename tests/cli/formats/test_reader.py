@@ -231,6 +231,7 @@ class Endless(io.RawIOBase):
         return data[:size]
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(
     "head", [b'{"key":"a","value":"', b'[{"key":"a","value":"', b'key,value\na,"', b"key,value\na,"]
 )

@@ -195,6 +195,7 @@ async def test_a_rejection_is_not_retried(clock: VirtualClock) -> None:
     assert len(cluster.named("n1").calls) == 1
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("state", ["refusing", "hanging", "silent", "leaderless"])
 def test_a_deadline_ends_the_call_whatever_the_nodes_do(state: str) -> None:
     @virtual_time

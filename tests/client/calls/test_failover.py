@@ -150,6 +150,7 @@ def test_a_slow_leader_gets_each_write_once(is_direct: bool) -> None:
     check()
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_the_number_of_queries_does_not_depend_on_the_number_of_overdue_calls(clock: VirtualClock) -> None:
     cluster = Faulty(clock)

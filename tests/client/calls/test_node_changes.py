@@ -135,6 +135,7 @@ def test_invalid_arguments_change_nothing(arguments: dict[str, Any]) -> None:
     assert not cluster.membership.requests
 
 
+@pytest.mark.deep
 def test_the_synchronous_client_reports_progress_on_the_calling_thread() -> None:
     cluster, threads = FakeCluster(has_membership=True), set[threading.Thread]()
     with Client("a1:1", _transport=cluster) as client:

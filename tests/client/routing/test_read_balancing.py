@@ -87,6 +87,7 @@ async def test_weights_apply_to_nodes_that_advertise_other_addresses(clock: Virt
         assert call_counts(cluster) == [10, 40, 10]
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_a_dead_node_gets_only_probes_until_it_recovers(clock: VirtualClock) -> None:
     cluster = FakeCluster()

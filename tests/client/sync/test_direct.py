@@ -197,6 +197,7 @@ def test_a_response_that_arrives_slowly_does_not_extend_the_deadline(client, clu
         client.get("key", timeout=0.01)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("is_calling", [False, True])
 def test_a_lease_is_renewed_while_its_thread_is_busy(client, node, is_calling, monkeypatch):
     monkeypatch.setattr(validity, "RENEW_AFTER_SHARE", 0.1 / NEVER_S)
@@ -218,6 +219,7 @@ def test_a_lease_is_renewed_while_its_thread_is_busy(client, node, is_calling, m
     leases.until(lambda: leases.renewals >= target)
 
 
+@pytest.mark.deep
 def test_values_of_one_mebibyte(client, cluster):
     for number in range(6):  # Together they exceed the share of the flow-control window after which it is replenished.
         value = bytes([number]) * 2**20
@@ -226,6 +228,7 @@ def test_values_of_one_mebibyte(client, cluster):
         assert len(puts_of(cluster, value)) == 1
 
 
+@pytest.mark.deep
 def test_sessions_and_sockets_do_not_accumulate(client, cluster, node, pool):
     for _ in range(20):
         warm_up(client)
@@ -255,6 +258,7 @@ def test_a_write_goes_to_the_new_leader_after_the_old_one_has_died(client, clust
     assert len(puts_of(cluster, b"value")) == 1
 
 
+@pytest.mark.deep
 def test_a_write_is_not_in_doubt_if_the_only_node_had_died_before(client, cluster, node):
     cluster.kill(node)
     wait_until_readable(client, node)
@@ -262,6 +266,7 @@ def test_a_write_is_not_in_doubt_if_the_only_node_had_died_before(client, cluste
         client.put("key", "value", timeout=0.1)
 
 
+@pytest.mark.deep
 def test_a_write_is_in_doubt_if_the_node_dies_after_receiving_it(client, cluster, node, pool):
     cluster.hold(node, b"value")
     put = pool.submit(client.put, "key", "value", timeout=1)
@@ -483,6 +488,7 @@ def test_an_interrupted_write_cannot_overtake_a_later_write_in_another_session(c
     assert (client.get("key").value, len(cluster.sessions)) == (b"later", 2)
 
 
+@pytest.mark.deep
 def test_a_handler_can_close_the_client_during_a_write(client, cluster, node):
     with Client(node.address) as other:  # It keeps the event loop running.
         other.get("other")

@@ -275,6 +275,7 @@ def test_a_call_can_interrupt_the_first_call_at_any_line(on_other_thread):
     assert len(list(itertools.takewhile(attempt, itertools.count()))) > 20
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("is_first", [False, True])
 def test_close_can_interrupt_a_call_at_any_line(is_first):
     def attempt(line):

@@ -59,6 +59,7 @@ def test_a_node_with_a_new_address_is_found_by_its_name(monkeypatch: pytest.Monk
     asyncio.run(main())
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("first", ["refuses", "hangs"])
 def test_a_dead_ip_address_of_a_name_is_skipped(first: str, monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:

@@ -90,6 +90,7 @@ def test_puts_and_gets_over_a_socket() -> None:
     with_server(serve, test)
 
 
+@pytest.mark.deep
 def test_writes_in_flight_have_an_unknown_outcome_if_the_server_stops() -> None:
     received = asyncio.Event()
 
@@ -135,6 +136,7 @@ def test_a_stream_that_the_server_ends_fails_in_both_directions() -> None:
     with_server(leave, test)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("status", [grpc.StatusCode.UNKNOWN, grpc.StatusCode.INTERNAL, grpc.StatusCode.CANCELLED])
 def test_a_broken_stream_is_a_lost_connection_for_any_grpc_status(status: grpc.StatusCode) -> None:
     async def break_off(frames: Frames, context: Context) -> AsyncIterator[ExchangeResponse]:
@@ -176,6 +178,7 @@ def test_an_error_includes_its_detail() -> None:
     with_server(reject, test)
 
 
+@pytest.mark.deep
 def test_a_refused_connection_is_known_before_anything_is_sent() -> None:
     async def main() -> None:
         with socket.socket() as nobody:  # The socket is bound but not listening, so it refuses connections.

@@ -82,6 +82,7 @@ def shorten_keepalive(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(link_module, name, seconds)
 
 
+@pytest.mark.deep
 def test_a_handshake_continues_after_the_calls_that_waited_for_it_time_out(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         server, port = await started("127.0.0.1")
@@ -102,6 +103,7 @@ def test_a_handshake_continues_after_the_calls_that_waited_for_it_time_out(monke
     asyncio.run(main())
 
 
+@pytest.mark.deep
 def test_a_client_ends_the_stream_to_a_hung_node(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         server, port = await started("127.0.0.1")
@@ -120,6 +122,7 @@ def test_a_client_ends_the_stream_to_a_hung_node(monkeypatch: pytest.MonkeyPatch
     asyncio.run(main())
 
 
+@pytest.mark.deep
 @both_engines
 def test_a_node_ends_the_stream_of_a_hung_client(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:

@@ -125,6 +125,7 @@ async def test_a_bulk_delete_that_fails_halfway_does_not_claim_that_nothing_chan
         await done(users.delete_many(names()))
 
 
+@pytest.mark.deep
 @with_both_clients
 async def test_ranges_stay_within_the_prefix(client, users):
     await done(client.put_many({"users": "before", "users0": "after"}))

@@ -46,6 +46,7 @@ def test_a_blocking_subscription_raises_by_default(failing_start) -> None:
         client.on_change("a", timeout=0.01)(print)
 
 
+@pytest.mark.deep
 def test_a_blocking_subscription_starts_after_the_outage(failing_start) -> None:
     cluster, client, wait_for_failure = failing_start
     events = queue.SimpleQueue()
@@ -56,6 +57,7 @@ def test_a_blocking_subscription_starts_after_the_outage(failing_start) -> None:
     assert (events.get(timeout=HANG_S).key, subscription.error) == (b"a", None)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("closes_client", [False, True])
 def test_closing_ends_the_attempts_to_start(failing_start, closes_client) -> None:
     _, client, wait_for_failure = failing_start
@@ -77,6 +79,7 @@ def test_a_permanent_error_ends_a_background_start() -> None:
     assert reported == [subscription.error]
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(("behavior", "error"), [(OUTAGE, errors.Retryable), (DENIAL, errors.PermissionDenied)])
 @with_client
 async def test_a_cache_raises_instead_of_looking_empty_until_it_is_loaded(

@@ -57,7 +57,7 @@ def test_a_page_that_lacks_a_few_rows_after_its_first_window_reads_only_a_few_mo
     assert base.rows_read <= 210
 
 
-@pytest.mark.scaled
+@pytest.mark.deep
 @pytest.mark.parametrize("part_rows", [1, 7, 2000])
 @pytest.mark.parametrize(
     "damage", ["DELETE FROM settled WHERE key = ?", "UPDATE settled SET key = x'ff' WHERE key = ?"]

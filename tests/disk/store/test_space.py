@@ -60,7 +60,7 @@ def test_space_amplification_of_the_inline_layout_is_below_the_target(value_byte
     assert 1 < result.history_space < 2.5
 
 
-@pytest.mark.scaled
+@pytest.mark.deep
 @pytest.mark.parametrize("page_bytes", [4096, PAGE_BYTES])
 @pytest.mark.parametrize("value_bytes", [512, 1400, 2048, 2750, 3100, 4096, 6200, 12_300])
 def test_space_amplification_of_the_indexed_layout_is_low_for_every_value_size(value_bytes, page_bytes):
@@ -89,6 +89,7 @@ def test_trimming_leaves_only_the_pages_in_use(factory: FileFactory, store: Stor
     assert rows_of(store) == ROWS
 
 
+@pytest.mark.deep
 def test_a_wal_file_is_truncated_although_nothing_was_deleted(factory: FileFactory) -> None:
     with closing(Store.open(factory, OWNER)) as store:
         store.write(Delta({row.key: row for row in ROWS}, (), {}, state(1)))
@@ -142,7 +143,7 @@ def test_a_crash_during_any_step_of_trimming_loses_nothing(store: Store, tmp_pat
     assert steps > 3
 
 
-@pytest.mark.scaled
+@pytest.mark.deep
 @pytest.mark.parametrize("code", [sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_FSYNC])
 def test_a_full_disk_postpones_trimming_and_other_failures_are_raised(
     store: Store, monkeypatch: pytest.MonkeyPatch, code: int

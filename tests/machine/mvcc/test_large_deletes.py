@@ -97,7 +97,7 @@ def test_nothing_depends_on_the_steps_the_flushes_or_the_layout(seed):
     store.close()
 
 
-@pytest.mark.scaled
+@pytest.mark.deep
 @pytest.mark.parametrize("ending", [delete(b"k", b"l"), txn(then=[delete(b"k", b"l")]), revoke(1), None])
 def test_large_values_are_deleted_without_being_read(ending):
     shard = Shard(grant(1), *(leased(key, 1, bytes(1 << 20)) for key in KEYS))

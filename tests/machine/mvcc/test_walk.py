@@ -108,7 +108,7 @@ def test_a_read_skips_the_other_versions_of_a_key(monkeypatch, level):
     assert meter.most["blocks"] <= 3, "the key's versions fill 47 blocks"
 
 
-@pytest.mark.scaled
+@pytest.mark.deep
 @LAYOUTS
 @pytest.mark.parametrize("is_past", [False, True])
 def test_a_step_reads_only_a_few_long_values(monkeypatch, level, is_past):

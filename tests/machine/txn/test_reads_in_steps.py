@@ -61,7 +61,7 @@ def test_each_step_of_a_transaction_is_short(monkeypatch, level, is_flushed):
     assert meter.most["instructions"] <= 8000 and meter.most["blocks"] <= 4 and meter.most["changes"] <= 400
 
 
-@pytest.mark.scaled
+@pytest.mark.deep
 @pytest.mark.parametrize("level", [Level.WATCHES, HIGHEST])
 @pytest.mark.parametrize("is_flushed", [False, True])
 def test_the_limit_counts_only_the_keys_that_exist(monkeypatch, level, is_flushed):
@@ -117,7 +117,7 @@ def leased_and_locked(level):
     ]
 
 
-@pytest.mark.scaled
+@pytest.mark.deep
 @pytest.mark.parametrize("level", [Level.WATCHES, HIGHEST])
 @pytest.mark.parametrize("is_flushed", [False, True])
 def test_a_read_only_transaction_compares_the_leases_and_locks_of_its_first_step(level, is_flushed):
@@ -131,6 +131,7 @@ def test_a_read_only_transaction_compares_the_leases_and_locks_of_its_first_step
     assert not any(replica.machine.read_transaction(txn(each).txn).succeeded for each in compares[1:])
 
 
+@pytest.mark.deep
 def test_leases_are_compared_in_one_step_while_old_versions_do_not_keep_them():
     replica, compares = leased_and_locked(Level.LEASES)
     with pytest.raises(StopIteration):

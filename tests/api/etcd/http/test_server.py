@@ -149,6 +149,7 @@ async def test_connections_are_limited_and_an_idle_one_is_closed(clock: VirtualC
     assert (await node.connect().get("/version")).status == 200
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("data", [request("/v3/kv/range", KEY), VERSION * 1000, WATCH], ids=["range", "many", "watch"])
 @virtual_time
 async def test_a_client_that_never_reads_is_disconnected(clock: VirtualClock, data: bytes) -> None:

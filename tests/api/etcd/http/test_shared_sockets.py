@@ -77,6 +77,7 @@ async def test_http_2_is_preferred_and_serves_both_json_and_grpc(
         assert (await post(client, "/v3/kv/put", KEY))[0] == 200
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("version", VERSIONS, ids=lambda version: version.name)
 @on_new_loop
 async def test_large_http_1_messages_pass_through_tls(organization: Organization, version: ssl.TLSVersion) -> None:
@@ -87,6 +88,7 @@ async def test_large_http_1_messages_pass_through_tls(organization: Organization
         assert b"HTTP" not in await exchange(address, VERSION)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(("name", "status"), [("a", 200), ("b", 403), ("impostor", 401)])
 @on_new_loop
 async def test_a_certificate_identifies_its_user_and_must_pass_the_check_of_names(
@@ -143,6 +145,7 @@ async def test_a_probe_may_close_its_sending_side_before_the_read_has_finished()
         assert b'"health":"true"' in await client.reader.read()
 
 
+@pytest.mark.deep
 @on_new_loop
 async def test_stopping_ends_the_watches_of_both_versions(organization: Organization) -> None:
     context, body = context_of(organization, protocols=()), b'{"create_request":{"key":"YQ=="}}'
