@@ -23,7 +23,7 @@ from tests.etcd.servers import running_ostraka
 from tests.rigs import http2_client as h2
 from tests.rigs.http2_client import Http2Client, connect, message
 
-pytestmark = pytest.mark.deep
+pytestmark = pytest.mark.long
 
 MIB = 1 << 20
 SMALL_POOLS = {"OSTRAKA_LIMITS_UNSENT_BYTES_MAX": str(4 * MIB), "OSTRAKA_ETCD_RESPONSE_BYTES_MAX": str(4 * MIB)}
