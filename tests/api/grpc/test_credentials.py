@@ -53,7 +53,7 @@ def test_a_token_from_an_unknown_peer_is_rejected_without_being_called_exposed(p
     assert "address is unknown" in credentials.flaw and "replace" not in credentials.flaw
 
 
-@pytest.mark.deep
+@pytest.mark.long
 @both_engines
 def test_a_service_runs_as_the_user_of_the_token_or_else_of_the_certificate(tmp_path: Path) -> None:
     for name in ("ca", "n1", "a.example"):
