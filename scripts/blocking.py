@@ -127,7 +127,7 @@ def _generated_module(path: Path) -> str:
         return ""
 
     text = "\n".join([_HEADER.format(module=_module_name(path)), *sorted(imports), IMPORTS, *classes])
-    return _ruff(_ruff(text, "check", "--select=I,F401,TC005", "--fix"), "format")
+    return _ruff(_ruff(text, "check", "--select=I,F401", "--fix"), "format")
 
 
 def _base_class(original: type, imports: set[str]) -> str:

@@ -56,10 +56,11 @@ CREATES: Final = Body(
 
 CHANGES_NODES: Final = Body(
     """
-    here = cast("Client", self._here())
+    here = self._here()
     change = here._portal.run(here._inner.{name}({arguments}))
     if wait and not dry_run:
-        here.wait_for_change(change, progress=progress, wait_timeout=wait_timeout, timeout=timeout)
+        waiter = cast(ChangeWaiter, here)
+        waiter.wait_for_change(change, progress=progress, wait_timeout=wait_timeout, timeout=timeout)
     return change
     """,
     replaced={"wait": "False"},
@@ -72,15 +73,13 @@ CONSTRUCTS: Final = Body("""
 """)
 
 IMPORTS: Final = """
-from typing import TYPE_CHECKING, TypeVar, cast
+from typing import TypeVar, cast
 
 from ostraka import aio, locks
 from ostraka._blocking.locks import in_a_thread
 from ostraka._blocking.loop_thread import Portal
+from ostraka._blocking.node_changes import ChangeWaiter
 from ostraka._blocking.wrapping import Once, Wrapper
-
-if TYPE_CHECKING:
-    from ostraka.sync import Client
 """
 """The imports that the classes and bodies need. Each generated module keeps only those that it uses."""
 

@@ -22,7 +22,7 @@ from datetime import datetime
 from itertools import islice
 from operator import index
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Final, Protocol, Self, SupportsBytes, TypeVar, cast, overload
+from typing import Any, Final, Protocol, Self, SupportsBytes, TypeVar, cast, overload
 
 from ostraka._calls.bulk import key_windows
 from ostraka._calls.reservations import READS, WRITES, CommitCompares, Footprint, Reservation, Values
@@ -33,6 +33,7 @@ from ostraka._client import enclosing
 from ostraka._client.transactional import check_not_generator
 from ostraka._codec import END_OF_KEYS, Bytes, Duration, Fence, Leased, as_bytes, key_or_range, key_range, next_key
 from ostraka._shared.deprecation import deprecated, warns_of_positional_end
+from ostraka._typed.jobs import BaseTypedJob
 from ostraka.clock import Clock
 from ostraka.errors import Aborted, AnswerLost, OstrakaError, OutcomeUnknown, TooLarge
 from ostraka.position import Position
@@ -43,9 +44,6 @@ from ostraka.txn import Compare, Enqueue, Increment, Operation, Put, Txn, mod_re
 from ostraka.v1 import kv_pb2
 from ostraka.v1.common_pb2 import RESERVED
 from ostraka.values import KeyValue, TxnResult
-
-if TYPE_CHECKING:
-    from ostraka._typed.queue import TypedJob
 
 __all__ = ["Transaction"]
 
@@ -326,7 +324,7 @@ class Transaction:
         self._begin_write()
         self._jobs.append(Enqueue(queue, value, delay=delay, at=at, key=key))
 
-    def ack(self, job: Job | TypedJob[Any]) -> None:
+    def ack(self, job: Job | BaseTypedJob[Any, Job]) -> None:
         """Acknowledge a job if and when the transaction commits, so that its writes take effect exactly once.
 
         If the job's claim has ended, the commit writes nothing and raises `JobLost`, which is not retried. If the

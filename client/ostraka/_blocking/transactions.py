@@ -6,7 +6,7 @@ import inspect
 from collections.abc import Callable, Iterable
 from datetime import datetime
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Self, SupportsBytes, TypeVar, overload
+from typing import Any, Self, SupportsBytes, TypeVar, overload
 
 from ostraka import transactions
 from ostraka._blocking.generated.transactions import TransactionMethods
@@ -16,11 +16,9 @@ from ostraka._calls.bulk import key_windows
 from ostraka._client.transactional import check_not_generator
 from ostraka._codec import Bytes, Duration, Leased
 from ostraka._shared.deprecation import deprecated, warns_of_positional_end
+from ostraka._typed.jobs import BaseTypedJob
 from ostraka.txn import Compare
 from ostraka.values import KeyValue
-
-if TYPE_CHECKING:
-    from ostraka._blocking.typed_queue import TypedJob
 
 __all__ = ["Transaction"]
 
@@ -139,7 +137,7 @@ class Transaction(TransactionMethods):
         """
         self._inner.enqueue(queue, value, delay=delay, at=at, key=key)
 
-    def ack(self, job: Job | TypedJob[Any]) -> None:
+    def ack(self, job: Job | BaseTypedJob[Any, Job]) -> None:
         """Acknowledge a job if and when the transaction commits, so that its writes take effect exactly once.
 
         If the job's claim has ended, the commit writes nothing and raises `JobLost`, which is not retried. If the

@@ -3,14 +3,38 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Final
+from typing import Any, Final, Protocol, TypeVar
 
-if TYPE_CHECKING:
-    from ostraka.recipes.queue.acks import Acks
-    from ostraka.transactions import Transaction
+from ostraka.txn import Operation
+from ostraka.values import TxnResult
+
+Job = TypeVar("Job")
+
+
+class RunningAcks(Protocol[Job]):
+    """What a job needs from an enclosing transaction. The queue's `Acks` implements and documents these members."""
+
+    separate: dict[Job, TxnResult]
+
+    def accepts(self, job: Job) -> bool: ...
+    def add(self, job: Job, operations: Sequence[Operation[Any]]) -> TxnResult: ...
+    def note_separate(self, job: Job, result: TxnResult) -> None: ...
+
+
+class Transaction(Protocol):
+    """The state of `ostraka.transactions.Transaction` that this module reads."""
+
+    _is_active: bool
+    _outcome: bool | Exception | None
+
+    @property
+    def _client(self) -> object: ...
+    @property
+    def _acks(self) -> RunningAcks[Any]: ...
+
 
 _enclosing: Final = ContextVar[tuple["weakref.ref[Transaction]", ...]]("ostraka_transactions", default=())
 """The transactions that this thread or task has entered. Those that are no longer active are removed lazily, because a
@@ -28,7 +52,7 @@ def enter(transaction: Transaction) -> None:
     _enclosing.set(tuple(map(weakref.ref, (*others, transaction))))
 
 
-def running_acks() -> list[Acks]:
+def running_acks() -> list[RunningAcks[Any]]:
     """Return the acknowledgements of each enclosing transaction that has not committed."""
     return [each._acks for each in _active() if each._outcome is not True] if _enclosing.get() else []
 

@@ -8,11 +8,12 @@ from __future__ import annotations
 import random
 from collections.abc import Iterable, Mapping
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Literal, cast, overload
+from typing import Any, Literal, cast, overload
 
 from ostraka import aio
 from ostraka._blocking.locks import Election, Lease, Lock, in_a_thread
 from ostraka._blocking.loop_thread import Portal
+from ostraka._blocking.node_changes import ChangeWaiter
 from ostraka._blocking.queue import Queue
 from ostraka._blocking.recipes import Barrier, ReadWriteLock, Semaphore
 from ostraka._blocking.rows import Rows
@@ -34,9 +35,6 @@ from ostraka.txn import Compare, Operation
 from ostraka.v1 import cluster_pb2, lease_pb2, lock_pb2, quota_pb2
 from ostraka.v1.events_pb2 import ClusterEvent
 from ostraka.values import DeleteResult, KeyValue, PutResult, Read, TxnResult
-
-if TYPE_CHECKING:
-    from ostraka.sync import Client
 
 
 class ClientMethods(Wrapper[aio.Client]):
@@ -1252,14 +1250,15 @@ class ClientMethods(Wrapper[aio.Client]):
         Example:
             client.add_node("n4", progress=lambda report: print(len(report.moves), "moves remain"))
         """
-        here = cast("Client", self._here())
+        here = self._here()
         change = here._portal.run(
             here._inner.add_node(
                 node, dry_run=dry_run, wait=False, progress=progress, wait_timeout=wait_timeout, timeout=timeout
             )
         )
         if wait and not dry_run:
-            here.wait_for_change(change, progress=progress, wait_timeout=wait_timeout, timeout=timeout)
+            waiter = cast(ChangeWaiter, here)
+            waiter.wait_for_change(change, progress=progress, wait_timeout=wait_timeout, timeout=timeout)
         return change
 
     def replace_node(
@@ -1284,14 +1283,15 @@ class ClientMethods(Wrapper[aio.Client]):
         Example:
             client.replace_node("n2", "n4")
         """
-        here = cast("Client", self._here())
+        here = self._here()
         change = here._portal.run(
             here._inner.replace_node(
                 old, new=new, dry_run=dry_run, wait=False, progress=progress, wait_timeout=wait_timeout, timeout=timeout
             )
         )
         if wait and not dry_run:
-            here.wait_for_change(change, progress=progress, wait_timeout=wait_timeout, timeout=timeout)
+            waiter = cast(ChangeWaiter, here)
+            waiter.wait_for_change(change, progress=progress, wait_timeout=wait_timeout, timeout=timeout)
         return change
 
     def remove_nodes(
@@ -1317,7 +1317,7 @@ class ClientMethods(Wrapper[aio.Client]):
         Example:
             client.remove_nodes(["n4", "n5"])
         """
-        here = cast("Client", self._here())
+        here = self._here()
         change = here._portal.run(
             here._inner.remove_nodes(
                 nodes,
@@ -1330,7 +1330,8 @@ class ClientMethods(Wrapper[aio.Client]):
             )
         )
         if wait and not dry_run:
-            here.wait_for_change(change, progress=progress, wait_timeout=wait_timeout, timeout=timeout)
+            waiter = cast(ChangeWaiter, here)
+            waiter.wait_for_change(change, progress=progress, wait_timeout=wait_timeout, timeout=timeout)
         return change
 
     def drain_node(
@@ -1356,7 +1357,7 @@ class ClientMethods(Wrapper[aio.Client]):
         Example:
             client.drain_node("n2", 20 * 60)
         """
-        here = cast("Client", self._here())
+        here = self._here()
         change = here._portal.run(
             here._inner.drain_node(
                 node,
@@ -1369,7 +1370,8 @@ class ClientMethods(Wrapper[aio.Client]):
             )
         )
         if wait and not dry_run:
-            here.wait_for_change(change, progress=progress, wait_timeout=wait_timeout, timeout=timeout)
+            waiter = cast(ChangeWaiter, here)
+            waiter.wait_for_change(change, progress=progress, wait_timeout=wait_timeout, timeout=timeout)
         return change
 
     def move_replica(
@@ -1397,7 +1399,7 @@ class ClientMethods(Wrapper[aio.Client]):
         Example:
             client.move_replica(7, "n3", "n4")
         """
-        here = cast("Client", self._here())
+        here = self._here()
         change = here._portal.run(
             here._inner.move_replica(
                 shard,
@@ -1411,7 +1413,8 @@ class ClientMethods(Wrapper[aio.Client]):
             )
         )
         if wait and not dry_run:
-            here.wait_for_change(change, progress=progress, wait_timeout=wait_timeout, timeout=timeout)
+            waiter = cast(ChangeWaiter, here)
+            waiter.wait_for_change(change, progress=progress, wait_timeout=wait_timeout, timeout=timeout)
         return change
 
     def configure_placement(
@@ -1439,7 +1442,7 @@ class ClientMethods(Wrapper[aio.Client]):
         Example:
             client.configure_placement(replicas=5)
         """
-        here = cast("Client", self._here())
+        here = self._here()
         change = here._portal.run(
             here._inner.configure_placement(
                 replicas=replicas,
@@ -1453,5 +1456,6 @@ class ClientMethods(Wrapper[aio.Client]):
             )
         )
         if wait and not dry_run:
-            here.wait_for_change(change, progress=progress, wait_timeout=wait_timeout, timeout=timeout)
+            waiter = cast(ChangeWaiter, here)
+            waiter.wait_for_change(change, progress=progress, wait_timeout=wait_timeout, timeout=timeout)
         return change
