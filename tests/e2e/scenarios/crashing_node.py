@@ -18,7 +18,10 @@ MOMENTS = tuple(f"{when} {step}" for step in ("stage", "commit", "resolve", "for
 
 
 def main() -> None:
-    moment, times, (_, _, module, *arguments) = sys.argv[1], int(sys.argv[2]), sys.argv[3:]
+    moment = sys.argv[1]
+    times = int(sys.argv[2])
+    module, *arguments = sys.argv[sys.argv.index("-m") + 1 :]
+
     request, hits = ShardClient.request, 0
 
     def reach(now: str) -> None:
