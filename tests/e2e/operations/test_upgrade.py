@@ -13,6 +13,7 @@ from tests.upgrade import releases
 pytestmark = [pytest.mark.e2e, pytest.mark.first]
 
 LOAD = {"callers": 4, "records_max": 2000, "pause_s": BACKGROUND_PAUSE_S}
+WITHOUT_LOGGING = "import logging, runpy, sys; logging.disable(); runpy.run_path(sys.argv.pop(), run_name='__main__')"
 
 
 def test_the_latest_release_is_upgraded_node_by_node_under_load(tmp_path):
@@ -41,7 +42,16 @@ def test_the_examples_of_an_old_release_print_the_same_with_both_sdks(cluster, t
 def _output_shape(cluster, program, prefix):
     """Run a program, and return the first words of each line with numbers masked.
 
-    Numbers depend on earlier runs, and the wording of errors may differ between releases.
+    Numbers depend on earlier runs, and the wording of errors may differ between releases. Logging is disabled, because
+    a worker's threads log in any order, and their tracebacks contain the SDK's paths.
     """
-    printed = output(*prefix, "env", f"OSTRAKA_ENDPOINTS={','.join(cluster.endpoints)}", sys.executable, str(program))
+    printed = output(
+        *prefix,
+        "env",
+        f"OSTRAKA_ENDPOINTS={','.join(cluster.endpoints)}",
+        sys.executable,
+        "-c",
+        WITHOUT_LOGGING,
+        str(program),
+    )
     return [re.sub(r"\d+", "N", line).split()[:3] for line in printed.splitlines()]
