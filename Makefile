@@ -102,8 +102,8 @@ test-deep: $(DEV) ## Run the slower tests that need only Python; select folders 
 
 # End-to-end tests often wait for timers, and an extra worker keeps the cores busy meanwhile.
 test-long: WORKERS = $(shell expr $(CORES) + 1)
-test-long: tools $(DEV) ## Run the tests with real nodes and other programs, which it installs; select folders with ONLY=upgrade
-	$(if $(ONLY),,@$(MAKE) $(CONCURRENTLY) $(OTHER_PLATFORMS))
+test-long: $(DEV) ## Run the tests with real nodes and other programs, which it installs; select folders with ONLY=upgrade
+	@$(MAKE) $(CONCURRENTLY) tools $(if $(ONLY),,$(OTHER_PLATFORMS))
 	$(PYTEST) --tier=long $(addprefix tests/,$(ONLY))
 
 interop: $(DEV) ## Run independent gRPC clients, proxies, Kubernetes and other programs; select with ONLY=patroni
