@@ -4,7 +4,6 @@ import json
 import os
 import subprocess
 import sys
-import zipfile
 from functools import cached_property
 
 import pytest
@@ -18,9 +17,7 @@ class Release:
     def __init__(self, level, directory):
         self.level = level
         self.directory = directory
-        self.command_prefix = ("env", f"PYTHONPATH={directory}")
-        with zipfile.ZipFile(releases.wheel(level)) as wheel:
-            wheel.extractall(directory)
+        self.command_prefix = releases.install(releases.wheel(level), directory)
 
     @cached_property
     def names(self):

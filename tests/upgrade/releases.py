@@ -7,19 +7,20 @@ import json
 import lzma
 import shutil
 import sqlite3
-import sys
 import tarfile
+import zipfile
 from collections.abc import Mapping
-from contextlib import closing
+from contextlib import closing, suppress
+from hashlib import sha256
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from tests.e2e.commands import output
 from tests.e2e.harness import GROUP
 from tests.tiers import quick_and_deep
 
 HERE = Path(__file__).parent
+INSTALLED = HERE.parent.parent / "build" / "releases"
 CONTENTS = "contents.json"
 RELEASED = (4, 9, 10, 11, 12)
 """The feature levels that were released."""
@@ -68,10 +69,21 @@ def rows_by_layout(store: Path) -> tuple[int, int]:
 def install(wheel: Path, directory: Path) -> tuple[str, ...]:
     """Install a release into `directory`, and return the prefix that makes a command use it.
 
-    The release's dependencies come from the current environment.
+    The release's dependencies come from the current environment. `directory` becomes a link to a copy that all tests
+    share, so that the release is compiled only once.
     """
-    pip = (sys.executable, "-m", "pip", "--disable-pip-version-check", "install", "--quiet", "--no-index", "--no-deps")
-    output(*pip, "--target", str(directory), str(wheel))
+    shared = INSTALLED / sha256(wheel.read_bytes()).hexdigest()[:16]
+    if not shared.exists():
+        INSTALLED.mkdir(parents=True, exist_ok=True)
+        with TemporaryDirectory(dir=INSTALLED) as staging, zipfile.ZipFile(wheel) as archive:
+            archive.extractall(Path(staging, "release"))
+            with suppress(OSError):  # Another worker has finished first.
+                Path(staging, "release").rename(shared)
+
+    directory.parent.mkdir(parents=True, exist_ok=True)
+    with suppress(FileNotFoundError):
+        directory.rmdir()
+    directory.symlink_to(shared.resolve(strict=True))
     return ("env", f"PYTHONPATH={directory}")
 
 
