@@ -56,7 +56,7 @@ def test_the_first_error_is_raised_and_its_job_is_retried_later(cluster, client)
     assert summary(queue) == [("0", "delayed", 1), ("1", "ready", 0)]
     assert done(run_jobs(queue, repr)) == 1
 
-    cluster.advance_time(3600)
+    cluster.advance_time(3660)  # The SDK rounds the end of a delay up by a round trip.
     assert done(run_jobs(queue, repr)) == 1
 
 
