@@ -10,7 +10,6 @@ import signal
 import socket
 import subprocess
 import threading
-import zipfile
 from contextlib import asynccontextmanager, contextmanager
 from functools import partial
 
@@ -93,9 +92,7 @@ def prefix(request, tmp_path_factory):
     """The start of a command that runs a node of each version."""
     if request.param is None:
         return ()
-    with zipfile.ZipFile(releases.wheel(request.param)) as wheel:
-        wheel.extractall(directory := tmp_path_factory.mktemp("release"))
-    return ("env", f"PYTHONPATH={directory}")
+    return releases.install(releases.wheel(request.param), tmp_path_factory.mktemp("release"))
 
 
 @pytest.fixture(scope="module")
