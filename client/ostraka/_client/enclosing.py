@@ -15,7 +15,7 @@ Job = TypeVar("Job")
 
 
 class RunningAcks(Protocol[Job]):
-    """What a job needs from an enclosing transaction. The queue's `Acks` implements and documents these members."""
+    """The acknowledgements of an enclosing transaction. The queue's `Acks` implements and documents these members."""
 
     separate: dict[Job, TxnResult]
 
