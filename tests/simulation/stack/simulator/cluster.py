@@ -34,6 +34,7 @@ from tests.simulation.stack.simulator.client_transports import OldSdkWire, Proxi
 from tests.simulation.stack.simulator.host import Host
 from tests.simulation.stack.simulator.network import Wires
 from tests.simulation.stack.simulator.process import Process, adopt
+from tests.simulation.stack.simulator.sites import Distance
 from tests.simulation.stack.simulator.streams import ClientWire
 from tests.simulation.timeline import Timeline
 from tests.simulation.trace import Trace
@@ -55,6 +56,8 @@ HISTORY = History()
 CHECK = Check()
 ACCESS = Access()
 LIMITS = Limits(value_bytes_max=16 * KiB, request_bytes_max=64 * KiB, range_response_bytes_max=32 * KiB)
+DEFAULTS: dict[str, Any] = {"limits": Limits(), "log": Log(), "paxos": Paxos(), "store": Store()}
+"""The arguments of `run` for the product's default settings."""
 
 logging.getLogger("ostraka").addHandler(logging.NullHandler())  # The nodes warn about faults that are intended.
 
@@ -77,8 +80,12 @@ def run(
     access: Access = ACCESS,
     older_releases: bool = False,
     etcd: bool = False,
+    distance: Distance | None = None,
 ) -> Trace:
-    """Start a cluster, wait until it serves, run the scenario, and return the trace."""
+    """Start a cluster, wait until it serves, run the scenario, and return the trace.
+
+    With `distance`, each node has a site of its own. So has each client, unless it is created `near` a node.
+    """
     timeline = Timeline()
     trace = Trace(timeline)
 
@@ -93,6 +100,7 @@ def run(
             [replace(each, check=check, access=access) for each in of],
             older_releases=older_releases,
         )
+        cluster.sites.usual = distance
         try:
             await cluster.until(lambda: cluster.leader is not None and all(cluster.serving), FORMED_WITHIN_S)
             await scenario(cluster)
@@ -171,6 +179,7 @@ class Cluster:
         self.trace = trace
         self.random = Random(f"{seed} scenario")
         self.wires = Wires(timeline, Random(f"{seed} network"), trace)
+        self.sites = self.wires.lines.sites
         self.clients: list[SimulatedClient] = []
         self.on_client: Callable[[SimulatedClient], object] = lambda client: None
         """Called with each new client."""
@@ -322,7 +331,8 @@ class Cluster:
     def client(self, *endpoints: str, **options: Any) -> SimulatedClient:
         """Return a client in a new process. It knows the given endpoints, by default those of all nodes.
 
-        `options` are those of `Client`, and `certificate`, which lists the names in the client's certificate.
+        `options` are those of `Client`; `certificate`, which lists the names in the client's certificate; and `near`,
+        which is the host whose site the client shares.
         """
         is_old = self.has_old_sdks and len(self.clients) % 2 == 0
         return self._client(OldSdkWire if is_old else ClientWire, endpoints, options)
@@ -340,6 +350,8 @@ class Cluster:
     ) -> SimulatedClient:
         number = FIRST_CLIENT + len(self.clients) + 1
         process = self._process(f"client {number}")
+        if (near := options.pop("near", None)) is not None:
+            self.sites.place(number, near=near.number)
         wire = connect(number, process, self.wires)
         wire.certificate = tuple(options.pop("certificate", ()))
         if self.token is not None:

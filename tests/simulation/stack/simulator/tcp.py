@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from math import inf
 from random import Random
@@ -19,6 +19,7 @@ from tests.simulation.network import USUAL_DELAY_S, Conditions, Links
 from tests.simulation.recorder import Link
 from tests.simulation.stack.simulator.message_text import describe
 from tests.simulation.stack.simulator.process import Process
+from tests.simulation.stack.simulator.sites import Sites
 from tests.simulation.timeline import Timeline
 from tests.simulation.trace import Trace
 
@@ -33,6 +34,8 @@ class Parcel:
     what: str
     data: bytes
     take: Callable[[bytes], object]
+    is_transmitted: bool = False
+    """Whether the parcel has passed a route between sites."""
 
     def __str__(self) -> str:
         return describe(self.what, self.data)
@@ -73,7 +76,7 @@ class Line:
         self.in_flight: deque[tuple[float, Parcel]] = deque()
         """The parcels in flight, each with its arrival time."""
         self.unsent = 0
-        """The number of bytes that have not arrived."""
+        """The number of bytes that have not arrived, or between sites, that have not been transmitted."""
         self._lines = lines
         self._name = f"{link[0]} > {link[1]} {lines.number()}"
 
@@ -88,7 +91,8 @@ class Line:
         if self.broken or not self.in_flight or self.in_flight[0][0] > timeline.now:
             return
         _, parcel = self.in_flight.popleft()
-        self.unsent -= len(parcel.data)
+        if not parcel.is_transmitted:
+            self.unsent -= len(parcel.data)
         process = self.receiver()
         trace.note(f"{self._name} {parcel.what} {len(parcel.data)} {crc32(parcel.data):08x}")
         if process is None:
@@ -106,6 +110,7 @@ class Lines(Links):
         """Only `loss` and `straggle` affect a connection, by stalling it. TCP masks the other conditions."""
         self.bandwidth: float = inf
         """Bytes per second, in each direction of each connection."""
+        self.sites = Sites(timeline, random)
         self._narrow: dict[Line, None] = {}
         """The lines on which the bandwidth limit has taken effect."""
         self._timeline = timeline
@@ -154,7 +159,7 @@ class Lines(Links):
             parcels, line.in_flight = line.in_flight, deque()
             line.free_at = line.arrival = self._timeline.now
             for _, parcel in parcels:
-                self._post(line, parcel)
+                self._propagate(line, parcel, self._random.uniform(*USUAL_DELAY_S))
         self._narrow.clear()
 
     def _time_out(self, line: Line) -> None:
@@ -165,12 +170,31 @@ class Lines(Links):
             line.lost()
 
     def _post(self, line: Line, parcel: Parcel) -> None:
-        conditions, now = self.conditions, self._timeline.now
         if self._garbled and parcel.what == "frame":
             parcel = self._garble(parcel)
-        delay_s = self._random.uniform(*conditions.delay_s)
+        if self.sites.usual is None:
+            self._propagate(line, parcel, self._random_delay_s())
+        else:
+            self.sites.route(line.link).transmit(line, len(parcel.data), partial(self._on_segment, line, parcel))
+
+    def _on_segment(self, line: Line, parcel: Parcel, start: int, end: int, delay_s: float) -> None:
+        line.unsent -= end - start
+        if self.conditions.delay_s != USUAL_DELAY_S:
+            delay_s += self._random_delay_s()
+        if end == len(parcel.data):
+            self._propagate(line, replace(parcel, is_transmitted=True), delay_s)
+        else:
+            line.arrival = max(line.arrival, self._timeline.now + delay_s)
+
+    def _random_delay_s(self) -> float:
+        delay_s = self._random.uniform(*self.conditions.delay_s)
         if delay_s > USUAL_DELAY_S[1]:
             self._trace.count(Fault.DELAY)
+        return delay_s
+
+    def _propagate(self, line: Line, parcel: Parcel, delay_s: float) -> None:
+        """Deliver a parcel after a delay, which faults may extend."""
+        conditions, now = self.conditions, self._timeline.now
         if conditions.loss and self._random.random() < conditions.loss:
             self._trace.count("stall")
             delay_s += self._random.uniform(*RETRANSMISSION_S)
