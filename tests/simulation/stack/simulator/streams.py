@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import grpc
 
 from ostraka.errors import Status, to_wire
-from ostraka.transport import TransportError
+from ostraka.transport import TransportError, http2
 from ostraka.transport.frames_pb2 import ExchangeRequest, ExchangeResponse
 from ostraka.v1.exchange_pb2 import Error
 from ostraka_server.api.grpc.interceptor import lenient
@@ -28,7 +28,10 @@ SILENCE_TIMEOUT_S = 7.0
 """Matches the keepalive of `ostraka.transport.grpc`: 5 s of silence, then 2 s without a response."""
 
 WINDOW_BYTES = 4096
-"""The flow-control window of a stream. It is smaller than gRPC's, to match the small responses."""
+"""The flow-control window of a stream. It is smaller than gRPC's, to match the small responses.
+
+Runs with sites use the SDK's real window, because this one would allow only one response per round trip.
+"""
 
 _parse: Final = lenient(ExchangeRequest.FromString, "ostraka.v1.ExchangeRequest")
 
@@ -130,6 +133,7 @@ class Connection:
     """The client's end of an Exchange stream. See `ostraka.transport.Stream`."""
 
     def __init__(self, me: int, process: Process, host: Host, wires: Wires, among: dict[Connection, None]) -> None:
+        self.window_bytes = WINDOW_BYTES if wires.lines.sites.usual is None else http2.WINDOW_BYTES
         self._process = process
         self._host = host
         self._wires = wires
@@ -296,7 +300,7 @@ class ExchangeContext(RpcContext):
     @property
     def has_window(self) -> bool:
         """Whether the next message may be sent."""
-        return self.unread_bytes < WINDOW_BYTES
+        return self.unread_bytes < self._connection.window_bytes
 
     def extend_window(self, size: int) -> None:
         """Record that the client has read `size` bytes."""
