@@ -55,6 +55,7 @@ from ostraka_server.peers.discovery import Discovery
 from ostraka_server.peers.founding import Founding
 from ostraka_server.peers.legacy import LegacyAdapter
 from ostraka_server.peers.links import Links
+from ostraka_server.peers.round_trips import RoundTrips
 from ostraka_server.peers.unary import PeerTransport
 from ostraka_server.queues.census import Census
 from ostraka_server.queues.clients import LocalClients
@@ -132,6 +133,7 @@ class Node:
         self._running: Running | None = None
         self._reporting_parts: list[ReportingPart] = []
 
+        self.round_trips = RoundTrips(config.node, clock, surroundings.wall)
         self.etcd_setting = EtcdPrefix(lambda: self._system)
         self.gateway = self._gateway()
         self.handshake = self._handshake()
@@ -149,6 +151,7 @@ class Node:
         self.links = Links(config.node, book.addresses, surroundings.wall.unix_ms(), self.peers, clock)
         self.clocks = ClockOffsets(config.node, clock, surroundings.wall)
         self._register(self.clocks)
+        self._register(self.round_trips)
         self.access = self._policy_source()
         self._register(self.access)
 
@@ -315,6 +318,7 @@ class Node:
                 board=board,
                 is_stalled=lambda: replicas.disk.is_stalled,
                 parts=self._reporting_parts,
+                stamp=self.round_trips.add_to,
             ),
             quotas=QuotaKeeper(replicas.local, control.upgrade, roster, clock, self.surroundings.random),
             census=self._census_for(replicas),

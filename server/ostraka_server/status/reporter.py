@@ -67,12 +67,14 @@ class Reporter:
         board: NoticeBoard,
         is_stalled: Callable[[], bool] = lambda: False,
         parts: Sequence[ReportingPart] = (),
+        stamp: Callable[[Report], None] = lambda _: None,
     ) -> None:
         """Create the component that exchanges reports with the other nodes.
 
         `checks` has a digest check for each group, and grows when a shard is split. `notices` describes the replicas.
         While `is_stalled` returns true, no notices are sent, so that placement treats this node as one that is down.
-        `parts` is a live sequence of the parts that add to each periodic report.
+        `parts` is a live sequence of the parts that add to each periodic report. `stamp` adds to the reports that
+        only confirm a link, so that its round trip is known as soon as the link is.
         """
         self._peers = peers
         self._links = links
@@ -83,6 +85,7 @@ class Reporter:
         self._board = board
         self._is_stalled = is_stalled
         self._parts = parts
+        self._stamp = stamp
         self._news = asyncio.Event()
         self._sent_links = Report()
         self._problems: list[str] = []
@@ -163,7 +166,8 @@ class Reporter:
             return
         self._check_links()
         if (links := self._links.report()) != self._sent_links:  # A starting node is waiting for this confirmation.
-            self._sent_links = links
+            self._sent_links.CopyFrom(links)
+            self._stamp(links)
             self._peers.send_report(links)
 
     def _check_links(self) -> None:

@@ -1026,12 +1026,16 @@ class Report(_message.Message):
     USAGE_FIELD_NUMBER: _builtins.int
     OBSERVATIONS_FIELD_NUMBER: _builtins.int
     EXPIRED_CLIENTS_FIELD_NUMBER: _builtins.int
+    STAMP_US_FIELD_NUMBER: _builtins.int
+    ECHOES_FIELD_NUMBER: _builtins.int
     incarnation: _builtins.int
     """Identifies the sender's process."""
     has_joined: _builtins.bool
     """True if the sender's links have been sufficient at some time since it started."""
     sent_unix_ms: _builtins.int
     """The sender's wall clock when it sent the report. See peers/clock_offsets.py."""
+    stamp_us: _builtins.int
+    """The sender's monotonic clock when it sent the report. See peers/round_trips.py."""
     @_builtins.property
     def peers(self) -> _containers.RepeatedCompositeFieldContainer[Global___PeerState]:
         """The nodes from which the sender receives messages."""
@@ -1068,6 +1072,8 @@ class Report(_message.Message):
     def expired_clients(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The clients of which a reservation has expired on the sender since its last report. This is a hint."""
 
+    @_builtins.property
+    def echoes(self) -> _containers.RepeatedCompositeFieldContainer[Global___Echo]: ...
     def __init__(
         self,
         *,
@@ -1084,14 +1090,45 @@ class Report(_message.Message):
         usage: _abc.Iterable[_quota_pb2.ShardUsage] | None = ...,
         observations: _abc.Iterable[_events_pb2.Observation] | None = ...,
         expired_clients: _abc.Iterable[_builtins.int] | None = ...,
+        stamp_us: _builtins.int | None = ...,
+        echoes: _abc.Iterable[Global___Echo] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "notices", b"notices"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_stamp_us", b"_stamp_us", "access", b"access", "notices", b"notices", "stamp_us", b"stamp_us"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "checks", b"checks", "clock_leads", b"clock_leads", "digest_requests", b"digest_requests", "digests", b"digests", "expired_clients", b"expired_clients", "has_joined", b"has_joined", "incarnation", b"incarnation", "notices", b"notices", "observations", b"observations", "peers", b"peers", "sent_unix_ms", b"sent_unix_ms", "usage", b"usage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_stamp_us", b"_stamp_us", "access", b"access", "checks", b"checks", "clock_leads", b"clock_leads", "digest_requests", b"digest_requests", "digests", b"digests", "echoes", b"echoes", "expired_clients", b"expired_clients", "has_joined", b"has_joined", "incarnation", b"incarnation", "notices", b"notices", "observations", b"observations", "peers", b"peers", "sent_unix_ms", b"sent_unix_ms", "stamp_us", b"stamp_us", "usage", b"usage"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__stamp_us: _TypeAlias = _typing.Literal["stamp_us"]  # noqa: Y015
+    _WhichOneofArgType__stamp_us: _TypeAlias = _typing.Literal["_stamp_us", b"_stamp_us"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__stamp_us) -> _WhichOneofReturnType__stamp_us | None: ...
+
+Global___Report: _TypeAlias = Report  # noqa: Y015
+
+@_typing.final
+class Echo(_message.Message):
+    """The latest stamp that the sender has received from a node, and the time that has passed since it arrived."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_FIELD_NUMBER: _builtins.int
+    STAMP_US_FIELD_NUMBER: _builtins.int
+    HELD_US_FIELD_NUMBER: _builtins.int
+    node: _builtins.str
+    stamp_us: _builtins.int
+    held_us: _builtins.int
+    def __init__(
+        self,
+        *,
+        node: _builtins.str = ...,
+        stamp_us: _builtins.int = ...,
+        held_us: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["held_us", b"held_us", "node", b"node", "stamp_us", b"stamp_us"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Report: _TypeAlias = Report  # noqa: Y015
+Global___Echo: _TypeAlias = Echo  # noqa: Y015
 
 @_typing.final
 class ClockLead(_message.Message):
