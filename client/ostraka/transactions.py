@@ -11,6 +11,9 @@
 Reads are recorded and writes are buffered. The commit is one conditional transaction, which applies the writes if
 nothing that was read has changed. Otherwise the function runs again, so it should have no side effects. Before that
 run, the transaction reserves its keys, so that transactions on the same keys take turns.
+
+The first run reads at the shards' leaders without a quorum round, so it can see outdated values. Its result or
+exception reaches the caller only after its reads have been validated.
 """
 
 from __future__ import annotations
@@ -27,21 +30,31 @@ from typing import Any, Final, Protocol, Self, SupportsBytes, TypeVar, cast, ove
 from ostraka._calls.bulk import key_windows
 from ostraka._calls.reservations import READS, WRITES, CommitCompares, Footprint, Reservation, Values
 from ostraka._calls.retry_queue import RetryQueue
-from ostraka._calls.scan import PAGE_KEYS, Scan
+from ostraka._calls.scan import PAGE_KEYS
 from ostraka._calls.write_buffer import WriteBuffer
 from ostraka._client import enclosing
-from ostraka._client.transactional import check_not_generator
-from ostraka._codec import END_OF_KEYS, Bytes, Duration, Fence, Leased, as_bytes, key_or_range, key_range, next_key
+from ostraka._client.read_set import Reader, ReadSet
+from ostraka._client.transactional import check_not_generator, is_interruption
+from ostraka._codec import Bytes, Duration, Fence, Leased, as_bytes, key_or_range, key_range, next_key
 from ostraka._shared.deprecation import deprecated, warns_of_positional_end
 from ostraka._typed.jobs import BaseTypedJob
 from ostraka.clock import Clock
-from ostraka.errors import Aborted, AnswerLost, OstrakaError, OutcomeUnknown, TooLarge
-from ostraka.position import Position
+from ostraka.errors import (
+    Aborted,
+    AnswerLost,
+    Fenced,
+    JobLost,
+    LockError,
+    OstrakaError,
+    OutcomeUnknown,
+    Permanent,
+    ServerFault,
+    TooLarge,
+)
 from ostraka.recipes.queue.acks import Acks
 from ostraka.recipes.queue.job import Job
 from ostraka.recipes.store import KeyStore
-from ostraka.txn import Compare, Enqueue, Increment, Operation, Put, Txn, mod_revision
-from ostraka.v1 import kv_pb2
+from ostraka.txn import Compare, Enqueue, Increment, Operation, Put, Txn
 from ostraka.v1.common_pb2 import RESERVED
 from ostraka.values import KeyValue, TxnResult
 
@@ -52,19 +65,12 @@ Result = TypeVar("Result")
 QUEUE_WAIT_S: Final = 0.5
 """The maximum time for which a conflicting transaction waits for the retries of the client's other transactions."""
 
+_NEVER_RETRIED: Final = (JobLost, Fenced, LockError, ServerFault)
+"""The errors of a commit that are raised whatever the function has read."""
 
-class _Store(Protocol):
+
+class _Store(Reader, Protocol):
     """The methods of `ostraka.aio.Client` that a transaction calls."""
-
-    async def get(self, key: bytes, *, timeout: float | None) -> KeyValue | None: ...
-
-    async def get_many(self, keys: Iterable[bytes], *, timeout: float | None) -> list[KeyValue | None]: ...
-
-    def range(
-        self, start: bytes, end: bytes | None, *, page_size: int, descending: bool, timeout: float | None
-    ) -> Scan: ...
-
-    async def txn(self, compares: Iterable[Compare], *, timeout: float | None) -> TxnResult: ...
 
     def _reservation(self, timeout: float | None) -> Reservation: ...
 
@@ -103,8 +109,7 @@ class Transaction:
         """The values that a reservation has returned. One becomes a read only when the transaction asks for it."""
         self._reservation.values = None
         self._for_update: list[bytes] = []
-        self._reads: Values = {}
-        self._ranges: list[Compare] = []
+        self._reads = ReadSet(client, timeout)
         self._writes = WriteBuffer()
         self._jobs: list[Enqueue] = []
         self._acks = Acks(cast(KeyStore, client))
@@ -127,7 +132,7 @@ class Transaction:
         else:
             state = "committed" if self._outcome is True or isinstance(self._outcome, AnswerLost) else "not committed"
         writes = len(self._writes) + len(self._jobs) + len(self._acks.jobs)
-        return f"{state}, reads={len(self._reads) + len(self._ranges)}, writes={writes}"
+        return f"{state}, reads={len(self._reads)}, writes={writes}"
 
     async def get(self, key: Bytes, *, for_update: bool = False) -> KeyValue | None:
         """Read a key, taking the transaction's own writes into account.
@@ -150,9 +155,8 @@ class Transaction:
             await self._reserve_for_update([raw])
         if self._needs_request(raw):
             self._reservation.will_use((raw,))
-            found = await self._client.get(raw, timeout=self._left())
-            self._reads.setdefault(raw, found)  # Another task may have read the key in the meantime.
-        return self._writes.get(raw, self._reads.get(raw))
+            await self._reads.get(raw, self._left())
+        return self._writes.get(raw, self._reads.keys.get(raw))
 
     async def get_many(self, keys: Iterable[Bytes], *, for_update: bool = False) -> list[KeyValue | None]:
         """Read several keys in one round trip, taking the transaction's own writes into account.
@@ -179,17 +183,16 @@ class Transaction:
             await self._reserve_for_update(raw)
         if missing := list(filter(self._needs_request, dict.fromkeys(raw))):
             self._reservation.will_use(missing)
-            for key, found in zip(missing, await self._client.get_many(missing, timeout=self._left()), strict=True):
-                self._reads.setdefault(key, found)
-        return [self._writes.get(key, self._reads.get(key)) for key in raw]
+            await self._reads.get_many(missing, self._left())
+        return [self._writes.get(key, self._reads.keys.get(key)) for key in raw]
 
     def _needs_request(self, key: bytes) -> bool:
         """Return whether reading a key needs a request. If a reservation has returned its value, record that read."""
-        if key in self._reads or self._writes.replaces(key):
+        if key in self._reads.keys or self._writes.replaces(key):
             return False
         if key not in self._known or self._outcome is not None or self._is_sealed:
             return True
-        self._reads[key] = self._known[key]
+        self._reads.keys[key] = self._known[key]
         return False
 
     async def _reserve_for_update(self, keys: list[bytes]) -> None:
@@ -237,21 +240,22 @@ class Transaction:
 
         self._reservation.will_use((first,))
         page_size = PAGE_KEYS if limit is None else int(min(limit + self._writes.deletes_max(first, last), PAGE_KEYS))
-        until = None if last == END_OF_KEYS else last
-        scan = self._client.range(first, until, page_size=page_size, descending=descending, timeout=timeout)
 
-        # Buffered puts of new keys do not count toward the limit here, because unread keys may precede them.
-        found: dict[bytes, KeyValue] = {}
-        while not scan.ended and (limit is None or self._writes.count_kept(found) < limit):
-            found.update((kv.key, kv) for kv in await scan.page())
-        rows = list(islice(self._writes.apply_to(found, first, last, descending=descending), limit))
+        def is_enough(keys: Iterable[bytes]) -> bool:
+            # Buffered puts of new keys do not count toward the limit here, because unread keys may precede them.
+            return limit is not None and self._writes.count_kept(keys) >= limit
 
-        if len(rows) == limit and descending:
-            first = rows[-1].key
-        elif len(rows) == limit:
-            last = next_key(rows[-1].key)
-        assert scan.position is not None, "the scan has read a page"
-        self._ranges += _unchanged_since(scan.position, first, last)
+        found, position = await self._reads.scan(
+            (first, last), is_enough, page_size=page_size, descending=descending, timeout=timeout
+        )
+        try:
+            rows = list(islice(self._writes.apply_to(found, first, last, descending=descending), limit))
+            if len(rows) == limit and descending:
+                first = rows[-1].key
+            elif len(rows) == limit:
+                last = next_key(rows[-1].key)
+        finally:  # NotACounter depends on the range too.
+            self._reads.add_range(position, first, last)
         return rows
 
     def put(
@@ -378,8 +382,10 @@ class Transaction:
         if self._outcome is None:
             self._outcome = OutcomeUnknown("the commit was cancelled or is still in flight")
             self._acks.is_open = False
+            self._reads.allows_unconfirmed = False
             try:
                 self._outcome = await self._commit()
+                self._reads.has_unconfirmed &= not self._outcome
             except Exception as error:
                 self._outcome = error
             finally:
@@ -406,6 +412,10 @@ class Transaction:
                 if error.detail.reason != RESERVED:
                     raise
                 self._reservation.conflict_key = error.detail.key or self._reservation.conflict_key
+            except Permanent as error:
+                if await self._may_blame_outdated_reads(error):
+                    return False
+                raise
 
             # Nothing that was read may have changed yet. The same writes are then committed in their turn.
             if await self._reserve_again(deadline, was_rejected=True):
@@ -413,10 +423,14 @@ class Transaction:
             self._reservation.values = None
             timeout = deadline - self._reservation.deadline(0)
 
+    async def _may_blame_outdated_reads(self, rejection: Permanent) -> bool:
+        """Return whether a commit that was rejected, for example as too large, was computed from outdated reads."""
+        return self._reads.has_unconfirmed and not isinstance(rejection, _NEVER_RETRIED) and not await self.holds()
+
     async def _send_commit(
         self, operations: list[Operation[Any]], reservation: int | None, timeout: float | None
     ) -> bool:
-        unchanged = self._unchanged()
+        unchanged = self._reads.compares()
         reads = [Txn(unchanged)] if self._required else []  # Distinguishes a conflict from a false requirement.
         compares = CommitCompares([*unchanged, *self._required], reservation if operations else None)
         if self._acks.jobs:
@@ -427,14 +441,14 @@ class Transaction:
         self.revision = done.revision
 
         if done.succeeded and compares.reservation:
-            self._reservation.committed({*self._read_keys(), *self._writes.written()})
+            self._reservation.committed({*self._reads.spans(), *self._writes.written()})
         if not done.succeeded and reads and done[reads[0]].succeeded:
             raise Aborted("a compare that was passed to require() is false")
         return done.succeeded
 
     async def _reserve_again(self, deadline: float, *, was_rejected: bool) -> bool:
         """Reserve everything that this run has used. Return whether a key that it has read is known to have changed."""
-        keys: Footprint = dict.fromkeys(self._read_keys(), READS)
+        keys: Footprint = dict.fromkeys(self._reads.spans(), READS)
         for each in (*self._writes.written(), *((key, b"") for key in self._for_update)):
             keys[each] = keys.get(each, 0) | WRITES
 
@@ -442,39 +456,58 @@ class Transaction:
         self._reservation.values = values
         return self._note_changed(values)
 
-    def _read_keys(self) -> list[tuple[bytes, bytes]]:
-        """Return the keys and ranges that were read, each as its start and its range end, which is b"" for a key."""
-        return [*((key, b"") for key in self._reads), *((each.wire.key, each.wire.range_end) for each in self._ranges)]
-
     def _used_keys(self) -> Iterator[bytes]:
         """Yield the start of each key and range that was read or written."""
-        for key, _ in (*self._read_keys(), *self._writes.written()):
+        for key, _ in (*self._reads.spans(), *self._writes.written()):
             yield key
         yield from self._acks.keys()
 
     def _note_changed(self, values: Values) -> bool:
         """Return whether one of `values` differs from what the transaction has read, and record its key for errors."""
-        for key, read in self._reads.items():
-            if key in values and _revision_of(values[key]) != _revision_of(read):
-                self._reservation.conflict_key = key
-                return True
-        return False
+        changed = self._reads.first_changed(values)
+        if changed is not None:
+            self._reservation.conflict_key = changed
+        return changed is not None
 
     async def _find_conflict(self) -> None:
         """Find a key that has changed, after a commit has failed. If no key has, name a range that was read."""
-        read = self._read_keys()
-        if len(read) > 1 and self._reads:
+        read = self._reads.spans()
+        if len(read) > 1 and (keys := list(self._reads.keys)):
             await self._reservation.reserver.move_to_loop()
             with suppress(OstrakaError):  # The caller needs the conflict, not the failure of this lookup.
-                found = await self._client.get_many(self._reads, timeout=self._timeout())
-                if not self._note_changed(dict(zip(self._reads, found, strict=True))) and self._ranges:
-                    self._reservation.conflict_key = self._ranges[0].wire.key
+                found = await self._client.get_many(keys, timeout=self._timeout())
+                if not self._note_changed(dict(zip(keys, found, strict=True))) and self._reads.ranges:
+                    self._reservation.conflict_key = self._reads.ranges[0].wire.key
         elif read:
             self._reservation.conflict_key = read[0][0]
 
-    async def _has_conflict(self) -> bool:
-        """Return whether something that the transaction read has changed, and it has definitely written nothing."""
-        return not await self.holds() if self._outcome is None else self._outcome is False
+    async def _must_retry(self, error: BaseException) -> bool:
+        """Return whether the function must run again instead of raising `error`, because its reads were not current.
+
+        Raises OstrakaError if that cannot be determined, or if it cannot run again.
+        """
+        reads = self._reads
+        reads.allows_unconfirmed = False
+        if error is reads.outage:
+            reads.has_unconfirmed = False
+
+        if self._outcome is None:
+            return not await self.holds()
+        if isinstance(self._outcome, bool):
+            return not self._outcome
+        if error is self._outcome or not reads.has_unconfirmed:
+            return False
+
+        # The function's own commit has failed without validating the reads, and may have been applied.
+        with suppress(OstrakaError):
+            if await self.holds():
+                return False
+        raise self._outcome
+
+    def _is_lone_unconfirmed_read(self) -> bool:
+        """Return whether the run has done nothing but make one unconfirmed read."""
+        needs_commit = self._writes or self._jobs or self._acks.jobs or self._required or self._fence is not None
+        return self._reads.has_unconfirmed and len(self._reads) == 1 and not needs_commit
 
     def _left(self) -> float | None:
         """Return the timeout for the transaction's next read.
@@ -503,28 +536,26 @@ class Transaction:
 
     def _seal(self) -> None:
         """Reject further reads, such as those of a lazy iterator, once the transaction function has returned."""
-        self._is_active, self._is_sealed = False, True
+        self._is_active = False
+        self._is_sealed = True
+        self._reads.allows_unconfirmed = False
+        self._reads.outage = None  # Its traceback would form a reference cycle.
 
     async def holds(self) -> bool:
-        """Return whether all reads of the transaction so far are consistent with one point in time."""
-        compares = self._unchanged()
-        return len(compares) < 2 or (await self._txn(compares, self._timeout())).succeeded
+        """Return whether all reads of the transaction so far were current at one point in time since it began."""
+        return await self._explained(self._reads.holds())
 
     async def _txn(self, compares: list[Compare], timeout: float | None, **rest: Any) -> TxnResult:
         return await self._explained(self._client.txn(compares, **rest, timeout=timeout))
 
-    async def _explained(self, request: Awaitable[TxnResult]) -> TxnResult:
+    async def _explained(self, request: Awaitable[Result]) -> Result:
         try:
             return await request
         except TooLarge as error:
-            if self._ranges:
+            if self._reads.ranges:
                 error.add_note("The commit compares everything that was read: each key, and each range once per shard.")
                 error.add_note("To read fewer keys of a range, pass limit= to tx.range().")
             raise
-
-    def _unchanged(self) -> list[Compare]:
-        of_keys = [mod_revision(key) == _revision_of(kv) for key, kv in self._reads.items()]
-        return [*of_keys, *self._ranges]
 
     async def __aenter__(self) -> Self:
         self._enter()
@@ -579,8 +610,8 @@ class Attempts:
                 transaction = self.transaction()
                 try:
                     result = await _awaitable(function(transaction))
-                except Exception:
-                    if not await transaction._has_conflict():
+                except BaseException as error:
+                    if is_interruption(error) or not await transaction._must_retry(error):
                         raise
                 else:
                     if await transaction.commit():
@@ -596,7 +627,9 @@ class Attempts:
         self._seal()
 
         self._current = Transaction(self._client, self._fence, self._left, self._reservation)
-        if previous is not None:
+        if previous is None:
+            self._current._reads.allow_unconfirmed()
+        else:
             self._current._acks.continue_from(previous._acks)
         self._current._enter()
         return self._current
@@ -632,6 +665,8 @@ class Attempts:
 
         reservation = self._reservation
         reservation.conflicts += 1
+        if self._current._is_lone_unconfirmed_read():  # The same read cannot conflict once it is confirmed.
+            return
         if reservation.is_supported and reservation.values is None:  # Otherwise the commit has already waited.
             await self._current._reserve_again(self._deadline, was_rejected=False)
 
@@ -649,21 +684,6 @@ class Attempts:
         if self._is_at_head:
             self._is_at_head = False
             self._queue.leave()
-
-
-def _unchanged_since(position: Position, start: bytes, range_end: bytes) -> Iterator[Compare]:
-    """Yield a compare for each shard of a position that overlaps a range: its part of the range has not changed."""
-    parts = position.wire.parts
-    ends = [*(part.start for part in parts[1:]), END_OF_KEYS]
-    for part, part_end in zip(parts, ends, strict=True):
-        key = max(part.start, start)
-        until = min({part_end, range_end} - {END_OF_KEYS}, default=END_OF_KEYS)
-        if until == END_OF_KEYS or key < until:
-            yield Compare(kv_pb2.Compare(key=key, range_end=until, unchanged_since=part.revision))
-
-
-def _revision_of(kv: KeyValue | None) -> int:
-    return 0 if kv is None else kv.mod_revision
 
 
 def _awaitable(result: Awaitable[Result]) -> Awaitable[Result]:

@@ -36,7 +36,7 @@ class Effect(Enum):
 READ, WRITE, READ_WRITE, LOCK, ADMIN, EXEMPT, NESTS, NODES, *NEUTRAL = Effect
 DATA, VIEW, LEASE, ROUTE, DELIVERY, REPLACED, SELF, RESTRICTED = NEUTRAL
 
-_FRESHNESS = "strength revision max_staleness_ms min_revision at_unix_ms"
+_FRESHNESS = "strength revision max_staleness_ms min_revision at_unix_ms unconfirmed"
 
 _OSTRAKA: Mapping[str, Mapping[Effect, str]] = {
     # Envelopes
@@ -60,7 +60,7 @@ _OSTRAKA: Mapping[str, Mapping[Effect, str]] = {
     "CloseRequest": {ROUTE: "shard", DELIVERY: "client"},
     # Keys
     "GetRequest": {READ: "key", VIEW: _FRESHNESS},
-    "GetsRequest": {READ: "keys", DELIVERY: "any_shards takes_columns"},
+    "GetsRequest": {READ: "keys", VIEW: "unconfirmed", DELIVERY: "any_shards takes_columns"},
     "RangeRequest": {
         READ: "key range_end",
         EXEMPT: "count_only without_count",

@@ -13,7 +13,7 @@ from ostraka._blocking.generated.transactions import TransactionMethods
 from ostraka._blocking.loop_thread import Portal
 from ostraka._blocking.queue import Job
 from ostraka._calls.bulk import key_windows
-from ostraka._client.transactional import check_not_generator
+from ostraka._client.transactional import check_not_generator, is_interruption
 from ostraka._codec import Bytes, Duration, Leased
 from ostraka._shared.deprecation import deprecated, warns_of_positional_end
 from ostraka._typed.jobs import BaseTypedJob
@@ -194,8 +194,8 @@ def transact(portal: Portal, attempts: transactions.Attempts, function: Callable
             transaction = Transaction(portal, attempts.transaction())
             try:
                 result = function(transaction)
-            except Exception:
-                if not portal.run(transaction._inner._has_conflict(), is_short=True):
+            except BaseException as error:
+                if is_interruption(error) or not portal.run(transaction._inner._must_retry(error), is_short=True):
                     raise
             else:
                 if inspect.iscoroutine(result):

@@ -89,6 +89,7 @@ CROSS_SHARD_BATCHES_LEVEL: Final = 12
 Request = TypeVar("Request")
 Result = TypeVar("Result")
 Task = asyncio.Task[None]
+Read = Callable[[Command, bytes, float], Awaitable[Reply]]
 TxnOutcome = TxnResponse | ErrorDetail | None
 """The response to a transaction in a batch, the reason for its rejection, or None if it must be sent separately."""
 Lane = tuple[int | frozenset[int], float | None]
@@ -107,7 +108,10 @@ class Batcher:
         self._writer = writer
         self._clock = clock
         self._puts = _Queue(self._send_puts, caller, clock, writer, timeout)
-        self._gets = _Queue(self._send_gets, caller, clock, None, timeout)
+        self._gets = _Queue(partial(self._send_gets, self._read), caller, clock, None, timeout)
+        at_leader = partial(self._send_gets, self._read_at_leader)
+        self._leader_gets = _Queue(at_leader, caller, clock, None, timeout)
+        self._unconfirmed_gets = _Queue(partial(at_leader, is_unconfirmed=True), caller, clock, None, timeout)
         self._writes = _Queue(self._send_writes, caller, clock, writer, timeout)
         self._txns = _Queue(partial(self._send_txns, "txns"), caller, clock, writer, timeout)
         self._cross_shard_txns = _Queue(partial(self._send_txns, "cross_shard_txns"), caller, clock, writer, timeout)
@@ -121,6 +125,14 @@ class Batcher:
     def get(self, key: bytes, timeout: float) -> Coroutine[Any, Any, KeyValue | None]:
         """Return a coroutine that reads a key linearizably."""
         return self._gets.call(key, key, timeout)
+
+    def get_at_leader(self, key: bytes, timeout: float) -> Coroutine[Any, Any, KeyValue | None]:
+        """Return a coroutine that reads a key linearizably at its shard's leader."""
+        return self._leader_gets.call(key, key, timeout)
+
+    def get_unconfirmed(self, key: bytes, timeout: float) -> Coroutine[Any, Any, KeyValue | None]:
+        """Return a coroutine that reads a key at a leader that may have been replaced. Validate the result."""
+        return self._unconfirmed_gets.call(key, key, timeout)
 
     async def write(self, command: Command, key: bytes, timeout: float) -> Reply:
         """Execute any write that a `BatchRequest` accepts, and return its successful reply."""
@@ -167,7 +179,8 @@ class Batcher:
 
     async def close(self) -> None:
         """Wait until every batch has ended. Close the caller first, which ends them."""
-        for queue in (self._puts, self._gets, self._writes, self._txns, self._cross_shard_txns):
+        gets = self._gets, self._leader_gets, self._unconfirmed_gets
+        for queue in (self._puts, *gets, self._writes, self._txns, self._cross_shard_txns):
             await queue.close()
 
     async def _put_alone(self, key: bytes, value: bytes, timeout: float) -> PutResult:
@@ -221,22 +234,29 @@ class Batcher:
         except AnswerLost as lost:  # The batch was applied, but that says nothing about any one member.
             raise OutcomeUnknown(f"the response to the batch that contained this write was lost: {lost.why}") from None
 
-    async def _send_gets(self, keys: Sequence[bytes], timeout: float) -> Sequence[KeyValue | None]:
+    async def _send_gets(
+        self, read: Read, keys: Sequence[bytes], timeout: float, *, is_unconfirmed: bool = False
+    ) -> Sequence[KeyValue | None]:
         command = Command()
         if len(keys) == 1:
             command.get.key = keys[0]
-            return [get_result((await self._read(command, keys[0], timeout)).get)]
+            command.get.unconfirmed = is_unconfirmed
+            return [get_result((await read(command, keys[0], timeout)).get)]
         different = list(dict.fromkeys(keys))
         command.gets.keys.extend(different)
         command.gets.takes_columns = True
-        page = (await self._read(command, keys[0], timeout)).range
+        command.gets.unconfirmed = is_unconfirmed
+        page = (await read(command, keys[0], timeout)).range
         if page.count < len(different):  # The response was full, so the queue sends the remaining keys again.
             were_read = frozenset(different[: page.count])
             keys = list(takewhile(were_read.__contains__, keys))
         return list(map(by_key(page).get, keys))
 
-    async def _read(self, command: Command, key: bytes, timeout: float) -> Reply:
-        return await self._caller.read(command.SerializeToString(), key, timeout=timeout)
+    def _read(self, command: Command, key: bytes, timeout: float) -> Awaitable[Reply]:
+        return self._caller.read(command.SerializeToString(), key, timeout=timeout)
+
+    def _read_at_leader(self, command: Command, key: bytes, timeout: float) -> Awaitable[Reply]:
+        return self._caller.call(command.SerializeToString(), key, write=False, timeout=timeout)
 
 
 class _Call(Generic[Request, Result]):

@@ -1,15 +1,23 @@
-"""Implements the `@client.transactional` decorator for both the synchronous client and the asyncio client."""
+"""The `@client.transactional` decorator, and the checks of transaction functions that both clients share."""
 
 from __future__ import annotations
 
+import asyncio
 import functools
 import inspect
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from traceback import walk_tb
+from types import FrameType
 from typing import Any, Final
 
 _OWNER_NAMES: Final = frozenset(("self", "cls"))
 _TRANSACTION_NAMES: Final = frozenset(("tx", "txn", "transaction"))
+
+_INTERRUPTIONS: Final = (asyncio.CancelledError, KeyboardInterrupt, GeneratorExit)
+_GREENLET_PACKAGES: Final = frozenset(("greenlet", "gevent", "eventlet"))
+_WAITING_MODULE: Final = "ostraka._blocking.loop_thread"
+"""The module in which a thread waits for a call. The SDK itself raises only subclasses of `Exception`."""
 
 
 def decorate(function: Callable[..., Any], kind: type, transact: Callable[[Any], Any]) -> Callable[..., Any]:
@@ -56,3 +64,31 @@ def check_not_generator(function: Callable[..., Any]) -> None:
                 "a transaction function cannot be a generator, because its body would run after the commit: "
                 "collect the values in a list and return it"
             )
+
+
+def is_interruption(error: BaseException) -> bool:
+    """Return whether an exception was thrown into a transaction function, instead of being its outcome.
+
+    Another run would not raise it again, so a retry would lose a cancellation, a time limit or a request to stop.
+    """
+    if isinstance(error, _INTERRUPTIONS):
+        return True
+
+    frames = [frame for frame, _ in walk_tb(error.__traceback__)]
+    if not isinstance(error, Exception):
+        was_waiting = any(each.f_globals.get("__name__") == _WAITING_MODULE for each in frames)
+        if was_waiting or any(_package(each.__module__) in _GREENLET_PACKAGES for each in type(error).__mro__):
+            return True
+    return any(map(_is_signal_handler, frames[1:], frames))
+
+
+def _package(module: str) -> str:
+    return module.partition(".")[0]
+
+
+def _is_signal_handler(frame: FrameType, interrupted: FrameType) -> bool:
+    """Return whether a function was called with the frame below it as an argument, as Python calls signal handlers."""
+    names, variadic, _, values = inspect.getargvalues(frame)
+    rest = values.get(variadic or "")
+    arguments = (*map(values.get, names), *(rest if isinstance(rest, tuple) else ()))
+    return any(each is interrupted for each in arguments)

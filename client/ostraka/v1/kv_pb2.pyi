@@ -82,6 +82,7 @@ class GetRequest(_message.Message):
     MAX_STALENESS_MS_FIELD_NUMBER: _builtins.int
     MIN_REVISION_FIELD_NUMBER: _builtins.int
     AT_UNIX_MS_FIELD_NUMBER: _builtins.int
+    UNCONFIRMED_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
     strength: _common_pb2.Strength.ValueType
     """The consistency level of the read. The default is LINEARIZABLE."""
@@ -98,6 +99,12 @@ class GetRequest(_message.Message):
     the leaders' clocks, with a precision of about one second. 0 reads the current state. It cannot be combined with
     `revision`.
     """
+    unconfirmed: _builtins.bool
+    """Lets the shard's leader respond without confirming with a majority that it still leads. The result is committed
+    data, but it is outdated if that leader has been replaced. Set this only if you validate the result afterwards, for
+    example with a compare of its mod_revision. It has no effect together with any other option of this message, inside
+    a transaction, or on a node before release 0.6.
+    """
     def __init__(
         self,
         *,
@@ -107,10 +114,11 @@ class GetRequest(_message.Message):
         max_staleness_ms: _builtins.int = ...,
         min_revision: _builtins.int = ...,
         at_unix_ms: _builtins.int = ...,
+        unconfirmed: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_unix_ms", b"at_unix_ms", "key", b"key", "max_staleness_ms", b"max_staleness_ms", "min_revision", b"min_revision", "revision", b"revision", "strength", b"strength"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_unix_ms", b"at_unix_ms", "key", b"key", "max_staleness_ms", b"max_staleness_ms", "min_revision", b"min_revision", "revision", b"revision", "strength", b"strength", "unconfirmed", b"unconfirmed"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -165,6 +173,7 @@ class GetsRequest(_message.Message):
     KEYS_FIELD_NUMBER: _builtins.int
     ANY_SHARDS_FIELD_NUMBER: _builtins.int
     TAKES_COLUMNS_FIELD_NUMBER: _builtins.int
+    UNCONFIRMED_FIELD_NUMBER: _builtins.int
     any_shards: _builtins.bool
     """Allows keys from several shards. The results then come in any order, with the header of the first key's shard. If
     one of the shards cannot respond immediately, the request fails with INVALID; send a separate request for each
@@ -174,6 +183,8 @@ class GetsRequest(_message.Message):
     """Allows the node to return `columns` instead of `kvs`, which takes about half the CPU time on both sides. The client
     must accept both forms.
     """
+    unconfirmed: _builtins.bool
+    """See GetRequest.unconfirmed."""
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """The keys to read, 1 to 4096. They must be in one shard unless `any_shards` is set."""
@@ -184,10 +195,11 @@ class GetsRequest(_message.Message):
         keys: _abc.Iterable[_builtins.bytes] | None = ...,
         any_shards: _builtins.bool = ...,
         takes_columns: _builtins.bool = ...,
+        unconfirmed: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["any_shards", b"any_shards", "keys", b"keys", "takes_columns", b"takes_columns"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["any_shards", b"any_shards", "keys", b"keys", "takes_columns", b"takes_columns", "unconfirmed", b"unconfirmed"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -253,6 +265,7 @@ class RangeRequest(_message.Message):
     POSITION_FIELD_NUMBER: _builtins.int
     AT_UNIX_MS_FIELD_NUMBER: _builtins.int
     WITHOUT_COUNT_FIELD_NUMBER: _builtins.int
+    UNCONFIRMED_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
     """The first key of the range. It must not be empty; use one zero byte to start at the lowest key."""
     range_end: _builtins.bytes
@@ -289,6 +302,8 @@ class RangeRequest(_message.Message):
     """Reads the range as it was at this time. See GetRequest.at_unix_ms."""
     without_count: _builtins.bool
     """Leaves `count` at 0. Set it if you do not need the count, because counting scans the whole range."""
+    unconfirmed: _builtins.bool
+    """See GetRequest.unconfirmed. It applies only to a LINEARIZABLE read of the current state."""
     @_builtins.property
     def position(self) -> _common_pb2.Position:
         """Reads each shard at its revision in this position, which an earlier response returned. It is not allowed in a
@@ -316,10 +331,11 @@ class RangeRequest(_message.Message):
         position: _common_pb2.Position | None = ...,
         at_unix_ms: _builtins.int = ...,
         without_count: _builtins.bool = ...,
+        unconfirmed: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["position", b"position"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_unix_ms", b"at_unix_ms", "count_only", b"count_only", "key", b"key", "keys_only", b"keys_only", "limit", b"limit", "max_create_revision", b"max_create_revision", "max_mod_revision", b"max_mod_revision", "max_staleness_ms", b"max_staleness_ms", "min_create_revision", b"min_create_revision", "min_mod_revision", b"min_mod_revision", "min_revision", b"min_revision", "position", b"position", "range_end", b"range_end", "revision", b"revision", "sort_order", b"sort_order", "sort_target", b"sort_target", "strength", b"strength", "without_count", b"without_count"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_unix_ms", b"at_unix_ms", "count_only", b"count_only", "key", b"key", "keys_only", b"keys_only", "limit", b"limit", "max_create_revision", b"max_create_revision", "max_mod_revision", b"max_mod_revision", "max_staleness_ms", b"max_staleness_ms", "min_create_revision", b"min_create_revision", "min_mod_revision", b"min_mod_revision", "min_revision", b"min_revision", "position", b"position", "range_end", b"range_end", "revision", b"revision", "sort_order", b"sort_order", "sort_target", b"sort_target", "strength", b"strength", "unconfirmed", b"unconfirmed", "without_count", b"without_count"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

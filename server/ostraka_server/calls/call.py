@@ -24,7 +24,7 @@ from ostraka_server.calls.phases import Phase, Trail
 from ostraka_server.commands.bounds import Bounds
 from ostraka_server.commands.members import remove_members
 from ostraka_server.commands.spec import CommandSpec
-from ostraka_server.commands.table import BATCH, COMMIT, FENCED, PUTS, STAGE, TXN, Request, request_in
+from ostraka_server.commands.table import BATCH, COMMIT, FENCED, GETS, PUTS, STAGE, TXN, Request, request_in
 
 _FIRST_PHASE: Final[Phase] = Phase.QUEUE
 
@@ -69,6 +69,7 @@ class Call:
         "is_read",
         "is_relayed",
         "is_shared",
+        "is_unconfirmed",
         "needs_leader",
         "parsed",
         "phase",
@@ -105,6 +106,12 @@ class Call:
         """Whether the request changes nothing, and is therefore safe to repeat."""
         self.is_local_read = spec.has_read_options and request.strength != LINEARIZABLE
         """Whether a replica may serve the request without a read index, if its state is recent enough."""
+        self.is_unconfirmed: bool = (
+            request.unconfirmed and _reads_current_state(request)
+            if spec.has_read_options
+            else spec is GETS and request.unconfirmed
+        )
+        """Whether a leader may serve the request without a read index, because the caller validates the result."""
         self.is_long_poll = spec.long_poll(request)
         """Whether the request waits for an event, and uses no CPU until then."""
         self.received_at = received_at
@@ -121,8 +128,8 @@ class Call:
         """Whether a node that cannot reach the leader relayed the call to this node, which may forward it once more."""
         self.is_cross_shard = False
         """Whether the request spans shards, according to this node's shard layout."""
-        self.needs_leader = False
-        """Whether a follower has passed this read on, because transactions kept claiming its keys."""
+        self.needs_leader = self.is_unconfirmed
+        """Whether a follower passes this read on: it is unconfirmed, or transactions kept claiming its keys."""
         self.is_done = False
         """Whether the caller has received its reply or has cancelled the call."""
         self.queue: Queue | None = None
@@ -201,6 +208,10 @@ class Call:
         if self._ended is not None:
             self._ended(self, reply)
         self._on_reply(reply)
+
+
+def _reads_current_state(request: GetRequest | RangeRequest) -> bool:
+    return request.strength == LINEARIZABLE and not (request.revision or request.min_revision or request.at_unix_ms)
 
 
 async def await_reply(start: Callable[[Callable[[Reply], None]], Call | None]) -> Reply:

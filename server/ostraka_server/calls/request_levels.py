@@ -72,10 +72,13 @@ IGNORABLE: Final[Mapping[str, str]] = {
     "ostraka.v1.Call.elsewhere": "An older node waits for its leader instead, which only takes longer.",
     "ostraka.v1.ChangesRequest.write_order": "A cluster with an older node records no order of writes.",
     "ostraka.v1.CompareRangeRequest.by_checksums": "An older node compares the values, which only takes longer.",
+    "ostraka.v1.GetRequest.unconfirmed": "An older node confirms the read, which only takes longer.",
     "ostraka.v1.GetsRequest.any_shards": "A cluster with an older node has only one shard.",
     "ostraka.v1.GetsRequest.takes_columns": "An older node returns rows, which the caller must accept as well.",
+    "ostraka.v1.GetsRequest.unconfirmed": "An older node confirms the read, which only takes longer.",
     "ostraka.v1.HashRangeRequest.by_checksums": "The response says which kind of hash the node has computed.",
     "ostraka.v1.RangeRequest.position": "The SDK also sends the equivalent revision, or detects that it was ignored.",
+    "ostraka.v1.RangeRequest.unconfirmed": "An older node confirms the read, which only takes longer.",
     "ostraka.v1.StatusRequest.samples": "An older node returns no samples.",
 }
 """Fields that an older node may ignore, each with the reason why that is safe. They never affect replicated state."""

@@ -251,7 +251,9 @@ class Group:
     # Requests
 
     def submit(self, call: Call) -> None:
-        """Accept a write, or a read that needs a read index."""
+        """Accept a write, or a read that may need a read index."""
+        if call.is_unconfirmed and self._serves_unconfirmed_reads():
+            return self.read_locally(call)
         if call.spec is CHANGES:
             if self.serves_reads and self.watches.can_serve(call):
                 return self.read_locally(call)
@@ -525,6 +527,13 @@ class Group:
             self._host.wake()
 
     # Internals
+
+    def _serves_unconfirmed_reads(self) -> bool:
+        """Return whether the state has every acknowledged write, unless another leader has replaced this one.
+
+        A closed shard rejects reads, and the caller could not validate such an error.
+        """
+        return not self.applier.lost and self.replica.has_applied_barrier and not self._is_restoring
 
     def _notify(self) -> None:
         for listener in tuple(self.listeners):

@@ -48,7 +48,7 @@ class TransactionMethods(Wrapper[aio.Transaction]):
         return self._call(lambda inner: inner.commit(), is_short=True)
 
     def holds(self) -> bool:
-        """Return whether all reads of the transaction so far are consistent with one point in time."""
+        """Return whether all reads of the transaction so far were current at one point in time since it began."""
         return self._call(lambda inner: inner.holds(), is_short=True)
 
     def range(
