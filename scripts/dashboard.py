@@ -347,6 +347,21 @@ NODES: Line = (
     ),
 )
 
+LINKS: Line = (
+    Graph(
+        "Round trip between nodes",
+        "The round trip from each node to its most distant peer. `ostraka status --links` shows every link.",
+        {"{{instance}}": 'max by (instance) (ostraka_replica_round_trip_seconds{job="$job"})'},
+        unit="s",
+    ),
+    Graph(
+        "Backlog between nodes",
+        "The bytes that wait to be sent to each node. A lasting backlog shows a saturated link or a slow node.",
+        {"to {{member}}": 'sum by (member) (ostraka_replica_unsent_bytes{job="$job"})'},
+        unit="bytes",
+    ),
+)
+
 MEMBERSHIP: Line = (
     Graph(
         "Voters that can fail",
@@ -466,7 +481,7 @@ def build() -> str:
             "Locks, leases and transactions": [HELD, CONTENTION],
             "Watches": [WATCHES],
             "Access control": [ACCESS],
-            "Nodes": [NODES],
+            "Nodes": [NODES, LINKS],
             "Placement": [MEMBERSHIP, PLACEMENT],
         },
     )

@@ -77,8 +77,8 @@ class ClusterNode:
             advertise_replica=Address(name, 7501),
             advertise_client=Address(name, 7401),
         )
-        peers: Any = Fake(is_reachable=lambda node: not {node, name} & cluster.cut_off)
-        links: Any = Fake(problems=list)
+        peers: Any = Fake(is_reachable=lambda node: not {node, name} & cluster.cut_off, unsent_bytes={})
+        links: Any = Fake(problems=list, report=lambda: Fake(peers=()))
         handshake: Any = Fake(known={}, announcement=Fake(members=[Identity(name, ((0, 1),))]))
         founders = {
             node: Identity(node, tuple((number, group.replica.id) for number, group in groups.items()))
@@ -97,6 +97,7 @@ class ClusterNode:
             lambda: serving,
             roster=self.roster,
             access=self.access,
+            round_trip=lambda node: None,
         )
         unused: Any = None
         self.admin = Dispatcher(

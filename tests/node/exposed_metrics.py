@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from types import SimpleNamespace
 from typing import cast
 
+from ostraka.v1.cluster_pb2 import LinkStatus
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import GetRequest, PutRequest
 from ostraka.v1.quota_pb2 import Quota
@@ -31,6 +32,7 @@ def exposed() -> str:
     node.execute(PUT, NO_KEY)
     node.group.replica.ignored["late promise"] += 1
     node.rpcs.handled[0] += 1
+    node.status.links = lambda: [LinkStatus(node="n2", up=True, round_trip_ms=120)]
     node.serving.quotas.describe = lambda: [Quota(prefix=prefix) for prefix in (b"", b'""', b"\xff", b"\\xff")]
     object.__setattr__(node.serving, "census", SimpleNamespace(counts={b"mail": QueueCount(1, 2, 3, 4, 5.5)}))
     text = node.metrics.exposition().decode()

@@ -22,7 +22,12 @@ class NodeStatus(NamedTuple):
 def admitted(report: NodesResponse) -> list[Node]:
     """Return the nodes that are active or leaving, sorted by name, with n9 before n10."""
     nodes = (node for node in report.nodes if node.state in (Node.ACTIVE, Node.LEAVING))
-    return sorted(nodes, key=lambda node: re.sub("[0-9]+", lambda digits: digits[0].zfill(20), node.node))
+    return sorted(nodes, key=lambda node: natural_order(node.node))
+
+
+def natural_order(name: str) -> str:
+    """Return a sort key by which n9 precedes n10."""
+    return re.sub("[0-9]+", lambda digits: digits[0].zfill(20), name)
 
 
 def by_name(report: NodesResponse) -> dict[str, Node]:

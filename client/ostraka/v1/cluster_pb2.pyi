@@ -104,6 +104,7 @@ class StatusResponse(_message.Message):
     CERTIFICATE_EXPIRES_MS_FIELD_NUMBER: _builtins.int
     CONTENDED_KEYS_FIELD_NUMBER: _builtins.int
     CLUSTER_NAME_FIELD_NUMBER: _builtins.int
+    LINKS_FIELD_NUMBER: _builtins.int
     version: _builtins.str
     """The version of the node's software."""
     uptime_ms: _builtins.int
@@ -147,6 +148,10 @@ class StatusResponse(_message.Message):
         them. Available since 0.5.
         """
 
+    @_builtins.property
+    def links(self) -> _containers.RepeatedCompositeFieldContainer[Global___LinkStatus]:
+        """The links from this node to all other nodes. Available since 0.6."""
+
     def __init__(
         self,
         *,
@@ -165,14 +170,49 @@ class StatusResponse(_message.Message):
         certificate_expires_ms: _builtins.int = ...,
         contended_keys: _abc.Iterable[Global___ContendedKey] | None = ...,
         cluster_name: _builtins.str = ...,
+        links: _abc.Iterable[Global___LinkStatus] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate_expires_ms", b"certificate_expires_ms", "cluster_name", b"cluster_name", "contended_keys", b"contended_keys", "declines_shards", b"declines_shards", "feature_level", b"feature_level", "header", b"header", "locks", b"locks", "problems", b"problems", "ready", b"ready", "replicas", b"replicas", "samples", b"samples", "transactions", b"transactions", "trusts_any_name", b"trusts_any_name", "uptime_ms", b"uptime_ms", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate_expires_ms", b"certificate_expires_ms", "cluster_name", b"cluster_name", "contended_keys", b"contended_keys", "declines_shards", b"declines_shards", "feature_level", b"feature_level", "header", b"header", "links", b"links", "locks", b"locks", "problems", b"problems", "ready", b"ready", "replicas", b"replicas", "samples", b"samples", "transactions", b"transactions", "trusts_any_name", b"trusts_any_name", "uptime_ms", b"uptime_ms", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___StatusResponse: _TypeAlias = StatusResponse  # noqa: Y015
+
+@_typing.final
+class LinkStatus(_message.Message):
+    """The link from the reporting node to another node."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_FIELD_NUMBER: _builtins.int
+    UP_FIELD_NUMBER: _builtins.int
+    ROUND_TRIP_MS_FIELD_NUMBER: _builtins.int
+    UNSENT_BYTES_FIELD_NUMBER: _builtins.int
+    node: _builtins.str
+    """The name of the other node."""
+    up: _builtins.bool
+    """True if messages flow in both directions."""
+    round_trip_ms: _builtins.float
+    """The shortest round trip of the last minute. It is 0 if the link is down or has not been measured."""
+    unsent_bytes: _builtins.int
+    """The backlog: the bytes that wait to be sent to the other node."""
+    def __init__(
+        self,
+        *,
+        node: _builtins.str = ...,
+        up: _builtins.bool = ...,
+        round_trip_ms: _builtins.float = ...,
+        unsent_bytes: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["node", b"node", "round_trip_ms", b"round_trip_ms", "unsent_bytes", b"unsent_bytes", "up", b"up"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LinkStatus: _TypeAlias = LinkStatus  # noqa: Y015
 
 @_typing.final
 class ContendedKey(_message.Message):

@@ -113,6 +113,10 @@ def reachable(node: NodeStatus) -> Labelled:
     return {(member.node,): member.reachable for member in node.members}
 
 
+def round_trips(node: NodeStatus) -> Labelled:
+    return {(link.node,): link.round_trip_ms / 1000 for link in node.links() if link.round_trip_ms}
+
+
 def problem_kinds(node: NodeStatus) -> Labelled:
     found = {problem.kind for problem in node.monitor.current()}
     return {(kind.value,): kind in found for kind in problems.Kind}
@@ -589,6 +593,13 @@ OF_NODE: tuple[Metric[NodeStatus], ...] = (
         "ostraka_member_reachable",
         "1 if this node has an outgoing connection to the member.",
         reachable,
+        ("member",),
+    ),
+    Metric(
+        G,
+        "ostraka_replica_round_trip_seconds",
+        "Shortest round trip to the member in the last minute.",
+        round_trips,
         ("member",),
     ),
 )

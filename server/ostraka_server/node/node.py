@@ -166,6 +166,7 @@ class Node:
             lambda: self.serving,
             roster=self.roster,
             access=self.access,
+            round_trip=self.round_trips.to,
         )
         self.load = NodeLoad(self.gateway, clock, surroundings.cpu_seconds, lambda: self.serving)
         self.audit = AuditLog(clock)

@@ -58,10 +58,11 @@ class NodeStatus:
         *,
         roster: Roster,
         access: PolicySource,
+        round_trip: Callable[[str], float | None],
     ) -> None:
         """Create a read-only view of the node's state.
 
-        `serving` returns None until the cluster is formed and the replicas are open.
+        `serving` returns None until the cluster is formed and the replicas are open. `round_trip` is `RoundTrips.to`.
         """
         self.name = config.node
         self.cluster_name = config.cluster
@@ -75,6 +76,7 @@ class NodeStatus:
         self._config = config
         self._peers = peers
         self._links = links
+        self._round_trip = round_trip
         self._handshake = handshake
         self._samples = samples
         self._clock = clock
@@ -260,6 +262,17 @@ class NodeStatus:
                     response.ClearField(name)
         return response
 
+    def links(self) -> list[pb.LinkStatus]:
+        """Return the state, the round trip and the backlog of the link to each other node."""
+        linked = {peer.node for peer in self._links.report().peers if peer.is_linked}
+        links = []
+        for node, unsent_bytes in self._peers.unsent_bytes.items():
+            link = pb.LinkStatus(node=node, up=node in linked, unsent_bytes=unsent_bytes)
+            if link.up and (seconds := self._round_trip(node)) is not None:
+                link.round_trip_ms = max(0.001, round(1000 * seconds, 3))  # 0 would mean that it is unknown.
+            links.append(link)
+        return links
+
     def voter_counts(self) -> Mapping[int, VoterCount]:
         """Return the numbers of all voters and of the reachable voters, by group."""
         serving = self.serving()
@@ -299,6 +312,7 @@ class NodeStatus:
             ],
             certificate_expires_ms=max(0, int(1000 * self.certificate_expiry())),
             trusts_any_name=self._config.tls.cert is not None and not self._config.tls.node_names,
+            links=self.links(),
         )
         if (serving := self.serving()) is not None:
             groups = (group for number, group in sorted(self.groups.items()) if number in serving.replicas.hosted)

@@ -14,6 +14,7 @@ from heapq import nlargest
 from typing import Any, Final
 
 from ostraka._health import reports
+from ostraka._health.links import list_links
 from ostraka._health.verdict import Health, Survey, Verdict
 from ostraka._shared.background import Background
 from ostraka._shared.releases import release_of_node
@@ -83,6 +84,7 @@ class Overview:
             "problems": list(verdict.problems),
             "warnings": list(verdict.warnings),
             "nodes": [self._node(each, responses[each.node]) | _membership(each.node, report) for each in members],
+            "links": [link._asdict() for link in list_links(statuses)],
             "pending": [_pending(node) for node in report.nodes if node.state == Node.PENDING],
             "moves": [describe_move(move) for move in report.moves],
             "placement": describe_placement(report, statuses),

@@ -47,6 +47,7 @@ def test_the_page_shows_the_cluster_and_detects_a_dead_node(tmp_path: Path) -> N
                     page.get(address(cluster))
                     await until_shown(page, "Healthy: 3 of 3 nodes are serving")
                     await until_shown(page, "1 held, 0 waiting.")
+                    await until_shown(page, "6 up, 0 busy, 0 down. The longest round trip is")
                     names = [cell.text for cell in page.find_elements(By.CSS_SELECTOR, "#locks bdi")]
                     assert names[0] == r"<img src=x onerror=document.title='broken'>\n\x1b[31m"
                     assert not page.find_elements(By.CSS_SELECTOR, "td img")
@@ -145,12 +146,14 @@ MOVE = {"shard": 1, "from": ["n3"], "to": ["n4"], "copied_bytes": 2**27, "total_
 MOVE |= {"state": "running", "reason": "repair"}
 PLACEMENT = {"replication_factor": 3, "paused": False, "suspended": "", "groups": []}
 GROUP = {"state": "healthy", "blocked": False, "leader": "n1", "voters": ["n1", "n2", "n3"], "down": [], "learners": []}
+LINK = {"sender": "n1", "receiver": "n2", "state": "busy", "round_trip_ms": 120.26, "unsent_bytes": 3 << 20}
 DOCUMENT = {
     "cluster": "shop",
     "node": "n1",
     "problems": [],
     "warnings": [],
     "nodes": [NODE],
+    "links": [LINK | {"receiver": "n" * 63, "state": "down", "round_trip_ms": None}, LINK],
     "pending": [{"node": "n5", "address": "ostraka-4.ostraka.ostraka.svc:7501", "zone": "", "problem": ""}],
     "moves": [MOVE, MOVE | {"shard": 0, "waits_for": "node n4 is unreachable"}],
     "placement": PLACEMENT,
@@ -324,6 +327,13 @@ def test_a_map_of_the_largest_number_of_shards_fits_a_phone(scripted: Chrome) ->
     show_map(scripted, [GROUP | {"shard": number} for number in range(129)])
     assert len(scripted.find_elements(By.CSS_SELECTOR, "#map .leader")) == 129
     assert scripted.execute_script("const m = byId('map'); return m.scrollWidth - m.clientWidth") == 0
+
+
+def test_the_page_shows_the_round_trip_and_the_backlog_of_each_link(scripted: Chrome) -> None:
+    cells = [cell.text for cell in scripted.find_elements(By.CSS_SELECTOR, "#links td")]
+    assert cells[2:] == ["down", "unknown", "3 MiB", "n1", "n2", "busy", "120.3 ms", "3 MiB"]
+    summary = scripted.find_element(By.ID, "links-count").text
+    assert summary == "0 up, 1 busy, 1 down. The longest round trip is 120.3 ms."
 
 
 def test_the_page_reports_paused_placement(scripted: Chrome) -> None:

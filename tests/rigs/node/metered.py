@@ -108,6 +108,7 @@ class MeteredNode(HostedNode):
             lambda: self.serving,
             roster=self.roster,
             access=self.access,
+            round_trip=lambda node: None,
         )
         self.rpcs = MethodStats("unary")
         self.metrics = Metrics()

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from math import ceil
 from typing import TYPE_CHECKING
 
 import click
 
+from ostraka._health.links import list_links
 from ostraka._health.reports import by_name, has_only_voters
 from ostraka._health.verdict import SYSTEM_GROUP, Health, Survey, Verdict
 from ostraka._shared.waiting import until
@@ -33,6 +35,7 @@ REPLICA_COLUMNS = (
     *("NODE", "ADDRESS", "STATE", "GROUP", "ROLE", "LEADER", "BALLOT"),
     *("DECIDED", "APPLIED", "CHECKPOINT", "REVISION", "VERSION", "LEVEL"),
 )
+LINK_COLUMNS = ("FROM", "TO", "STATE", "ROUND TRIP", "BACKLOG")
 EXITS = {Health.HEALTHY: Exit.OK, Health.DEGRADED: Exit.DEGRADED, Health.UNAVAILABLE: Exit.UNAVAILABLE}
 
 POLL_S = 0.5
@@ -60,8 +63,9 @@ def ping(session: Session) -> None:
 
 @click.command()
 @click.option("--replicas", is_flag=True, help="Show the replication state of every replica, for troubleshooting.")
+@click.option("--links", is_flag=True, help="Show the round trip and the backlog of every link between two nodes.")
 @pass_session
-def status(session: Session, replicas: bool) -> None:
+def status(session: Session, replicas: bool, links: bool) -> None:
     """Show the health of the cluster and its nodes.
 
     The first line says whether the cluster is healthy, degraded or unavailable, as `ostraka health` does. Any problems
@@ -71,19 +75,24 @@ def status(session: Session, replicas: bool) -> None:
     Unless every node stores every shard, a REPLICAS column counts the shards on each node. Pending, leaving and drained
     nodes and remaining moves are listed below the table.
 
+    With --links, a second table has a row for each direction of each link. Links that are down come first, and then
+    the busy ones, on which at least 64 KiB wait to be sent. The round trip is the shortest of the last minute.
+
     \b
     Examples:
       ostraka status
       ostraka status --replicas
+      ostraka status --links
       ostraka --endpoints db1:7401 status --json
     """
     found = session.run(lambda client: survey(client, lambda: session.timeout))
     nodes = [_node_json(*each) for each in found.nodes]
     membership = nodes_json(found.report) if found.report.nodes else None
-    session.print(verdict_json(found.verdict()) | {"nodes": nodes, "membership": membership}, _report(found, replicas))
+    document = verdict_json(found.verdict()) | {"nodes": nodes, "membership": membership}
+    session.print(document, _report(found, replicas, links))
 
 
-def _report(found: Survey, replicas: bool) -> Report:
+def _report(found: Survey, replicas: bool, links: bool) -> Report:
     yield from (verdict_text(found.verdict()), "")
     if replicas:
         yield Table(REPLICA_COLUMNS, _replica_rows(found), breakable=())
@@ -96,6 +105,25 @@ def _report(found: Survey, replicas: bool) -> Report:
     for node, _, response in found.nodes:
         if not isinstance(response, OstrakaError) and response.declines_shards and node not in drained:
             yield Note(f"{node} takes no shards: its disk is full, or its shards were transferred manually")
+    if links:
+        yield from _links_report(found)
+
+
+def _links_report(found: Survey) -> Report:
+    if len(found.nodes) == 1:
+        yield Note("A cluster with one node has no links.")
+        return
+
+    statuses = {node: response for node, _, response in found.nodes if not isinstance(response, OstrakaError)}
+    rows = []
+    for link in list_links(statuses):
+        round_trip = "unknown" if link.round_trip_ms is None else f"{link.round_trip_ms:.1f} ms"
+        rows.append((link.sender, link.receiver, link.state, round_trip, f"{ceil(link.unsent_bytes / 1024):,} KiB"))
+    if rows:
+        yield from ("", Table(LINK_COLUMNS, rows, breakable=("FROM", "TO")))
+
+    if missing := ", ".join(node for node, _, _ in found.nodes if node not in statuses or not statuses[node].links):
+        yield Note(f"The links from {missing} are missing: a node must respond, and run release 0.6 or later.")
 
 
 @click.command()

@@ -141,6 +141,24 @@ function showChanges({ nodes, pending, moves }) {
   byId("moves").closest("section").hidden = moves.length === 0;
 }
 
+// The links arrive in the order down, busy, up, so a problem is visible without scrolling.
+function showLinks({ nodes, links }) {
+  const zones = new Map(nodes.map((node) => [node.node, node.zone]));
+  const end = (name) => [zones.get(name) ? `${name} in ${zones.get(name)}` : name, "name"];
+  const time = (ms) => (ms === null ? "unknown" : `${ms.toFixed(1)} ms`);
+  const classes = { up: "", busy: "waiting", down: "bad" };
+  rows("links", links, (link) => `${link.sender} ${link.receiver}`, (link) => [
+    end(link.sender), end(link.receiver), [link.state, classes[link.state]], [time(link.round_trip_ms), "number"], [size(link.unsent_bytes), "number"],
+  ]);
+
+  const counts = Object.keys(classes).map((state) => `${links.filter((link) => link.state === state).length} ${state}`);
+  const longest = Math.max(0, ...links.map((link) => link.round_trip_ms ?? 0));
+  const missing = [...zones.keys()].filter((name) => !links.some((link) => link.sender === name));
+  say(byId("links-count"), `${counts.join(", ")}.${longest ? ` The longest round trip is ${time(longest)}.` : ""}`
+    + (missing.length ? ` This omits the links from ${missing.join(", ")}.` : ""));
+  byId("links").closest("section").hidden = links.length === 0 || nodes.length === 0;
+}
+
 // Returns the name, the value and a remark for each total. A sum is a lower bound if the count of a shard is missing.
 function totals({ nodes, shards, last_backup_ms: backup }) {
   const sum = (items, of) => items.reduce((total, each) => total + (of(each) ?? 0), 0);
@@ -206,6 +224,7 @@ function show(cluster) {
   list(byId("nodes"), cluster.nodes, (node) => node.node, newNode, showNode);
   list(byId("totals"), totals(cluster), ([name]) => name, () => make("li", "", make("span"), make("strong"), make("small")), showTotal);
   showChanges(cluster);
+  showLinks(cluster);
   showEvents(cluster);
   showTop(cluster);
   const number = (value) => [value === null ? "" : whole.format(value), "number"];
