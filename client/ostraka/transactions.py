@@ -504,6 +504,10 @@ class Transaction:
                 return False
         raise self._outcome
 
+    async def _confirm_reads(self) -> None:
+        if self._reads.has_unconfirmed and not await self.holds():
+            raise Aborted("a key that the transaction read has changed: let this error leave the transaction function")
+
     def _is_lone_unconfirmed_read(self) -> bool:
         """Return whether the run has done nothing but make one unconfirmed read."""
         needs_commit = self._writes or self._jobs or self._acks.jobs or self._required or self._fence is not None

@@ -35,6 +35,8 @@ class Transaction(Protocol):
     @property
     def _acks(self) -> RunningAcks[Any]: ...
 
+    async def _confirm_reads(self) -> None: ...
+
 
 _enclosing: Final = ContextVar[tuple["weakref.ref[Transaction]", ...]]("ostraka_transactions", default=())
 """The transactions that this thread or task has entered. Those that are no longer active are removed lazily, because a
@@ -55,6 +57,16 @@ def enter(transaction: Transaction) -> None:
 def running_acks() -> list[RunningAcks[Any]]:
     """Return the acknowledgements of each enclosing transaction that has not committed."""
     return [each._acks for each in _active() if each._outcome is not True] if _enclosing.get() else []
+
+
+async def confirm_reads(client: object) -> None:
+    """Validate the unconfirmed reads of a client's enclosing transaction, before a call that a retry cannot repeat.
+
+    Raises Aborted if they are outdated. The transaction function then runs again.
+    """
+    for each in _active():
+        if each._client is client and each._outcome is None:
+            await each._confirm_reads()
 
 
 @contextmanager

@@ -172,8 +172,15 @@ class ReadSet:
 
     async def holds(self) -> bool:
         """Return whether all results so far were current at one instant since the first read began."""
-        if not self._needs_validation():
-            return True
+        count = len(self)
+        if self._needs_validation() and not await self._is_unchanged():
+            return False
+
+        if len(self) == count:  # Another task may have added a read meanwhile.
+            self.has_unconfirmed = False
+        return True
+
+    async def _is_unchanged(self) -> bool:
         if self._can_recheck_separately():
             return await self._recheck(list(self.keys))
 
