@@ -24,6 +24,7 @@ class Fault(StrEnum):
     DUPLICATE = "duplicate", "F4"
     REPLAY = "replay", "F4"
     PARTITION = "partition", "F5"
+    REPLACED_LEADER = "replaced-leader", "F5"
     ASYMMETRIC = "asymmetric-partition", "F6"
     RING = "ring-partition", "F7"
     RESET = "connection-reset", "F7"

@@ -8,6 +8,7 @@ from tests.simulation.protocol.tier import ProtocolTier
 from tests.simulation.stack.injectors.withheld_plans import Withholding
 from tests.simulation.stack.tiers.access import AccessTier
 from tests.simulation.stack.tiers.contention import ContentionTier
+from tests.simulation.stack.tiers.functions import FunctionsTier
 from tests.simulation.stack.tiers.load_balancing import SpreadTier
 from tests.simulation.stack.tiers.members import MembersTier
 from tests.simulation.stack.tiers.placement import PlacementTier
@@ -24,6 +25,7 @@ TIERS: dict[str, Tier[Any]] = {
         ShardsTier(),
         Withholding(TxnsTier()),
         Withholding(ContentionTier()),
+        Withholding(FunctionsTier()),
         LocksTier(),
         Withholding(LeasesTier()),
         MembersTier(),

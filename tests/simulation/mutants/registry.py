@@ -31,12 +31,14 @@ from tests.simulation.mutants import (
     serving,
     splitting,
     upkeep,
+    validating,
     watching,
 )
 from tests.simulation.mutants.mutant import Mutant, Patches
 from tests.simulation.stack.scenarios import deletions
 from tests.simulation.stack.scenarios.lost_commits import leave_coordinators_in_doubt, lose_responses_to_commits
 from tests.simulation.stack.scenarios.missed_split import crash_after_the_parents_snapshot
+from tests.simulation.stack.scenarios.moving_token import evade_a_function
 from tests.simulation.stack.scenarios.resent_increments import resend_increments
 from tests.simulation.stack.scenarios.slow_child import seal_before_the_copy
 from tests.simulation.stack.scenarios.unsynced_snapshot import power_loss_after_a_snapshot
@@ -94,6 +96,11 @@ def _committing(number: int | None, bug: Callable[[], Patches], *faults: Fault) 
 def _counting(bug: Callable[[], Patches]) -> Mutant:
     """A bug that only clients of counters notice."""
     return Mutant(frozenset(("C14",)), bug, frozenset(), None, "txns")
+
+
+def _validating(bug: Callable[[], Patches], script: Callable[[int], object] | None = None) -> Mutant:
+    """A bug that only the callers of transaction functions notice."""
+    return Mutant(frozenset(("C2",)), bug, frozenset(), None, "functions", script)
 
 
 def _reserving(invariants: str, bug: Callable[[], Patches], script: Callable[[int], object] | None = None) -> Mutant:
@@ -277,6 +284,19 @@ MUTANTS: dict[str, Mutant] = {
     "reservations never expire": _reserving("T7 T8", reserving.reservations_never_expire),
     "commits do not yield": _reserving("T7", reserving.commits_do_not_yield),
     "reserved memory leaks": _reserving("T8", reserving.reserved_memory_leaks),
+    "single read trusted": _validating(validating.single_read_trusted),
+    "exception not validated": _validating(validating.exception_not_validated),
+    "exit not validated": _validating(validating.exit_not_validated),
+    "failed commit trusted": _validating(validating.failed_commit_trusted),
+    "rejection not validated": _validating(validating.rejection_not_validated),
+    "timeout counts as valid": _validating(validating.timeout_counts_as_valid),
+    "recheck unconfirmed": _validating(validating.recheck_unconfirmed),
+    "last read not rechecked": _validating(validating.last_read_not_rechecked),
+    "absent keys rechecked": _validating(validating.absent_keys_rechecked, evade_a_function),
+    "ranges not rechecked": _validating(validating.ranges_not_rechecked),
+    "commit compares only written keys": _validating(validating.commit_compares_only_written_keys),
+    "unconfirmed after commit": _validating(validating.unconfirmed_after_commit),
+    "unconfirmed in blocks": _validating(validating.unconfirmed_in_blocks),
     "eviction unnoticed": _watching(watching.eviction_unnoticed),
     "large delete not replayed": _watching(watching.large_delete_not_replayed),
     "buffer survives snapshot": _watching(watching.buffer_survives_snapshot, Fault.SHORT_LOG, Fault.PARTITION),

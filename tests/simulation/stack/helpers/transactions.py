@@ -3,12 +3,22 @@
 from __future__ import annotations
 
 from tests.simulation.stack.simulator.cluster import Cluster
+from tests.simulation.stack.simulator.host import Host
 
 
 async def three_shards(cluster: Cluster):
     client = cluster.client()
     for key in ("h", "p"):
         await client.split(key)
+    return client
+
+
+async def two_shards_led_by(cluster: Cluster, first: Host, second: Host):
+    """Split the cluster at "m", move the two leaders to these hosts, and return a client."""
+    client = cluster.client()
+    await client.split("m")
+    for number, host in zip(cluster.group_numbers[1:], (first, second), strict=True):
+        await client.transfer_leader(cluster.groups(number)[0].shard, host.name)
     return client
 
 
