@@ -92,7 +92,7 @@ METHODS: Final[dict[type, dict[Body, str]]] = {
             compact locks raise_token_floor leases status members shards transfer_leader split enable_etcd etcd_status
             set_quota remove_quota quotas init_cluster finish_upgrade nodes events undrain_node
         """,
-        CHANGES_NODES: "add_node replace_node remove_nodes drain_node move_replica configure_placement",
+        CHANGES_NODES: "add_node replace_node remove_nodes drain_node move_replica configure_placement prefer_leaders",
     },
     aio.Access: {
         WAITS: """

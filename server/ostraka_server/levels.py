@@ -110,6 +110,9 @@ class Level(IntEnum):
     RELEASE_0_6 = 13
     """The level that all features of release 0.6 share. Each feature adds its own name for it."""
 
+    PREFERRED_LEADERS = 13
+    """Preferred zones for leaders. An older node would drop them from the node directory, and move leaders back."""
+
 
 SUPPORTED: Final = frozenset(Level)
 HIGHEST: Final = max(Level)

@@ -158,6 +158,7 @@ _OSTRAKA_RESTRICTED: Mapping[str, str] = {
     "RemoveNodesRequest": "nodes cancel dry_run forwarded",
     "DrainNodeRequest": "node duration_ms cancel dry_run forwarded",
     "MoveReplicaRequest": "shard from_node to_node dry_run forwarded",
+    "PreferLeadersRequest": "zones dry_run forwarded",
     "ConfigurePlacementRequest": "replication_factor allow_lower paused dry_run forwarded",
     "RecoverRequest": "lost confirm accept_empty",
     "ReadLogRequest": "plan group first_slot offset",

@@ -18,6 +18,7 @@ from ostraka.transport import (
     EVENTS,
     HASH_RANGE,
     LIST_QUOTAS,
+    PREFER_LEADERS,
     RECORD_BACKUP,
     SPLIT,
     WRITE_SETTINGS,
@@ -26,7 +27,7 @@ from ostraka.transport import (
 )
 from ostraka.v1.backup_pb2 import DescribeClusterRequest, RecordBackupRequest
 from ostraka.v1.check_pb2 import CompareRangeRequest, HashRangeRequest
-from ostraka.v1.cluster_pb2 import ConfigurePlacementRequest, SplitRequest
+from ostraka.v1.cluster_pb2 import ConfigurePlacementRequest, PreferLeadersRequest, SplitRequest
 from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.events_pb2 import EventsRequest
 from ostraka.v1.queue_pb2 import PutJobRequest, TakeJobsRequest
@@ -45,6 +46,7 @@ REQUESTS: dict[Method[Any], Message] = {
     EVENTS: EventsRequest(),
     HASH_RANGE: HashRangeRequest(shard=1),
     LIST_QUOTAS: ListQuotasRequest(),
+    PREFER_LEADERS: PreferLeadersRequest(),
     PUT: PutJobRequest(queue=b"work"),
     RECORD_BACKUP: RecordBackupRequest(),
     SPLIT: SplitRequest(key=b"m"),

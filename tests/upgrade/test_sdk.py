@@ -273,6 +273,9 @@ LEVEL_11_CALLS = {
 }
 """Calls that releases before 0.4 reject."""
 
+LEVEL_13_CALLS = {"prefer_leaders": lambda client: done(client.prefer_leaders([]))}
+"""Calls that releases before 0.6 reject."""
+
 BACKUP_CALLS = {
     "held_cut": take_held_cut,
     "describe": settings_of_source,
@@ -289,7 +292,7 @@ NOT_COMPARED = {"status", "close", "balancer", "from_url", "from_env", "typed"}
 
 def test_every_method_of_the_client_is_compared():
     public = {name for name in dir(Client) if not name.startswith("_")}
-    assert public == READS.keys() | OTHER_CALLS.keys() | LEVEL_10_CALLS.keys() | LEVEL_11_CALLS.keys() | NOT_COMPARED
+    assert public == {*READS, *OTHER_CALLS, *LEVEL_10_CALLS, *LEVEL_11_CALLS, *LEVEL_13_CALLS, *NOT_COMPARED}
 
 
 async def outcome(call, client):
@@ -336,6 +339,8 @@ def test_a_call_has_todays_result_or_raises_not_upgraded(release, tmp_path):
                 assert await compare(calls.items(), *clients) == (list(calls) if release.level < 10 else [])
             lacking = list(LEVEL_11_CALLS) if release.level < Level.RELEASE_0_4 else []
             assert await compare(LEVEL_11_CALLS.items(), *clients) == lacking
+            lacking = list(LEVEL_13_CALLS) if release.level < Level.RELEASE_0_6 else []
+            assert await compare(LEVEL_13_CALLS.items(), *clients) == lacking
             async with source.held_cut(clients[0], required=False) as hold:  # This is how `dump` takes its cut.
                 assert hold.cut == await clients[0].position()
             return rejected_reads, rejected_others

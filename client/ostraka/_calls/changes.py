@@ -16,7 +16,7 @@ from ostraka._calls.caller import Caller
 from ostraka.clock import Clock
 from ostraka.errors import ChangeIncomplete, OstrakaError
 from ostraka.transport import NODES
-from ostraka.v1.cluster_pb2 import ChangeResponse, Node, NodesRequest, NodesResponse, ShardMove
+from ostraka.v1.cluster_pb2 import ChangeResponse, Node, NodesRequest, NodesResponse, ShardMove, ShardPlacement
 
 POLL_INTERVAL_S: Final = 0.2
 VANISHED_S: Final = 3.0
@@ -104,6 +104,11 @@ def own_moves(change: ChangeResponse, report: NodesResponse, moves: Iterable[Sha
     return [move for move in moves if not move.blocked or move.shard in resized]
 
 
+def pending_leaders(change: ChangeResponse, report: NodesResponse) -> list[ShardPlacement]:
+    """Return the shards whose leaders the change waits for."""
+    return [shard for shard in report.shards if shard.leader_pending] if change.leader_zones else []
+
+
 def needed_copies(node: Node) -> int:
     """Return the number of groups that a node must have. Even a node without votes has the system group."""
     return max(node.votes, 1)
@@ -118,6 +123,9 @@ def remaining_steps(change: ChangeResponse, report: NodesResponse) -> list[str]:
             steps.append(f"{node.node} has copied {node.copies} of {needed_copies(node)} groups{contact}")
         if node.id == change.draining and (led := node.leaders + node.leads_system_group):
             steps.append(f"{node.node} still leads {led} of {report.groups} groups")
+    if pending := pending_leaders(change, report):
+        steps.append(f"the leaders of {len(pending)} of the shards have yet to move")
+        steps.append(f"waiting in shard {pending[0].shard}: {pending[0].leader_elsewhere}")
     if moves := own_moves(change, report, report.moves):
         steps.append(f"the voters of {len({move.shard for move in moves})} of {report.groups} groups have yet to move")
         steps += [f"waiting in group {move.shard}: {move.waits_for}" for move in moves if move.waits_for][:1]
@@ -153,4 +161,6 @@ def why_abandoned(change: ChangeResponse, report: NodesResponse) -> str | None:
             return f"{name} was removed by another request"
     if change.draining in nodes and not nodes[change.draining].drained:
         return f"the drain of {nodes[change.draining].node} has expired, or was ended by another request"
+    if change.leader_zones and change.leader_zones != report.leader_zones:
+        return "the preferred zones were changed by another request"
     return None

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import Final, TypeAlias
 
@@ -41,6 +41,7 @@ from ostraka.transport import (
     MEMBERS,
     MOVE_REPLICA,
     NODES,
+    PREFER_LEADERS,
     REMOVE_NODES,
     REPLACE_NODE,
     SHARDS,
@@ -536,6 +537,41 @@ class AdminMethods(BaseClient):
         )
         return await self._change(CONFIGURE_PLACEMENT, request, dry_run, wait, progress, wait_timeout, timeout)
 
+    @traced("prefer_leaders")
+    async def prefer_leaders(
+        self,
+        zones: str | Sequence[str],
+        *,
+        dry_run: bool = False,
+        wait: bool = True,
+        progress: Progress | None = None,
+        wait_timeout: Duration | None = None,
+        timeout: Duration | None = None,
+    ) -> cluster_pb2.ChangeResponse:
+        """Keep each shard's leader in the first of these zones that can lead it, and wait until the leaders have moved.
+
+        The call does not wait for a zone whose nodes are down, drained or full, or have no replica of a shard. The
+        `warnings` of the result name those shards. `nodes` returns the current preference, and why a leader is
+        elsewhere. The other arguments, the result and the other exceptions are those of `add_node`.
+
+        Args:
+            zones: One zone, or several with the most preferred one first. An empty list clears the preference.
+
+        Raises:
+            InvalidRequest: A zone has no active node, or is named twice.
+            NotUpgraded: The cluster has not been upgraded to 0.6 or later.
+
+        Example:
+            await client.prefer_leaders(["east", "west"])
+        """
+        ordered = [zones] if isinstance(zones, str) else zones
+        if not isinstance(ordered, Sequence) or not all(isinstance(zone, str) for zone in ordered):
+            raise TypeError(f"zones must be a str or a list of them, or [] to clear the preference; got {zones!r}")
+
+        request = cluster_pb2.PreferLeadersRequest(zones=ordered, dry_run=dry_run)
+        feature = {"action": "a preferred zone for leaders", "since": "0.6"}
+        return await self._change(PREFER_LEADERS, request, dry_run, wait, progress, wait_timeout, timeout, **feature)
+
     @traced("wait_for_change")
     async def wait_for_change(
         self,
@@ -583,12 +619,16 @@ class AdminMethods(BaseClient):
         progress: Progress | None,
         wait_timeout: Duration | None,
         timeout: Duration | None,
+        **feature: str,
     ) -> cluster_pb2.ChangeResponse:
-        """Record a change of the nodes or the placement, and wait for it if that is requested."""
+        """Record a change of the nodes or the placement, and wait for it if that is requested.
+
+        `feature` has the arguments `action` and `since` of `Core.record`.
+        """
         _wait_seconds(wait_timeout)  # Invalid arguments are rejected before anything changes.
         if progress is not None and not callable(progress):
             raise TypeError(f"progress must be a function, not {type(progress).__name__}")
-        change = await self._core.record(method, request, timeout, write=not dry_run)
+        change = await self._core.record(method, request, timeout, write=not dry_run, **feature)
         if wait and not dry_run:
             await self.wait_for_change(change, progress=progress, wait_timeout=wait_timeout, timeout=timeout)
         return change

@@ -14,6 +14,7 @@ from ostraka.cli.output.console import printable
 from ostraka.cli.output.messages import as_json
 from ostraka.cli.output.nodes import completed_fraction, move_json, move_lines, obstacles, progress_line
 from ostraka.cli.output.phrases import counted, duration
+from ostraka.cli.output.placement import leader_share, preference
 from ostraka.cli.output.progress import status_display
 from ostraka.cli.parameters import Seconds, stacked
 from ostraka.cli.session import Session
@@ -153,6 +154,17 @@ class Change:
             " and ".join(goals),
             ", and ".join(results),
             f"ostraka placement {' '.join(options)}",
+        )
+
+    @classmethod
+    def preferring(cls, zones: Sequence[str]) -> Change:
+        return cls(
+            lambda client, dry_run: client.prefer_leaders(zones, dry_run=dry_run, wait=False),
+            f"make {preference(zones)}",
+            preference(zones),
+            "ostraka placement " + (f"--prefer-leaders {','.join(zones)}" if zones else "--no-prefer-leaders"),
+            leader_share if zones else None,
+            has_moves=False,
         )
 
 

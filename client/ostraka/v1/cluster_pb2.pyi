@@ -1023,6 +1023,7 @@ class NodesResponse(_message.Message):
     PAUSED_FIELD_NUMBER: _builtins.int
     SUSPENDED_FIELD_NUMBER: _builtins.int
     SHARDS_FIELD_NUMBER: _builtins.int
+    LEADER_ZONES_FIELD_NUMBER: _builtins.int
     version: _builtins.int
     """The version of the node directory that the responding node knows. It is 0 below feature level 10."""
     replication_factor: _builtins.int
@@ -1051,6 +1052,10 @@ class NodesResponse(_message.Message):
     def shards(self) -> _containers.RepeatedCompositeFieldContainer[Global___ShardPlacement]:
         """The system group, followed by the shards in the order of their numbers."""
 
+    @_builtins.property
+    def leader_zones(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The preferred zones for leaders, the most preferred one first."""
+
     def __init__(
         self,
         *,
@@ -1064,10 +1069,11 @@ class NodesResponse(_message.Message):
         paused: _builtins.bool = ...,
         suspended: _builtins.str = ...,
         shards: _abc.Iterable[Global___ShardPlacement] | None = ...,
+        leader_zones: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["groups", b"groups", "header", b"header", "moves", b"moves", "nodes", b"nodes", "paused", b"paused", "replication_factor", b"replication_factor", "settled", b"settled", "shards", b"shards", "suspended", b"suspended", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["groups", b"groups", "header", b"header", "leader_zones", b"leader_zones", "moves", b"moves", "nodes", b"nodes", "paused", b"paused", "replication_factor", b"replication_factor", "settled", b"settled", "shards", b"shards", "suspended", b"suspended", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1087,6 +1093,8 @@ class ShardPlacement(_message.Message):
     BYTES_FIELD_NUMBER: _builtins.int
     BLOCKED_FIELD_NUMBER: _builtins.int
     EPOCH_FIELD_NUMBER: _builtins.int
+    LEADER_ELSEWHERE_FIELD_NUMBER: _builtins.int
+    LEADER_PENDING_FIELD_NUMBER: _builtins.int
     shard: _builtins.int
     """The shard, or 0 for the system group."""
     leader_node: _builtins.str
@@ -1098,6 +1106,10 @@ class ShardPlacement(_message.Message):
     blocked: _builtins.str
     """Why the group cannot get the voters that it needs, with the remedy. It is empty if the group is not blocked."""
     epoch: _builtins.int
+    leader_elsewhere: _builtins.str
+    """Why the shard has no leader in the first preferred zone. It is empty if it has one, or if no zone is preferred."""
+    leader_pending: _builtins.bool
+    """True if the shard will get a leader in a better zone without any further action."""
     @_builtins.property
     def voters(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The nodes that vote in the group. It is empty if no reachable node has a replica of the group."""
@@ -1117,10 +1129,12 @@ class ShardPlacement(_message.Message):
         bytes: _builtins.int = ...,
         blocked: _builtins.str = ...,
         epoch: _builtins.int = ...,
+        leader_elsewhere: _builtins.str = ...,
+        leader_pending: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocked", b"blocked", "bytes", b"bytes", "epoch", b"epoch", "leader_node", b"leader_node", "live_voters", b"live_voters", "shard", b"shard", "voters", b"voters", "wanted_voters", b"wanted_voters"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocked", b"blocked", "bytes", b"bytes", "epoch", b"epoch", "leader_elsewhere", b"leader_elsewhere", "leader_node", b"leader_node", "leader_pending", b"leader_pending", "live_voters", b"live_voters", "shard", b"shard", "voters", b"voters", "wanted_voters", b"wanted_voters"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1554,6 +1568,36 @@ class ConfigurePlacementRequest(_message.Message):
 Global___ConfigurePlacementRequest: _TypeAlias = ConfigurePlacementRequest  # noqa: Y015
 
 @_typing.final
+class PreferLeadersRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ZONES_FIELD_NUMBER: _builtins.int
+    DRY_RUN_FIELD_NUMBER: _builtins.int
+    FORWARDED_FIELD_NUMBER: _builtins.int
+    dry_run: _builtins.bool
+    """Checks the request without changing anything."""
+    forwarded: _builtins.bool
+    """Set by a node that forwards the call. The receiver returns NOT_LEADER instead of forwarding it again."""
+    @_builtins.property
+    def zones(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The zones, the most preferred one first. Each must have an active node. An empty list clears the preference."""
+
+    def __init__(
+        self,
+        *,
+        zones: _abc.Iterable[_builtins.str] | None = ...,
+        dry_run: _builtins.bool = ...,
+        forwarded: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dry_run", b"dry_run", "forwarded", b"forwarded", "zones", b"zones"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PreferLeadersRequest: _TypeAlias = PreferLeadersRequest  # noqa: Y015
+
+@_typing.final
 class ChangeResponse(_message.Message):
     """The result of a request to change the nodes or the placement."""
 
@@ -1568,6 +1612,7 @@ class ChangeResponse(_message.Message):
     WARNINGS_FIELD_NUMBER: _builtins.int
     DRAINING_FIELD_NUMBER: _builtins.int
     REQUESTED_FIELD_NUMBER: _builtins.int
+    LEADER_ZONES_FIELD_NUMBER: _builtins.int
     changed: _builtins.bool
     """False for a dry run, and if the change had been recorded before."""
     version: _builtins.int
@@ -1598,6 +1643,10 @@ class ChangeResponse(_message.Message):
     def requested(self) -> Global___ShardMove:
         """For MoveReplica, the requested move. The change is complete when the shard has the new voter instead of the old one."""
 
+    @_builtins.property
+    def leader_zones(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """For PreferLeaders, the requested zones. The change is complete when no shard has `leader_pending`."""
+
     def __init__(
         self,
         *,
@@ -1610,10 +1659,11 @@ class ChangeResponse(_message.Message):
         warnings: _abc.Iterable[_builtins.str] | None = ...,
         draining: _builtins.int = ...,
         requested: Global___ShardMove | None = ...,
+        leader_zones: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "requested", b"requested"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed", b"changed", "draining", b"draining", "header", b"header", "joining", b"joining", "leaving", b"leaving", "moves", b"moves", "requested", b"requested", "version", b"version", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed", b"changed", "draining", b"draining", "header", b"header", "joining", b"joining", "leader_zones", b"leader_zones", "leaving", b"leaving", "moves", b"moves", "requested", b"requested", "version", b"version", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -117,6 +117,11 @@ class ClusterStub(object):
                 request_serializer=ostraka_dot_v1_dot_cluster__pb2.ConfigurePlacementRequest.SerializeToString,
                 response_deserializer=ostraka_dot_v1_dot_cluster__pb2.ChangeResponse.FromString,
                 _registered_method=True)
+        self.PreferLeaders = channel.unary_unary(
+                '/ostraka.v1.Cluster/PreferLeaders',
+                request_serializer=ostraka_dot_v1_dot_cluster__pb2.PreferLeadersRequest.SerializeToString,
+                response_deserializer=ostraka_dot_v1_dot_cluster__pb2.ChangeResponse.FromString,
+                _registered_method=True)
         self.EnableEtcd = channel.unary_unary(
                 '/ostraka.v1.Cluster/EnableEtcd',
                 request_serializer=ostraka_dot_v1_dot_cluster__pb2.EnableEtcdRequest.SerializeToString,
@@ -255,6 +260,13 @@ class ClusterServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def PreferLeaders(self, request, context):
+        """Sets the zones in which the shards should have their leaders. It needs a cluster that is upgraded to 0.6 or later.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def EnableEtcd(self, request, context):
         """Enables etcd's API on a key prefix: splits at both ends of the prefix, pins that shard so that it is never split,
         and stores the prefix. It returns once that is done, and the connected nodes have the prefix. If it fails, repeat
@@ -352,6 +364,11 @@ def add_ClusterServicer_to_server(servicer, server):
             'ConfigurePlacement': grpc.unary_unary_rpc_method_handler(
                     servicer.ConfigurePlacement,
                     request_deserializer=ostraka_dot_v1_dot_cluster__pb2.ConfigurePlacementRequest.FromString,
+                    response_serializer=ostraka_dot_v1_dot_cluster__pb2.ChangeResponse.SerializeToString,
+            ),
+            'PreferLeaders': grpc.unary_unary_rpc_method_handler(
+                    servicer.PreferLeaders,
+                    request_deserializer=ostraka_dot_v1_dot_cluster__pb2.PreferLeadersRequest.FromString,
                     response_serializer=ostraka_dot_v1_dot_cluster__pb2.ChangeResponse.SerializeToString,
             ),
             'EnableEtcd': grpc.unary_unary_rpc_method_handler(
@@ -797,6 +814,33 @@ class Cluster(object):
             target,
             '/ostraka.v1.Cluster/ConfigurePlacement',
             ostraka_dot_v1_dot_cluster__pb2.ConfigurePlacementRequest.SerializeToString,
+            ostraka_dot_v1_dot_cluster__pb2.ChangeResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def PreferLeaders(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/ostraka.v1.Cluster/PreferLeaders',
+            ostraka_dot_v1_dot_cluster__pb2.PreferLeadersRequest.SerializeToString,
             ostraka_dot_v1_dot_cluster__pb2.ChangeResponse.FromString,
             options,
             channel_credentials,

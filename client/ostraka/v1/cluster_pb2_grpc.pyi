@@ -83,6 +83,8 @@ class ClusterStub:
     """Moves one replica of a shard to another node. Balancing then skips that shard for 1 hour."""
     ConfigurePlacement: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.ConfigurePlacementRequest, _cluster_pb2.ChangeResponse]
     """Sets the replication factor, and pauses or resumes automatic placement."""
+    PreferLeaders: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.PreferLeadersRequest, _cluster_pb2.ChangeResponse]
+    """Sets the zones in which the shards should have their leaders. It needs a cluster that is upgraded to 0.6 or later."""
     EnableEtcd: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.EnableEtcdRequest, _cluster_pb2.EtcdStatusResponse]
     """Enables etcd's API on a key prefix: splits at both ends of the prefix, pins that shard so that it is never split,
     and stores the prefix. It returns once that is done, and the connected nodes have the prefix. If it fails, repeat
@@ -144,6 +146,8 @@ class ClusterAsyncStub(ClusterStub):
     """Moves one replica of a shard to another node. Balancing then skips that shard for 1 hour."""
     ConfigurePlacement: _aio.UnaryUnaryMultiCallable[_cluster_pb2.ConfigurePlacementRequest, _cluster_pb2.ChangeResponse]  # type: ignore[assignment]
     """Sets the replication factor, and pauses or resumes automatic placement."""
+    PreferLeaders: _aio.UnaryUnaryMultiCallable[_cluster_pb2.PreferLeadersRequest, _cluster_pb2.ChangeResponse]  # type: ignore[assignment]
+    """Sets the zones in which the shards should have their leaders. It needs a cluster that is upgraded to 0.6 or later."""
     EnableEtcd: _aio.UnaryUnaryMultiCallable[_cluster_pb2.EnableEtcdRequest, _cluster_pb2.EtcdStatusResponse]  # type: ignore[assignment]
     """Enables etcd's API on a key prefix: splits at both ends of the prefix, pins that shard so that it is never split,
     and stores the prefix. It returns once that is done, and the connected nodes have the prefix. If it fails, repeat
@@ -298,6 +302,14 @@ class ClusterServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_cluster_pb2.ChangeResponse, _abc.Awaitable[_cluster_pb2.ChangeResponse]]:
         """Sets the replication factor, and pauses or resumes automatic placement."""
+
+    @_abc_1.abstractmethod
+    def PreferLeaders(
+        self,
+        request: _cluster_pb2.PreferLeadersRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_cluster_pb2.ChangeResponse, _abc.Awaitable[_cluster_pb2.ChangeResponse]]:
+        """Sets the zones in which the shards should have their leaders. It needs a cluster that is upgraded to 0.6 or later."""
 
     @_abc_1.abstractmethod
     def EnableEtcd(

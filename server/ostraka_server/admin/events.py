@@ -117,6 +117,8 @@ def _change(request: Message) -> tuple[str, ...]:
             factor = f"set the replication factor to {request.replication_factor}" * bool(request.replication_factor)
             pause = f"{'pause' if request.paused else 'resume'} automatic placement" * request.HasField("paused")
             return (" and ".join(filter(None, (factor, pause))),)
+        case pb.PreferLeadersRequest(zones=zones):
+            return (f"prefer leaders in {', then '.join(zones)}" if zones else "prefer no zone for leaders",)
         case pb.FinishUpgradeRequest(without=nodes):
             return "finish the upgrade" + f" without {', '.join(nodes)}" * bool(nodes), *nodes
         case pb.EnableEtcdRequest(prefix=prefix):

@@ -120,6 +120,12 @@ _ROWS: Final = (
         for name in ("AddNode", "ReplaceNode", "RemoveNodes", "DrainNode", "MoveReplica", "ConfigurePlacement")
     ),
     _row(
+        "Cluster/PreferLeaders",
+        _ADMINS,
+        lambda rpc: rpc.control.admin.change_nodes(rpc.request, rpc.timeout_s),
+        at=lambda rpc: rpc.control.admin.group_to_prefer_leaders(),
+    ),
+    _row(
         "Cluster/EnableEtcd", _ADMINS, lambda rpc: rpc.running.etcd.enable(rpc.request, rpc.timeout_s), at=_etcd_leader
     ),
     _row("Quotas/SetQuota", _ADMINS, lambda rpc: rpc.serving.quotas.set(rpc.request, rpc.timeout_s), at=_quotas_leader),

@@ -13,7 +13,7 @@ from ostraka.v1 import cluster_pb2 as pb
 from ostraka_server.calls import errors
 from ostraka_server.calls.errors import RequestFailed
 from ostraka_server.cluster.leader_balancer import LeaderBalancer
-from ostraka_server.cluster.node_changes import ChangeRequest, NodeChanges
+from ostraka_server.cluster.node_changes import LEADER_PREFERENCE, ChangeRequest, NodeChanges
 from ostraka_server.cluster.splitter import Splitter
 from ostraka_server.cluster.upgrade import Upgrade
 from ostraka_server.gateway.local import LocalReplicas
@@ -74,7 +74,11 @@ class Admin:
         if node not in eligible:
             raise RequestFailed(errors.not_a_voter(request.node, request.shard, sorted(each.name for each in eligible)))
         is_balanced = group.id != SYSTEM_GROUP and not self._table.has_one_shard and target != group.replica.id
+        self._balancer.announce_manual_transfer(group.id)  # The target must know of it before it leads.
         failure = await transfer(group, target, self._clock, self._clock.now() + TIMEOUT_FRACTION * timeout_s)
+        if failure not in (None, TransferFailure.UNCONFIRMED):
+            self._balancer.withdraw_manual_transfer(group.id)
+
         if failure is TransferFailure.BUSY:
             raise RequestFailed(errors.transfer_busy(request.shard, failure.value))
         if failure is not None:
@@ -122,6 +126,13 @@ class Admin:
             what = "changing the nodes or the placement of a cluster"
             raise RequestFailed(self._upgrade.rejection(what, Level.MEMBERSHIP))
         return SYSTEM_GROUP
+
+    def group_to_prefer_leaders(self) -> int:
+        """Route a change of the preferred zones. The leader may run a release that does not have this RPC."""
+        known = self._view().groups.get(SYSTEM_GROUP)
+        if known is None or known.feature_level < Level.PREFERRED_LEADERS:
+            raise RequestFailed(self._upgrade.rejection(LEADER_PREFERENCE, Level.PREFERRED_LEADERS))
+        return self.group_to_change_nodes()
 
     async def change_nodes(self, request: ChangeRequest, timeout_s: float) -> pb.ChangeResponse:
         """Record a request to change the nodes or the placement."""

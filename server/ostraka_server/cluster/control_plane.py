@@ -73,7 +73,8 @@ class ControlPlane:
             replicas.can_flush,
         )
         own_nodes, election_timeout_s = OneCluster(clients, replicas.cluster), config.paxos.election_timeout_ms / 1000
-        self.balancer = LeaderBalancer(replicas, own_nodes, roster, board, clock, election_timeout_s)
+        stable_after_s = config.placement.stable_after_ms / 1000
+        self.balancer = LeaderBalancer(replicas, own_nodes, roster, board, clock, election_timeout_s, stable_after_s)
         changes = NodeChanges(store, roster, self.view, self.upgrade, client_ports, clock)
         self.admin = Admin(
             replicas.local,

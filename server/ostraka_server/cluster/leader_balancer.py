@@ -1,4 +1,4 @@
-"""Balances shard leaders across nodes, and moves leaders away from a node that is drained, full or too slow.
+"""Moves shard leaders to the preferred zones, balances them, and takes them off a drained, full or slow node.
 
 Each node decides only about the groups that it leads. DESIGN.md lists the rules.
 """
@@ -16,19 +16,22 @@ from ostraka.v1.cluster_pb2 import StatusRequest
 from ostraka_server.gateway.routing import SYSTEM_GROUP
 from ostraka_server.hosting.replicas import Replicas
 from ostraka_server.logging_setup import fields
-from ostraka_server.membership.directory import State
+from ostraka_server.membership.directory import NodeId, NodeRecord, State
 from ostraka_server.membership.notices import NoticeBoard
 from ostraka_server.membership.roster import Roster
+from ostraka_server.membership.successors import why_unfit
+from ostraka_server.paxos.leadership import Leadership
+from ostraka_server.placement import explanations
 from ostraka_server.shard.group import Group
 from ostraka_server.shard.transfer import transfer
 
 CHECK_INTERVAL_S = 1.0
 """The time between two checks of the leader balance. Each check transfers at most one leadership, unless the
-node is drained."""
+node is drained or the leaderships go to a better zone."""
 
 COOLDOWN_S = 60.0
 """A node transfers the same shard at most once in this time. It also declines shards for this long after an operator
-has transferred one away from it."""
+has transferred one away from it, and that shard is exempt from the preferred zones for this long."""
 
 DRAINED_S = 3600.0
 """How long a node declines leaderships after an operator has transferred away its last one, unless it leads again."""
@@ -66,10 +69,12 @@ class LeaderBalancer:
         board: NoticeBoard,
         clock: Clock,
         election_timeout_s: float,
+        stable_after_s: float,
     ) -> None:
         """Create the balancer that transfers shard leaderships from this node to others.
 
-        `transport` carries RPCs to the other nodes.
+        `transport` carries RPCs to the other nodes. Leaders return to a node in a preferred zone once it has been
+        reachable for `stable_after_s`.
         """
         self._replicas = replicas
         self._table = replicas.local.table
@@ -78,21 +83,27 @@ class LeaderBalancer:
         self._board = board
         self._clock = clock
         self._election_timeout_s = election_timeout_s
+        self._stable_after_s = stable_after_s
         self._late_checks = 0
         self._late_checks_tolerated = LATE_CHECKS
         self._slow_s = SLOW_S
         self._slow_until = -inf
         self._transferred_at: dict[int, float] = {}
         self._led_since: dict[Group, float] = {}
-        self._declined_at: dict[str, float] = {}
+        self._declines: dict[str, tuple[float, str]] = {}
+        """When and why each node last failed to take over a leadership."""
+        self._silent_at: dict[NodeId, float] = {}
+        """When each node in a better zone last failed to acknowledge heartbeats."""
         self._warned_about = set[str]()
         self._drained_at = -inf
         self._is_fully_drained = False
+        self._zones = roster.directory.leader_zones
+        roster.listeners.append(self._adopt_preference)
 
     @property
     def declines_shards(self) -> bool:
         """Whether other nodes must not transfer leadership to this node automatically."""
-        until = self._drained_at + (DRAINED_S if self._is_fully_drained else COOLDOWN_S)
+        until = self._drained_at + (DRAINED_S if self._is_fully_drained and not self._zones else COOLDOWN_S)
         return self._must_leave or self._clock.now() < until
 
     @property
@@ -108,6 +119,26 @@ class LeaderBalancer:
         """Record that an operator has transferred a shard's leadership away from this node."""
         self._drained_at, self._is_fully_drained = self._clock.now(), True
 
+    def announce_manual_transfer(self, group: int) -> None:
+        """Ask the next leader of a shard not to undo an operator's transfer for the sake of the preferred zones."""
+        if self._zones:
+            self._board.manual_transfers[group] = self._clock.now()
+            self._board.on_news()
+
+    def withdraw_manual_transfer(self, group: int) -> None:
+        """Make the preferred zones apply to a shard again."""
+        self._board.manual_transfers.pop(group, None)
+
+    def _adopt_preference(self) -> None:
+        """Let a new preference take effect immediately, whichever transfers have preceded it."""
+        if self._zones != self._roster.directory.leader_zones:
+            self._zones = self._roster.directory.leader_zones
+            self._drained_at = -inf
+            self._transferred_at.clear()
+            self._declines.clear()
+            self._board.manual_transfers.clear()
+            self._board.leader_waits_for = {}
+
     async def run(self) -> None:
         """Balance leaders until cancelled."""
         groups = self._replicas.groups
@@ -122,11 +153,105 @@ class LeaderBalancer:
             shards = [group for number, group in groups.items() if number != SYSTEM_GROUP]
             self._led_since = {group: self._led_since.get(group, due) for group in shards if group.leads}
             self._is_fully_drained = self._is_fully_drained and not self._led_since
+            for number, at in list(self._board.manual_transfers.items()):
+                if due >= at + COOLDOWN_S:
+                    self.withdraw_manual_transfer(number)
+
+            if self._zones:
+                await self._follow_preference()
+
             may_move = self._must_leave or not self._table.has_one_shard
             if self._is_drained:
                 await self._evacuate(groups[SYSTEM_GROUP])
             elif may_move and (move := self._choose(groups[SYSTEM_GROUP])) is not None:
                 await self._offer(*move)
+
+    async def _follow_preference(self) -> None:
+        """Transfer each shard that can have a leader in a better zone, and publish why the others must wait."""
+        waits_for = {}
+        for group in self._led_since:
+            lead = group.replica.leadership
+            if lead is None or not lead.serving:
+                continue
+
+            choice = self._choose_in_better_zone(group, lead)
+            if isinstance(choice, str):
+                waits_for[group.id] = choice
+            else:
+                await self._offer(group, choice.id)
+        self._board.leader_waits_for = waits_for
+
+    def _choose_in_better_zone(self, group: Group, lead: Leadership) -> NodeRecord | str:
+        """Return the node that should take over a shard now, or else the reason for a delay.
+
+        The reason is empty if `placement/leaders.py` can explain the leader's location without it.
+        """
+        board = self._board
+        directory = self._roster.directory
+        own_rank = self._rank(self._roster.own)
+        better = [node for node in directory.admitted if node.id in group.voters and self._rank(node) < own_rank]
+        for node in better:
+            if not lead.reaches(node.id, self._clock.now()):  # Notices do not reveal an outage of a few seconds.
+                self._silent_at[node.id] = self._clock.now()
+
+        fit = [n for n in better if not why_unfit(n, board.of_node(n.id), board.of_replica(n.id, group.id))]
+        if not fit or directory.paused:
+            return ""
+        if any(group.id in notices.manual_transfers for _, notices in board.current()):
+            return "an operator transferred the leadership less than a minute ago"
+
+        ready = [node for node in fit if not self._why_not_yet(node, lead)]
+        if not ready:
+            return self._why_not_yet(min(fit, key=self._rank), lead)
+        if why := self._why_kept(group, lead):
+            return why
+
+        led = self._count_leaders()
+        target = min(ready, key=lambda node: (self._rank(node), led[node.name]))
+
+        # A node that knows another preference might send the shard straight back.
+        notices = board.of_node(target.id)
+        return target if notices is not None and notices.directory_version == directory.version else ""
+
+    def _why_not_yet(self, node: NodeRecord, lead: Leadership) -> str:
+        """Return why a fit voter in a better zone must wait for a shard's leadership, or ""."""
+        now = self._clock.now()
+        was_silent = now < self._silent_at.get(node.id, -inf) + self._stable_after_s
+        if was_silent or node.id in self._board.observations.unstable:
+            return explanations.unstable(node.name)
+        if self._is_slow(node.id):
+            return f"node {node.name} was recently too slow to lead: check whether it has enough CPU"
+        if lead.is_behind(node.id):
+            return f"node {node.name} is catching up"
+        if not lead.is_responsive(node.id, now):
+            return f"node {node.name} takes more than half of paxos.election_timeout_ms to respond"
+        if why := self._why_declined(node):
+            return f"node {node.name} has not taken over, because {why}"
+        return ""
+
+    def _why_kept(self, group: Group, lead: Leadership) -> str:
+        """Return why this node keeps a leadership for now unless it must give up all of them, or ""."""
+        now = self._clock.now()
+
+        # Only this node keeps the log for a replica that is catching up.
+        if any(move.group == group.id for _, notices in self._board.current() for move in notices.moves):
+            return "a replica is moving"
+        if any(lead.is_behind(other) and lead.reaches(other, now) for other in group.replica.others):
+            return "a replica is catching up from the current leader"
+
+        if now < self._transferred_at.get(group.id, -inf) + COOLDOWN_S:
+            return "the last automatic transfer was less than a minute ago"
+        return ""
+
+    def _why_declined(self, node: NodeRecord) -> str:
+        at, why = self._declines.get(node.name, (-inf, ""))
+        return why if self._clock.now() < at + DECLINED_S else ""
+
+    def _rank(self, node: NodeRecord) -> int:
+        return self._roster.directory.zone_rank(self._roster.contact(node).zone)
+
+    def _count_leaders(self) -> Counter[str | None]:
+        return Counter(self._table.leader_of(shard.group) for shard in self._table.layout.shards)
 
     async def _evacuate(self, system: Group) -> None:
         """Try to transfer each leadership of this node, one after the other."""
@@ -145,7 +270,7 @@ class LeaderBalancer:
             failure = await transfer(group, target, self._clock, now + 2 * self._election_timeout_s)
             decline = None if failure is None else _Decline(failure.value)
         if decline is None:
-            self._declined_at.pop(node, None)
+            self._declines.pop(node, None)
             self._warned_about.discard(node)
             return
         if not decline.is_expected and node not in self._warned_about:
@@ -153,7 +278,7 @@ class LeaderBalancer:
             log.warning(
                 "cannot transfer a shard's leadership to another node", extra=fields(node=node, why=decline.why)
             )
-        self._declined_at[node] = self._clock.now()
+        self._declines[node] = self._clock.now(), decline.why
 
     async def _reason_to_decline(self, node: str) -> _Decline | None:
         """Request the node's status, and return why it must not lead another shard now, or None."""
@@ -207,36 +332,29 @@ class LeaderBalancer:
 
     def _choose(self, system: Group) -> tuple[Group, int] | None:
         """Return a group that this node leads and the replica that should lead it instead, or None."""
-        led = Counter(self._table.leader_of(shard.group) for shard in self._table.layout.shards)
-        now = self._clock.now()
-        declined = {node for node, at in self._declined_at.items() if now < at + DECLINED_S}
         directory = self._roster.directory
         must_leave = self._must_leave
-        active = [node for node in directory.in_state(State.ACTIVE) if not node.is_drained]
-        if not must_leave:
-            active = [node for node in active if not self._is_slow(node.id)]
         if directory.paused and not must_leave:
             return None
-        moving = {move.group for _, notices in self._board.current() for move in notices.moves}
+
+        willing = [n for n in directory.in_state(State.ACTIVE) if not n.is_drained and not self._why_declined(n)]
+        if not must_leave:
+            own_rank = self._rank(self._roster.own)
+            willing = [node for node in willing if self._rank(node) == own_rank and not self._is_slow(node.id)]
+
+        led = self._count_leaders()
+        now = self._clock.now()
         own = sorted(self._led_since, key=self._led_since.__getitem__)
         for group in [*own, system] if must_leave else own:
             lead = group.replica.leadership
-            if lead is None or not lead.serving:
+            if lead is None or not lead.serving or (not must_leave and self._why_kept(group, lead)):
                 continue
 
-            # Only this node keeps the log for a replica that is catching up.
-            is_copied = group.id in moving or any(
-                lead.is_behind(other) and lead.reaches(other, now) for other in group.replica.others
-            )
-            is_cooling_down = now < self._transferred_at.get(group.id, -inf) + COOLDOWN_S
-            if (is_copied or is_cooling_down) and not must_leave:
-                continue
-
-            sound = (node for node in active if not self._has_diverged(node.id, group.id))
-            eligible = {node.replica_in(group.id) for node in sound if node.name not in declined}
-            willing = [other for other in group.replica.others if other in eligible]
-            responsive = [other for other in willing if lead.is_responsive(other, now) and not lead.is_behind(other)]
-            target = min(responsive, key=lambda other: led[group.voters[other]], default=None)
+            sound = (node for node in willing if not self._has_diverged(node.id, group.id))
+            costs = {node.replica_in(group.id): (self._rank(node), led[node.name]) for node in sound}
+            eligible = [other for other in group.replica.others if other in costs]
+            responsive = [other for other in eligible if lead.is_responsive(other, now) and not lead.is_behind(other)]
+            target = min(responsive, key=costs.__getitem__, default=None)
             if target is not None and (must_leave or led[group.voters[target]] + 2 <= led[group.leader_node]):
                 return group, target
         return None

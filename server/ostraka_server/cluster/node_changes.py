@@ -13,6 +13,7 @@ from ostraka.v1.cluster_pb2 import (
     ConfigurePlacementRequest,
     DrainNodeRequest,
     MoveReplicaRequest,
+    PreferLeadersRequest,
     RemoveNodesRequest,
     ReplaceNodeRequest,
     ShardMove,
@@ -40,7 +41,11 @@ ChangeRequest = (
     | DrainNodeRequest
     | MoveReplicaRequest
     | ConfigurePlacementRequest
+    | PreferLeadersRequest
 )
+
+LEADER_PREFERENCE = "a preferred zone for leaders"
+"""The name of that feature in an error about the feature level."""
 
 GRACE_S = 2.0
 """How long a request waits for a node or a group that is not ready, such as a node that has just been started."""
@@ -162,6 +167,8 @@ class NodeChanges:
 
     def _decide(self, request: ChangeRequest, view: View) -> tuple[Change | Reply, bool]:
         """Return the change or the error, and whether that error may pass within moments."""
+        if isinstance(request, PreferLeadersRequest) and view.feature_level < Level.PREFERRED_LEADERS:
+            return self._upgrade.rejection(LEADER_PREFERENCE, Level.PREFERRED_LEADERS), True
         if not view.directory.version and not view.can_store_directory:
             return self._upgrade.rejection("changing the nodes or the placement of a cluster", Level.MEMBERSHIP), True
         changes = Changes(view, self._roster.applicants, self._roster.founders, self._roster.with_join)
@@ -187,6 +194,8 @@ def _dispatch(changes: Changes, request: ChangeRequest) -> Change:
             factor = request.replication_factor if request.HasField("replication_factor") else None
             paused = request.paused if request.HasField("paused") else None
             return changes.configure(factor, paused, allow_lower=request.allow_lower)
+        case PreferLeadersRequest():
+            return changes.prefer_leaders(request.zones)
 
 
 def _response(
@@ -207,6 +216,8 @@ def _response(
         response.requested.CopyFrom(
             ShardMove(shard=request.shard, from_nodes=source, to_nodes=target, reason=ShardMove.REQUESTED)
         )
+    elif isinstance(request, PreferLeadersRequest):
+        response.leader_zones.extend(request.zones)
     return response
 
 
@@ -219,3 +230,6 @@ def _log_change(before: Directory, after: Directory) -> None:
     if (before.replication_factor, before.paused) != (after.replication_factor, after.paused):
         what = fields(replicas=after.replication_factor, paused=after.paused, version=after.version)
         log.info("changed the placement settings", extra=what)
+    if before.leader_zones != after.leader_zones:
+        what = fields(zones=",".join(after.leader_zones), version=after.version)
+        log.info("changed the preferred zones for leaders", extra=what)

@@ -180,7 +180,7 @@ class Replicas:
         """Return the current state of all replicas on this node, to be sent to the other nodes."""
         revisions = {shard.group: shard.revision for shard in self.local.table.layout.shards}
         waits_for = self._mover.waits_for
-        return Notices(
+        notices = Notices(
             replicas=[
                 notice_of(hosted, revisions.get(number, 0), waits_for.get(number, ""), self._learners(hosted.group))
                 for number, hosted in self.hosted.items()
@@ -189,7 +189,12 @@ class Replicas:
             directory_version=self._roster.directory.version,
             free_bytes=max(0, self.reserve.free_bytes - self.reserve.needed_bytes),
             discards=self.disk.recovery.discards,
+            manual_transfers=self._board.manual_transfers.keys(),
         )
+        if delays := self._board.leader_waits_for:
+            for notice in notices.replicas:
+                notice.leader_waits_for = delays.get(notice.group, "")
+        return notices
 
     def _learners(self, group: Group) -> Sequence[int]:
         is_learner = self._assignments.is_learner(group.id, group.replica.epoch)

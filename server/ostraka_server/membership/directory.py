@@ -115,6 +115,8 @@ class Directory:
     """The latest recovery from the loss of a quorum, as a serialized `RecoveryPlan`."""
     retired_shards: int = 0
     """Shard numbers up to this one may have been used by splits that a recovery has lost."""
+    leader_zones: tuple[str, ...] = ()
+    """The zones in which the shards should have their leaders, the most preferred one first."""
     occupants: Mapping[str, NodeRecord] = field(init=False, repr=False, compare=False)
     """The admitted node that uses each name. During a replacement under one name, only the new node can connect."""
 
@@ -149,6 +151,10 @@ class Directory:
         """Return the admitted node with this name, or None. During a replacement under one name, it is the new node."""
         return self.occupants.get(name)
 
+    def zone_rank(self, zone: str) -> int:
+        """Return the number of zones that are preferred to this one for leaders."""
+        return self.leader_zones.index(zone) if zone in self.leader_zones else len(self.leader_zones)
+
     def with_nodes(self, *changed: NodeRecord) -> Directory:
         """Return the next version, in which these records are added or replace those with the same IDs."""
         version = self.version + 1
@@ -163,6 +169,7 @@ class Directory:
             paused=self.paused,
             recovery=self.recovery,
             retired_shards=self.retired_shards,
+            leader_zones=self.leader_zones,
         )
         for move in self.requested_moves:
             stored.requested_moves.add(**asdict(move))
@@ -211,6 +218,7 @@ class Directory:
             tuple(moves),
             stored.recovery,
             stored.retired_shards,
+            tuple(stored.leader_zones),
         )
 
 

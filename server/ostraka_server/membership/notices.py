@@ -6,7 +6,7 @@ on them. Each node sends the notices of all its replicas with every report (`sta
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from ostraka.clock import Clock
@@ -38,6 +38,10 @@ class NoticeBoard:
         """What this node has observed about the other nodes, which it sends with its notices."""
         self.is_slow = False
         """Whether this node is too slow to lead, or was recently. It sends that with its notices."""
+        self.leader_waits_for: Mapping[int, str] = {}
+        """Why this node has not transferred each shard to a fit voter in a better zone yet, for its notices."""
+        self.manual_transfers: dict[int, float] = {}
+        """When an operator recently transferred each shard away from this node. Its notices name those shards."""
         self.on_news: Callable[[], object] = lambda: None
         """Call this when one of this node's notices or its `requested_moves` has changed, to send them promptly."""
         self._clock = clock

@@ -10,11 +10,13 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 
+from ostraka._health.reports import groups_named
 from ostraka_server.config.parsers import is_name
 from ostraka_server.config.sections import REPLICATION_FACTORS, WEEK_MS
 from ostraka_server.membership.directory import DIRECTORY_BYTES_MAX, Directory, NodeId, NodeRecord, RequestedMove, State
 from ostraka_server.membership.roster import Applicant
 from ostraka_server.placement.explanations import NO_REPLICA, lack_of_space, no_quorum
+from ostraka_server.placement.leaders import active_zones, empty_zone, obstacle_to_first_zone
 from ostraka_server.placement.moves import PlannedMove, Reason
 from ostraka_server.placement.planner import plan
 from ostraka_server.placement.view import SYSTEM_GROUP, UNKNOWN_SPACE, View
@@ -217,6 +219,14 @@ class Changes:
             return replace(change, warnings=[*change.warnings, warning])
         return change
 
+    def prefer_leaders(self, zones: Sequence[str]) -> Change:
+        """Set the zones in which the shards should have their leaders. Without zones, there is no preference."""
+        if tuple(zones) != self._directory.leader_zones:  # A repetition is valid even if a zone has lost its nodes.
+            _require_zones(zones, active_zones(self._directory))
+
+        change = self._change([], settings=replace(self._directory, leader_zones=tuple(zones)))
+        return replace(change, moves=[], warnings=_leader_warnings(change.view))
+
     @property
     def _leaving(self) -> list[NodeRecord]:
         return self._directory.in_state(State.LEAVING)
@@ -240,7 +250,9 @@ class Changes:
         if is_new and directory.replication_factor == self._directory.replication_factor:
             warnings = [*warnings, *_zone_warnings(view, moves)]
         if is_new and (joining or leaving):
+            emptied = active_zones(self._directory) - active_zones(directory)
             warnings = [*warnings, *_size_warnings(view)]
+            warnings += [empty_zone(zone) for zone in directory.leader_zones if zone in emptied]
         return Change(directory, [n.id for n in joining], [n.id for n in leaving], view, moves, warnings)
 
     def _first_notices(self, pending: NodeRecord) -> Notices:
@@ -436,6 +448,27 @@ def _require_names(names: Sequence[str]) -> None:
     name, count = Counter(names).most_common(1)[0]
     if count > 1:
         raise Rejection(Cause.INVALID, f"node {name!r} is named more than once: name each node once")
+
+
+def _require_zones(zones: Sequence[str], known: Collection[str]) -> None:
+    for zone, count in Counter(zones).items():
+        if zone not in known:
+            remedy = f"use one of {', '.join(sorted(known))}" if known else "first give each node the setting `zone`"
+            raise Rejection(Cause.INVALID, f"no active node is in zone {zone[:80]!r}: {remedy}")
+        if count > 1:
+            raise Rejection(Cause.INVALID, f"zone {zone!r} is named more than once: name each zone once")
+
+
+def _leader_warnings(view: View) -> list[str]:
+    """Return a warning for each obstacle that keeps leaders outside the first preferred zone."""
+    shards: dict[str, list[int]] = {}
+    for group in view.shards:
+        if why := obstacle_to_first_zone(view, group):
+            shards.setdefault(why, []).append(group.number)
+    return [
+        f"{groups_named(numbers)} cannot be led from zone {view.directory.leader_zones[0]} for now, because {why}"
+        for why, numbers in shards.items()
+    ]
 
 
 def _zone_warnings(view: View, moves: Iterable[PlannedMove]) -> list[str]:

@@ -12,6 +12,7 @@ from ostraka_server.cluster.survey import describe_moves
 from ostraka_server.membership.directory import NodeId, NodeRecord, State
 from ostraka_server.membership.roster import Applicant
 from ostraka_server.placement.explanations import LOST_NODES, NO_REPLICA, no_quorum
+from ostraka_server.placement.leaders import displacement
 from ostraka_server.placement.moves import PlannedMove, is_settled
 from ostraka_server.placement.planner import plan
 from ostraka_server.placement.view import SYSTEM_GROUP, GroupView, View, add_progress
@@ -52,6 +53,7 @@ def report_nodes(view: View, applicants: Iterable[Applicant], is_reachable: Call
         paused=directory.paused,
         suspended=view.suspension,
         shards=_describe_shards(view, moves, reachable),
+        leader_zones=directory.leader_zones,
     )
     for applicant in applicants:
         if applicant.record.id not in view.nodes:
@@ -98,6 +100,7 @@ def _describe_shards(view: View, moves: Sequence[PlannedMove], reachable: set[No
     described = []
     for number, group in view.groups.items():
         has_quorum = 2 * len(group.voters & reachable) > len(group.voters)
+        displaced = displacement(view, group)
         described.append(
             pb.ShardPlacement(
                 shard=number,
@@ -108,6 +111,8 @@ def _describe_shards(view: View, moves: Sequence[PlannedMove], reachable: set[No
                 bytes=group.size_bytes,
                 blocked=obstacles.get(number, lack) if has_quorum else no_quorum(view, group, reachable),
                 epoch=group.epoch,
+                leader_elsewhere=displaced.why,
+                leader_pending=displaced.is_pending,
             )
         )
     names = set(view.names(reachable))

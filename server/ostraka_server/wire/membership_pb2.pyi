@@ -34,6 +34,7 @@ class Directory(_message.Message):
     REPLICATION_FACTOR_FIELD_NUMBER: _builtins.int
     PAUSED_FIELD_NUMBER: _builtins.int
     REQUESTED_MOVES_FIELD_NUMBER: _builtins.int
+    LEADER_ZONES_FIELD_NUMBER: _builtins.int
     RECOVERY_FIELD_NUMBER: _builtins.int
     RETIRED_SHARDS_FIELD_NUMBER: _builtins.int
     version: _builtins.int
@@ -54,6 +55,10 @@ class Directory(_message.Message):
     def requested_moves(self) -> _containers.RepeatedCompositeFieldContainer[Global___RequestedMove]:
         """The latest move that an operator has requested for each group, until it expires."""
 
+    @_builtins.property
+    def leader_zones(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The preferred zones for leaders, the most preferred one first. They require feature level 13."""
+
     def __init__(
         self,
         *,
@@ -62,12 +67,13 @@ class Directory(_message.Message):
         replication_factor: _builtins.int = ...,
         paused: _builtins.bool = ...,
         requested_moves: _abc.Iterable[Global___RequestedMove] | None = ...,
+        leader_zones: _abc.Iterable[_builtins.str] | None = ...,
         recovery: _builtins.bytes = ...,
         retired_shards: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["nodes", b"nodes", "paused", b"paused", "recovery", b"recovery", "replication_factor", b"replication_factor", "requested_moves", b"requested_moves", "retired_shards", b"retired_shards", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["leader_zones", b"leader_zones", "nodes", b"nodes", "paused", b"paused", "recovery", b"recovery", "replication_factor", b"replication_factor", "requested_moves", b"requested_moves", "retired_shards", b"retired_shards", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -212,6 +218,8 @@ class Notices(_message.Message):
     IS_SLOW_FIELD_NUMBER: _builtins.int
     DISCARDS_FIELD_NUMBER: _builtins.int
     PLANNED_SPLITS_FIELD_NUMBER: _builtins.int
+    IS_STOPPING_FIELD_NUMBER: _builtins.int
+    MANUAL_TRANSFERS_FIELD_NUMBER: _builtins.int
     OBSERVATIONS_FIELD_NUMBER: _builtins.int
     directory_version: _builtins.int
     """The version of the node directory that the node uses."""
@@ -219,6 +227,8 @@ class Notices(_message.Message):
     """The free disk space beyond the node's reserve."""
     is_slow: _builtins.bool
     """True if the node is too slow to lead, or was recently. Releases before 0.5 neither send nor read this hint."""
+    is_stopping: _builtins.bool
+    """True if the node is shutting down, and takes no leaderships. Releases before 0.6 neither send nor read this hint."""
     @_builtins.property
     def replicas(self) -> _containers.RepeatedCompositeFieldContainer[Global___Notice]: ...
     @_builtins.property
@@ -234,6 +244,10 @@ class Notices(_message.Message):
         """The splits for which the node is preparing. Releases before 0.5 neither send nor read this hint."""
 
     @_builtins.property
+    def manual_transfers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The shards that an operator has recently transferred away from the node. The preferred zones do not apply to them."""
+
+    @_builtins.property
     def observations(self) -> Global___Observations: ...
     def __init__(
         self,
@@ -245,11 +259,13 @@ class Notices(_message.Message):
         is_slow: _builtins.bool = ...,
         discards: _abc.Iterable[Global___Discard] | None = ...,
         planned_splits: _abc.Iterable[Global___PlannedSplit] | None = ...,
+        is_stopping: _builtins.bool = ...,
+        manual_transfers: _abc.Iterable[_builtins.int] | None = ...,
         observations: Global___Observations | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["observations", b"observations"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["directory_version", b"directory_version", "discards", b"discards", "free_bytes", b"free_bytes", "is_slow", b"is_slow", "moves", b"moves", "observations", b"observations", "planned_splits", b"planned_splits", "replicas", b"replicas"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["directory_version", b"directory_version", "discards", b"discards", "free_bytes", b"free_bytes", "is_slow", b"is_slow", "is_stopping", b"is_stopping", "manual_transfers", b"manual_transfers", "moves", b"moves", "observations", b"observations", "planned_splits", b"planned_splits", "replicas", b"replicas"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -490,6 +506,7 @@ class Notice(_message.Message):
     COMPARED_KEYS_FIELD_NUMBER: _builtins.int
     CREATING_SNAPSHOT_S_FIELD_NUMBER: _builtins.int
     HELD_REVISION_FIELD_NUMBER: _builtins.int
+    LEADER_WAITS_FOR_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     start: _builtins.bytes
     """The group's key range, and the slot and revision of the split that created it. They are valid if `has_store` is set."""
@@ -525,6 +542,8 @@ class Notice(_message.Message):
     """The seconds for which the replica has been copying and verifying a snapshot for another one, or 0."""
     held_revision: _builtins.int
     """Set by a leader that serves `Discard` requests: the oldest revision that a compaction hold may need, or 0 if none."""
+    leader_waits_for: _builtins.str
+    """Set by a leader that delays its transfer to a preferred zone: the reason, in words for an operator."""
     @_builtins.property
     def voters(self) -> _containers.RepeatedCompositeFieldContainer[_entry_pb2.Voter]: ...
     @_builtins.property
@@ -566,10 +585,11 @@ class Notice(_message.Message):
         compared_keys: _builtins.int = ...,
         creating_snapshot_s: _builtins.int = ...,
         held_revision: _builtins.int | None = ...,
+        leader_waits_for: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_held_revision", b"_held_revision", "held_revision", b"held_revision"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_held_revision", b"_held_revision", "applied_slot", b"applied_slot", "children", b"children", "compared_keys", b"compared_keys", "creating_snapshot_s", b"creating_snapshot_s", "decided_through", b"decided_through", "diverged", b"diverged", "end", b"end", "epoch", b"epoch", "epoch_began", b"epoch_began", "evidence", b"evidence", "feature_level", b"feature_level", "group", b"group", "has_store", b"has_store", "held_revision", b"held_revision", "learners", b"learners", "move_waits_for", b"move_waits_for", "received_bytes", b"received_bytes", "repair", b"repair", "round", b"round", "serving", b"serving", "snapshot_bytes", b"snapshot_bytes", "split_revision", b"split_revision", "split_slot", b"split_slot", "start", b"start", "store_bytes", b"store_bytes", "voters", b"voters"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_held_revision", b"_held_revision", "applied_slot", b"applied_slot", "children", b"children", "compared_keys", b"compared_keys", "creating_snapshot_s", b"creating_snapshot_s", "decided_through", b"decided_through", "diverged", b"diverged", "end", b"end", "epoch", b"epoch", "epoch_began", b"epoch_began", "evidence", b"evidence", "feature_level", b"feature_level", "group", b"group", "has_store", b"has_store", "held_revision", b"held_revision", "leader_waits_for", b"leader_waits_for", "learners", b"learners", "move_waits_for", b"move_waits_for", "received_bytes", b"received_bytes", "repair", b"repair", "round", b"round", "serving", b"serving", "snapshot_bytes", b"snapshot_bytes", "split_revision", b"split_revision", "split_slot", b"split_slot", "start", b"start", "store_bytes", b"store_bytes", "voters", b"voters"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__held_revision: _TypeAlias = _typing.Literal["held_revision"]  # noqa: Y015
     _WhichOneofArgType__held_revision: _TypeAlias = _typing.Literal["_held_revision", b"_held_revision"]  # noqa: Y015

@@ -26,6 +26,7 @@ CHANGES: dict[str, tuple[Response, str, str]] = {
     "ostraka.v1.Cluster.RemoveNodes": ({"nodes": ["n2"], "dryRun": True}, "FailedPrecondition", "replace"),
     "ostraka.v1.Cluster.DrainNode": ({"node": "n8"}, "NotFound", "no node named"),
     "ostraka.v1.Cluster.MoveReplica": ({"shard": 1, "fromNode": "n1", "toNode": "n2"}, "FailedPrecondition", "already"),
+    "ostraka.v1.Cluster.PreferLeaders": ({"zones": ["absent"]}, "InvalidArgument", "zone"),
     "ostraka.v1.Cluster.ConfigurePlacement": ({"replicationFactor": 5}, "FailedPrecondition", "nodes"),
     "ostraka.v1.Cluster.EnableEtcd": ({"prefix": encoded("p" * 5000)}, "InvalidArgument", "shorter prefix"),
     "ostraka.v1.Access.ChangePolicy": ({"ifVersion": "99"}, "FailedPrecondition", "access version"),

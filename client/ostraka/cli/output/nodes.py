@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from ostraka._calls.changes import needed_copies, own_moves
+from ostraka._calls.changes import needed_copies, own_moves, pending_leaders
 from ostraka._health.reports import admitted, by_name, groups_named
 from ostraka.cli.output.messages import as_json
 from ostraka.cli.output.phrases import counted, duration
-from ostraka.v1.cluster_pb2 import ChangeResponse, Node, NodesResponse, ShardMove
+from ostraka.v1.cluster_pb2 import ChangeResponse, Node, NodesResponse, ShardMove, ShardPlacement
 
 COPY_SHARE = 0.9
 """The part of a move's progress that stands for copying the data."""
@@ -92,6 +92,12 @@ def obstacles(moves: Sequence[ShardMove]) -> list[str]:
     return [f"waiting in {groups_named([m.shard for m in moves if m.waits_for == each])}: {each}" for each in reasons]
 
 
+def displaced_leaders(shards: Sequence[ShardPlacement]) -> list[str]:
+    """Say why leaders are outside the first preferred zone, with one line for each reason."""
+    reasons = dict.fromkeys(shard.leader_elsewhere for shard in shards if shard.leader_elsewhere)
+    return [f"{groups_named([s.shard for s in shards if s.leader_elsewhere == why])}: {why}" for why in reasons]
+
+
 def move_progress(move: ShardMove) -> str:
     """Describe a running move, such as "shard 7: n3 -> n4, 120.0 of 300.0 MiB"."""
     copied = f", {_part(move.copied_bytes, move.total_bytes)}" if move.total_bytes and move.to_nodes else ""
@@ -100,6 +106,9 @@ def move_progress(move: ShardMove) -> str:
 
 def completed_fraction(change: ChangeResponse, report: NodesResponse) -> float:
     """Estimate how much of a change is complete, from 0 to 1."""
+    if pending := pending_leaders(change, report):
+        return 1 - len(pending) / sum(bool(each.shard) for each in report.shards)
+
     remaining, planned = _moves(change, report)
     if not planned:
         return 0.0
@@ -120,8 +129,10 @@ def progress_line(change: ChangeResponse, report: NodesResponse, *, is_stalled: 
         parts += [move_progress(move) for move in remaining if move.running][:1]
         if planned > 1 or not parts:
             parts.append(f"{planned - len(remaining)} of {counted(planned, 'move')} done")
+    if pending := pending_leaders(change, report):
+        parts.append(f"{counted(len(pending), 'leader')} to move")
     if is_stalled:
-        parts += obstacles(remaining)[:1]
+        parts += [*obstacles(remaining), *displaced_leaders(pending)][:1]
     if not parts and (leaving := [node.node for node in admitted(report) if node.id in change.leaving]):
         parts.append(f"waiting for every group to confirm the removal of {', '.join(leaving)}")
     return "; ".join(parts) or ("waiting for leaders and replicas to catch up" if is_stalled else "finishing")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from ostraka._health.reports import admitted, by_name, groups_named, shortfalls
-from ostraka.cli.output.nodes import move_progress, obstacles
+from ostraka.cli.output.nodes import displaced_leaders, move_progress, obstacles
 from ostraka.cli.output.phrases import counted
 from ostraka.v1.cluster_pb2 import Node, NodesResponse, ShardMove, ShardPlacement
 
@@ -44,6 +44,18 @@ def headline(report: NodesResponse) -> str:
     ]
     size = f"{counted(len(shards), 'shard')} on {counted(len(admitted(report)), 'node')}"
     return f"{size}, replication factor {report.replication_factor}: {', '.join(states) or 'nothing to move'}"
+
+
+def preference(zones: Sequence[str]) -> str:
+    """Describe the preferred zones, such as "leaders prefer east, then west"."""
+    return f"leaders prefer {', then '.join(zones) or 'no zone'}"
+
+
+def leader_share(report: NodesResponse) -> str:
+    """Say how far the preference, which must exist, is met, such as "east leads 5 of 6 shards"."""
+    zone = report.leader_zones[0]
+    led = sum(node.leaders for node in report.nodes if node.zone == zone)
+    return f"{zone} leads {led} of {counted(report.groups - 1, 'shard')}"
 
 
 def _lacks_voters(shard: ShardPlacement) -> bool:
@@ -123,6 +135,7 @@ def sections(report: NodesResponse) -> Iterator[tuple[str, list[str]]]:
         "Planned": [f"{counted(len(shards), 'move')} {why}: {groups_named(shards)}" for why, shards in planned.items()]
         + obstacles([move for move in report.moves if not move.running and not move.blocked]),
         "Blocked": [f"{groups_named(shards)}: {why}" for why, shards in _blocked(report).items()],
+        "Leaders elsewhere": displaced_leaders(report.shards),
         "No automatic moves": [report.suspended] if report.suspended else [],
     }
     yield from ((heading, lines) for heading, lines in found.items() if lines)

@@ -13,7 +13,15 @@ from ostraka.cli.node_changes import Change, change_options, run_change
 from ostraka.cli.output.console import printable
 from ostraka.cli.output.nodes import nodes_json
 from ostraka.cli.output.phrases import size
-from ostraka.cli.output.placement import SYSTEM_LABEL, condition_of, headline, map_lines, sections
+from ostraka.cli.output.placement import (
+    SYSTEM_LABEL,
+    condition_of,
+    headline,
+    leader_share,
+    map_lines,
+    preference,
+    sections,
+)
 from ostraka.cli.output.printer import Report, Table
 from ostraka.cli.parameters import valid_name
 from ostraka.cli.session import Session, pass_session
@@ -26,18 +34,43 @@ PIPE_WIDTH = 120
 """The width of the map if the output is not a terminal."""
 
 
+def _zones(text: str) -> tuple[str, ...]:
+    """Parse a list of zones. An empty one is an error, because it may come from a shell variable that is not set."""
+    zones = tuple(zone.strip() for zone in text.split(","))
+    if not all(zones):
+        raise click.BadParameter("separate zones with commas, or use --no-prefer-leaders to clear the preference")
+    return tuple(map(valid_name, zones))
+
+
 @click.command()
 @click.option("--replicas", type=click.Choice((1, 3, 5, 7)), help="Set the number of nodes that store each shard.")
 @click.option("--yes", is_flag=True, help="Confirm a lower replication factor, which tolerates fewer failures.")
 @click.option("--pause", is_flag=True, help="Stop automatic repair and balancing.")
 @click.option("--resume", is_flag=True, help="Start automatic repair and balancing again.")
+@click.option(
+    "--prefer-leaders",
+    type=_zones,
+    metavar="ZONE[,ZONE]",
+    help="Keep the leader of each shard in the first of these zones that can lead it.",
+)
+@click.option("--no-prefer-leaders", is_flag=True, help="Balance the leaders over all zones again.")
 @change_options
 @pass_session
-def placement(session: Session, replicas: int | None, yes: bool, pause: bool, resume: bool, **options: Any) -> None:
+def placement(
+    session: Session,
+    replicas: int | None,
+    yes: bool,
+    pause: bool,
+    resume: bool,
+    prefer_leaders: tuple[str, ...] | None,
+    no_prefer_leaders: bool,
+    **options: Any,
+) -> None:
     """Show or configure the placement of shards on nodes.
 
     Without options, the command lists the nodes, draws a map of their replicas, and shows the moves that are running or
-    planned and why a shard is blocked. FREE is the disk space beyond the node's reserve.
+    planned, why a shard is blocked, and why a leader is outside the preferred zone. FREE is the disk space beyond the
+    node's reserve.
 
     The cluster moves replicas automatically to repair shards, to use more zones, to free disk space and to balance the
     nodes. During a pause, only the moves that commands request take place. A change is displayed until its moves are
@@ -47,18 +80,29 @@ def placement(session: Session, replicas: int | None, yes: bool, pause: bool, re
     Examples:
       ostraka placement
       ostraka placement --replicas 5 --dry-run
+      ostraka placement --prefer-leaders east,west
       ostraka placement --pause
     """
     if pause and resume:
         raise click.UsageError("specify either --pause or --resume, not both")
     if yes and replicas is None:
         raise click.UsageError("--yes requires --replicas")
-    if replicas is not None or pause or resume:
+    if prefer_leaders and no_prefer_leaders:
+        raise click.UsageError("specify either --prefer-leaders or --no-prefer-leaders, not both")
+
+    configures = replicas is not None or pause or resume
+    if prefer_leaders or no_prefer_leaders:
+        if configures:
+            raise click.UsageError("change the preferred zones separately from --replicas, --pause and --resume")
+        run_change(session, Change.preferring(prefer_leaders or ()), **options)
+        return
+    if configures:
         paused = pause if pause or resume else None
         run_change(session, Change.configuring(replicas, allow_lower=yes, paused=paused), **options)
         return
     if given := [name for name, value in options.items() if value]:
-        raise click.UsageError(f"--{given[0].replace('_', '-')} requires --replicas, --pause or --resume")
+        option = given[0].replace("_", "-")
+        raise click.UsageError(f"--{option} requires --replicas, --prefer-leaders, --pause or --resume")
     report = session.run(lambda client: client.nodes())
     session.print({"asked": report.header.node, **nodes_json(report)}, _text(report))
     if not report.version:
@@ -67,7 +111,10 @@ def placement(session: Session, replicas: int | None, yes: bool, pause: bool, re
 
 def _text(report: NodesResponse) -> Report:
     nodes = admitted(report)
-    yield from (headline(report), "")
+    yield headline(report)
+    if report.leader_zones:
+        yield printable(f"{preference(report.leader_zones)}; {leader_share(report)}")
+    yield ""
     yield Table(COLUMNS, map(_row, nodes), breakable=(), hidden=() if any(node.zone for node in nodes) else ("ZONE",))
     lines = ["", *map_lines(report, shutil.get_terminal_size().columns if sys.stdout.isatty() else PIPE_WIDTH)]
     for heading, items in sections(report):

@@ -1,0 +1,237 @@
+"""Leaders move to the preferred zones, return there after an outage, and otherwise say why they are elsewhere."""
+
+from __future__ import annotations
+
+import pytest
+
+from ostraka.errors import ChangeIncomplete, InvalidRequest, NotUpgraded
+from ostraka_server.cluster import leader_balancer
+from ostraka_server.config import Placement
+from ostraka_server.gateway.routing import SYSTEM_GROUP
+from tests.simulation.stack.helpers.placement import move, outsiders, sharded
+from tests.simulation.stack.simulator.cluster import Cluster, run
+from tests.simulation.stack.simulator.sites import Distance
+
+pytestmark = [pytest.mark.simulation, pytest.mark.deep]
+
+STABLE_S = 6.0
+COOLDOWN_S = 5.0
+QUICK = Placement(stable_after_ms=int(1000 * STABLE_S))
+
+
+@pytest.fixture
+def short_cooldown(monkeypatch):
+    monkeypatch.setattr(leader_balancer, "COOLDOWN_S", COOLDOWN_S)
+
+
+def leaders(cluster):
+    return [cluster.leader_of(number) for number in cluster.group_numbers if number != SYSTEM_GROUP]
+
+
+def ballots(cluster):
+    return [max(group.replica.ballot for group in cluster.groups(number)) for number in cluster.group_numbers]
+
+
+async def prefer(client, *hosts):
+    return await client.prefer_leaders([host.config.zone for host in hosts], wait_timeout=8.0)
+
+
+async def led_by(cluster, host, within_s):
+    await cluster.until(lambda: set(leaders(cluster)) == {host}, within_s)
+
+
+async def reason(client):
+    return (await client.nodes()).shards[1].leader_elsewhere
+
+
+async def assert_no_election(cluster, seconds):
+    before = ballots(cluster)
+    await cluster.sleep(seconds)
+    assert ballots(cluster) == before
+
+
+@pytest.mark.parametrize("keys", ["", "bcd"], ids=["one shard", "four shards"])
+def test_leaders_follow_each_change_of_the_preference_between_regions(keys):
+    async def scenario(cluster: Cluster) -> None:
+        client = await sharded(cluster, keys)
+        system = cluster.leader_of(SYSTEM_GROUP)
+        for host in 2 * cluster.followers:
+            change = await prefer(client, host)
+            assert change.changed and not change.warnings
+            assert set(leaders(cluster)) == {host}
+
+        assert not (await prefer(client, host)).changed
+        assert await reason(client) == ""
+        assert cluster.leader_of(SYSTEM_GROUP) is system
+        await assert_no_election(cluster, 3.0)
+
+    run(scenario, zones=3, distance=Distance(0.12))
+
+
+def test_new_shards_are_balanced_within_the_zone_until_the_preference_is_cleared():
+    async def scenario(cluster: Cluster) -> None:
+        client = await sharded(cluster)
+        await client.prefer_leaders("zone1", wait_timeout=5.0)
+        for key in "bcd":
+            await client.split(key)
+        await cluster.until(lambda: [leaders(cluster).count(host) for host in cluster.nodes] == [2, 0, 2], 5.0)
+        await assert_no_election(cluster, 3.0)
+
+        await client.prefer_leaders([])
+        await cluster.until(lambda: set(leaders(cluster)) == set(cluster.nodes), 5.0)
+        await cluster.sleep(2.0)
+        events = str(await client.events())
+        assert "Request to prefer leaders in zone1." in events
+        assert "Request to prefer no zone for leaders." in events
+
+    run(scenario, zones=2)
+
+
+def test_leaders_use_the_second_zone_during_an_outage_and_then_return(short_cooldown):
+    async def scenario(cluster: Cluster) -> None:
+        client = await sharded(cluster, "bcd")
+        first, second, _ = cluster.nodes
+        await prefer(client, first, second)
+        await cluster.sleep(COOLDOWN_S)
+        first.kill()
+        await led_by(cluster, second, 4.0)
+        (warning,) = (await prefer(client, first, second)).warnings
+        assert warning.endswith("cannot be led from zone zone1 for now, because node n1 is unreachable")
+        assert await reason(client) == "node n1 is unreachable"
+
+        first.start()
+        await assert_no_election(cluster, 3.0)
+        with pytest.raises(ChangeIncomplete, match="n1 was unreachable recently"):
+            await client.prefer_leaders(["zone1", "zone2"], wait_timeout=1.0)
+        await led_by(cluster, first, STABLE_S)
+
+    run(scenario, zones=3, placement=QUICK)
+
+
+def test_leaders_do_not_return_over_a_link_that_keeps_failing_briefly(short_cooldown):
+    async def scenario(cluster: Cluster) -> None:
+        client = await sharded(cluster)
+        preferred = cluster.must_lead
+        await prefer(client, preferred)
+        cluster.cut_off([preferred], 5.0)
+        await cluster.sleep(7.0)
+        for _ in range(4):
+            cluster.cut_off([preferred], 2.0)
+            await assert_no_election(cluster, 6.0)
+        await led_by(cluster, preferred, STABLE_S)
+
+    run(scenario, zones=3, placement=QUICK)
+
+
+@pytest.mark.parametrize("keys", ["", "b"], ids=["one shard", "two shards"])
+def test_a_manual_transfer_overrides_the_preference_for_the_cooldown(short_cooldown, keys):
+    async def scenario(cluster: Cluster) -> None:
+        client = await sharded(cluster, keys)
+        first, second, third = cluster.nodes
+        await prefer(client, first, second)
+        for shard in cluster.group_numbers[1:]:
+            await client.transfer_leader(shard, third.name)
+        await assert_no_election(cluster, COOLDOWN_S - 1)
+        assert "an operator transferred" in await reason(client)
+        await led_by(cluster, first, 5.0)
+
+    run(scenario, zones=3)
+
+
+@pytest.mark.parametrize("obstacle", ["is drained", "is full", "too slow"])
+def test_the_state_of_a_node_overrides_the_preference(obstacle):
+    async def scenario(cluster: Cluster) -> None:
+        client = await sharded(cluster)
+        first = cluster.must_lead
+        second = cluster.followers[1]
+        await prefer(client, first, second)
+
+        if obstacle == "is drained":
+            await client.drain_node(first.name)
+        elif obstacle == "is full":
+            first.up.replicas.reserve._reserve_bytes = 1 << 62
+        else:
+            first.up.serving.control.balancer._election_timeout_s = -1.0  # Every check counts as late.
+        await led_by(cluster, second, 6.0)
+        await cluster.sleep(2.0)  # The system group may follow.
+        await assert_no_election(cluster, 3.0)
+        assert obstacle in await reason(client)
+
+    run(scenario, zones=3)
+
+
+def test_a_preference_waits_for_the_end_of_a_pause_and_survives_a_restart():
+    async def scenario(cluster: Cluster) -> None:
+        client = await sharded(cluster, paused=True)
+        preferred = cluster.followers[0]
+        (warning,) = (await prefer(client, preferred)).warnings
+        assert "placement is paused" in warning
+        await assert_no_election(cluster, 3.0)
+
+        for host in cluster.nodes:
+            host.kill(power_loss=True)
+        for host in cluster.nodes:
+            host.start()
+        await client.configure_placement(paused=False)
+        assert (await client.nodes()).leader_zones == [preferred.config.zone]
+        await led_by(cluster, preferred, 2 * STABLE_S)
+
+    run(scenario, zones=3, placement=QUICK)
+
+
+def test_a_zone_without_a_replica_or_without_a_node_is_skipped():
+    async def scenario(cluster: Cluster) -> None:
+        client = await sharded(cluster)
+        (first,) = outsiders(cluster, 1)
+        second, other = cluster.followers
+        (warning,) = (await prefer(client, first, second)).warnings
+        assert f"no replica is in zone {first.config.zone}" in warning
+        assert cluster.leader is second
+
+        await move(cluster, client, 1, other, first)
+        await led_by(cluster, first, 5.0)
+
+        change = await client.remove_nodes(first.name, wait_timeout=20.0)
+        assert any("has no active node" in warning for warning in change.warnings)
+        assert not (await prefer(client, first, second)).changed
+        assert cluster.leader is second
+        assert "has no active node" in await reason(client)
+
+    run(scenario, size=4, zones=4, placement=Placement(replicas=3))
+
+
+def test_an_invalid_request_or_a_dry_run_changes_nothing():
+    async def scenario(cluster: Cluster) -> None:
+        client = await sharded(cluster)
+        for zones in ("zone4", "", "Zone1", "zone1,zone2", ["zone1", "x" * 20_000]):
+            with pytest.raises(InvalidRequest, match="use one of zone1, zone2, zone3"):
+                await client.prefer_leaders(zones)
+        with pytest.raises(InvalidRequest, match="more than once"):
+            await client.prefer_leaders(["zone1", "zone1"])
+        for zones in (None, {"zone1", "zone2"}, b"zone1", [1]):
+            with pytest.raises(TypeError):
+                await client.prefer_leaders(zones)
+
+        assert not (await client.prefer_leaders("zone1", dry_run=True)).changed
+        assert not cluster.watch.membership.directory.leader_zones
+
+    run(scenario, zones=3)
+
+
+def test_a_wait_ends_if_another_request_changes_the_preference():
+    async def scenario(cluster: Cluster) -> None:
+        client = await sharded(cluster)
+        change = await client.prefer_leaders("zone1", wait=False)
+        await client.prefer_leaders("zone2")
+        with pytest.raises(ChangeIncomplete, match="changed by another request"):
+            await client.wait_for_change(change)
+
+    run(scenario, zones=3)
+
+
+def test_a_cluster_with_older_nodes_rejects_a_preference():
+    async def scenario(cluster: Cluster) -> None:
+        with pytest.raises(NotUpgraded, match=r"since 0\.6"):
+            await cluster.client().prefer_leaders("zone1")
+
+    run(scenario, zones=3, older_releases=True)
