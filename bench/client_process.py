@@ -6,8 +6,8 @@ import json
 import subprocess
 import sys
 import threading
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 
 from bench.clusters import ROOT, Cluster
@@ -43,13 +43,18 @@ class ClientProcess:
         return json.loads(line)
 
 
-@contextmanager
-def started(cluster: Cluster, module: str, *arguments: object) -> Iterator[ClientProcess]:
+def started(cluster: Cluster, module: str, *arguments: object) -> AbstractContextManager[ClientProcess]:
     """Run a module that can import the clients of this cluster's system, and kill it afterwards."""
+    return started_with(cluster.python_environment(), module, *arguments)
+
+
+@contextmanager
+def started_with(environment: Mapping[str, str], module: str, *arguments: object) -> Iterator[ClientProcess]:
+    """Run a module with these environment variables, and kill it afterwards."""
     with subprocess.Popen(
         [sys.executable, "-m", module, *map(str, arguments)],
         cwd=ROOT,
-        env=cluster.python_environment(),
+        env=environment,
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         text=True,

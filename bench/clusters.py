@@ -10,8 +10,10 @@ import subprocess
 import sys
 import tempfile
 import urllib.request
+import zipfile
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
+from hashlib import sha256
 from pathlib import Path
 from time import perf_counter
 from typing import Any
@@ -49,14 +51,19 @@ class System:
     """The checkout that contains these programs."""
     port_offset: int = 0
     """The distance from a node's client port to the port that the load generator calls."""
+    python_path: str = ""
+    """The PYTHONPATH of the clients, if they use another version of Ostraka."""
 
 
 def etcd() -> System:
     """Return the etcd server that BENCH_ETCD names, or else the distribution's, with the Go load generator."""
-    programs = _prepared()
-    server = os.environ.get("BENCH_ETCD", f"{programs}/etcd")
-    start = [sys.executable, str(ROOT / "bench" / "etcd" / "start.py"), server]
-    return System("etcd", lambda data, port: [*start, str(data), str(port)], [f"{programs}/load"])
+    start = [sys.executable, str(ROOT / "bench" / "etcd" / "start.py"), etcd_server()]
+    return System("etcd", lambda data, port: [*start, str(data), str(port)], [f"{_prepared()}/load"])
+
+
+def etcd_server() -> str:
+    """Return the path of the etcd server that BENCH_ETCD names, or else of the distribution's."""
+    return os.environ.get("BENCH_ETCD") or f"{_prepared()}/etcd"
 
 
 def _prepared() -> str:
@@ -73,7 +80,34 @@ def ostraka(root: Path = ROOT) -> System:
         lambda data, port: [command, "dev", f"--nodes={NODES}", f"--data-dir={data}", f"--base-port={port}"],
         [str(programs / "python"), "-m", "bench.load", "--json"],
         root,
+        python_path="" if root == ROOT else python_path(root),
     )
+
+
+def other_version(source: Path) -> System:
+    """Return the Ostraka of another checkout or of a wheel. Without its own .venv, it uses this one's dependencies."""
+    if (source / ".venv").exists():
+        return ostraka(source.resolve())
+
+    path = python_path(source)
+    system = with_variable(ostraka(), f"PYTHONPATH={path}")
+    return replace(system, load=["env", f"PYTHONPATH={path}", *system.load], python_path=path)
+
+
+def python_path(source: Path) -> str:
+    """Return the PYTHONPATH that selects the Ostraka of a checkout or of a wheel. A wheel is unpacked once."""
+    if (source / "server" / "ostraka_server").is_dir():
+        return os.pathsep.join(str(source.resolve() / part) for part in ("client", "server"))
+    if not zipfile.is_zipfile(source):
+        raise NotStarted(f"{source} is neither a checkout nor a wheel of Ostraka")
+
+    unpacked = BUILD / f"wheel-{sha256(source.read_bytes()).hexdigest()[:16]}"
+    if not unpacked.exists():
+        BUILD.mkdir(exist_ok=True)
+        with tempfile.TemporaryDirectory(dir=BUILD) as staging, zipfile.ZipFile(source) as wheel:
+            wheel.extractall(Path(staging, "wheel"))
+            Path(staging, "wheel").rename(unpacked)
+    return str(unpacked)
 
 
 def called_from_go() -> System:
@@ -162,6 +196,8 @@ class Cluster:
         if self.system.name == "etcd":
             prepare = [str(ROOT / "bench" / "etcd" / "prepare-python"), sys.executable]
             environment["PYTHONPATH"] = subprocess.check_output(prepare, text=True).strip()
+        elif self.system.python_path:
+            environment["PYTHONPATH"] = self.system.python_path
         return environment
 
     def load_command(self, *options: str) -> list[str]:

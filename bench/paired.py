@@ -1,9 +1,9 @@
 """Compares the CPU time per request, or with --rates the throughput, of this checkout with that of another commit.
 
 Two three-node clusters run the same load in alternating rounds, so that other activity on the machine affects both
-alike. The result is the median of the ratios within each round. The other commit needs a checkout with its own .venv:
+alike. The result is the median of the ratios within each round. The other version is a checkout or a wheel:
 
-    git worktree add ../before COMMIT && make -C ../before venv
+    git worktree add ../before COMMIT
     .venv/bin/python -m bench.paired ../before
 """
 
@@ -26,7 +26,7 @@ from bench.trial import Trial
 def main() -> None:
     options = _options()
     print(machine.describe(), file=sys.stderr)
-    with clusters.temporary() as here, clusters.temporary(clusters.ostraka(options.other)) as there:
+    with clusters.temporary() as here, clusters.temporary(clusters.other_version(options.other)) as there:
         figure, measure = (RATE, _rate) if options.rates else ("us", cost)
         for operation, callers in itertools.product(options.operations, options.callers):
             name, trial = f"{operation} x {callers}", Trial(operation, callers, options.seconds)
@@ -61,15 +61,11 @@ def _rate(trial: Trial, cluster: Cluster) -> Sample:
 
 def _options() -> argparse.Namespace:
     parser = comparison.parser("paired", __doc__, rounds=10, seconds=4.0)
-    parser.add_argument("other", type=Path, help="the other checkout")
+    parser.add_argument("other", type=Path, help="the other checkout, or a wheel")
     parser.add_argument("--rates", action="store_true", help="compare throughput instead of CPU time")
     parser.add_argument("--operations", nargs="+", default=["put", "get"], help="(default: put get)")
     parser.add_argument("--callers", nargs="+", type=int, default=[100, 500], help="(default: 100 500)")
-    options = parser.parse_args()
-    options.other = options.other.resolve()
-    if not (options.other / ".venv" / "bin" / "ostraka").exists():
-        parser.error(f"{options.other} has no .venv: make -C {options.other} venv")
-    return options
+    return parser.parse_args()
 
 
 if __name__ == "__main__":

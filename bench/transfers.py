@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import ExitStack
 from functools import partial
+from pathlib import Path
 from typing import NamedTuple
 
 import ostraka
@@ -60,28 +61,40 @@ def measure(load: Load, seconds: float, side: Side) -> Sample:
     return {RATE: summed(RATE), P99: slowest, RUNS: summed("runs") / summed("commits"), FAILED: summed("failed")}
 
 
-def _start_clients(cluster: clusters.Cluster, endpoint: str, stack: ExitStack) -> list[ClientProcess]:
+def _start_clients(cluster: clusters.Cluster, endpoint: str, count: int, stack: ExitStack) -> list[ClientProcess]:
     start = partial(client_process.started, cluster, "bench.transfer_callers", cluster.system.name, endpoint)
-    clients = [stack.enter_context(start()) for _ in range(max(load.processes for load in LOADS.values()))]
+    clients = [stack.enter_context(start()) for _ in range(count)]
     for client in clients:
         client.receive()
     return clients
 
 
-def main() -> None:
-    options = comparison.parser("transfers", __doc__, rounds=3, seconds=6.0).parse_args()
-    with ExitStack() as stack:
-        ours = stack.enter_context(clusters.temporary(clusters.flushing_often(clusters.ostraka())))
-        with ostraka.Client(ours.endpoints, timeout=30.0) as client:
-            client.split(SPLIT_KEY)
-        our_clients = _start_clients(ours, ours.endpoints, stack)
-        etcd = stack.enter_context(clusters.temporary(clusters.etcd()))
+def _start_ostraka(system: clusters.System, processes: int, stack: ExitStack) -> dict[str, Side]:
+    cluster = stack.enter_context(clusters.temporary(clusters.flushing_often(system)))
+    with ostraka.Client(cluster.endpoints, timeout=30.0) as client:
+        client.split(SPLIT_KEY)
+    clients = _start_clients(cluster, cluster.endpoints, processes, stack)
+    return {name: Side(clients, SECOND_PREFIXES[name]) for name in (ONE_SHARD, TWO_SHARDS)}
 
-        sides = {name: Side(our_clients, SECOND_PREFIXES[name]) for name in (ONE_SHARD, TWO_SHARDS)}
-        sides[ETCD] = Side(_start_clients(etcd, etcd.leader(), stack), SECOND_PREFIXES[ONE_SHARD])
+
+def main() -> None:
+    parser = comparison.parser("transfers", __doc__, rounds=3, seconds=6.0)
+    parser.add_argument("--loads", nargs="+", choices=LOADS, default=[*LOADS], metavar="LOAD", help="; ".join(LOADS))
+    parser.add_argument("--other", metavar="PATH", help="also measure another checkout or a wheel of Ostraka")
+    options = parser.parse_args()
+
+    processes = max(LOADS[name].processes for name in options.loads)
+    with ExitStack() as stack:
+        sides = _start_ostraka(clusters.ostraka(), processes, stack)
+        if options.other:
+            others = _start_ostraka(clusters.other_version(Path(options.other)), processes, stack)
+            sides |= {f"{name}, other version": side for name, side in others.items()}
+
+        etcd = stack.enter_context(clusters.temporary(clusters.etcd()))
+        sides[ETCD] = Side(_start_clients(etcd, etcd.leader(), processes, stack), SECOND_PREFIXES[ONE_SHARD])
         loads = {
-            name: comparison.alternate(name, sides, partial(measure, load, options.seconds), options.rounds)
-            for name, load in LOADS.items()
+            name: comparison.alternate(name, sides, partial(measure, LOADS[name], options.seconds), options.rounds)
+            for name in options.loads
         }
         comparison.publish(options, loads, {"etcd": etcd.etcd_version()})
 
