@@ -5,12 +5,16 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
+from statistics import median
 
 from bench import large_shard, many_leases, operations, python_clients, steady_load, watch_costs, watches
 from bench.comparison import ETCD, OSTRAKA, P50, P99, RATE, Rounds, number, ratios, spread, verdict
 from bench.data_size import ETCD_BATCHED
 from bench.failover import FAULTS, PAUSE
 from bench.locks import REDIS
+from bench.sites import value_clients
+from bench.sites import values as site_values
+from bench.sites.network import Link
 from bench.transactions import ONE_SHARD, TWO_SHARDS
 from bench.transfers import FAILED, RUNS
 from bench.unary import ETCD_API, NATIVE
@@ -147,6 +151,64 @@ def _transfers(result: Result) -> str:
     )
     tables = [_by_load("Load", result.loads, columns) for columns in (rates, runs)]
     return _with_rounds(result, *tables, f"Transfers that failed, in all rounds together: {failed}.")
+
+
+def _link(link: Link) -> str:
+    loss = f", {link.loss:.0%} loss" if link.loss else ""
+    return f"{link.round_trip_ms:g} ms, {link.mbit_per_s:,g} Mbit/s{loss}"
+
+
+def _both(figure: str) -> Cell:
+    return lambda rounds: " / ".join(number(median(rounds[side][figure])) for side in (OSTRAKA, ETCD))
+
+
+def _totals(figure: str) -> Cell:
+    return lambda rounds: " / ".join(
+        f"{sum(rounds[side][figure]):,.0f}" for side in (OSTRAKA, ETCD) if figure in rounds[side]
+    )
+
+
+def _side_effects(result: Result, loads: Mapping[str, Rounds], columns: Mapping[str, Cell]) -> str:
+    """Render the traffic and the disruptions during loads over emulated links, followed by TCP's settings."""
+    columns = {
+        "Bytes sent per byte": _both(site_values.SENT),
+        **columns,
+        "Elections": _totals(site_values.ELECTIONS),
+        "Locks lost, same shard": _totals(value_clients.LOST_HERE),
+        "Locks lost, other shard": _totals(value_clients.LOST_ELSEWHERE),
+        "Longest small put (s)": _both(value_clients.SMALL_PUT),
+    }
+    tcp = "TCP used the congestion control `{congestion_control}` and an MTU of {mtu:,}.".format_map(result.setup)
+    return f"{_by_load('Ostraka / etcd', loads, columns)}\n\n{tcp}"
+
+
+def _site_values(result: Result) -> str:
+    loads = {
+        f"{load.callers} callers, {load.value_bytes // 1000} kB, {_link(load.link)}": result.loads[name]
+        for name, load in site_values.PUTS.items()
+    }
+    rates = {f"{side}, MB/s": _figure(side, site_values.THROUGHPUT) for side in (OSTRAKA, ETCD)}
+    rates["Ratio"] = _ratio(OSTRAKA, ETCD, site_values.THROUGHPUT)
+    errors = {"Failed puts": _totals(value_clients.FAILED), "Rejected attempts": _totals(site_values.REJECTED)}
+    return _with_rounds(result, _by_load("Load", loads, rates), _side_effects(result, loads, errors))
+
+
+def _site_copies(result: Result) -> str:
+    loads = {
+        f"{load.total_bytes / 1e6:g} MB, {_link(load.link)}": result.loads[name]
+        for name, load in site_values.COPIES.items()
+    }
+    columns = {"Loading (MB/s)": _both(site_values.THROUGHPUT), "Replacement (s)": _both(site_values.REPLACEMENT)}
+    return _side_effects(result, loads, columns)
+
+
+def _round_trips(result: Result) -> str:
+    columns = {f"{side}, {place}:": rounds[side] for place, rounds in result.loads.items() for side in (OSTRAKA, ETCD)}
+    rows = [
+        (name, *(spread(figures[name]) if name in figures else "" for figures in columns.values()))
+        for name in next(iter(columns.values()))
+    ]
+    return table((f"Round trips of {result.setup['round_trip_ms']:g} ms", *columns), rows)
 
 
 def _locks(result: Result) -> str:
@@ -288,6 +350,9 @@ _TABLES = {
     "data-size": _data_size,
     "transactions": _transactions,
     "transfers": _transfers,
+    "site-values": _site_values,
+    "site-copies": _site_copies,
+    "round-trips": _round_trips,
     "locks": _locks,
     "queues": _queues,
     "watches": _watches,

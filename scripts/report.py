@@ -1,6 +1,7 @@
 """Runs the benchmarks, and updates the tables and plots in docs/performance.md, docs/capacity.md and the README.
 
 Without names, all benchmarks run except large-shard and many-leases, which take longer than the others together.
+The parts site-values, site-copies and round-trips need root.
 
 A benchmark prints its result as one line of JSON, which is stored in bench/results/ before anything is rendered. A
 benchmark has no threshold to pass. If it fails, its previous result is kept, and the other benchmarks still run.
@@ -35,6 +36,9 @@ PARTS = (
     Part("data-size", "bench.data_size", "Compares the put rate, memory and restart time with etcd's as data grows."),
     Part("transactions", "bench.transactions", "Compares cross-shard with single-shard transactions."),
     Part("transfers", "bench.transfers", "Compares transaction functions under contention with etcd."),
+    Part("site-values", "bench.sites.values", "Compares large puts over emulated links with etcd."),
+    Part("site-copies", "bench.sites.values --loads far-copy slow-copy", "Compares node replacements over such links."),
+    Part("round-trips", "bench.sites.round_trips", "Compares the round trips of single operations with etcd's."),
     Part("locks", "bench.locks", "Compares locks with those of redis-py."),
     Part("queues", "bench.queues", "Measures the work queue."),
     Part("watches", "bench.watches", "Compares watches with those of etcd."),

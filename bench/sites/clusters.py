@@ -22,7 +22,8 @@ from typing import Any, TypeVar
 from bench import client_process, clusters, machine
 from bench.client_process import ClientProcess
 from bench.comparison import ETCD, OSTRAKA
-from bench.sites.network import HOME, SITES, Link, Network, emulated, host
+from bench.options import count
+from bench.sites.network import HOME, MTU, SITES, Link, Network, default_congestion_control, emulated, host
 from ostraka._devcluster.launcher import Launcher, log_tail
 from ostraka.aio import Client
 from ostraka.errors import OstrakaError
@@ -82,7 +83,7 @@ class Cluster(ABC):
 
     @abstractmethod
     def elections(self) -> float:
-        """Return a counter of the elections. It includes transfers, and those that a change of the voters needs."""
+        """Return a counter of the elections and transfers, without the one that follows each change of the voters."""
 
     @abstractmethod
     def rejections(self) -> float:
@@ -176,7 +177,8 @@ class Ostraka(Cluster):
         return time.monotonic() - began
 
     def elections(self) -> float:
-        return sum(_samples(self._http_address(HOME), "ostraka_group_leaders_total"))
+        address = self._http_address(HOME)
+        return sum(_samples(address, "ostraka_group_leaders_total")) - sum(_samples(address, "ostraka_group_epoch{"))
 
     def rejections(self) -> float:
         return sum(_samples(self._http_address(HOME), "ostraka_operations_refused_total"))
@@ -296,6 +298,8 @@ def _samples(address: str, prefix: str) -> list[float]:
 def add_options(parser: argparse.ArgumentParser) -> None:
     """Add the options that `running` needs."""
     add = parser.add_argument
+    add("--congestion-control", default=default_congestion_control(), help="such as cubic (default: %(default)s)")
+    add("--mtu", type=count, default=MTU, help="the maximum size of a packet (default: %(default)s)")
     add("--no-etcd", action="store_true", help="measure only Ostraka")
     add("--other", metavar="PATH", help="a checkout or a wheel of another version of Ostraka")
     add("--other-runs", nargs="+", choices=PROGRAMS, help="the programs that use the other version (default: all)")
@@ -319,7 +323,7 @@ def running(link: Link, options: argparse.Namespace) -> Iterator[dict[str, Clust
     clusters.BUILD.mkdir(exist_ok=True)
     with (
         tempfile.TemporaryDirectory(dir=clusters.BUILD, prefix="ostraka-bench-") as directory,
-        emulated(link) as network,
+        emulated(link, options.congestion_control, options.mtu) as network,
         closing(Launcher(Path(directory))) as launcher,
     ):
         bed = Bed(network, launcher, Path(directory), paths)

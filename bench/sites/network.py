@@ -31,9 +31,10 @@ HOME = 1
 QUEUE_S = 0.1
 """A link drops a packet that would wait longer than this for its transmission."""
 MTU = 9000
-"""With smaller packets, the emulation would use more CPU time than the nodes."""
+"""The default size of a packet. With smaller ones, the emulation takes much CPU time away from the nodes."""
 
 _DEVICE = "link0"
+_PACKET_BYTES_MAX = 65_535
 _CLONE_NEWNET = 0x40000000
 _TUNSETIFF = 0x400454CA
 _TUN_WITHOUT_HEADER = 0x1001
@@ -50,6 +51,11 @@ class Link(NamedTuple):
 def host(site: int) -> str:
     """Return the IP address of a site, from the range that is reserved for benchmarks."""
     return f"198.18.0.{site}"
+
+
+def default_congestion_control() -> str:
+    """Return the algorithm that TCP uses on this machine."""
+    return Path("/proc/sys/net/ipv4/tcp_congestion_control").read_text().strip()
 
 
 class Network:
@@ -73,7 +79,7 @@ class Network:
 
 
 @contextmanager
-def emulated(link: Link) -> Iterator[Network]:
+def emulated(link: Link, congestion_control: str, mtu: int = MTU) -> Iterator[Network]:
     """Create the sites. This thread is at the site HOME during the block."""
     with ExitStack() as stack:
         namespaces = {}
@@ -82,7 +88,7 @@ def emulated(link: Link) -> Iterator[Network]:
             with _returning():
                 _system_call("unshare", _CLONE_NEWNET)
                 namespaces[site] = stack.enter_context(_current_namespace())
-                devices[site] = stack.enter_context(_device(site))
+                devices[site] = stack.enter_context(_device(site, congestion_control, mtu))
 
         carrier = multiprocessing.get_context("fork").Process(target=_Carrier(devices, link).run)
         carrier.start()
@@ -117,7 +123,7 @@ def _returning() -> Iterator[None]:
 
 
 @contextmanager
-def _device(site: int) -> Iterator[int]:
+def _device(site: int, congestion_control: str, mtu: int) -> Iterator[int]:
     """Create the TUN device of a site in the current namespace, and yield its file descriptor."""
     with Path("/dev/net/tun").open("r+b", buffering=0) as file:
         os.set_blocking(file.fileno(), False)
@@ -125,7 +131,8 @@ def _device(site: int) -> Iterator[int]:
 
         for step in (
             f"address add {host(site)}/24 dev {_DEVICE}",
-            f"link set {_DEVICE} mtu {MTU} txqueuelen 10000 up",
+            f"link set {_DEVICE} mtu {mtu} txqueuelen 10000 up",
+            f"route replace {host(0)}/24 dev {_DEVICE} congctl {congestion_control}",
             "link set lo up",
         ):
             subprocess.run(["ip", *step.split()], check=True)
@@ -154,7 +161,7 @@ class _Carrier:
             for source in select.select(self._devices.values(), [], [], wait_s)[0]:
                 with suppress(BlockingIOError):
                     while True:
-                        self._transmit(source, os.read(source, MTU))
+                        self._transmit(source, os.read(source, _PACKET_BYTES_MAX))
 
             while self._in_flight and self._in_flight[0][0] <= time.monotonic():
                 _, _, target, packet = heapq.heappop(self._in_flight)

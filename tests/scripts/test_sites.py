@@ -1,0 +1,31 @@
+"""The test bed of `bench.sites` really delays and limits the traffic between real nodes."""
+
+from __future__ import annotations
+
+import argparse
+import os
+
+import pytest
+
+from bench.comparison import OSTRAKA
+from bench.sites import clusters, value_clients, values
+from bench.sites.network import Link
+
+
+@pytest.mark.e2e
+def test_puts_are_delayed_limited_and_counted() -> None:
+    if os.geteuid() != 0:
+        pytest.skip("only root can emulate sites: run it as root")
+    parser = argparse.ArgumentParser()
+    clusters.add_options(parser)
+    link = Link(round_trip_ms=40, mbit_per_s=8)
+    namespace = os.readlink("/proc/thread-self/ns/net")
+
+    with clusters.running(link, parser.parse_args(["--no-etcd"])) as sides:
+        figures = values.measure_puts(values.Puts(link, callers=4, value_bytes=50_000), 1.0, sides[OSTRAKA])
+
+    # A slow machine only widens the distance to these limits.
+    assert 0.001 < figures[values.THROUGHPUT] < link.mbit_per_s / 8
+    assert figures[value_clients.SMALL_PUT] > link.round_trip_ms / 1000
+    assert figures[values.SENT] > 0.5, "at least one of the two followers has received every value"
+    assert os.readlink("/proc/thread-self/ns/net") == namespace
