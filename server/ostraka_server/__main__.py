@@ -3,13 +3,15 @@
 # ruff: noqa: E402
 from __future__ import annotations
 
+import gc
+
 from ostraka._shared.init_process import exit_on_sigterm
 
 exit_on_sigterm()  # This precedes the other imports, which take most of the startup time.
+gc.disable()  # Imports create almost no garbage, and searching for it would take a quarter of their time.
 
 import argparse
 import asyncio
-import gc
 import logging
 import os
 import signal
@@ -37,6 +39,9 @@ from ostraka_server.node.surroundings import this_machine
 from ostraka_server.paxos.formation import FormationError
 from ostraka_server.status.forecasts import of_cas_and_clients, of_memory
 from ostraka_server.tls.certificates import Certificates, shared_ca_problem
+
+gc.freeze()
+gc.enable()
 
 SETUP_ERRORS = (CertificateError, DirectoryRefused, FormationError, LogError, PortTaken, StoreError, UnknownLevel)
 STANDARD_ERROR = 2
