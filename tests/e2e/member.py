@@ -39,7 +39,7 @@ def environment() -> dict[str, str]:
     It also disables pip's bytecode compilation, so that Python compiles only the modules that are imported.
     """
     kept = {name: text for name, text in os.environ.items() if not name.startswith("OSTRAKA_")}
-    return {**kept, **offline_pip(), "PIP_NO_COMPILE": "1"}
+    return {**kept, **offline_pip(), "PIP_COMPILE": "0"}  # pip takes PIP_NO_COMPILE=1 as a request to compile.
 
 
 def offline_pip(wheels: Path = WHEELS) -> dict[str, str]:
