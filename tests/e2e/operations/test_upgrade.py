@@ -16,11 +16,6 @@ LOAD = {"callers": 4, "records_max": 2000, "pause_s": BACKGROUND_PAUSE_S}
 WITHOUT_LOGGING = "import logging, runpy, sys; logging.disable(); runpy.run_path(sys.argv.pop(), run_name='__main__')"
 
 
-def test_the_latest_release_is_upgraded_node_by_node_under_load(tmp_path):
-    figures = asyncio.run(rolls(tmp_path / "upgrade", releases.RELEASED[-1], rounds=0, **LOAD))
-    assert figures["calls"]
-
-
 @pytest.mark.long
 @pytest.mark.parametrize("level", releases.RELEASED)
 def test_nodes_are_upgraded_and_downgraded_under_load(tmp_path, level):
