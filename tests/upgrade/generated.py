@@ -5,6 +5,8 @@ request in which that field is set. The values come from small pools, so that re
 and locks, and most of them are executed instead of being rejected as malformed.
 """
 
+from functools import cache
+
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message_factory import GetMessageClass
 
@@ -64,6 +66,13 @@ def names_in(message):
     return found
 
 
+@cache
+def _alternatives_and_others(descriptor):
+    """Return the `oneof` groups of a message type, and the fields that are in none of them."""
+    choices = [each for each in descriptor.oneofs if not each.name.startswith("_")]  # Not `optional`.
+    return choices, [field for field in descriptor.fields if field.containing_oneof not in choices]
+
+
 class Generator:
     """Builds requests from a seeded random source. Tests update `revision` and `tokens` as the state changes."""
 
@@ -80,10 +89,9 @@ class Generator:
 
     def _fill(self, message, path, depth):
         message.SetInParent()
-        choices = [each for each in message.DESCRIPTOR.oneofs if not each.name.startswith("_")]  # Not `optional`.
+        choices, optional = _alternatives_and_others(message.DESCRIPTOR)
         oneofs = [each for each in choices if not (path and path[0].containing_oneof is each)]
         fields = [*path[:1], *(self._random.choice(each.fields if depth < 4 else each.fields[:1]) for each in oneofs)]
-        optional = [field for field in message.DESCRIPTOR.fields if field.containing_oneof not in choices]
         fields += [field for field in optional if field not in fields and self._is_set(field, depth)]
         for field in fields:
             self._set(message, field, path[1:] if path[:1] == (field,) else (), depth)

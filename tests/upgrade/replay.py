@@ -5,6 +5,7 @@ what `replay` returns for each. It may import only what every stored release has
 """
 
 import dataclasses
+import gc
 import json
 import sys
 from contextlib import nullcontext
@@ -57,23 +58,30 @@ def replay(log):
     The last item also names the records that the next checkpoint would store, which a downgraded node must read.
     """
     state = empty_machine()
-    steps = [
-        {"results": plain(state.apply(slot, entry)), "digest": state.digest.hex()} for slot, entry in enumerate(log, 1)
-    ]
+    return with_records(state, [step(state, state.apply(slot, entry)) for slot, entry in enumerate(log, 1)])
+
+
+def step(state, results):
+    """Describe the entry that a machine has just applied with these results."""
+    return {"results": plain(results), "digest": state.digest.hex()}
+
+
+def with_records(state, steps):
+    """Add the names of the machine's records to the last step, and return the steps."""
     steps[-1]["records"] = sorted(name.hex() for name in state.begin_flush().records)
     return steps
 
 
 def plain(value):
     """Return a result as JSON data, without class names, error texts or trailing default fields."""
+    if value is None or isinstance(value, int):
+        return value
     if isinstance(value, Message):
         value = value.SerializeToString(deterministic=True)
     if isinstance(value, bytes):
         return value.hex()
     if dataclasses.is_dataclass(value):
         value = [getattr(value, field.name) for field in dataclasses.fields(value)]
-    if value is None or isinstance(value, int):
-        return value
     fields = [plain(each) for each in value if not isinstance(each, str)]
     while fields and not fields[-1]:
         fields.pop()
@@ -81,5 +89,6 @@ def plain(value):
 
 
 if __name__ == "__main__":
+    gc.disable()
     logs = [[bytes.fromhex(entry) for entry in log] for log in json.load(sys.stdin)]
-    json.dump({"source": machine.__file__, "logs": [replay(log) for log in logs]}, sys.stdout)
+    sys.stdout.write(json.dumps({"source": machine.__file__, "logs": [replay(log) for log in logs]}))

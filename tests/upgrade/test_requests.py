@@ -21,7 +21,7 @@ from tests.rigs.clocks import virtual_time
 from tests.rigs.node.stepped import SteppedNode
 from tests.upgrade import releases, schema
 from tests.upgrade.generated import Generator, names, names_in, paths
-from tests.upgrade.replay import empty_machine, replay
+from tests.upgrade.replay import empty_machine, replay, step, with_records
 
 COMMAND_PATHS = [path for path in paths(Command.DESCRIPTOR) if path[0].containing_oneof is not None]
 TRIES_PER_KIND = 40
@@ -163,6 +163,17 @@ def serve(level):
     return served[0], served[1:]
 
 
+@cache
+def proposed_at(level):
+    """Return an entry for each name that occurs in the log of `serve`, and the result of replaying that log today."""
+    log, _ = serve(level)
+    entries = {}
+    for entry in map(Entry.FromString, filter(None, log)):
+        used = names_in(entry).union(*(names_in(Command.FromString(each)) for each in entry.commands))
+        entries.update(dict.fromkeys(used, entry))
+    return entries, replay(log)
+
+
 def is_internal(command):
     return getattr(command, command.WhichOneof("request")).DESCRIPTOR.file.name.endswith("/transaction.proto")
 
@@ -172,12 +183,11 @@ def is_internal(command):
 def test_a_request_is_rejected_before_it_is_proposed_or_a_release_executes_it_identically(release, level):
     log, served = serve(level)
     assert sum(proposed for _, _, proposed in served) > 100
-    for payload in filter(None, log):
-        entry = Entry.FromString(payload)
-        used = names_in(entry).union(*(names_in(Command.FromString(each)) for each in entry.commands))
-        assert used <= release.names, f"proposed at level {level}: {entry}"
+    entries, ours = proposed_at(level)
+    for name, entry in entries.items():
+        assert name in release.names, f"proposed at level {level}: {entry}"
     (theirs,) = release.replay(log)
-    assert_same(log, replay(log), theirs)
+    assert_same(log, ours, theirs)
 
 
 @pytest.mark.deep
@@ -203,11 +213,11 @@ def test_a_request_is_rejected_as_not_upgraded_exactly_below_its_level(level):
 
 
 def generated_log(level, seed, accepts):
-    """Return a log at `level` of the generated commands that `accepts`, and the names in those that were well-formed.
+    """Return a log at `level` of the generated commands that `accepts`, the well-formed ones, and its `replay`.
 
     No gateway filters these commands, so the log stands for anything that a leader of another release might propose.
     """
-    machine, log, executed = empty_machine(), [], set()
+    machine, log, executed, steps = empty_machine(), [], [], []
     for command in filter(accepts, commands(machine, seed)):
         slot = len(log) + 1
         entry = Entry(format=level, proposer=1, round=1, number=slot, wall_ms=1_800_000_000_000 + 400 * slot)
@@ -215,10 +225,18 @@ def generated_log(level, seed, accepts):
         entry.commands.append(command.SerializeToString())
         log.append(entry.SerializeToString())
         (result,) = machine.apply(slot, log[-1])
+        steps.append(step(machine, [result]))
         if not (isinstance(result, Rejected) and result.reason in (INVALID, CLAIMED)):
-            executed |= names_in(command)
+            executed.append(command)
     log.append(Entry(format=level, split={"group": 2, "at": b"c"}).SerializeToString())
-    return log, executed
+    steps.append(step(machine, machine.apply(len(log), log[-1])))
+    return log, executed, with_records(machine, steps)
+
+
+def names_executed_at(level):
+    """Return the names in the generated commands that are well-formed at `level`."""
+    _, executed, _ = generated_log(level, 0, lambda command: True)
+    return set().union(*map(names_in, executed))
 
 
 @pytest.mark.deep
@@ -229,15 +247,15 @@ def test_a_release_and_todays_code_apply_any_entry_identically(release, level):
             return False  # No gateway proposes such a batch, and the release of level 9 can crash on it.
         return EXECUTED_AT_EVERY_LEVEL in release.names or EXECUTED_AT_EVERY_LEVEL not in names_in(command)
 
-    log, _ = generated_log(level, release.level, accepts)
+    log, _, ours = generated_log(level, release.level, accepts)
     (theirs,) = release.replay(log)
-    assert_same(log, replay(log), theirs)
+    assert_same(log, ours, theirs)
 
 
 @pytest.mark.deep
 def test_a_range_compare_in_a_log_of_level_4_is_executed():
     """The release of level 9 acknowledged such writes before an upgrade was finished. Replaying must not lose them."""
-    assert EXECUTED_AT_EVERY_LEVEL in generated_log(Level.FIRST, 0, lambda command: True)[1]
+    assert EXECUTED_AT_EVERY_LEVEL in names_executed_at(Level.FIRST)
 
 
 def names_in_a_restore():
@@ -270,7 +288,7 @@ def names_in_a_pin():
 @pytest.mark.deep
 def test_every_field_occurs_in_a_generated_request_that_is_executed():
     """Otherwise the tests above would compare only how malformed requests are rejected."""
-    executed = generated_log(HIGHEST, 0, lambda command: True)[1] | names_in_a_restore() | names_in_a_pin()
+    executed = names_executed_at(HIGHEST) | names_in_a_restore() | names_in_a_pin()
     for command, reply, _ in serve(HIGHEST)[1]:
         if reply is None or reply.error.detail.reason not in (INVALID, CLAIMED):
             executed |= names_in(command)
