@@ -269,7 +269,7 @@ def test_charts_have_a_scale_and_lag_has_a_unit(scripted: Chrome) -> None:
 
 def test_no_table_needs_horizontal_scrolling_on_a_phone(scripted: Chrome) -> None:
     overflow = "return [...document.querySelectorAll('html, .scroll')].map((e) => e.scrollWidth - e.clientWidth)"
-    assert scripted.execute_script(overflow) == [0] * 12
+    assert scripted.execute_script(overflow) == [0] * 13
 
 
 def test_the_page_is_small_and_loads_no_external_resources(tmp_path: Path) -> None:
