@@ -50,3 +50,49 @@ tests:
         exp_samples:
           - {labels: '{alertname="OstrakaReplicasNotCompared", group="2"}', value: 1}
           - {labels: '{alertname="OstrakaReplicasNotCompared", group="3"}', value: 1}
+
+  - name: all pods of the only cluster disappear for more than a day
+    interval: 1m
+    input_series:
+      - {series: 'up{job="ostraka", instance="n1"}', values: "1x4 stale"}
+    promql_expr_test:
+      - expr: 'count by (alertname, job) (ALERTS{alertstate="firing"})'
+        eval_time: 25h
+        exp_samples:
+          - {labels: '{alertname="OstrakaClusterMissing"}', value: 1}
+
+  - name: forecasts, and an upgrade that is left unfinished
+    interval: 5m
+    input_series:
+      - {series: 'up{job="ostraka", instance="n1"}', values: "1x330"}
+      - {series: 'ostraka_problem{job="ostraka", instance="n1", kind="ca_expiring"}', values: "0 1x329"}
+      - {series: 'ostraka_problem{job="ostraka", instance="n1", kind="client_certificate_expiring"}', values: "0 1x329"}
+      - {series: 'ostraka_problem{job="ostraka", instance="n1", kind="memory_low"}', values: "0 1x329"}
+      - {series: 'ostraka_problem{job="ostraka", instance="n1", kind="disk_filling"}', values: "0 1x329"}
+      - {series: 'ostraka_problem{job="ostraka", instance="n1", kind="releases_differ"}', values: "0 1x329"}
+      - {series: 'ostraka_problem{job="ostraka", instance="n1", kind="upgrade_unfinished"}', values: "0 1x329"}
+    promql_expr_test:
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 1h
+        exp_samples:
+          - {labels: '{alertname="OstrakaCaExpiring"}', value: 1}
+          - {labels: '{alertname="OstrakaClientCertificateExpiring"}', value: 1}
+          - {labels: '{alertname="OstrakaMemoryLow"}', value: 1}
+          - {labels: '{alertname="OstrakaDiskFilling"}', value: 1}
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 25h
+        exp_samples:
+          - {labels: '{alertname="OstrakaCaExpiring"}', value: 1}
+          - {labels: '{alertname="OstrakaClientCertificateExpiring"}', value: 1}
+          - {labels: '{alertname="OstrakaMemoryLow"}', value: 1}
+          - {labels: '{alertname="OstrakaDiskFilling"}', value: 1}
+          - {labels: '{alertname="OstrakaReleasesDiffer"}', value: 1}
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 27h
+        exp_samples:
+          - {labels: '{alertname="OstrakaCaExpiring"}', value: 1}
+          - {labels: '{alertname="OstrakaClientCertificateExpiring"}', value: 1}
+          - {labels: '{alertname="OstrakaMemoryLow"}', value: 1}
+          - {labels: '{alertname="OstrakaDiskFilling"}', value: 1}
+          - {labels: '{alertname="OstrakaReleasesDiffer"}', value: 1}
+          - {labels: '{alertname="OstrakaUpgradeUnfinished"}', value: 1}

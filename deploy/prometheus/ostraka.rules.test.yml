@@ -99,7 +99,7 @@ tests:
           - {labels: '{alertname="OstrakaClusterMissing", job="ostraka-b"}', value: 1}
       - {eval_time: 25m, expr: 'count by (alertname, job) (ALERTS{alertstate="firing"})'}
 
-  - name: all pods of the only cluster disappear for more than a day
+  - name: all pods of the only cluster disappear
     interval: 1m
     input_series:
       - {series: 'up{job="ostraka", instance="n1"}', values: "1x4 stale"}
@@ -108,10 +108,6 @@ tests:
         eval_time: 10m
         exp_samples:
           - {labels: '{alertname="OstrakaClusterMissing", job="ostraka"}', value: 1}
-      - expr: 'count by (alertname, job) (ALERTS{alertstate="firing"})'
-        eval_time: 25h
-        exp_samples:
-          - {labels: '{alertname="OstrakaClusterMissing"}', value: 1}
 
   - name: two of three nodes are down in one cluster, and all nodes in another
     interval: 15s
@@ -378,42 +374,6 @@ tests:
           - {labels: '{alertname="OstrakaSplitThresholdLow"}', value: 1}
           - {labels: '{alertname="OstrakaCertificateExpiring"}', value: 1}
 
-  - name: forecasts, and an upgrade that is left unfinished
-    interval: 5m
-    input_series:
-      - {series: 'up{job="ostraka", instance="n1"}', values: "1x330"}
-      - {series: 'ostraka_problem{job="ostraka", instance="n1", kind="ca_expiring"}', values: "0 1x329"}
-      - {series: 'ostraka_problem{job="ostraka", instance="n1", kind="client_certificate_expiring"}', values: "0 1x329"}
-      - {series: 'ostraka_problem{job="ostraka", instance="n1", kind="memory_low"}', values: "0 1x329"}
-      - {series: 'ostraka_problem{job="ostraka", instance="n1", kind="disk_filling"}', values: "0 1x329"}
-      - {series: 'ostraka_problem{job="ostraka", instance="n1", kind="releases_differ"}', values: "0 1x329"}
-      - {series: 'ostraka_problem{job="ostraka", instance="n1", kind="upgrade_unfinished"}', values: "0 1x329"}
-    promql_expr_test:
-      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
-        eval_time: 1h
-        exp_samples:
-          - {labels: '{alertname="OstrakaCaExpiring"}', value: 1}
-          - {labels: '{alertname="OstrakaClientCertificateExpiring"}', value: 1}
-          - {labels: '{alertname="OstrakaMemoryLow"}', value: 1}
-          - {labels: '{alertname="OstrakaDiskFilling"}', value: 1}
-      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
-        eval_time: 25h
-        exp_samples:
-          - {labels: '{alertname="OstrakaCaExpiring"}', value: 1}
-          - {labels: '{alertname="OstrakaClientCertificateExpiring"}', value: 1}
-          - {labels: '{alertname="OstrakaMemoryLow"}', value: 1}
-          - {labels: '{alertname="OstrakaDiskFilling"}', value: 1}
-          - {labels: '{alertname="OstrakaReleasesDiffer"}', value: 1}
-      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
-        eval_time: 27h
-        exp_samples:
-          - {labels: '{alertname="OstrakaCaExpiring"}', value: 1}
-          - {labels: '{alertname="OstrakaClientCertificateExpiring"}', value: 1}
-          - {labels: '{alertname="OstrakaMemoryLow"}', value: 1}
-          - {labels: '{alertname="OstrakaDiskFilling"}', value: 1}
-          - {labels: '{alertname="OstrakaReleasesDiffer"}', value: 1}
-          - {labels: '{alertname="OstrakaUpgradeUnfinished"}', value: 1}
-
   - name: quotas that are half used, nearly reached and reached
     interval: 1m
     input_series:
@@ -539,6 +499,24 @@ tests:
         exp_samples:
           - {labels: '{alertname="OstrakaCallsFailing", job="ostraka-a"}', value: 1}
           - {labels: '{alertname="OstrakaSlowCalls", job="ostraka-b"}', value: 1}
+
+  - name: the same latency is normal between regions, but not between zones
+    interval: 15s
+    input_series:
+      - {series: 'up{job="ostraka", instance="n1"}', values: "1x480"}
+      - {series: 'ostraka_operation_seconds_bucket{job="ostraka-regions", instance="n1", operation="get", le="0.5"}', values: "0+97x80"}
+      - {series: 'ostraka_operation_seconds_bucket{job="ostraka-regions", instance="n1", operation="get", le="1.0"}', values: "0+100x80"}
+      - {series: 'ostraka_operation_seconds_bucket{job="ostraka-regions", instance="n1", operation="get", le="+Inf"}', values: "0+100x80"}
+      - {series: 'ostraka_replica_round_trip_seconds{job="ostraka-regions", instance="n1", member="n2"}', values: "0.12x80"}
+      - {series: 'ostraka_operation_seconds_bucket{job="ostraka-zones", instance="n1", operation="get", le="0.5"}', values: "0+97x80"}
+      - {series: 'ostraka_operation_seconds_bucket{job="ostraka-zones", instance="n1", operation="get", le="1.0"}', values: "0+100x80"}
+      - {series: 'ostraka_operation_seconds_bucket{job="ostraka-zones", instance="n1", operation="get", le="+Inf"}', values: "0+100x80"}
+      - {series: 'ostraka_replica_round_trip_seconds{job="ostraka-zones", instance="n1", member="n2"}', values: "0.002x80"}
+    promql_expr_test:
+      - expr: 'count by (alertname, job) (ALERTS{alertstate="firing"})'
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="OstrakaSlowCalls", job="ostraka-zones"}', value: 1}
 
   - name: a single request in ten minutes fails after a second
     interval: 15s
