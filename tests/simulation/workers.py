@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import multiprocessing
 import os
 import threading
@@ -61,11 +62,16 @@ def run_tasks(tasks: Iterable[Task], processes: int | None, hash_seed: int) -> G
 
 @contextmanager
 def _pool(processes: int) -> Iterator[tuple[ProcessPoolExecutor, int]]:
-    pool = ProcessPoolExecutor(processes, multiprocessing.get_context("spawn"), _end_with_parent)
+    pool = ProcessPoolExecutor(processes, multiprocessing.get_context("spawn"), _prepare_worker)
     try:
         yield pool, processes * AHEAD
     finally:
         pool.shutdown(cancel_futures=True)
+
+
+def _prepare_worker() -> None:
+    gc.set_threshold(50_000, 5, 5)  # Most objects live until the end of their run.
+    _end_with_parent()
 
 
 def _end_with_parent() -> None:
