@@ -30,7 +30,7 @@ os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
 
 # A node fills its first log segment when it starts. At the default of 64 MiB, that takes about 20 % of a start.
-member.VARIABLES["OSTRAKA_LOG_SEGMENT_BYTES"] = str(9 * 2**20)
+member.segment_bytes = 9 * 2**20
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

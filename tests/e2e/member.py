@@ -26,8 +26,8 @@ KILL_WITH_PARENT = ("setpriv", "--pdeathsig", "KILL", "--")
 It is for programs whose input, output or process group a test needs. Servers are started by a `Launcher`.
 """
 
-VARIABLES: dict[str, str] = {}
-"""Settings for every node, as environment variables. pytest adds some (`tests/conftest.py`), and `make soak` none."""
+segment_bytes: int | None = None
+"""The size of a log segment, unless a test configures one. `tests/conftest.py` sets it, and `make soak` does not."""
 
 Wrapper = Callable[[Node], Sequence[str]]
 """Returns the prefix of a node's command: a program that executes the node, such as a tracer."""
@@ -90,7 +90,11 @@ class Member:
         wrapper = self._wrapper(self.node)
         self.may_log_tracebacks |= bool(wrapper)
         command = [*wrapper, *self.node.command]
-        self._process = self._launcher.start(command, environment() | VARIABLES, self.node.log_file)
+
+        variables = environment()
+        if segment_bytes and "segment_bytes" not in self.node.config_file.read_text():  # A variable would override it.
+            variables["OSTRAKA_LOG_SEGMENT_BYTES"] = str(segment_bytes)
+        self._process = self._launcher.start(command, variables, self.node.log_file)
 
     def signal(self, number: signal.Signals) -> None:
         """Send a signal to the process. Use `wait` to get its exit code."""
