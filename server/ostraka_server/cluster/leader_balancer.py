@@ -104,7 +104,7 @@ class LeaderBalancer:
     def declines_shards(self) -> bool:
         """Whether other nodes must not transfer leadership to this node automatically."""
         until = self._drained_at + (DRAINED_S if self._is_fully_drained and not self._zones else COOLDOWN_S)
-        return self._must_leave or self._clock.now() < until
+        return self._must_leave or self._replicas.is_stopping or self._clock.now() < until
 
     @property
     def _is_drained(self) -> bool:
@@ -263,7 +263,7 @@ class LeaderBalancer:
     async def _offer(self, group: Group, target: int) -> None:
         node = group.voters[target]
         decline = await self._reason_to_decline(node)
-        if not group.leads or target not in group.voters:  # The group has moved in the meantime.
+        if not group.leads or target not in group.successors():  # Either may have changed in the meantime.
             return
         if decline is None:
             self._transferred_at[group.id] = now = self._clock.now()
@@ -289,7 +289,7 @@ class LeaderBalancer:
             return _Decline(f"the status request failed: {failed}")
         if status.declines_shards:
             return _Decline(
-                "it is drained, its disk is full, or an operator recently transferred leadership away from it"
+                "it is drained or stopping, its disk is full, or an operator recently transferred a shard away from it"
             )
         return None if status.ready or self._must_leave else _Decline("it is not ready", is_expected=True)
 
@@ -321,7 +321,8 @@ class LeaderBalancer:
         yielded = 0
         for number, group in self._replicas.groups.items():
             if (leadership := group.replica.leadership) is not None:
-                yielded += leadership.yield_leadership([node.replica_in(number) for node in faster])
+                candidates = {node.replica_in(number) for node in faster}.intersection(group.successors())
+                yielded += leadership.yield_leadership(candidates)
         return yielded
 
     def _is_slow(self, node: int) -> bool:
@@ -352,7 +353,7 @@ class LeaderBalancer:
 
             sound = (node for node in willing if not self._has_diverged(node.id, group.id))
             costs = {node.replica_in(group.id): (self._rank(node), led[node.name]) for node in sound}
-            eligible = [other for other in group.replica.others if other in costs]
+            eligible = [other for other in group.successors() if other in costs]
             responsive = [other for other in eligible if lead.is_responsive(other, now) and not lead.is_behind(other)]
             target = min(responsive, key=costs.__getitem__, default=None)
             if target is not None and (must_leave or led[group.voters[target]] + 2 <= led[group.leader_node]):

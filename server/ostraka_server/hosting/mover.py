@@ -173,7 +173,7 @@ class Mover:
         """If this replica is being removed, return a voter that stays and can take over."""
         if group.replica.id in voters:
             return None
-        staying = (each for each in group.replica.others if each in voters and not self._has_diverged(group, each))
+        staying = (each for each in group.successors() if each in voters and not self._has_diverged(group, each))
         return next((each for each in staying if not self._why_behind(group, each, decided)), None)
 
     async def _seal(self, group: Group, decided: DecidedSlots) -> None:

@@ -10,7 +10,7 @@ from random import Random
 from typing import Any
 
 from ostraka._shared.background import Background
-from ostraka._shared.waiting import within
+from ostraka._shared.waiting import until, within
 from ostraka.clock import Clock, WallClock
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
@@ -44,6 +44,7 @@ from ostraka_server.machine import Caches, ChildShard
 from ostraka_server.membership.directory import NodeRecord
 from ostraka_server.membership.notices import NoticeBoard
 from ostraka_server.membership.roster import Roster
+from ostraka_server.membership.successors import rank_successors
 from ostraka_server.paxos.formation import Announcement, members_of
 from ostraka_server.runner import TimedRunner
 from ostraka_server.shard.budgets import MemoryBudget
@@ -57,6 +58,8 @@ from ostraka_server.shard.transfer import hand_over
 from ostraka_server.shard.watches.buffer import ChangeBuffers
 from ostraka_server.wire.membership_pb2 import Notice, Notices
 
+ANNOUNCEMENT_POLL_S = 0.002
+
 STOP_GRACE_S = 5.0
 """How long a stopping node waits for requests in flight and for the transfer of its leaderships."""
 
@@ -66,7 +69,7 @@ log = logging.getLogger("ostraka.node")
 class Replicas:
     """All replicas of one node, with the log, the driver and the threads that they share.
 
-    Call `open`, then `run`. To stop gracefully, call `retire`, cancel `run`, and call `close`.
+    Call `open`, then `run`. To stop gracefully, call `announce_stop` and `retire`, cancel `run`, and call `close`.
     """
 
     def __init__(
@@ -129,6 +132,8 @@ class Replicas:
         self._running: dict[int, asyncio.Task[None]] = {}
         self._deleting: set[int] = set()
         self._reconciler = Reconciler(self, self._assignments, self._reports, self._peers, board, clock)
+        self.is_stopping = False
+        self.driver.for_each_group(self._rank_successors_of)
         self.driver.for_each_group(_log_changes)
         self.driver.for_each_group(lambda group: group.listeners.append(self._send_news))
         self.expired_clients = ExpiredClients(self._end_reservations, self._send_news)
@@ -189,6 +194,7 @@ class Replicas:
             directory_version=self._roster.directory.version,
             free_bytes=max(0, self.reserve.free_bytes - self.reserve.needed_bytes),
             discards=self.disk.recovery.discards,
+            is_stopping=self.is_stopping,
             manual_transfers=self._board.manual_transfers.keys(),
         )
         if delays := self._board.leader_waits_for:
@@ -394,14 +400,32 @@ class Replicas:
             hosted.group.configure(first)
         return hosted
 
+    async def announce_stop(self) -> None:
+        """Take no further leaderships, and return once a notice about that has been sent to the other nodes."""
+        self.is_stopping = True
+        self.driver.for_each_group(Group.decline_leadership)
+        self._send_news()
+
+        def is_sent() -> bool:
+            return (own := self._board.of_node(self._roster.own.id)) is not None and own.is_stopping
+
+        await until(self._clock, is_sent, poll_s=ANNOUNCEMENT_POLL_S)
+
     async def retire(self) -> None:
         """Reject new requests, finish those in flight, and transfer all leaderships. `run` must still be running."""
         log.info("stopping")
         self._mover.stop()
         deadline = self._clock.now() + STOP_GRACE_S
         await within(self._clock, deadline, self._gateway.close())
-        for group in list(self.groups.values()):
-            await within(self._clock, deadline, hand_over(group, self._clock))
+        await within(self._clock, deadline, self._hand_over_all())
+
+    async def _hand_over_all(self) -> None:
+        """Transfer all leaderships concurrently. An election that began before the stop can still add one."""
+        while led := [group for group in self.groups.values() if group.leads and group.successors()]:
+            await asyncio.gather(*(hand_over(group, self._clock) for group in led))
+
+    def _rank_successors_of(self, group: Group) -> None:
+        group.rank_successors = partial(rank_successors, self._roster, self._board, group.id)
 
     async def close(self) -> None:
         """Flush the applied state and close all files. `run` must have ended."""

@@ -533,6 +533,7 @@ class Node:
 
     async def _retire(self, replicas: Replicas, ports: Ports) -> None:
         """Finish the requests in flight. A removed node then lingers, so that its clients can find the other nodes."""
+        await replicas.announce_stop()
         await self.queues.retire()  # Its clients close their sessions, for which the replicas must still serve.
         await replicas.retire()
         if self._removed.is_set():

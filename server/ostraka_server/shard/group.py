@@ -124,6 +124,9 @@ class Group:
         """The keys of some recent requests. The splitter collects them while the shard is busy."""
         self.listeners: list[Callable[[], None]] = []
         """Called when the known leader or the voters change, or this replica starts or stops serving as the leader."""
+        self.rank_successors: Callable[[Sequence[ReplicaId]], list[ReplicaId]] = list
+        """Orders voters for `successors`. A host that knows the state of their nodes replaces it."""
+        self._is_stopping = False
         self._host = host
         self._replies = replies
         self._clock = clock
@@ -300,6 +303,16 @@ class Group:
         started = self.replica.transfer(target, self._clock.now())
         self._host.wake()
         return started
+
+    def successors(self) -> list[ReplicaId]:
+        """Return the voters to which this replica may transfer its leadership, the best one first."""
+        return self.rank_successors(self.replica.others)
+
+    def decline_leadership(self) -> None:
+        """Start no further election, even on request, because the node is stopping. A sole voter is exempt."""
+        if self.replica.others:
+            self._is_stopping = True
+            self.replica.may_lead = False
 
     def campaign(self) -> None:
         """Start an election now if no leader is known."""
@@ -484,7 +497,7 @@ class Group:
     def install(self, machine: Machine, now: float) -> None:
         """Continue with a machine that was created from a snapshot."""
         self.watches.reset()
-        self.replica.may_lead = not self.is_stalled
+        self.replica.may_lead = not (self.is_stalled or self._is_stopping)
         configuration = machine.configuration or self.replica.configuration
         self.configure(configuration)
         if machine.applied_slot > self.replica.decided_through:
@@ -522,7 +535,8 @@ class Group:
     def resume(self) -> None:
         """Take part again after `stall`."""
         if self.is_stalled:
-            self.is_stalled, self.replica.may_lead = False, not self.lost
+            self.is_stalled = False
+            self.replica.may_lead = not (self.lost or self._is_stopping)
             self._notify()
             self._host.wake()
 

@@ -25,6 +25,9 @@ class TransferFailure(Enum):
     BEHIND = "the node is still catching up, and the shard would pause until then; retry when `ostraka health` passes"
     """The leadership transfer did not start."""
 
+    STOPPING = "the node is stopping; choose another one"
+    """The target was not asked to take over."""
+
     UNCONFIRMED = "the node has not taken over in time, but it still may; see `ostraka shards`"
     """The target of the leadership transfer was asked to take over, or may still be asked."""
 
@@ -37,6 +40,8 @@ async def transfer(group: Group, target: ReplicaId, clock: Clock, deadline: floa
     leadership = replica.leadership
     if leadership is not None and not await _until_current(leadership, target, replica.config, clock, deadline):
         return TransferFailure.BEHIND
+    if _is_stopping(group, target):
+        return TransferFailure.STOPPING
     if leadership is None or leadership is not replica.leadership or not group.transfer(target):
         return TransferFailure.BUSY
     attempt = leadership.transfer
@@ -45,12 +50,19 @@ async def transfer(group: Group, target: ReplicaId, clock: Clock, deadline: floa
     if await _until_leader(group, target, clock, min(deadline, abandoned_by)):
         return None
 
+    if _is_stopping(group, target):
+        attempt.deadline = clock.now()  # Writes resume with the next heartbeat.
+
     def may_succeed() -> bool:
         return attempt.asked or (replica.leadership is leadership and leadership.transfer is attempt)
 
     if may_succeed() and await _until_leader(group, target, clock, deadline):
         return None
     return TransferFailure.UNCONFIRMED if may_succeed() else TransferFailure.NOT_CAUGHT_UP
+
+
+def _is_stopping(group: Group, target: ReplicaId) -> bool:
+    return target in group.replica.others and target not in group.successors()
 
 
 async def _until_current(
@@ -66,14 +78,15 @@ async def _until_current(
 
 
 async def _until_leader(group: Group, target: ReplicaId, clock: Clock, deadline: float) -> bool:
-    """Wait until this replica knows `target` as the leader. Return False if the deadline passes first."""
+    """Wait until this replica knows `target` as the leader. Return False at the deadline, or if it is stopping."""
     changed = asyncio.Event()
     group.listeners.append(changed.set)
     try:
         while group.replica.leader != target or group.has_changed:  # The routing table must know the leader too.
             changed.clear()
-            if clock.now() >= deadline or not await within(clock, deadline, changed.wait()):
+            if clock.now() >= deadline or _is_stopping(group, target):
                 return False
+            await within(clock, min(deadline, clock.now() + group.replica.config.heartbeat_s), changed.wait())
         return True
     finally:
         if not group.is_closed:  # Closing a group removes all of its listeners.
@@ -81,10 +94,11 @@ async def _until_leader(group: Group, target: ReplicaId, clock: Clock, deadline:
 
 
 async def hand_over(group: Group, clock: Clock) -> None:
-    """Try to transfer leadership to each other voter, until this replica no longer leads. Current ones come first."""
-    while (leadership := group.replica.leadership) is not None and group.replica.others:
-        for target in sorted(group.replica.others, key=leadership.is_behind):
+    """Try to transfer leadership to each successor, until this replica no longer leads. Current ones come first."""
+    while (leadership := group.replica.leadership) is not None and (successors := group.successors()):
+        delays = {each: (not leadership.reaches(each, clock.now()), leadership.is_behind(each)) for each in successors}
+        for target in sorted(successors, key=delays.__getitem__):
             await transfer(group, target, clock, clock.now() + 2 * group.replica.config.election_timeout_s)
-            if not group.leads:
+            if not group.leads or not group.successors():
                 return
         await clock.sleep(group.replica.config.heartbeat_s)
