@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from functools import partial
 from math import inf
 
@@ -60,6 +61,7 @@ class Checker:
         clock: Clock,
         wall: WallClock,
         rejection: LevelRejection,
+        round_trip_to: Callable[[str], float | None],
     ) -> None:
         """Create the checker, and load its saved state. `clients` carries RPCs to the other nodes."""
         self._hosted = replicas.hosted
@@ -73,7 +75,7 @@ class Checker:
         self.nodes = Nodes(
             hasher, replicas.groups, replicas.local.table, roster, board, OneCluster(clients, replicas.cluster)
         )
-        self._comparer = Comparer(self.nodes)
+        self._comparer = Comparer(self.nodes, clock, round_trip_to)
         self._schedule = Schedule(config.check, self._comparer, clock, wall)
         self._repairer = Repairer(config.check, self._comparer, clock, wall)
         self._wake_up = asyncio.Event()

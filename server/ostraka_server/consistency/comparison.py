@@ -8,11 +8,13 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from ostraka._shared import row_hash
+from ostraka._shared.transfer_size import TransferSize, batch_target_s
+from ostraka.clock import Clock
 from ostraka.v1.check_pb2 import HashRangeRequest, HashRangeResponse
 from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.calls.errors import as_reply
-from ostraka_server.consistency.hashing import unavailable
+from ostraka_server.consistency.hashing import KEYS_MAX, unavailable
 from ostraka_server.consistency.remote import Nodes
 from ostraka_server.hosting.hosted_group import HostedGroup
 from ostraka_server.levels import Level
@@ -20,7 +22,7 @@ from ostraka_server.shard.row_check import Verdicts, majority_value
 from ostraka_server.values import ReplicaId
 
 RANGE_KEYS = 4000
-"""The approximate number of keys in one comparison."""
+"""The approximate number of keys in one comparison. A walk over distant replicas uses longer ranges."""
 
 SHRINK = 8
 """If compaction overtakes a comparison, it is repeated with a range that is this many times shorter."""
@@ -77,12 +79,18 @@ def judge(
 class Comparer:
     """Runs comparisons for the groups of this node, and records their results in each group's `RowCheck`."""
 
-    def __init__(self, nodes: Nodes) -> None:
+    def __init__(self, nodes: Nodes, clock: Clock, round_trip_to: Callable[[str], float | None]) -> None:
         self._nodes = nodes
+        self._clock = clock
+        self._round_trip_to = round_trip_to
+
+    def waiting_s(self, voters: Collection[str]) -> float:
+        """Return the time that a comparison can spend on the network. It asks one voter, and then the others."""
+        return 2 * max((self._round_trip_to(node) or 0.0 for node in voters), default=0.0)
 
     def walk(self, hosted: HostedGroup, is_needed: Callable[[], object], *, by_checksums: bool = False) -> Walk:
         """Compare all rows of a group, range by range, for as long as `is_needed` returns true."""
-        return Walk(self, hosted, is_needed, by_checksums=by_checksums)
+        return Walk(self, hosted, is_needed, self._clock, by_checksums=by_checksums)
 
     async def compare(
         self,
@@ -92,13 +100,15 @@ class Comparer:
         skipped: Collection[str] = (),
         *,
         by_checksums: bool = False,
+        limit: int = 0,
     ) -> Comparison | Reply:
         """Compare a prefix of a range on all nodes except `skipped`. Return an error if no voter has hashed it.
 
-        With `by_checksums`, the replicas read no values if the group's feature level allows that.
+        With `by_checksums`, the replicas read no values if the group's feature level allows that. `limit`
+        replaces `RANGE_KEYS`.
         """
         by_checksums = by_checksums and hosted.group.machine.level >= Level.CHECKSUM_HASHES
-        limit = RANGE_KEYS
+        limit = limit or RANGE_KEYS
         while True:
             request = HashRangeRequest(
                 shard=hosted.group.id, start=start, end=end, limit=limit, by_checksums=by_checksums
@@ -173,10 +183,19 @@ class Walk:
     """An async iterator over the comparisons of a group's ranges. It repeats a range until `advance` is called."""
 
     def __init__(
-        self, comparer: Comparer, hosted: HostedGroup, is_needed: Callable[[], object], *, by_checksums: bool
+        self,
+        comparer: Comparer,
+        hosted: HostedGroup,
+        is_needed: Callable[[], object],
+        clock: Clock,
+        *,
+        by_checksums: bool,
     ) -> None:
         self._comparer, self._hosted, self._is_needed = comparer, hosted, is_needed
         self._by_checksums = by_checksums
+        self._clock = clock
+        self._keys = TransferSize(RANGE_KEYS, KEYS_MAX)
+        self._duration_s = 0.0
         self._start = b""
         self._skipped: Collection[str] = ()
         self.is_complete = False
@@ -193,7 +212,17 @@ class Walk:
             self.is_complete = True  # A split has taken the remaining keys.
             raise StopAsyncIteration
         skipped, self._skipped = self._skipped, ()
-        return await self._comparer.compare(self._hosted, self._start, b"", skipped, by_checksums=self._by_checksums)
+
+        began = self._clock.now()
+        result = await self._comparer.compare(
+            self._hosted, self._start, b"", skipped, by_checksums=self._by_checksums, limit=int(self._keys.size)
+        )
+        self._duration_s = self._clock.now() - began
+        return result
+
+    def adapt(self, result: Comparison) -> None:
+        """Size the next range so that the round trip does not limit the walk. A move waits for such a walk."""
+        self._keys.record(result.cost, self._duration_s, batch_target_s(self._comparer.waiting_s(result.voters)))
 
     def advance(self, result: Comparison) -> None:
         """Continue after a range. The replicas that failed in it are skipped, as each would delay every range."""

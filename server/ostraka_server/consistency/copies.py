@@ -42,7 +42,9 @@ class Confirmer:
                 continue
             walk.advance(result)
             failures = 0
-            if result.more and group.replica.is_voter:
+            if not group.replica.is_voter:
+                walk.adapt(result)
+            elif result.more:
                 await self._clock.sleep(result.cost / self._settings.keys_per_s)
         if walk.is_complete:
             await hosted.confirm(store)

@@ -21,8 +21,8 @@ from ostraka_server.machine.mvcc.rows import Rows
 from ostraka_server.machine.mvcc.walk import Walk
 from ostraka_server.values import CHECKSUMS, Row
 
-KEYS_MAX = 20_000
-"""The approximate number of keys that one request hashes at most."""
+KEYS_MAX = 100_000
+"""The approximate number of keys that one request hashes at most. Its steps yield to other requests."""
 
 STEP_PAUSE_S = 0.001
 """The pause after each step, in which the event loop runs no other step."""

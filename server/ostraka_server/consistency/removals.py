@@ -84,4 +84,5 @@ class Removals:
                 continue
             assert not isinstance(result, Reply)
             walk.advance(result)
+            walk.adapt(result)
             advanced_at = self._clock.now()

@@ -85,6 +85,7 @@ class Replicas:
         clock: Clock,
         wall: WallClock,
         random: Random,
+        round_trip_to: Callable[[str], float | None] = lambda _: None,
     ) -> None:
         """Create the host of this node's replicas, with the log, the driver and the threads that they share.
 
@@ -96,6 +97,7 @@ class Replicas:
         self._gateway = gateway
         self._storage = storage
         self._clock = clock
+        self._round_trip_to = round_trip_to
         self._log_runner = storage.runner("log")
         self._store_runner = TimedRunner(storage.runner("store"), clock)
         self.reserve = DiskReserve(
@@ -159,7 +161,7 @@ class Replicas:
             change_buffers=ChangeBuffers(),
             reserved_memory=ReservedMemory(),
             space=self.reserve,
-            copies=CopyQueue(config.placement.copy_bytes_per_s, self._clock),
+            copies=CopyQueue(config.placement.copy_bytes_per_s, self._clock, self._round_trip_to),
             upkeep_queue=[],
             services=self,
         )

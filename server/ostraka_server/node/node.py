@@ -367,6 +367,7 @@ class Node:
             clock=self.surroundings.clock,
             wall=self.surroundings.wall,
             rejection=serving.control.upgrade.rejection,
+            round_trip_to=self.round_trips.to,
         )
 
     def _editor_for(self, serving: Serving) -> PolicyEditor:
@@ -462,6 +463,7 @@ class Node:
             clock=self.surroundings.clock,
             wall=self.clocks,
             random=self.surroundings.random,
+            round_trip_to=self.round_trips.to,
         )
         await replicas.open()
         self._system = replicas.groups[SYSTEM_GROUP]

@@ -1,11 +1,13 @@
-"""Limits the snapshots that a node's learners receive, so that copying a whole cluster does not slow down requests."""
+"""Limits the snapshots that a node receives, so that copying a whole cluster does not slow down requests."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from itertools import islice
 
 from ostraka.clock import Clock
+from ostraka_server.shard.snapshots.window import ChunkWindow
 
 COPIES_MAX = 2
 """The number of learners on one node that request a snapshot at the same time."""
@@ -18,13 +20,22 @@ Copy = Callable[[], object]
 
 
 class CopyQueue:
-    """The learners of one node that need a snapshot, in order, and the bandwidth that they share."""
+    """The learners of one node that need a snapshot, in order, and the bandwidth that all its transfers share."""
 
-    def __init__(self, bytes_per_s: float, clock: Clock) -> None:
+    def __init__(
+        self, bytes_per_s: float, clock: Clock, round_trip_to: Callable[[str], float | None] = lambda _: None
+    ) -> None:
         self._bytes_per_s = bytes_per_s
         self._clock = clock
         self._progressed_at: dict[Copy, float] = {}
         self._busy_until = clock.now()
+        self._round_trip_to = round_trip_to
+        self._windows: dict[str, ChunkWindow] = {}
+
+    def window(self, node: str) -> ChunkWindow:
+        """Return the window of the transfers from a node. Its measurements end with the last of them."""
+        self._windows = {name: each for name, each in self._windows.items() if each.is_used}
+        return self._windows.setdefault(node, ChunkWindow(partial(self._round_trip_to, node)))
 
     def has_turn(self, copy: Copy) -> bool:
         """Return whether a copy may request its snapshot now. It is added to the queue if necessary."""

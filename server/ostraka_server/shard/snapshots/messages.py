@@ -9,6 +9,9 @@ from dataclasses import dataclass
 
 from ostraka_server.values import Ballot
 
+CHUNK_BYTES = 256 << 10
+"""The size of every chunk except the last one, in all releases. A receiver computes its offsets from it."""
+
 
 @dataclass(frozen=True, slots=True)
 class WantSnapshot:

@@ -1,7 +1,8 @@
-"""Receives snapshots: it requests one chunk at a time, verifies the whole file, and installs it atomically.
+"""Receives snapshots: it requests their chunks, verifies the whole file, and installs it atomically.
 
 Rule 1. A lagging replica keeps asking, with fetches or with `WantSnapshot`, and each response is an offer. Lost
-messages therefore need no timer: if an offer finds that the transfer has not progressed, the chunk is requested again.
+messages therefore need no timer: if an offer finds that the transfer has not progressed, the sender is probed
+(`download.py`).
 Rule 2. A transfer belongs to the ballot under which it was requested, and pauses when that ballot changes. If the next
 offer has the same digest, the transfer continues where it stopped.
 Rule 3. An offer with another digest is accepted only if the current transfer has not progressed.
@@ -30,10 +31,10 @@ from ostraka_server.logging_setup import fields
 from ostraka_server.runner import Runner
 from ostraka_server.shard.group import Group
 from ostraka_server.shard.snapshots.copy_queue import CopyQueue
+from ostraka_server.shard.snapshots.download import AHEAD_CHUNKS_MAX, Download
 from ostraka_server.shard.snapshots.messages import (
     Chunk,
     OfferSnapshot,
-    RequestChunk,
     SnapshotMessage,
     WantSnapshot,
 )
@@ -49,7 +50,10 @@ REQUESTS_PER_SOURCE = 30
 STALLED_S = 2.0
 """A snapshot transfer is stalled if no message has arrived for this long."""
 
-MESSAGES_MAX = 16
+OFFERS_MAX = 16
+"""An offer is dropped if this many messages wait. Otherwise offers could displace chunks while the disk is busy."""
+
+MESSAGES_MAX = AHEAD_CHUNKS_MAX + OFFERS_MAX
 """The number of snapshot messages that may wait. Further ones are dropped, and are requested again later."""
 
 log = logging.getLogger("ostraka.snapshots")
@@ -61,11 +65,14 @@ Delivery = OfferSnapshot | Chunk
 class _Transfer:
     """A snapshot that is being received. `has_progressed` is whether a chunk has arrived since the last offer."""
 
-    source: ReplicaId
-    offer: OfferSnapshot
+    download: Download
     image: Image
-    received: int = 0
     has_progressed: bool = False
+
+    @property
+    def offer(self) -> OfferSnapshot:
+        """The latest offer of the snapshot."""
+        return self.download.offer
 
 
 class Sources(NamedTuple):
@@ -122,7 +129,7 @@ class SnapshotSink:
     def progress(self) -> tuple[int, int]:
         """The received bytes and the size of the snapshot that is being transferred. Both are 0 if there is none."""
         transfer = self._transfer
-        return (0, 0) if transfer is None else (transfer.received, transfer.offer.size)
+        return (0, 0) if transfer is None else (transfer.download.received, transfer.offer.size)
 
     @property
     def lacks_space(self) -> bool:
@@ -131,7 +138,7 @@ class SnapshotSink:
 
     def receive(self, sender: ReplicaId, message: Delivery) -> None:
         """Queue a message from another replica."""
-        if not self._inbox.full():
+        if not self._inbox.full() and (isinstance(message, Chunk) or self._inbox.qsize() < OFFERS_MAX):
             self._inbox.put_nowait((sender, message))
 
     async def run(self) -> None:
@@ -142,6 +149,8 @@ class SnapshotSink:
             if received is None:
                 if self._transfer is not None and not self._needs(self._transfer.offer):
                     await self._discard()
+                elif self._transfer is not None:
+                    self._transfer.download.yield_window()
             elif isinstance(received[1], OfferSnapshot):
                 await self._on_offer(received[0], received[1])
             else:
@@ -200,55 +209,79 @@ class SnapshotSink:
         if not self._needs(offer):
             return
         self._unanswered -= self._unanswered % REQUESTS_PER_SOURCE
-        if transfer is not None and transfer.has_progressed:
+
+        if transfer is not None and (transfer.has_progressed or transfer.download.waits_for_window):
             transfer.has_progressed = False
             return
+
         if transfer is None or transfer.offer.digest != offer.digest:
-            await self._discard()
-            if not self._space.has_room_to_catch_up(offer.size):
-                return self._skip_too_large(offer)
-            self._too_large = None
-            self._set_aside.enter_context(self._space.set_aside(offer.size))
-            log.info("receiving a snapshot", extra=fields(group=self._group.id, slot=offer.slot, size=offer.size))
-            image = await self._runner.run(self._store.receive)
-            transfer = self._transfer = _Transfer(sender, offer, image)
-        transfer.source, transfer.offer = sender, offer
-        await self._continue(transfer)
+            await self._begin(sender, offer)
+        elif sender == transfer.download.source:
+            transfer.download.offer = offer
+            transfer.download.is_paused = False
+            transfer.download.probe()
+        else:
+            transfer.download.close()
+            transfer.download = self._download(sender, offer, transfer.download.received)
+        if self._transfer is not None:
+            await self._continue(self._transfer)
+
+    async def _begin(self, sender: ReplicaId, offer: OfferSnapshot) -> None:
+        await self._discard()
+        if not self._space.has_room_to_catch_up(offer.size):
+            return self._skip_too_large(offer)
+
+        self._too_large = None
+        self._set_aside.enter_context(self._space.set_aside(offer.size))
+        log.info("receiving a snapshot", extra=fields(group=self._group.id, slot=offer.slot, size=offer.size))
+        image = await self._runner.run(self._store.receive)
+        self._transfer = _Transfer(self._download(sender, offer, 0), image)
+
+    def _download(self, sender: ReplicaId, offer: OfferSnapshot, received: int) -> Download:
+        window = self._copies.window(self._group.names.get(sender, ""))
+        return Download(sender, offer, window, self._clock, self._send, received)
 
     async def _on_chunk(self, sender: ReplicaId, chunk: Chunk) -> None:
-        transfer = self._transfer
-        if transfer is None or (chunk.digest, chunk.offset) != (transfer.offer.digest, transfer.received):
+        if (transfer := self._transfer) is None:
             return
-        if not chunk.data or transfer.received + len(chunk.data) > transfer.offer.size:
-            return
-        image, offset = transfer.image, transfer.received
+
+        download = transfer.download
+        offset = download.received
+        data = download.accept(sender, chunk)
+        if data is None:
+            return download.fill_window()  # The response to a probe may have revealed lost chunks.
+
         try:
-            await self._runner.run(lambda: image.write(offset, chunk.data))
+            await self._runner.run(lambda: transfer.image.write(offset, data))
         except OSError as error:
             self._log_failure(str(error))
             return await self._discard()
-        transfer.received += len(chunk.data)
+
         self.received_bytes += len(chunk.data)
         transfer.has_progressed = True
         if not self._group.replica.is_voter:
             await self._copies.throttle(self._request, len(chunk.data))
-        if transfer.offer.ballot == self._group.replica.ballot:
-            await self._continue(transfer)
+
+        download.is_paused = transfer.offer.ballot != self._group.replica.ballot
+        await self._continue(transfer)
 
     async def _continue(self, transfer: _Transfer) -> None:
-        offer = transfer.offer
-        if transfer.received < offer.size:
-            self._send(transfer.source, RequestChunk(offer.ballot, offer.digest, transfer.received))
-            return
+        """Request further chunks, or install the snapshot if it is complete."""
+        download = transfer.download
+        if download.is_paused or download.received < transfer.offer.size:
+            return download.fill_window()
+
+        slot = transfer.offer.slot
+        download.close()
         self._transfer = None
         self._set_aside.close()
 
         self._is_installing = True
-        is_installed = await self._complete(transfer) and await self._install(transfer.image, offer.slot)
+        is_installed = await self._complete(transfer) and await self._install(transfer.image, slot)
         self._is_installing = False
         if is_installed:
             self.installed += 1
-            log.info("snapshot installed", extra=fields(group=self._group.id, slot=offer.slot))
+            log.info("snapshot installed", extra=fields(group=self._group.id, slot=slot))
             self._unanswered = 0
             self._copies.remove(self._request)
         else:
@@ -288,4 +321,5 @@ class SnapshotSink:
         transfer, self._transfer = self._transfer, None
         self._set_aside.close()
         if transfer is not None:
+            transfer.download.close()
             await self._runner.run(transfer.image.remove)

@@ -25,6 +25,7 @@ from ostraka_server.logging_setup import fields
 from ostraka_server.runner import Runner
 from ostraka_server.shard.applier import Applier
 from ostraka_server.shard.snapshots.messages import (
+    CHUNK_BYTES,
     Chunk,
     OfferSnapshot,
     RequestChunk,
@@ -33,9 +34,6 @@ from ostraka_server.shard.snapshots.messages import (
 )
 from ostraka_server.shard.snapshots.space import Space
 from ostraka_server.values import Ballot, ReplicaId
-
-CHUNK_BYTES = 256 << 10
-"""The bytes of a snapshot that are read and sent at a time. It is small enough not to delay other traffic."""
 
 KEPT_S = 5.0
 """A snapshot is removed if it has not been requested for this long. Until then, the log keeps the entries after it."""

@@ -1,0 +1,86 @@
+"""Limits the chunks that all groups of a node have requested from one other node.
+
+The chunks share a connection with every heartbeat from that node, and a sender of 0.5 or earlier sends them in order.
+The window therefore holds only about a round trip plus 100 ms of data.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from math import inf
+from typing import Protocol
+
+from ostraka._shared.transfer_size import TransferSize, window_target_s
+
+CHUNKS_MAX = 24
+"""The largest window. It carries 50 MB/s at 120 ms, and two of them fit into the request queue of any sender."""
+
+TRANSFERS_MIN = 4
+"""This many transfers can each have a chunk in flight, however small the window is, because a sender may be slow."""
+
+
+class Requester(Protocol):
+    """A transfer that uses a window."""
+
+    @property
+    def in_flight(self) -> int:
+        """The number of chunks that are expected to arrive soon."""
+
+    def request_next(self) -> bool:
+        """Request one more chunk if the transfer can use one, and return whether it did."""
+
+
+class ChunkWindow:
+    """Lets the transfers from one node request their chunks in turn."""
+
+    def __init__(self, link_round_trip: Callable[[], float | None]) -> None:
+        """Create a window of one chunk. `link_round_trip` returns None if the sender is too old to be measured."""
+        self._link_round_trip = link_round_trip
+        self._chunks = TransferSize(1, CHUNKS_MAX)
+        self._requesters: list[Requester] = []
+        self._fastest_s = inf
+        self._unqueued_s = inf
+        """The duration of a request that waits behind no other chunk."""
+
+    @property
+    def in_flight(self) -> int:
+        """The number of chunks that all transfers expect."""
+        return sum(each.in_flight for each in self._requesters)
+
+    @property
+    def is_used(self) -> bool:
+        """Whether any transfer uses the window."""
+        return bool(self._requesters)
+
+    def add(self, requester: Requester) -> None:
+        """Give a transfer the next turn. Call `fill` afterwards."""
+        self._requesters.insert(0, requester)
+
+    def remove(self, requester: Requester) -> None:
+        """Pass the share of a transfer on to the others."""
+        self._requesters.remove(requester)
+        self.fill()
+
+    def record(self, chunks: int, duration_s: float) -> None:
+        """Adapt the window to a request that was the last of `chunks` in flight."""
+        self._fastest_s = min(self._fastest_s, duration_s)
+        self._unqueued_s = duration_s if chunks == 1 else min(self._unqueued_s, duration_s)
+
+        # A lost packet adds one round trip to a chunk. Any further delay comes from a queue, a disk or a CPU.
+        link_s = self._link_round_trip()
+        round_trip_s = min(self._unqueued_s, 2 * (self._fastest_s if link_s is None else link_s))
+        self._chunks.record(chunks, duration_s, window_target_s(round_trip_s))
+
+    def fill(self) -> None:
+        """Request chunks until the window is full, or until no transfer can use another one."""
+        while (requester := self._request_one()) is not None:
+            self._requesters.remove(requester)
+            self._requesters.append(requester)
+
+    def _request_one(self) -> Requester | None:
+        in_flight = self.in_flight
+        for each in self._requesters:
+            has_room = in_flight < self._chunks.size or (in_flight < TRANSFERS_MIN and not each.in_flight)
+            if has_room and each.request_next():
+                return each
+        return None
