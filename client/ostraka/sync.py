@@ -25,7 +25,7 @@ from ostraka._blocking.transactions import Transaction, transact
 from ostraka._blocking.typed import TypedFactory
 from ostraka._blocking.watches import Subscription, Watch
 from ostraka._blocking.wrapping import Wrapper
-from ostraka._calls.bulk import Items, delete_windows, item_windows, key_windows, read_window
+from ostraka._calls.bulk import Items, delete_windows, item_windows, key_windows
 from ostraka._calls.tracing import span_of
 from ostraka._client.admin import Progress
 from ostraka._client.base import BaseClient, core_of
@@ -157,8 +157,8 @@ class Client(ClientMethods, TypedFactory, ClientFactories):
         """
         self = self._here()
         with span_of("get_many"):
-            get = self._inner._bulk_get(ReadOptions(revision, at, serializable, max_staleness, min_revision), timeout)
-            return [found for window in key_windows(keys) for found in self._portal.run(read_window(get, window))]
+            bulk = self._inner._bulk_get(ReadOptions(revision, at, serializable, max_staleness, min_revision), timeout)
+            return [found for window in key_windows(keys, bulk.limits) for found in self._portal.run(bulk.read(window))]
 
     def put_many(
         self,
@@ -188,7 +188,7 @@ class Client(ClientMethods, TypedFactory, ClientFactories):
         """
         self = self._here()
         with span_of("put_many"), self._inner._bulk_put(ttl, lease, fence, timeout) as bulk:
-            for window in item_windows(items, is_fenced=fence is not None):
+            for window in item_windows(items, bulk.limits):
                 self._portal.run(bulk.write(window))
 
     def delete_many(
@@ -216,7 +216,7 @@ class Client(ClientMethods, TypedFactory, ClientFactories):
         """
         self = self._here()
         with span_of("delete_many"), self._inner._bulk_delete(fence, timeout) as bulk:
-            for window in delete_windows(keys, is_fenced=fence is not None):
+            for window in delete_windows(keys, bulk.limits):
                 self._portal.run(bulk.write(window))
         return bulk.changed
 

@@ -18,6 +18,7 @@ from types import TracebackType
 from typing import Any, Final, Literal, Self
 
 from ostraka._calls.caller import Caller
+from ostraka._calls.pacing import pacer_for
 from ostraka._calls.watching import RETRY_PAUSE_S, WatchSource
 from ostraka._codec import Bytes, Duration, check_revision, key_or_range, key_value, prefix_end, seconds_of
 from ostraka._feed.cursor import Cursor
@@ -119,7 +120,8 @@ class Watching:
     ) -> Feed:
         """Create the feed of a watch. Raises ValueError."""
         source = WatchSource(self.caller, self.clock, timeout, name, on_interrupted)
-        return Feed(request, source, self.background, self.clock)
+        pacer = pacer_for(lambda: self.caller, self.clock, timeout) if request.initial else None
+        return Feed(request, source, self.background, self.clock, pacer)
 
 
 class Startup:

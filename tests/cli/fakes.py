@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from random import Random
 from typing import Any, NamedTuple, Self, cast
+from unittest.mock import Mock
 
 import pytest
 
@@ -40,6 +41,7 @@ class CoreWithoutHolds:
     clock = BootClock()
     ids = Random(0)
     timeout = 1.0
+    caller = Mock(call=Mock(side_effect=ConnectionLost("a fake has no round trip to measure")))
 
     async def query(self, *_: object) -> None:
         raise NotUpgraded("a backup needs feature level 10")

@@ -3,49 +3,82 @@
 1. The keys are taken from the caller's iterable one window at a time, which bounds the memory and the load.
 2. A window starts after every call of the previous one has ended. No call is left running after an error.
 3. The windows are made by plain generators, so the blocking client runs the caller's iterable on the caller's thread.
+4. Windows grow if the cluster is distant (`_shared/pacing.py`). They never overlap, so the last value of a key wins.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
-from itertools import islice
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 from types import TracebackType
 from typing import Any, Final, Generic, Self, TypeAlias, TypeVar, cast
 
 from ostraka._codec import Bytes, as_bytes
-from ostraka.errors import OstrakaError, OutcomeUnknown, Permanent, Retryable
+from ostraka._shared.pacing import SCALE_MAX, Pacer, growing
+from ostraka.errors import DeadlineExceeded, OstrakaError, OutcomeUnknown, Permanent, Retryable
 
 WINDOW_KEYS: Final = 1024
-"""The maximum number of keys that one bulk call has in flight."""
+"""The number of keys that one bulk call has in flight at first."""
 FENCED_WINDOW_KEYS: Final = 16
 """The limit for fenced writes, which are slow cross-shard transactions if the lock is in another shard."""
 WINDOW_BYTES: Final = 1 << 20
-"""A window of puts ends with the key and value that bring it to this size."""
+"""A window ends with the key or value that brings it to this size, or to the size to which it has grown."""
+UNBATCHED_SCALE_MAX: Final = 3
+"""Limits the growth for gets with options. Each is a request of its own, of which a stream can have 4,096."""
 
 Result = TypeVar("Result")
-Entry = TypeVar("Entry")
+Entry = TypeVar("Entry", bytes, tuple[bytes, bytes])
 Items: TypeAlias = Mapping[Any, Bytes] | Iterable[tuple[Bytes, Bytes]]
 """The argument of `put_many`. The key type of a mapping is invariant, so it cannot be given as a union."""
 
 
-def key_windows(keys: Iterable[Bytes]) -> Iterator[list[bytes]]:
+class WindowSize:
+    """The current limits of the windows of one bulk call."""
+
+    def __init__(self, *, is_fenced: bool = False, is_batched: bool = True) -> None:
+        self.keys = growing(
+            FENCED_WINDOW_KEYS if is_fenced else WINDOW_KEYS, SCALE_MAX if is_batched else UNBATCHED_SCALE_MAX
+        )
+        self.bytes = growing(WINDOW_BYTES)
+        self.is_last = False
+        """Whether the input has ended, so that no further window needs a size."""
+
+    def is_full(self, keys: int, size: int) -> bool:
+        """Return whether a window with this many keys and bytes has reached a limit."""
+        return keys >= self.keys.size or size >= self.bytes.size
+
+    async def adapt(self, pacer: Pacer, began: float, key: bytes, keys: int, size: int) -> None:
+        """Adapt the limits to a window with `size` bytes that has just ended, unless it was the last one."""
+        if not self.is_last:
+            await pacer.after_batch(key, began, (self.keys, keys), (self.bytes, size))
+
+
+def key_windows(keys: Iterable[Bytes], limits: WindowSize | None = None) -> Iterator[list[bytes]]:
     """Yield the keys to read in windows. Raises TypeError if one is invalid."""
-    return _windows(keys, WINDOW_KEYS, "get")
+    return _windows(keys, limits or WindowSize(), "get")
 
 
-def delete_windows(keys: Iterable[Bytes], *, is_fenced: bool) -> Iterator[list[bytes]]:
+def delete_windows(keys: Iterable[Bytes], limits: WindowSize) -> Iterator[list[bytes]]:
     """Yield the keys to delete in windows. Raises TypeError if one is invalid."""
-    return _windows(keys, FENCED_WINDOW_KEYS if is_fenced else WINDOW_KEYS, "delete")
+    return _windows(keys, limits, "delete")
 
 
-def _windows(keys: Iterable[Bytes], size: int, single_call: str) -> Iterator[list[bytes]]:
+def _windows(keys: Iterable[Bytes], limits: WindowSize, single_call: str) -> Iterator[list[bytes]]:
     if isinstance(keys, Bytes):
         raise TypeError(
             f"keys must be a list or another iterable of keys, not a single key: use {single_call}() for one key"
         )
-    raw = map(as_bytes, keys)
-    while window := list(islice(raw, size)):
+    window = list[bytes]()
+    size = 0
+    for key in map(as_bytes, keys):
+        window.append(key)
+        size += len(key)
+        if limits.is_full(len(window), size):
+            yield window
+            window = []
+            size = 0
+    if window:
+        limits.is_last = True
         yield window
 
 
@@ -58,7 +91,46 @@ async def read_window(get: Callable[[bytes], Awaitable[Result]], keys: list[byte
     return cast("list[Result]", outcomes)
 
 
-def item_windows(items: Items, *, is_fenced: bool = False) -> Iterator[Iterable[tuple[bytes, bytes]]]:
+class BulkRead(Generic[Result]):
+    """Reads the windows of one `get_many`."""
+
+    def __init__(
+        self, get: Callable[[bytes], Awaitable[Result]], limits: WindowSize, pacer: Pacer, timeout: float
+    ) -> None:
+        self.limits = limits
+        self._get = get
+        self._pacer = pacer
+        self._timeout = timeout
+
+    async def read(self, keys: list[bytes]) -> list[Result]:
+        """Read the keys concurrently, and return the results in order or raise the first error.
+
+        The size of the values is unknown in advance. A read that times out is therefore repeated if values were still
+        arriving in the second half of its timeout.
+        """
+        clock = self._pacer.clock
+        began = progressed_at = clock.now()
+
+        async def get(key: bytes) -> Result:
+            nonlocal progressed_at
+            sent_at = began
+            while True:
+                try:
+                    result = await self._get(key)
+                except DeadlineExceeded:
+                    if progressed_at < sent_at + self._timeout / 2:
+                        raise
+                    sent_at = clock.now()
+                else:
+                    progressed_at = clock.now()
+                    return result
+
+        results = await read_window(get, keys)
+        await self.limits.adapt(self._pacer, began, keys[-1], len(keys), sum(map(len, keys)))
+        return results
+
+
+def item_windows(items: Items, limits: WindowSize) -> Iterator[Collection[tuple[bytes, bytes]]]:
     """Yield the keys and values in windows, in which a repeated key has its last value. Raises TypeError."""
     window, size = dict[bytes, bytes](), 0
     for item in items.items() if isinstance(items, Mapping) else items:
@@ -67,10 +139,11 @@ def item_windows(items: Items, *, is_fenced: bool = False) -> Iterator[Iterable[
         key, value = as_bytes(item[0]), as_bytes(item[1])
         window[key] = value
         size += len(key) + len(value)
-        if len(window) == (FENCED_WINDOW_KEYS if is_fenced else WINDOW_KEYS) or size >= WINDOW_BYTES:
+        if limits.is_full(len(window), size):
             yield window.items()
             window, size = {}, 0
     if window:
+        limits.is_last = True
         yield window.items()
 
 
@@ -80,20 +153,29 @@ class BulkWrite(Generic[Entry]):
     An error that leaves its `with` block is changed so that it never claims that nothing was written if something was.
     """
 
-    def __init__(self, write_one: Callable[[Entry], Awaitable[int]], progress: str) -> None:
+    def __init__(
+        self, write_one: Callable[[Entry], Awaitable[int]], progress: str, limits: WindowSize, pacer: Pacer
+    ) -> None:
         """Prepare the call. `write_one` returns how many keys it has changed, and `progress` begins error messages."""
         self._write_one = write_one
         self._progress = progress
+        self._pacer = pacer
+        self.limits = limits
         self.changed = 0
         """The number of keys that have been put or deleted."""
 
-    async def write(self, window: Iterable[Entry]) -> None:
+    async def write(self, window: Collection[Entry]) -> None:
         """Write the keys concurrently. Raises an error that says "not applied" only if that holds for every failure."""
+        began = self._pacer.clock.now()
         outcomes = await asyncio.gather(*map(self._write_one, window), return_exceptions=True)
         errors = [outcome for outcome in outcomes if isinstance(outcome, BaseException)]
         self.changed += sum(outcome for outcome in outcomes if isinstance(outcome, int))
         if errors:
             raise next((error for error in errors if not isinstance(error, Retryable | Permanent)), errors[0])
+
+        items = [entry if isinstance(entry, tuple) else (entry, b"") for entry in window]
+        size = sum([len(key) + len(value) for key, value in items])
+        await self.limits.adapt(self._pacer, began, items[-1][0], len(items), size)
 
     def __enter__(self) -> Self:
         return self

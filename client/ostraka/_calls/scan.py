@@ -16,6 +16,7 @@ from typing import Any, Final, Self
 from ostraka._codec import key_values, next_key, position_of, position_range
 from ostraka._feed.cursor import check_same_cluster
 from ostraka._shared.background import ignore_outcome
+from ostraka._shared.pacing import Pacer, growing
 from ostraka.clock import next_turn
 from ostraka.errors import ServerFault, TooLarge
 from ostraka.position import Position
@@ -48,10 +49,12 @@ class Scan(AsyncIterator[KeyValue]):
         request: RangeRequest,
         limit: int | None,
         page_size: int = PAGE_KEYS,
+        pacer: Pacer | None = None,
     ) -> None:
         """Create an iterator over a key range. Applications use `Client.range` instead.
 
-        `read` sends one request. The scan modifies `request` as it advances.
+        `read` sends one request. The scan modifies `request` as it advances. With a `pacer`, one request can read
+        several pages of the default size.
         """
         self._read = read
         self._request = request
@@ -59,9 +62,11 @@ class Scan(AsyncIterator[KeyValue]):
         self._request.without_count = True
         self._left: float = math.inf if limit is None else limit
         self._page_size = page_size
+        self._pacer = pacer if page_size == PAGE_KEYS else None
+        self._request_keys = growing(page_size)
         self._more = True
         self._prefetch: asyncio.Task[RangeResponse] | None = None
-        self._undelivered: RangeResponse | None = None  # A page whose caller was cancelled before receiving it.
+        self._undelivered: Sequence[WireKeyValue] = ()  # Rows that were read ahead, or for a cancelled caller.
         self._unread: deque[KeyValue] = deque()
         self.revision = 0
         """The revision that the scan reads (the highest one if it spans shards), or 0 before the first page."""
@@ -82,13 +87,17 @@ class Scan(AsyncIterator[KeyValue]):
     @property
     def ended(self) -> bool:
         """Whether the scan has read the last page of its key range."""
+        return self._has_read_all and not self._undelivered
+
+    @property
+    def _has_read_all(self) -> bool:
         return not self._more or self._left <= 0
 
     async def page(self) -> list[KeyValue]:
         """Read the next page of keys in the range. After an error or a cancellation, you can call this method again.
 
         Returns:
-            The keys of one response, or an empty list if the scan has ended.
+            The keys of one page, or an empty list if the scan has ended.
 
         Raises:
             Compacted: The cluster no longer keeps the revision that is being read.
@@ -98,20 +107,23 @@ class Scan(AsyncIterator[KeyValue]):
         return key_values(await self._wire_page())
 
     async def _wire_page(self) -> Sequence[WireKeyValue]:
-        if self._undelivered is None:
+        if not self._undelivered:
             if self.ended:
                 return []
             first = self.revision == 0
             answer = await self._next()
             self._advance(answer)
-            self._undelivered = answer
-            if not first and not self.ended:  # A caller that reads a second page usually reads a third.
+            self._undelivered = answer.kvs
+            if not first and not self._has_read_all:  # A caller that reads a second page usually reads a third.
                 self._prefetch = asyncio.create_task(self._ask())
                 ignore_outcome(self._prefetch)
                 for _ in range(TURNS_TO_SEND):  # The node reads the next page while the caller handles this one.
                     await next_turn()
-        answer, self._undelivered = self._undelivered, None
-        return answer.kvs
+
+        rows = self._undelivered
+        count = self._page_size if self._request.sort_target == BY_KEY else len(rows)
+        self._undelivered = rows[count:]
+        return rows[:count]
 
     async def _next(self) -> RangeResponse:
         """Return the response with the scan's next page of keys, which may have been prefetched."""
@@ -122,10 +134,17 @@ class Scan(AsyncIterator[KeyValue]):
 
     async def _ask(self) -> RangeResponse:
         if self._request.sort_target == BY_KEY:
-            self._request.limit = int(min(self._left, self._page_size))
+            self._request.limit = int(min(self._left, self._request_keys.size))
         elif self._left < math.inf:
             self._request.limit = int(self._left)
-        return await self._read(self._request)
+        if self._pacer is None:
+            return await self._read(self._request)
+
+        began = self._pacer.clock.now()
+        page = await self._read(self._request)
+        if page.more and 0 < len(page.kvs) < self._left:
+            await self._pacer.after_batch(page.kvs[-1].key, began, (self._request_keys, len(page.kvs)))
+        return page
 
     def _advance(self, answer: RangeResponse) -> None:
         """Update the scan's request so that it reads the page of keys that follows the response `answer`."""
@@ -141,7 +160,7 @@ class Scan(AsyncIterator[KeyValue]):
             self.position = position_of(answer, request)
             if answer.HasField("position"):
                 request.position.CopyFrom(self.position.wire)
-        if self.ended:
+        if self._has_read_all:
             return
         if request.sort_target != BY_KEY:
             raise TooLarge(

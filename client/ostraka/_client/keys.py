@@ -3,14 +3,23 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import Awaitable, Iterable, Iterator
 from datetime import datetime
 from functools import partial
 from typing import Any, overload
 
-from ostraka._calls.bulk import BulkWrite, Items, delete_windows, item_windows, key_windows, read_window
+from ostraka._calls.bulk import (
+    BulkRead,
+    BulkWrite,
+    Items,
+    WindowSize,
+    delete_windows,
+    item_windows,
+    key_windows,
+)
 from ostraka._calls.conditions import conditions_of, current_of
 from ostraka._calls.discovery import probe_of
+from ostraka._calls.pacing import pacer_for
 from ostraka._calls.reservations import CommitCompares
 from ostraka._calls.scan import PAGE_KEYS, Scan
 from ostraka._calls.snapshots import check_cluster, read_atomically, read_in, read_range
@@ -296,8 +305,8 @@ class KeyMethods(BaseClient):
         Example:
             ada, grace = await client.get_many(["users/ada", "users/grace"])
         """
-        get = self._bulk_get(ReadOptions(revision, at, serializable, max_staleness, min_revision), timeout)
-        return [found for window in key_windows(keys) for found in await read_window(get, window)]
+        bulk = self._bulk_get(ReadOptions(revision, at, serializable, max_staleness, min_revision), timeout)
+        return [found for window in key_windows(keys, bulk.limits) for found in await bulk.read(window)]
 
     @traced("put_many")
     async def put_many(
@@ -327,7 +336,7 @@ class KeyMethods(BaseClient):
             await client.put_many({"users/ada": "1815", "users/grace": "1906"})
         """
         with self._bulk_put(ttl, lease, fence, timeout) as bulk:
-            for window in item_windows(items, is_fenced=fence is not None):
+            for window in item_windows(items, bulk.limits):
                 await bulk.write(window)
 
     @traced("delete_many")
@@ -355,7 +364,7 @@ class KeyMethods(BaseClient):
             await client.delete_many(["users/ada", "users/grace"])
         """
         with self._bulk_delete(fence, timeout) as bulk:
-            for window in delete_windows(keys, is_fenced=fence is not None):
+            for window in delete_windows(keys, bulk.limits):
                 await bulk.write(window)
         return bulk.changed
 
@@ -490,7 +499,8 @@ class KeyMethods(BaseClient):
             start, end: The first key, and the excluded end of the range. Each is unbounded by default.
             prefix: Read all keys that start with this, instead of `start` and `end`.
             limit: The maximum number of keys to return.
-            page_size: The maximum number of keys in one response.
+            page_size: The maximum number of keys in one page. With the default, a long scan of a distant cluster
+                reads up to 8 pages per request.
             keys_only: If true, omit the values.
             sort_by: "key", "version", "create", "mod" or "value". With any order other than "key", the whole result
                 must fit in one response.
@@ -520,7 +530,8 @@ class KeyMethods(BaseClient):
         put_order_and_filters(request, sort_by, descending, mod_revisions, create_revisions)
         ReadOptions(revision, at, serializable, max_staleness, min_revision).put_into(request)
         seconds = self._core.seconds(timeout)
-        return Scan(lambda page: self._page(page, seconds), request, limit, page_size)
+        pacer = pacer_for(lambda: self._core.caller, self._core.clock, seconds)
+        return Scan(lambda page: self._page(page, seconds), request, limit, page_size, pacer)
 
     @traced("count")
     async def count(
@@ -649,14 +660,15 @@ class KeyMethods(BaseClient):
 
     # -- internals
 
-    def _bulk_get(
-        self, options: ReadOptions, timeout: Duration | None
-    ) -> Callable[[bytes], Awaitable[KeyValue | None]]:
+    def _bulk_get(self, options: ReadOptions, timeout: Duration | None) -> BulkRead[KeyValue | None]:
         async def get(key: bytes) -> KeyValue | None:
             return get_result((await self._get(key, options, seconds)).get)
 
         seconds = self._core.seconds(timeout)
-        return partial(self._core.batcher.get, timeout=seconds) if options == ReadOptions() else get
+        pacer = pacer_for(lambda: self._core.caller, self._core.clock, seconds)
+        if options == ReadOptions():
+            return BulkRead(partial(self._core.batcher.get, timeout=seconds), WindowSize(), pacer, seconds)
+        return BulkRead(get, WindowSize(is_batched=False), pacer, seconds)
 
     def _bulk_put(
         self,
@@ -673,7 +685,8 @@ class KeyMethods(BaseClient):
         fence = list(fence) if isinstance(fence, Iterator) else fence  # Every put iterates over it.
         put_one = untraced(KeyMethods.put)
         seconds = self._core.seconds(timeout)
-        return BulkWrite(put, "put_many has written")
+        pacer = pacer_for(lambda: self._core.caller, self._core.clock, seconds, writes=True)
+        return BulkWrite(put, "put_many has written", WindowSize(is_fenced=fence is not None), pacer)
 
     def _bulk_delete(self, fence: Fence | Iterable[Fence] | None, timeout: Duration | None) -> BulkWrite[bytes]:
         async def delete(key: bytes) -> int:
@@ -681,7 +694,8 @@ class KeyMethods(BaseClient):
 
         fence = list(fence) if isinstance(fence, Iterator) else fence  # Every delete iterates over it.
         seconds = self._core.seconds(timeout)
-        return BulkWrite(delete, "delete_many has deleted")
+        pacer = pacer_for(lambda: self._core.caller, self._core.clock, seconds, writes=True)
+        return BulkWrite(delete, "delete_many has deleted", WindowSize(is_fenced=fence is not None), pacer)
 
     async def _delete(
         self, request: kv_pb2.DeleteRequest, fence: Fence | Iterable[Fence] | None, seconds: float

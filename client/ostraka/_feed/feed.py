@@ -20,6 +20,7 @@ from typing import Any, Final, Literal, NamedTuple, Protocol
 
 from ostraka._feed.cursor import Cursor, check_same_cluster
 from ostraka._shared.background import Background
+from ostraka._shared.pacing import Pacer, growing
 from ostraka.clock import Clock
 from ostraka.errors import Compacted, FutureRevision, InvalidRequest, ServerFault
 from ostraka.v1.common_pb2 import SERIALIZABLE, ResponseHeader
@@ -74,13 +75,20 @@ class _Part:
 class Feed:
     """Produces the batches of one watch. Call `start` once, then `wait` and `take` in turn, and finally `close`."""
 
-    def __init__(self, request: WatchRequest, source: Source, background: Background, clock: Clock) -> None:
-        """Create a feed. Raises ValueError if the options contradict each other, or a position is unsuitable."""
+    def __init__(
+        self, request: WatchRequest, source: Source, background: Background, clock: Clock, pacer: Pacer | None = None
+    ) -> None:
+        """Create a feed. Raises ValueError if the options contradict each other, or a position is unsuitable.
+
+        With a `pacer`, the pages of the initial state grow if the cluster is distant.
+        """
         _check(request)
         self._request = request
         self._source = source
         self._background = background
         self._clock = clock
+        self._pacer = pacer
+        self._page_keys = growing(INITIAL_PAGE_KEYS)
         self._start = request.key
         self._end = {b"": request.key + b"\0", _END_OF_KEYS: b""}.get(request.range_end, request.range_end)
         self._after, self._until = self._cursor("after"), self._cursor("until")
@@ -219,11 +227,15 @@ class Feed:
     async def _read_page(self, start: bytes) -> None:
         assert self._after is not None, "`start` must have determined the position"
         request = RangeRequest(key=start, range_end=self._request.range_end, position=self._after.wire())
-        request.limit, request.strength, request.without_count = INITIAL_PAGE_KEYS, SERIALIZABLE, True
+        request.limit, request.strength, request.without_count = int(self._page_keys.size), SERIALIZABLE, True
+        began = self._clock.now()
         response = (await self._source.follow(Command(range=request))).range
         self._check_cluster(response.header)
         if response.more and not response.kvs:
             raise ServerFault("the node returned an empty page of the initial state but reported that more keys follow")
+        if response.more and self._pacer is not None:
+            await self._pacer.after_batch(response.kvs[-1].key, began, (self._page_keys, len(response.kvs)))
+
         self._page = InitialPage([Event(kv=kv) for kv in response.kvs], is_last=not response.more)
         self._changed.set()
 

@@ -9,11 +9,10 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from ostraka._client.base import core_of
 from ostraka._migration.connection import Etcd, SourceError, SourceUnavailable
-from ostraka._migration.importer import LEASE_READS_MAX, ImportRejected, Shard, Show, not_empty, progress
+from ostraka._migration.importer import ImportRejected, Shard, Show, not_empty, progress
 from ostraka._migration.sizes import Sizes
 from ostraka._migration.source import Source
 from ostraka._shared.etcd_prefix import DEFAULT_PREFIX
-from ostraka.backup.restore_import import concurrently
 from ostraka.backup.restore_steps import Steps
 
 if TYPE_CHECKING:
@@ -85,16 +84,14 @@ class _Check:
         ids = list[int]()
         with self._noting():
             ids = await source.lease_ids()
-        unread = iter(ids)
         advance = progress(self._show, "checking", len(ids), "lease", 0.0, 0.1)
 
-        async def read() -> None:
-            for each in unread:
-                with self._noting():
-                    await source.lease(each)
-                advance(1)
+        async def read(each: int) -> None:
+            with self._noting():
+                await source.lease(each)
+            advance(1)
 
-        await concurrently(read, LEASE_READS_MAX)
+        await source.for_each_lease(ids, read)
         return len(ids)
 
     async def _check_keys(self, source: Source, sizes: Sizes) -> int:

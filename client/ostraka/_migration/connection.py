@@ -105,7 +105,7 @@ class Etcd:
         """Create a client. `timeout_s` limits the first contact, so that a wrong address is reported soon."""
         self.cluster_id: int | None = None
         """The id of the cluster, once it has responded."""
-        self._transport, self._addresses, self._login, self._clock = transport, addresses, login, clock
+        self._transport, self._addresses, self._login, self.clock = transport, addresses, login, clock
         self._timeout_s = timeout_s
         self._address = addresses[0]
         self._token: ForeignToken | None = None
@@ -132,14 +132,14 @@ class Etcd:
                         return
 
         async def attempt(address: str) -> None:
-            if not await within(self._clock, self._clock.now() + self._timeout_s, follow(address)):
+            if not await within(self.clock, self.clock.now() + self._timeout_s, follow(address)):
                 raise _error(Status.DEADLINE_EXCEEDED, "the watch has not caught up in time")
 
         await self._retry(attempt)
 
     async def _retry(self, attempt: Callable[[str], Awaitable[_T]]) -> _T:
         """Repeat a read until it succeeds or time runs out. Every member is tried at least once."""
-        retry, problems = Retry(self._clock, _BACKOFF, limit_s=self._timeout_s), dict[str, str]()
+        retry, problems = Retry(self.clock, _BACKOFF, limit_s=self._timeout_s), dict[str, str]()
         while True:
             address = self._address
             try:

@@ -18,7 +18,7 @@ from ostraka._shared.etcd_prefix import IMPORT_NAME, how_to_resume
 from ostraka._shared.phrases import counted
 from ostraka._shared.row_hash import RowFields
 from ostraka.backup.model import TTL_MS_MIN, Lease
-from ostraka.backup.restore_import import LeaseTable, concurrently, import_rows
+from ostraka.backup.restore_import import LeaseTable, import_rows
 from ostraka.backup.restore_steps import Steps
 from ostraka.errors import OstrakaError, Permanent, Retryable
 from ostraka.v1.exchange_pb2 import Command
@@ -32,9 +32,6 @@ REVISION_GAP: Final = 1_000_000
 
 CHECK_INTERVAL_S: Final = 5.0
 """How often etcd is checked for writes during the copy, so that a long import fails early."""
-
-LEASE_READS_MAX: Final = 16
-"""The number of leases that are read concurrently."""
 
 _ABANDONED: Final = f"{IMPORT_NAME}data that is being discarded"
 
@@ -178,15 +175,14 @@ class _Import:
 
     async def _read_leases(self) -> None:
         ids = await self._source.lease_ids()
-        unread, advance = iter(ids), progress(self._show, "reading", len(ids), "lease", 0.0, 0.1)
+        advance = progress(self._show, "reading", len(ids), "lease", 0.0, 0.1)
 
-        async def read() -> None:
-            for each in unread:
-                if (lease := await self._source.lease(each)) is not None:
-                    self._leases.add([lease])
-                advance(1)
+        async def read(each: int) -> None:
+            if (lease := await self._source.lease(each)) is not None:
+                self._leases.add([lease])
+            advance(1)
 
-        await concurrently(read, LEASE_READS_MAX)
+        await self._source.for_each_lease(ids, read)
 
     async def _rows(self) -> AsyncGenerator[Sequence[RowFields]]:
         """Yield the pages of etcd as rows that can be stored and whose leases are known, and hash them."""

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import Final
 
 from ostraka._codec import END_OF_KEYS, next_key, prefix_end
 from ostraka._migration.connection import LEASES, RANGE, TIME_TO_LIVE, Etcd, ResponseTooLarge, SourceError
+from ostraka._shared.pacing import Pacer, growing
 from ostraka.backup.model import TTL_MS_MAX, Lease
 from ostraka.transport import etcd_source_pb2 as pb
 from ostraka.transport.http2 import MESSAGE_BYTES_MAX
@@ -15,8 +16,13 @@ PAGE_KEYS_MIN: Final = 4
 """The size of the first page. That many values of 1.5 MiB fit into a response."""
 PAGE_KEYS_MAX: Final = 512
 """It bounds the memory that etcd needs for a page in which large values follow small ones."""
+PAGE_SCALE_MAX: Final = 4
+"""The factor by which that bound grows for a distant etcd. At 120 ms, rows then arrive as fast as they are stored."""
 PAGE_BYTES: Final = 2 << 20
 """The intended size of a page."""
+
+LEASE_READS_MAX: Final = 16
+"""The number of leases that are read concurrently from a nearby etcd."""
 
 COUNTED_KEYS_MAX: Final = 8192
 """etcd visits every key of a range to count it, whatever the limit. A range with more keys is narrowed."""
@@ -34,6 +40,7 @@ class Source:
         self.checked_revision = revision
         """The revision through which only the ends of leases have changed etcd's keys."""
         self._etcd = etcd
+        self._pacer = Pacer(etcd.clock, lambda _: self.current_revision())
 
     @classmethod
     async def current(cls, etcd: Etcd) -> Source:
@@ -54,7 +61,9 @@ class Source:
     ) -> AsyncIterator[Sequence[pb.KeyValue]]:
         """Each request covers the remaining keys that have the prefix `scope`."""
         start, scope, limit = _FIRST_KEY, b"", PAGE_KEYS_MIN
+        keys_max = growing(PAGE_KEYS_MAX, PAGE_SCALE_MAX)
         while True:
+            began = self._pacer.clock.now()
             end = prefix_end(scope)
             request = pb.RangeRequest(key=start, range_end=end, limit=limit, revision=revision)
             try:
@@ -68,9 +77,10 @@ class Source:
                 limit = PAGE_KEYS_MIN if limit > PAGE_KEYS_MIN else 1
                 continue
             if kvs := page.kvs:
+                await self._pacer.after_batch(start, began, (keys_max, len(kvs)))
                 yield kvs
                 size = sum([len(kv.key) + len(kv.value) for kv in kvs])
-                limit = max(1, min(4 * limit, PAGE_KEYS_MAX, len(kvs) * PAGE_BYTES // size))
+                limit = max(1, min(4 * limit, int(keys_max.size), len(kvs) * PAGE_BYTES // size))
             if page.more:
                 start = next_key(kvs[-1].key)
                 if page.count > COUNTED_KEYS_MAX:
@@ -89,6 +99,17 @@ class Source:
                 f"etcd's list of leases exceeds {MESSAGE_BYTES_MAX} bytes, which is about 600,000 leases: wait until "
                 "enough of them have expired"
             ) from None
+
+    async def for_each_lease(self, ids: Sequence[int], read: Callable[[int], Awaitable[None]]) -> None:
+        """Call `read` for the leases concurrently."""
+
+        async def each() -> AsyncIterator[int]:
+            for lease in ids:
+                yield lease
+
+        if len(ids) > LEASE_READS_MAX:
+            await self._pacer.measure(_FIRST_KEY)
+        await self._pacer.for_each(each(), read, LEASE_READS_MAX)
 
     async def lease(self, lease: int) -> Lease | None:
         """Return a lease as etcd's leader knows it, or None if it has ended."""

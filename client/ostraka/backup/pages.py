@@ -1,4 +1,4 @@
-"""Reads the rows at a cut, and the changes between two cuts, one shard after another and in pages of bounded size.
+"""Reads the rows at a cut, and the changes between two cuts, in pages of bounded size.
 
 Every request names its own revision and key, so it can be repeated at any node after a failure. The SDK's scans and
 watches do not fit: a scan omits the leases of its keys, and a watch keeps a whole revision of every shard in memory.
@@ -12,11 +12,13 @@ from functools import partial
 from operator import attrgetter
 from typing import Final
 
+from ostraka._calls.pacing import pacer_for
 from ostraka._calls.scan import TURNS_TO_SEND
 from ostraka._calls.snapshots import read_range
 from ostraka._codec import END_OF_KEYS, SMALLEST_KEY, next_key
 from ostraka._feed.cursor import Cursor
 from ostraka._shared.background import Background, ignore_outcome
+from ostraka._shared.pacing import Pacer, growing
 from ostraka._shared.row_hash import RowFields
 from ostraka.backup.cuts import NewBackupNeeded, TakenCut
 from ostraka.backup.job import Job
@@ -32,6 +34,8 @@ from ostraka.values import Event
 
 PAGE_KEYS: Final = 500
 """The number of rows in a page. Other requests wait while a node reads it, for about 2 ms with 128-byte values."""
+PAGE_SCALE_MAX: Final = 32
+"""The factor by which a page from a distant cluster can grow. A node also limits its size in bytes."""
 
 CHANGES_TIMEOUT_S: Final = 30.0
 """The shortest timeout of a request for changes, for which a node may have to scan a whole shard."""
@@ -42,9 +46,18 @@ _row_fields: Final = attrgetter("key", "value", "create_revision", "mod_revision
 async def copy_rows(job: Job, cut: TakenCut, add: Callable[[list[RowFields]], None]) -> None:
     """Pass all rows at a cut to `add`, in key order. Raises Compacted if the hold was lost."""
     background = Background()
+    pacer = _pacer(job)
+    keys = growing(PAGE_KEYS, PAGE_SCALE_MAX)
+
+    async def read(start: bytes, end: bytes, revision: int) -> RangeResponse:
+        began = pacer.clock.now()
+        page = await _read_rows(job, start, end, revision, int(keys.size))
+        if page.more:
+            await pacer.after_batch(start, began, (keys, len(page.kvs)))
+        return page
 
     def request(start: bytes, end: bytes, revision: int) -> asyncio.Task[RangeResponse]:
-        ignore_outcome(task := background.start(job.retry(partial(_read_rows, job, start, end, revision))))
+        ignore_outcome(task := background.start(job.retry(partial(read, start, end, revision))))
         return task
 
     try:
@@ -77,8 +90,8 @@ async def copy_changes(job: Job, previous: Position, cut: TakenCut, add: Callabl
         ChangesRequest(key=start, range_end=end or END_OF_KEYS, after=revision, until=until.revision_of(start))
         for start, end, revision in after.divided(until.starts).parts()
     ]
-    while requests:
-        request = requests.pop()
+
+    async def copy_page(request: ChangesRequest) -> None:
         page = await job.retry(partial(_read_changes, job, request))
         _check_cluster(page.header, cut)
         if page.end:  # The shard has split, and the page covers only its lower half.
@@ -92,6 +105,20 @@ async def copy_changes(job: Job, previous: Position, cut: TakenCut, add: Callabl
                 requests.append(_split_off(request, middle))
             requests.append(request)
 
+    # The requests cover disjoint keys, so their pages can be added in any order.
+    pacer = _pacer(job)
+    pages = growing(1)
+    background = Background()
+    try:
+        while requests:
+            began = pacer.clock.now()
+            count = min(len(requests), int(pages.size))
+            await asyncio.gather(*[background.start(copy_page(requests.pop())) for _ in range(count)])
+            if requests:
+                await pacer.after_batch(requests[-1].key, began, (pages, count))
+    finally:
+        await background.cancel()
+
 
 def _split_off(request: ChangesRequest, key: bytes) -> ChangesRequest:
     """Limit a request to the keys below `key`, and return the same request for its other keys."""
@@ -101,9 +128,13 @@ def _split_off(request: ChangesRequest, key: bytes) -> ChangesRequest:
     return upper
 
 
-async def _read_rows(job: Job, start: bytes, end: bytes, revision: int) -> RangeResponse:
+def _pacer(job: Job) -> Pacer:
+    return pacer_for(lambda: job.core.caller, job.core.clock, job.core.timeout)
+
+
+async def _read_rows(job: Job, start: bytes, end: bytes, revision: int, limit: int) -> RangeResponse:
     request = RangeRequest(key=start, range_end=end or END_OF_KEYS, position=Position.at(revision, start, end).wire)
-    request.limit, request.strength, request.without_count = PAGE_KEYS, SERIALIZABLE, True
+    request.limit, request.strength, request.without_count = limit, SERIALIZABLE, True
     page = await read_range(job.core.caller, request, job.core.timeout)
     if page.more and not page.kvs:
         raise ServerFault("the node returned an empty page of a range scan but reported that more keys follow")

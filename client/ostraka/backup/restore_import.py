@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
 import sqlite3
 from bisect import bisect_left
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from contextlib import closing
 from itertools import groupby, islice
 from operator import itemgetter
@@ -21,7 +20,7 @@ from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.restore_pb2 import RestoredLease, RestoredRows, RestoreImportRequest
 
 IN_FLIGHT_MAX: Final = 4
-"""The number of concurrent imports. With several, the client, the disks and the replicas all work at the same time."""
+"""The number of concurrent imports into a nearby cluster. The client, the disks and the replicas then all have work."""
 
 _ROW_BYTES: Final = 100
 """An upper bound on the encoded size of a row and its lease, apart from the key, the value and the owner."""
@@ -64,34 +63,20 @@ async def import_rows(
     advance: Callable[[int], None],
 ) -> None:
     """Import rows that arrive in key order, and all `leases`. A row's lease must be in the table when it arrives."""
-    batch_bytes, importer, reading = await steps.batch_bytes(), _Importer(steps, run, leases), asyncio.Lock()
-    batches = (rows async for part in parts for rows in _batches(part, batch_bytes))
+    batch_bytes = await steps.batch_bytes()
+    pacer = await steps.pacer(etcd_prefix or FIRST_KEY)
+    importer = _Importer(steps, run, leases)
 
-    async def next_batch() -> list[RowFields] | None:
-        async with reading:
-            return await anext(batches, None)
+    async def add(rows: list[RowFields]) -> None:
+        await importer.add_rows(rows)
+        advance(len(rows))
 
-    async def work() -> None:
-        while rows := await next_batch():
-            await importer.add_rows(rows)
-            advance(len(rows))
+    await pacer.for_each((rows async for part in parts for rows in _batches(part, batch_bytes)), add, IN_FLIGHT_MAX)
 
-    await concurrently(work, IN_FLIGHT_MAX)
     # etcd's API looks for a lease only in the shard of its prefix, whereas the native API searches all shards.
     await importer.add_leases(etcd_prefix or FIRST_KEY, leases.without_keys(), batch_bytes)
     for shard, start in importer.starts.items():
         await importer.add_leases(start, leases.links_of(shard), batch_bytes)
-
-
-async def concurrently(work: Callable[[], Awaitable[None]], count: int) -> None:
-    """Run `count` calls of `work`. The first error cancels the others, and is raised."""
-    workers = [asyncio.ensure_future(work()) for _ in range(count)]
-    try:
-        await asyncio.gather(*workers)
-    finally:
-        for worker in workers:
-            worker.cancel()
-        await asyncio.gather(*workers, return_exceptions=True)
 
 
 class _Importer:

@@ -6,8 +6,10 @@ from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+from ostraka._calls.pacing import pacer_for
 from ostraka._client.base import core_of
 from ostraka._leases.protocol import FIRST_KEY
+from ostraka._shared.pacing import Pacer
 from ostraka.errors import TooLarge
 from ostraka.transport import WRITE_SETTINGS
 from ostraka.v1.common_pb2 import KeyValue
@@ -47,6 +49,12 @@ class Steps:
             else:
                 break
         return size
+
+    async def pacer(self, key: bytes) -> Pacer:
+        """Return a pacer that has measured the round trip to the shard of `key`, which may be closed."""
+        pacer = pacer_for(lambda: self._core.caller, self._core.clock, self.timeout_s, probe=self.state)
+        await pacer.measure(key)
+        return pacer
 
     async def write(self, command: Command, key: bytes) -> RestoreResponse:
         """Execute a step in the shard of `key`."""

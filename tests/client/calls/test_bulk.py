@@ -7,7 +7,7 @@ import threading
 import pytest
 
 import ostraka
-from ostraka._calls.bulk import WINDOW_BYTES, WINDOW_KEYS, item_windows
+from ostraka._calls.bulk import WINDOW_BYTES, WINDOW_KEYS, WindowSize, item_windows
 from ostraka.errors import InvalidRequest, NoLeader, OutcomeUnknown, TooLarge
 from tests.rigs.clocks import virtual_time
 from tests.rigs.transport.cluster import FakeCluster, client_of
@@ -50,12 +50,12 @@ async def test_keys_of_several_shards_can_share_a_lease(clock):
 
 
 def test_a_window_is_bounded_in_bytes():
-    windows = item_windows((str(number), bytes(WINDOW_BYTES // 4)) for number in range(10))
+    windows = item_windows(((str(number), bytes(WINDOW_BYTES // 4)) for number in range(10)), WindowSize())
     assert [len(window) for window in windows] == [4, 4, 2]
 
 
 def test_fenced_puts_have_small_windows_because_each_can_be_a_cross_shard_transaction():
-    windows = item_windows(((str(number), "v") for number in range(20)), is_fenced=True)
+    windows = item_windows(((str(number), "v") for number in range(20)), WindowSize(is_fenced=True))
     assert [len(window) for window in windows] == [16, 4]
 
 

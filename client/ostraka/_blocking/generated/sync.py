@@ -549,7 +549,8 @@ class ClientMethods(Wrapper[aio.Client]):
             start, end: The first key, and the excluded end of the range. Each is unbounded by default.
             prefix: Read all keys that start with this, instead of `start` and `end`.
             limit: The maximum number of keys to return.
-            page_size: The maximum number of keys in one response.
+            page_size: The maximum number of keys in one page. With the default, a long scan of a distant cluster
+                reads up to 8 pages per request.
             keys_only: If true, omit the values.
             sort_by: "key", "version", "create", "mod" or "value". With any order other than "key", the whole result
                 must fit in one response.

@@ -24,10 +24,12 @@ from ostraka.cli.parameters import PathType, at_option, optional_bytes
 from ostraka.cli.session import Session, pass_session
 
 if TYPE_CHECKING:
+    from ostraka._shared.pacing import Pacer
+    from ostraka._shared.transfer_size import TransferSize
     from ostraka.aio import Client
 
 TTL_READS_MAX = 128
-"""The number of keys whose remaining time is read concurrently."""
+"""The number of keys whose remaining time is read concurrently from a nearby cluster."""
 
 
 @click.command()
@@ -69,7 +71,10 @@ def dump(session: Session, file: Path, prefix: str | None, keep_ttl: bool, at: d
       ostraka dump --prefix user/ users.jsonl
       ostraka dump --prefix orders/ --at 10m orders.jsonl
     """
+    from ostraka._calls.pacing import pacer_for
     from ostraka._calls.scan import wire_pages
+    from ostraka._client.base import core_of
+    from ostraka._shared.pacing import growing
     from ostraka.backup.hold import held_cut
 
     if keep_ttl and at is not None:
@@ -86,6 +91,10 @@ def dump(session: Session, file: Path, prefix: str | None, keep_ttl: bool, at: d
         # Counting the keys takes time and is needed only for the progress bar.
         total = await client.count(prefix=key_prefix, revision=past) if sys.stderr.isatty() else None
         encode = _terminal_record if out.isatty() else encode_record
+        core = core_of(client)
+        pacer = pacer_for(lambda: core.caller, core.clock, core.timeout)
+        ttl_reads = growing(TTL_READS_MAX)
+
         records = 0
         expiring = 0
         with progress("dump", total, "records") as advance:
@@ -94,7 +103,7 @@ def dump(session: Session, file: Path, prefix: str | None, keep_ttl: bool, at: d
                 async for page in wire_pages(scan):
                     # A holder key gets no TTL, so that `load` skips it.
                     leased = [kv.key for kv in page if kv.lease and not is_holder_key(kv.key)]
-                    ttls = await _remaining_ms(client, leased) if keep_ttl else {}
+                    ttls = await _remaining_ms(client, leased, pacer, ttl_reads) if keep_ttl else {}
                     await _write(out, b"".join(encode(kv.key, kv.value, ttls.get(kv.key)) for kv in page))
 
                     records += len(page)
@@ -116,7 +125,7 @@ def dump(session: Session, file: Path, prefix: str | None, keep_ttl: bool, at: d
     click.echo(counted(records, "record"), err=True)
 
 
-async def _remaining_ms(client: Client, keys: Sequence[bytes]) -> dict[bytes, int]:
+async def _remaining_ms(client: Client, keys: Sequence[bytes], pacer: Pacer, reads: TransferSize) -> dict[bytes, int]:
     """Return the time that each key has left now. It is 0 if the key is gone, and absent if it has become permanent.
 
     Listing all leases would take fewer requests, but needs more than the permission to read these keys.
@@ -126,8 +135,10 @@ async def _remaining_ms(client: Client, keys: Sequence[bytes]) -> dict[bytes, in
     from ostraka.backup.model import TTL_MS_MAX
 
     seconds: list[float | None] = []
-    for start in range(0, len(keys), TTL_READS_MAX):
-        seconds += await asyncio.gather(*map(client.ttl, keys[start : start + TTL_READS_MAX]))
+    while batch := keys[len(seconds) : len(seconds) + int(reads.size)]:
+        began = pacer.clock.now()
+        seconds += await asyncio.gather(*map(client.ttl, batch))
+        await pacer.after_batch(batch[-1], began, (reads, len(batch)))
     return {
         key: min(round((left or 0) * 1000), TTL_MS_MAX)
         for key, left in zip(keys, seconds, strict=True)

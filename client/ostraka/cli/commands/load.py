@@ -9,12 +9,16 @@ from collections.abc import AsyncIterator, Callable, Container, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import datetime
+from math import inf
 from pathlib import Path
 from tempfile import SpooledTemporaryFile
 from typing import TYPE_CHECKING, Any, BinaryIO, get_args
 
 import click
 
+from ostraka._calls.pacing import pacer_for
+from ostraka._client.base import core_of
+from ostraka._shared.pacing import Pacer, growing
 from ostraka._shared.recipe_keys import QUEUES, is_holder_key
 from ostraka._shared.unix_time import timestamp
 from ostraka._shared.waiting import Backoff, Retry
@@ -44,6 +48,8 @@ if TYPE_CHECKING:
     from ostraka.aio import Client
 
 BATCH_RECORDS, BATCH_BYTES = 1000, 1 << 20  # Limits on one batch of the reader thread.
+CALLERS = 256  # The default number of concurrent puts.
+CALLERS_SCALE_MAX = 12  # The factor by which it grows for a distant cluster. A stream can have 4,096 requests.
 QUEUED_RECORDS = 16  # The queue length of each worker.
 PENDING_BYTES_MAX = 4 << 20
 """Limits the bytes of keys and values that are queued or in flight.
@@ -78,9 +84,9 @@ class LoadResult:
 @click.option(
     "--callers",
     type=click.IntRange(1, 10_000),
-    default=256,
+    default=CALLERS,
     show_default=True,
-    help="Maximum number of concurrent puts.",
+    help="Maximum number of concurrent puts. The default grows if the cluster is distant.",
 )
 @click.option(
     "--format",
@@ -146,6 +152,9 @@ def load(session: Session, file: BinaryIO, at: datetime | None, cut: int | None,
       etcdctl get --prefix "" -w json | ostraka load
       consul kv export | ostraka load --format consul
     """
+    if click.get_current_context().get_parameter_source("callers") is click.core.ParameterSource.DEFAULT:
+        options["callers"] = None
+
     is_backup, stream = starts_with(file, MAGIC)
     job = _Job(session, file, stream, **options)
     if is_backup:
@@ -186,7 +195,8 @@ class _Job:
     file: BinaryIO
     stream: BinaryIO
     """The contents of `file`, including the first bytes, which have already been read from it."""
-    callers: int
+    callers: int | None
+    """None lets the number follow the round trip."""
     format: Format | None
     floor: int | None
     prefix: bytes
@@ -268,7 +278,7 @@ class _Writer:
     def __init__(
         self,
         client: Client,
-        callers: int,
+        callers: int | None,
         clock: Clock,
         advance: Callable[[int], None],
         fence: Fences,
@@ -278,7 +288,10 @@ class _Writer:
         self._fence = fence
         self._clock = clock
         self._advance = advance
-        self._queues: list[asyncio.Queue[Record | None]] = [asyncio.Queue(QUEUED_RECORDS) for _ in range(callers)]
+        self._callers = callers
+        self._window = growing(CALLERS, CALLERS_SCALE_MAX)
+        self._pacer: Pacer | None = None  # Only a distant cluster has one.
+        self._pending_records = 0
         self._pending_bytes = 0
         self._put_finished = asyncio.Event()
         self._reported_bytes = 0  # Bytes of the file already reported as progress.
@@ -290,21 +303,47 @@ class _Writer:
         self._outage = OutageReport()
 
     async def put_all(self, records: AsyncIterator[Record]) -> None:
-        async with asyncio.TaskGroup() as callers:
-            for queue in self._queues:
-                callers.create_task(self._work(queue))
-            async for record in records:
-                while self._pending_bytes and self._pending_bytes + record.size > PENDING_BYTES_MAX:
+        if self._callers is None:
+            # The round trip is measured, and workers are added, only while no put is in flight.
+            if (key := await self._put_some(records, CALLERS, limit=CALLERS)) is None:
+                return
+            core = core_of(self._client)
+            pacer = pacer_for(lambda: core.caller, self._clock, core.timeout)
+            self._pacer = pacer if await pacer.measure(key) else None
+            self._callers = CALLERS if self._pacer is None else CALLERS * CALLERS_SCALE_MAX
+
+        await self._put_some(records, self._callers)
+
+    async def _put_some(self, records: AsyncIterator[Record], callers: int, limit: float = inf) -> bytes | None:
+        """Write up to `limit` records. Return the last key, or None if the records have ended."""
+        queues: list[asyncio.Queue[Record | None]] = [asyncio.Queue(QUEUED_RECORDS) for _ in range(callers)]
+        record = None
+        async with asyncio.TaskGroup() as workers:
+            for queue in queues:
+                workers.create_task(self._work(queue))
+
+            while limit and (record := await anext(records, None)) is not None:
+                while self._pending_records and not self._has_room(record):
                     self._put_finished.clear()
                     await self._put_finished.wait()
+                self._pending_records += 1
                 self._pending_bytes += record.size
-                await self._queues[zlib.crc32(record.key) % len(self._queues)].put(record)
-            for queue in self._queues:
+                limit -= 1
+                await queues[zlib.crc32(record.key) % callers].put(record)
+
+            for queue in queues:
                 await queue.put(None)
+        return None if record is None else record.key
+
+    def _has_room(self, record: Record) -> bool:
+        is_in_window = self._pacer is None or self._pending_records < self._window.size
+        return is_in_window and self._pending_bytes + record.size <= PENDING_BYTES_MAX
 
     async def _work(self, queue: asyncio.Queue[Record | None]) -> None:
         while (record := await queue.get()) is not None:
-            await self._put(record)
+            put = self._put(record)
+            await (put if self._pacer is None else self._pacer.in_window(self._window, put))
+            self._pending_records -= 1
             self.records += 1
             self.expiring += record.ttl_ms is not None
             self._pending_bytes -= record.size
@@ -385,7 +424,7 @@ class _Reader:
 async def load_records(
     client: Client,
     file: BinaryIO,
-    callers: int,
+    callers: int | None,
     clock: Clock,
     advance: Callable[[int], None],
     format: Format | None = None,
@@ -403,7 +442,7 @@ async def load_records(
 async def _put_records(
     client: Client,
     records: Iterator[Record],
-    callers: int,
+    callers: int | None,
     clock: Clock,
     advance: Callable[[int], None],
     fence: Fences,

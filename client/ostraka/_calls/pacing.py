@@ -1,0 +1,44 @@
+"""Connects the pacer of a bulk transfer to a cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+from ostraka._calls.caller import Caller
+from ostraka._calls.discovery import probe_of
+from ostraka._shared.pacing import Pacer
+from ostraka.clock import Clock
+
+BUSY_UTILIZATION: Final = 0.8
+"""No transfer grows while a node reports this utilization."""
+BURSTS_LEVEL: Final = 13
+"""Below this feature level, a leader's heartbeats may have to wait behind all the writes that it replicates."""
+
+
+def pacer_for(
+    caller: Callable[[], Caller],
+    clock: Clock,
+    timeout: float,
+    *,
+    writes: bool = False,
+    probe: Callable[[bytes], Awaitable[object]] | None = None,
+) -> Pacer:
+    """Return the pacer of one transfer. By default, its probe passes the leader and a quorum, but no disk.
+
+    `caller` returns the current caller, which changes if a scan continues after a fork or on another event loop.
+    """
+
+    async def read_revision(key: bytes) -> None:
+        await caller().call(probe_of(key, has_credentials=True), key, write=False, timeout=timeout)
+
+    def is_busy() -> bool:
+        nodes = caller().router.nodes
+        now = clock.now()
+        utilizations = (nodes.at(address).utilization(now) or 0.0 for address in (*nodes.members, *nodes.seeds))
+        return caller().is_limited or max(utilizations) >= BUSY_UTILIZATION
+
+    def may_burst() -> bool:
+        return not writes or caller().router.feature_level >= BURSTS_LEVEL
+
+    return Pacer(clock, probe or read_revision, timeout, is_busy, may_burst)
