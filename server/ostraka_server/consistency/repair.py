@@ -46,7 +46,7 @@ class Repairer:
     async def hand_over(self, hosted: HostedGroup) -> None:
         """If the replica leads although it is outvoted, try each other voter that is not as the next leader."""
         group, check = hosted.group, hosted.check
-        for target in group.replica.others:
+        for target in group.successors():
             leadership, now = group.replica.leadership, self._clock.now()
             if leadership is None or not check.is_outvoted:
                 return
