@@ -33,6 +33,7 @@ class Feature(NamedTuple):
 _COMMANDS = {spec: Feature(spec.level, spec.feature) for spec in SPECS.values() if spec.level > Level.FIRST}
 _CROSS_SHARD = _COMMANDS[STAGE]
 _PRIORITIES = Feature(Level.TXN_PRIORITIES, "a priority among cross-shard transactions")
+_UNCONFIRMED = Feature(Level.RELEASE_0_6, "the option `unconfirmed` inside a transaction", writes_only=True)
 
 GUARDED: Final[Mapping[str, Feature]] = {
     **{f"ostraka.v1.Command.{spec.name}": feature for spec, feature in _COMMANDS.items()},
@@ -53,6 +54,8 @@ GUARDED: Final[Mapping[str, Feature]] = {
     "ostraka.v1.TxnsRequest.reserved": _COMMANDS[RESERVE],
     "ostraka.v1.Attempt.reservation": _COMMANDS[RESERVE],
     "ostraka.v1.CompactRequest.all_history": Feature(Level.RELEASE_0_6, "compacting the whole history"),
+    "ostraka.v1.GetRequest.unconfirmed": _UNCONFIRMED,
+    "ostraka.v1.RangeRequest.unconfirmed": _UNCONFIRMED,
     # No shard executes a request with a permission. `access/editor.py` checks these two.
     "ostraka.v1.Permission.PRODUCE": Feature(Level.RELEASE_0_5, "the permission produce"),
     "ostraka.v1.Permission.BACKUP": Feature(Level.RELEASE_0_5, "the permission backup"),
@@ -72,13 +75,11 @@ IGNORABLE: Final[Mapping[str, str]] = {
     "ostraka.v1.Call.elsewhere": "An older node waits for its leader instead, which only takes longer.",
     "ostraka.v1.ChangesRequest.write_order": "A cluster with an older node records no order of writes.",
     "ostraka.v1.CompareRangeRequest.by_checksums": "An older node compares the values, which only takes longer.",
-    "ostraka.v1.GetRequest.unconfirmed": "An older node confirms the read, which only takes longer.",
     "ostraka.v1.GetsRequest.any_shards": "A cluster with an older node has only one shard.",
     "ostraka.v1.GetsRequest.takes_columns": "An older node returns rows, which the caller must accept as well.",
     "ostraka.v1.GetsRequest.unconfirmed": "An older node confirms the read, which only takes longer.",
     "ostraka.v1.HashRangeRequest.by_checksums": "The response says which kind of hash the node has computed.",
     "ostraka.v1.RangeRequest.position": "The SDK also sends the equivalent revision, or detects that it was ignored.",
-    "ostraka.v1.RangeRequest.unconfirmed": "An older node confirms the read, which only takes longer.",
     "ostraka.v1.StatusRequest.samples": "An older node returns no samples.",
 }
 """Fields that an older node may ignore, each with the reason why that is safe. They never affect replicated state."""
