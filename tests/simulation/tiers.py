@@ -9,10 +9,12 @@ from tests.simulation.stack.injectors.withheld_plans import Withholding
 from tests.simulation.stack.tiers.access import AccessTier
 from tests.simulation.stack.tiers.contention import ContentionTier
 from tests.simulation.stack.tiers.functions import FunctionsTier
+from tests.simulation.stack.tiers.links import LinksTier
 from tests.simulation.stack.tiers.load_balancing import SpreadTier
 from tests.simulation.stack.tiers.members import MembersTier
 from tests.simulation.stack.tiers.placement import PlacementTier
 from tests.simulation.stack.tiers.recipes import RecipesTier
+from tests.simulation.stack.tiers.regions import RegionsTier
 from tests.simulation.stack.tiers.stack import LeasesTier, LocksTier, ShardsTier, StackTier, TxnsTier
 from tests.simulation.stack.tiers.watches import WatchesTier
 from tests.simulation.tier import Tier
@@ -34,6 +36,8 @@ TIERS: dict[str, Tier[Any]] = {
         Withholding(RecipesTier()),
         SpreadTier(),
         AccessTier(),
+        LinksTier(),
+        RegionsTier(),
     )
 }
 

@@ -9,6 +9,7 @@ from ostraka_server.config import Limits, Log, Paxos, Placement, Store
 from tests.simulation.faults import Fault
 from tests.simulation.network import Conditions, draw_conditions
 from tests.simulation.plan import Plan, draw_faults, draw_injections
+from tests.simulation.stack.simulator.sites import Distance
 
 KiB = 1024
 
@@ -62,6 +63,8 @@ class StackPlan(Plan):
     """The time before which the lasting conditions of the network and the processes do not hold."""
     zones: int = 0
     """The number of zones to which the nodes are assigned in turn."""
+    distance: Distance | None = None
+    """The link between any two nodes or clients. Unlike a fault, it is not healed."""
     has_old_sdks: bool = False
     """Whether every second client sends reads to any node, as the SDKs of earlier releases do."""
     has_access_control: bool = False

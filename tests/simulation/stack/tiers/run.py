@@ -124,6 +124,7 @@ class Run:
         cluster = self._cluster = Cluster(
             self.timeline, self.trace, plan.seed, of, older_releases=Fault.OLDER_RELEASE in plan.faults
         )
+        cluster.sites.usual = plan.distance
         cluster.has_old_sdks = plan.has_old_sdks
         try:
             await self._must("the cluster is formed", 20.0, lambda: all(cluster.serving))
