@@ -113,6 +113,9 @@ class Level(IntEnum):
     PREFERRED_LEADERS = 13
     """Preferred zones for leaders. An older node would drop them from the node directory, and move leaders back."""
 
+    FRAGMENTS = 13
+    """A node that supports this level reassembles frames from fragments, whatever the cluster's level is."""
+
 
 SUPPORTED: Final = frozenset(Level)
 HIGHEST: Final = max(Level)

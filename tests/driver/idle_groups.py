@@ -28,8 +28,9 @@ class IdleGroups:
             self._watch(group)
             group._host.on_wake = partial(self.driver.wake, group)
 
-    def _send(self, node, messages):
+    def _send(self, node, messages, lanes):
         self.sent.append((node, [list(codec.decode_all(data)) for data in messages]))
+        return ()
 
     def _watch(self, group):
         step = group.step

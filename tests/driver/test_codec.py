@@ -22,6 +22,7 @@ FIELDS = {
     "Ballot": ballots,
     "int": numbers,
     "bool": st.booleans(),
+    "bool | None": st.none() | st.booleans(),
     "bytes": st.binary(max_size=40),
     "tuple[Faulty, ...]": st.lists(st.builds(Faulty, numbers, ballots), max_size=4).map(tuple),
     "tuple[Entry, ...]": st.lists(entries, max_size=4).map(tuple),
@@ -117,3 +118,11 @@ def test_damaged_bytes_are_a_message_or_malformed(message: ReplicaMessage, data:
         except codec.MalformedMessage:
             continue
         assert isinstance(decoded, KINDS)
+
+
+def test_batched_acknowledgements_of_an_older_release_do_not_say_whether_it_is_syncing() -> None:
+    beats = [(group, m.HeartbeatAck(Ballot(1, 1, 6), 1, 1, is_syncing=group == 2)) for group in (1, 2)]
+    batch = wire.Message.FromString(codec.encode_beats(5, 6, beats))
+    assert [ack.is_syncing for *_, ack in codec.decode_all(batch.SerializeToString())] == [False, True]
+    batch.beats.ClearField("is_syncing")
+    assert [ack.is_syncing for *_, ack in codec.decode_all(batch.SerializeToString())] == [None, None]

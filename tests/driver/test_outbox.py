@@ -14,13 +14,14 @@ class Sent:
     def __init__(self):
         self.calls = []
 
-    def send(self, node, messages):
+    def send(self, node, messages, lanes):
         self.calls.append((node, [list(codec.decode_all(data)) for data in messages]))
+        return ()
 
 
 def outbox(*, batches):
     sent = Sent()
-    box = Outbox(sent)
+    box = Outbox(sent, lambda node, group: None)
     box.batches_heartbeats = batches
     return box, sent
 

@@ -17,7 +17,7 @@ GROUPS = (1, 2, 3, 4)
 async def following(clock):
     """Return a node that follows n2 in all groups, and the list of the frames that it sends from now on."""
     rig, frames = DriverRig(clock, *(new_group(number=number, clock=clock) for number in GROUPS)), []
-    rig.transport.send = lambda node, messages: frames.append((node, list(messages)))
+    rig.transport.send = lambda node, messages, lanes: frames.append((node, list(messages))) or ()
     for number in GROUPS:
         await rig.hear(2, Heartbeat(LEADER, 1, 0), group=number)
     frames.clear()

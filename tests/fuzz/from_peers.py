@@ -22,6 +22,7 @@ from ostraka_server.machine import Machine, UnknownEntry
 from ostraka_server.peers.frames import HEADER_BYTES, FrameReader, MalformedFrame, seal
 from ostraka_server.peers.legacy import LegacyAdapter
 from ostraka_server.peers.rpc import RpcClient
+from ostraka_server.peers.send_queue import Reassembler
 from ostraka_server.shard import budgets
 from ostraka_server.shard.snapshots.messages import Chunk, OfferSnapshot
 from ostraka_server.shard.snapshots.sink import Delivery
@@ -49,11 +50,11 @@ def decoders(traffic: Traffic) -> list[Decoder]:
     pass_on = ("cluster.forwarder:Forwarder.forward",)
     return [
         Decoder(
-            "frames", ("peers.frames:FrameReader.feed", "peers.frames:_described"), _frames,
+            "frames", ("peers.frames:parse", "peers.frames:_described"), _frames,
             frames, (MalformedFrame,), share=3,
         ),
         Decoder(
-            "frame that is intact", ("peers.frames:FrameReader.feed",), _sealed_frame,
+            "frame that is intact", ("peers.frames:parse",), _sealed_frame,
             [frame[HEADER_BYTES:] for frame in frames], (MalformedFrame,), replica_pb2.Frame,
         ),
         Decoder(
@@ -107,6 +108,7 @@ def _read(body: bytes) -> replica_pb2.Frame:
 
 def _sealed_frame(body: bytes) -> None:
     frame = _read(body)
+    frame = Reassembler().add(frame.fragment) or frame
     for message in frame.messages:
         with suppress(codec.MalformedMessage):
             codec.decode_all(message)

@@ -127,7 +127,7 @@ class ReplicaHost:
             self._log.flush()
         if ready.promise is not None:
             self._promised_durably = ready.promise
-            self.replica.synced(ready.promise)
+        self.replica.synced(ready.promise)
 
     def _read(self, first: int, through: int, max_bytes: int = 1 << 30) -> list[Entry]:
         return self._log.read(GROUP, first, through, max_bytes)

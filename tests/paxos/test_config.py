@@ -25,7 +25,7 @@ def test_largest_windows_are_half_of_the_accept_ahead_limits() -> None:
         ({"window_bytes": AHEAD_BYTES_MAX // 2 + 1}, "window_bytes"),
         ({"window_entries": 0}, "at least 1"),
         ({"window_bytes": 0}, "at least 1"),
-        ({"resend_bytes": 0}, "at least 1"),
+        ({"accept_bytes": 0}, "at least 1"),
         ({"election_lag_entries": 0}, "at least 1"),
     ],
 )

@@ -11,7 +11,7 @@ from ostraka_server.paxos.messages import Accept, Heartbeat, HeartbeatAck, Messa
 from ostraka_server.values import Ballot, Entry
 
 BALLOT = Ballot(1, 5, 1)
-CONFIG = PaxosConfig(heartbeat_s=1.0, election_timeout_s=3.0, window_entries=2, window_bytes=10, resend_bytes=12)
+CONFIG = PaxosConfig(heartbeat_s=1.0, election_timeout_s=3.0, window_entries=2, window_bytes=10, accept_bytes=12)
 BARRIER = 1
 
 
@@ -39,9 +39,9 @@ class Leader:
         self.lead.accepted(replica, slots, now, self.ready)
 
     def retransmitted(self, replica: int, now: float) -> list[int]:
-        """Return the slots that are retransmitted to a responsive replica with the next heartbeat."""
+        """Return the slots that a replica is sent again after it has acknowledged the latest heartbeat."""
         self.iterate()
-        self.lead.acknowledged(replica, HeartbeatAck(BALLOT, 0, 0), now, self.ready)
+        self.lead.acknowledged(replica, HeartbeatAck(BALLOT, self.lead.nonce, 0), now, self.ready)
         self.lead.tick(now, self.ready)
         return [entry.slot for accept in accepts(self.iterate(), replica) for entry in accept.entries]
 
@@ -141,57 +141,26 @@ def test_votes_for_unproposed_or_chosen_slots_are_ignored() -> None:
 # Retransmission
 
 
-def test_only_overdue_entries_are_retransmitted() -> None:
+def test_only_entries_before_an_acknowledged_heartbeat_are_retransmitted() -> None:
     leader = Leader()
     leader.propose(b"a", b"b")
-    leader.propose(b"c", now=0.5)
+    assert leader.retransmitted(2, now=1.0) == []
+    leader.propose(b"c", now=1.5)
     leader.accepted(2, 2)
-    assert leader.retransmitted(2, now=1.0) == [3]
-    assert leader.retransmitted(3, now=2.0) == [2, 3, 4]
+    assert leader.retransmitted(2, now=2.0) == [3]
+    assert leader.retransmitted(3, now=3.0) == [2, 3, 4]
 
 
-def test_retransmission_is_bounded_but_has_at_least_one_entry() -> None:
+def test_an_accept_is_bounded_but_has_at_least_one_entry() -> None:
     leader = Leader()
-    leader.propose(b"x" * 6, b"x" * 6, b"x" * 6)
-    assert leader.retransmitted(2, now=1.0) == [2, 3]
-    leader = Leader()
-    leader.propose(b"x" * 13, b"x")
-    assert leader.retransmitted(2, now=1.0) == [2]
-
-
-def test_next_batch_is_sent_when_the_previous_one_is_accepted() -> None:
-    leader = Leader()
-    leader.propose(*[b"x" * 6] * 5)
-    assert leader.retransmitted(2, now=1.0) == [2, 3]
-    leader.accepted(2, 2, now=1.5)
-    assert accepts(leader.iterate(), to=2) == [], "only half of the batch is accepted"
-    leader.accepted(2, 2, 3, now=1.5)
-    [accept] = accepts(leader.iterate(), to=2)
-    assert [entry.slot for entry in accept.entries] == [4, 5]
-    leader.accepted(2, 2, 3, now=1.6)
-    assert accepts(leader.iterate(), to=2) == [], "a duplicate response must have no effect"
-
-
-def test_next_batch_for_a_slow_follower_waits_for_the_next_heartbeat() -> None:
-    leader = Leader()
-    leader.propose(*[b"x" * 6] * 5)
-    assert leader.retransmitted(2, now=1.0) == [2, 3]
-    leader.accepted(2, 2, 3, now=2.1)
-    assert accepts(leader.iterate(), to=2) == []
-    assert leader.retransmitted(2, now=2.2) == [4, 5]
-
-
-def test_unacknowledged_batch_is_retransmitted_with_backoff() -> None:
-    leader = Leader()
-    leader.propose(b"a")
-    repeated = [now for now in range(1, 17) if leader.retransmitted(2, now=float(now))]
-    assert repeated == [1, 2, 4, 7, 10, 13, 16], "the interval is capped at the election timeout"
+    leader.propose(b"x" * 13, b"x" * 6, b"x" * 6, b"x")
+    assert [[entry.slot for entry in each.entries] for each in accepts(leader.iterate(), to=2)] == [[2], [3, 4], [5]]
 
 
 def test_retransmission_resumes_when_a_silent_follower_responds() -> None:
     leader = Leader()
     leader.propose(b"a")
-    assert [leader.retransmitted(2, now=now) for now in (1.0, 2.0)] == [[2], [2]]
+    assert [leader.retransmitted(2, now=now) for now in (1.0, 2.0)] == [[], [2]]
     for now in (3.0, 5.0):
         leader.lead.tick(now, leader.ready)
     assert accepts(leader.iterate(), to=2) == []

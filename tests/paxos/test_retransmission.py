@@ -16,7 +16,7 @@ def test_a_leader_whose_accepts_were_lost_serves_soon_after_healing() -> None:
     other's promise, and proposes all of them again. That Accept is lost, and then the partition heals permanently.
     """
     script = play("""
-        group 3 heartbeat_s=0.3 resend_bytes=1
+        group 3 heartbeat_s=0.3 accept_bytes=1
         elapse 850 delivering
         fill 1 30
 

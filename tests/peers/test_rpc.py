@@ -9,7 +9,7 @@ from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka_server.calls.call import Call
 from ostraka_server.gateway.shard_client import Cancel, OnReply
 from ostraka_server.peers import rpc
-from ostraka_server.peers.frames import FrameReader
+from ostraka_server.peers.frames import FrameReader, encode
 from ostraka_server.peers.rpc import RpcClient, RpcServer
 from ostraka_server.wire.replica_pb2 import Frame, Request
 from tests.rigs.clocks import VirtualClock, turns, virtual_time
@@ -22,16 +22,22 @@ class Buffer:
     """One direction of a connection. It holds the frames until the test takes them."""
 
     def __init__(self) -> None:
-        self.written_bytes = self.unsent_bytes = 0
+        self.unsent_bytes = 0
         self.is_full = self.is_closed = False
         self.frames: list[Frame] = []
 
     def write(self, frame: bytes) -> bool:
         if not self.is_full:
             self.frames += FrameReader().feed(frame)
-            self.written_bytes += len(frame)
             self.unsent_bytes += len(frame)
         return not self.is_full
+
+    @property
+    def has_queued_requests(self) -> bool:
+        return self.unsent_bytes >= rpc.BATCH_BYTES_MAX
+
+    def send_requests(self, frame: Frame, size: int) -> None:
+        self.write(encode(frame))
 
     def close(self) -> None:
         self.is_closed = True
@@ -121,21 +127,12 @@ async def test_a_repeated_frame_executes_nothing_twice(clock: VirtualClock) -> N
 async def test_large_requests_wait_in_the_queue_instead_of_delaying_heartbeats(clock: VirtualClock) -> None:
     connection = Connection(clock)
     for _ in range(5):
-        connection.send(put(value=bytes(rpc.UNSENT_REQUEST_BYTES_MAX)))
+        connection.send(put(value=bytes(rpc.BATCH_BYTES_MAX)))
     for written in range(1, 6):
         await clock.sleep(0.1)
         assert len(connection.there.frames) == 1
         await connection.exchange()
         assert len(connection.served) == written
-
-
-@virtual_time
-async def test_a_backlog_of_consensus_messages_does_not_starve_requests(clock: VirtualClock) -> None:
-    connection = Connection(clock)
-    connection.there.written_bytes = connection.there.unsent_bytes = 8 << 20
-    connection.send(put())
-    await turns()
-    assert len(connection.there.frames) == 1
 
 
 @virtual_time
@@ -151,15 +148,14 @@ async def test_a_slow_reader_gets_errors_for_reads_and_all_results_of_writes(clo
 
 
 @virtual_time
-async def test_a_frame_that_cannot_be_written_closes_the_connection(clock: VirtualClock) -> None:
+async def test_a_response_that_cannot_be_written_closes_the_connection(clock: VirtualClock) -> None:
     connection = Connection(clock)
     connection.send(put())
     await connection.exchange()
-    connection.there.is_full = connection.back.is_full = True
+    connection.back.is_full = True
     connection.served[0].respond(DONE)
-    connection.send(put())
     await turns()
-    assert connection.there.is_closed and connection.back.is_closed
+    assert connection.back.is_closed
 
 
 def test_a_request_or_response_that_exceeds_a_frame_fails_immediately(monkeypatch: pytest.MonkeyPatch) -> None:

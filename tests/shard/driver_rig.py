@@ -84,12 +84,16 @@ class RecordingTransport:
         self.sent: list[tuple[str, codec.ReplicaMessage]] = []
         self.before_each: Callable[[], object] = lambda: None
 
-    def send(self, node: str, messages: Sequence[bytes]) -> None:
+    def send(self, node: str, messages: Sequence[bytes], lanes: Sequence[int | None]) -> tuple[()]:
         self.before_each()
         for data in messages:
             *_, message = codec.decode(data)
             self._done.append(f"send {type(message).__name__}")
             self.sent.append((node, message))
+        return ()
+
+    def last_queued_at(self, node: str, lane: int) -> float:
+        return float("-inf")
 
 
 class DriverRig:

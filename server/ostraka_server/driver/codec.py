@@ -52,6 +52,8 @@ def encode_beats(sender: ReplicaId, receiver: ReplicaId, beats: Sequence[Beat]) 
     body.nonce.extend(nonces)
     body.decided_through.extend(decided)
     body.behind_groups.extend([group for group, each in beats if isinstance(each, m.HeartbeatAck) and each.is_behind])
+    if body.answers:
+        body.is_syncing.extend([isinstance(each, m.HeartbeatAck) and bool(each.is_syncing) for each in messages])
     return envelope.SerializeToString()
 
 
@@ -76,7 +78,8 @@ def _parse(data: bytes) -> wire.Message:
 def _read_beats(envelope: wire.Message) -> Sequence[Addressed]:
     sender, receiver, beats = envelope.sender, envelope.receiver, envelope.beats
     columns = (beats.group, beats.epoch, beats.round, beats.nonce, beats.decided_through)
-    if len(set(map(len, columns))) != 1:
+    syncing: Sequence[bool | None] = beats.is_syncing or [None] * len(beats.group)
+    if len({len(syncing), *map(len, columns)}) != 1:
         raise MalformedMessage("a batch of heartbeats has fields of different lengths")
 
     rows = zip(*columns, strict=True)
@@ -86,10 +89,11 @@ def _read_beats(envelope: wire.Message) -> Sequence[Addressed]:
             for group, epoch, round, nonce, through in rows
         ]
     behind = frozenset(beats.behind_groups)
-    return [
-        (group, sender, receiver, m.HeartbeatAck(Ballot(epoch, round, receiver), nonce, through, group in behind))
-        for group, epoch, round, nonce, through in rows
+    acks = [
+        m.HeartbeatAck(Ballot(epoch, round, receiver), nonce, through, group in behind, is_syncing)
+        for (group, epoch, round, nonce, through), is_syncing in zip(rows, syncing, strict=True)
     ]
+    return [(group, sender, receiver, ack) for group, ack in zip(beats.group, acks, strict=True)]
 
 
 def _read(envelope: wire.Message) -> Addressed:
@@ -143,6 +147,13 @@ def _heartbeat(to: wire.Message, message: m.Heartbeat) -> None:
 def _heartbeat_ack(to: wire.Message, message: m.HeartbeatAck) -> None:
     to.heartbeat_ack.nonce, to.heartbeat_ack.decided_through = message.nonce, message.decided_through
     to.heartbeat_ack.is_behind = message.is_behind
+    if message.is_syncing is not None:
+        to.heartbeat_ack.is_syncing = message.is_syncing
+
+
+def _read_heartbeat_ack(ballot: Ballot, ack: wire.HeartbeatAck) -> m.HeartbeatAck:
+    is_syncing = ack.is_syncing if ack.HasField("is_syncing") else None
+    return m.HeartbeatAck(ballot, ack.nonce, ack.decided_through, ack.is_behind, is_syncing)
 
 
 def _decided(to: wire.Message, message: m.Decided) -> None:
@@ -170,7 +181,7 @@ _ENCODERS: dict[type, Callable[[wire.Message, Any], object]] = {
     m.Nack: lambda to, x: to.nack.promised.CopyFrom(_ballot(x.promised)),
     m.Heartbeat: _heartbeat,
     m.HeartbeatAck: _heartbeat_ack,
-    m.Fetch: lambda to, x: to.fetch.CopyFrom(wire.Fetch(first=x.first)),
+    m.Fetch: lambda to, x: to.fetch.CopyFrom(wire.Fetch(first=x.first, is_pipelined=x.is_pipelined)),
     m.Decided: _decided,
     m.TakeOver: lambda to, x: to.take_over.SetInParent(),
     m.Probe: lambda to, x: to.probe.CopyFrom(wire.Probe(decided_through=x.decided_through)),
@@ -200,8 +211,8 @@ _DECODERS: dict[str, Callable[[Ballot, Any], ReplicaMessage]] = {
     "accepted": lambda b, x: m.Accepted(b, tuple(x.slots)),
     "nack": lambda b, x: m.Nack(b, _read_ballot(x.promised)),
     "heartbeat": lambda b, x: m.Heartbeat(b, x.nonce, x.decided_through),
-    "heartbeat_ack": lambda b, x: m.HeartbeatAck(b, x.nonce, x.decided_through, x.is_behind),
-    "fetch": lambda b, x: m.Fetch(b, x.first),
+    "heartbeat_ack": _read_heartbeat_ack,
+    "fetch": lambda b, x: m.Fetch(b, x.first, x.is_pipelined),
     "decided": lambda b, x: m.Decided(b, x.first, _read_slots(x.entries), x.decided_through),
     "take_over": lambda b, x: m.TakeOver(b),
     "probe": lambda b, x: m.Probe(b, x.decided_through),

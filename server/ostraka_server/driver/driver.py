@@ -16,13 +16,14 @@ from typing import Any, Protocol, TypeVar
 from ostraka.clock import Clock, next_turn
 from ostraka_server.driver import codec
 from ostraka_server.driver.deferral import Deferral
-from ostraka_server.driver.outbox import Outbox, Transport
+from ostraka_server.driver.fetches import FetchStream
+from ostraka_server.driver.outbox import Lane, Outbox, Transport
 from ostraka_server.driver.schedule import Schedule
 from ostraka_server.epochs import FIRST_EPOCH
 from ostraka_server.membership.directory import NodeRecord
 from ostraka_server.metrics.histogram import quadrupling, seconds
 from ostraka_server.paxos import Ready, ServeDecided
-from ostraka_server.paxos.messages import Accepted, Decided, Heartbeat, HeartbeatAck, Send
+from ostraka_server.paxos.messages import Accepted, Heartbeat, HeartbeatAck, Send
 from ostraka_server.runner import Runner
 from ostraka_server.shard.budgets import ApplyBudget
 from ostraka_server.shard.checkpoint.catching_up import CatchingUp
@@ -32,7 +33,7 @@ from ostraka_server.shard.snapshots.messages import SnapshotMessage
 from ostraka_server.values import Ballot, Entry, ReplicaId
 
 DECIDED_BYTES_MAX = 1 << 20
-"""The payload bytes in one read of the log, and so in one response to a fetch. At least one entry is always read."""
+"""The payload bytes in one read of the log, and so in one batch for a fetch. At least one entry is always read."""
 
 SLOW_DISK_S = 3.0
 """If a sync or a truncation takes longer, the node stops sending heartbeats, so that other nodes take over."""
@@ -98,7 +99,8 @@ class Driver:
         self._truncations_done = asyncio.Event()
         self._log_jobs: list[tuple[Callable[[], Any], asyncio.Future[Any]]] = []
         self._schedule = Schedule(clock)
-        self._outbox = Outbox(transport)
+        self._outbox = Outbox(transport, self._on_backlog)
+        self._fetch_streams: dict[int, dict[ReplicaId, FetchStream]] = {}
         self._post_to = Deferral(self._outbox, clock).put
         self.disk_busy_since = inf
         """The time since which the driver has been waiting for the disk, or infinity."""
@@ -121,6 +123,7 @@ class Driver:
         group = hosted.group
         self._hosted[group.id] = hosted
         self._groups[group.id] = group
+        self._fetch_streams[group.id] = {}
         self._outbox.batches_heartbeats |= len(self._groups) > UNBATCHED_GROUPS
         self._schedule.update(group)
         self._schedule.wake(group)
@@ -129,7 +132,7 @@ class Driver:
 
     def remove(self, group: Group) -> None:
         """Stop driving a group. If an iteration is waiting for the disk, it applies and serves nothing more for it."""
-        del self._hosted[group.id], self._groups[group.id]
+        del self._hosted[group.id], self._groups[group.id], self._fetch_streams[group.id]
         self._schedule.remove(group)
 
     def for_each_group(self, subscriber: Callable[[Group], object]) -> None:
@@ -283,7 +286,7 @@ class Driver:
     def _apply_backlog(self, group: Group) -> None:
         """Apply entries that were decided earlier. After a restart or a long lag, they are read from the log."""
         if (unread := group.applier.unread) is not None:
-            entries = self._log.read(group.id, *unread, DECIDED_BYTES_MAX)
+            entries = self._read_decided(group.id, *unread)
             assert entries, f"group {group.id}: the log has lost slot {unread[0]}, which was decided"
             group.applier.refill(entries)
         else:
@@ -433,8 +436,27 @@ class Driver:
         # Entries that the log still has up to its base may not be the decided ones. Forced ones stay local.
         if fetch.first <= max(group.applier.base, group.machine.forced_slot):
             self._hosted[group.id].offer_snapshot(fetch.to, fetch.ballot)
-        else:
-            entries = tuple(self._log.read(group.id, fetch.first, fetch.through, DECIDED_BYTES_MAX))
-            is_complete = fetch.first + len(entries) > fetch.through
-            self._hosted[group.id].catching_up.on_fetch(fetch.to, fetch.first, is_complete=is_complete)
-            self._post_to(group, fetch.to, Decided(fetch.ballot, fetch.first, entries, fetch.through))
+            return
+        if (node := group.names.get(fetch.to)) is None:
+            return
+
+        streams = self._fetch_streams[group.id]
+        if fetch.to not in streams:
+            read = partial(self._read_decided, group.id)
+            streams[fetch.to] = FetchStream(read, group.replica.config.election_timeout_s / 2)
+        stream = streams[fetch.to]
+
+        last_queued_at = self._outbox.last_queued_at(node, group.id, Lane.COPIES)
+        for batch in stream.respond(fetch, self._clock.now(), last_queued_at):
+            self._post_to(group, fetch.to, batch)
+        self._hosted[group.id].catching_up.on_fetch(fetch.to, fetch.first, is_complete=stream.has_sent(fetch.through))
+
+    def _read_decided(self, group: int, first: int, through: int) -> Sequence[Entry]:
+        return self._log.read(group, first, through, DECIDED_BYTES_MAX)
+
+    def _on_backlog(self, node: str, number: int) -> None:
+        group = self._groups.get(number)
+        if group is not None and (leadership := group.replica.leadership) is not None:
+            for replica in group.replica.others:
+                if group.names.get(replica) == node:
+                    leadership.overtake(replica)

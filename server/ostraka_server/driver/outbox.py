@@ -4,30 +4,63 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Collection, Sequence
+from enum import IntEnum
 from typing import Protocol
 
 from ostraka_server.driver import codec
-from ostraka_server.paxos.messages import Heartbeat, HeartbeatAck
+from ostraka_server.paxos.messages import Accept, Decided, Heartbeat, HeartbeatAck, PrePromise, Progress, Promise
+from ostraka_server.shard.snapshots.messages import Chunk, OfferSnapshot
 from ostraka_server.values import ReplicaId
+
+
+class Lane(IntEnum):
+    """The kinds of messages that can be large. Each group has a lane of each kind (`peers/send_queue.py`)."""
+
+    PROPOSALS = 1
+    COPIES = 2
+    ELECTIONS = 3
+
+
+_LANES_PER_GROUP = 4
+
+_LANES: dict[type, Lane] = {
+    Accept: Lane.PROPOSALS,
+    Decided: Lane.COPIES,
+    Chunk: Lane.COPIES,
+    OfferSnapshot: Lane.COPIES,  # The receiver detects lost chunks by this order.
+    Promise: Lane.ELECTIONS,
+    Progress: Lane.ELECTIONS,
+    PrePromise: Lane.ELECTIONS,  # Otherwise a candidate could request promises faster than the link carries them.
+}
 
 
 class Transport(Protocol):
     """Carries replica messages between nodes. It may lose, delay, duplicate and reorder them, but never invents any."""
 
-    def send(self, node: str, messages: Sequence[bytes]) -> None:
-        """Send messages to a node without blocking. They are dropped if it is not connected or its queue is full."""
+    def send(self, node: str, messages: Sequence[bytes], lanes: Sequence[int | None]) -> Collection[int]:
+        """Send messages to a node without blocking. They are dropped if it is not connected or its queue is full.
+
+        `lanes` has a positive number for each message that may wait for the link. The others overtake such messages.
+        Returns the lanes in which messages are now waiting.
+        """
+
+    def last_queued_at(self, node: str, lane: int) -> float:
+        """Return the latest time at which a message was waiting in a lane, or `-inf`."""
 
 
 class Outbox:
     """The messages of all groups on a node that have not been sent yet."""
 
-    def __init__(self, transport: Transport) -> None:
+    def __init__(self, transport: Transport, on_backlog: Callable[[str, int], None]) -> None:
+        """Create the outbox. `on_backlog(node, group)` is called whenever messages may have overtaken proposals."""
         self.batches_heartbeats = False
         """Whether to combine the heartbeats of all groups into one message. The other nodes must support that."""
         self._transport = transport
+        self._on_backlog = on_backlog
         self._is_send_scheduled = False
         self._messages: defaultdict[str, list[bytes]] = defaultdict(list)
+        self._lanes: defaultdict[str, list[int | None]] = defaultdict(list)
         self._heartbeats: defaultdict[tuple[str, ReplicaId, ReplicaId, type], list[codec.Beat]] = defaultdict(list)
         """Heartbeats and acknowledgements, by destination node, sender, receiver and message type."""
 
@@ -37,6 +70,12 @@ class Outbox:
             self._heartbeats[node, sender, to, type(message)].append((group, message))
         else:
             self._messages[node].append(codec.encode(group, sender, to, message))
+            lane = _LANES.get(type(message))
+            self._lanes[node].append(None if lane is None else group * _LANES_PER_GROUP + lane)
+
+    def last_queued_at(self, node: str, group: int, lane: Lane) -> float:
+        """Return the latest time at which such a message was waiting for the link to a node, or `-inf`."""
+        return self._transport.last_queued_at(node, group * _LANES_PER_GROUP + lane)
 
     def send_soon(self) -> None:
         """Call `send` in the next iteration of the event loop, so that further messages can share its frames."""
@@ -53,8 +92,12 @@ class Outbox:
                     self._messages[node].append(codec.encode(heartbeats[0][0], sender, to, heartbeats[0][1]))
                 else:
                     self._messages[node].append(codec.encode_beats(sender, to, heartbeats))
+                self._lanes[node].append(None)
             self._heartbeats.clear()
         if self._messages:
             for node, messages in self._messages.items():
-                self._transport.send(node, messages)
+                for waiting in self._transport.send(node, messages, self._lanes.pop(node)):
+                    group, lane = divmod(waiting, _LANES_PER_GROUP)
+                    if lane == Lane.PROPOSALS:
+                        self._on_backlog(node, group)
             self._messages.clear()

@@ -1,4 +1,4 @@
-"""Schedules fetches of decided entries, one at a time, from a replica that is known to be ahead.
+"""Schedules fetches of decided entries, from a replica that is known to be ahead.
 
 Reordered messages often close a gap, so a follower fetches only after it has lagged for a while. A candidate fetches
 immediately, and so does a replica that has just received a batch and knows that more is available.
@@ -23,6 +23,7 @@ class CatchUp:
         self._source: ReplicaId | None = None
         self._through = 0
         self._asked: ReplicaId | None = None
+        self._last_asked: ReplicaId | None = None
 
     def behind(self, source: ReplicaId, through: int, now: float, *, urgent: bool = False) -> None:
         """Record that `source` knows slots through `through` to be decided, and this replica does not."""
@@ -48,7 +49,7 @@ class CatchUp:
         """Return the replica to send a Fetch to now, if any. A fetch without a response is repeated."""
         if now < self.deadline or self._source is None:
             return None
-        self._asked = self._source
+        self._asked = self._last_asked = self._source
         self.deadline = now + self._answer_timeout_s
         return self._source
 
@@ -60,6 +61,16 @@ class CatchUp:
         if self._asked != source:
             return False
         self._asked = None
+        self.deadline = now
+        return True
+
+    def continued(self, source: ReplicaId, now: float) -> bool:
+        """Return whether new entries from `source` may be a further batch of the response to the last fetch.
+
+        If so, the next fetch acknowledges them immediately.
+        """
+        if self._last_asked != source:
+            return False
         self.deadline = now
         return True
 

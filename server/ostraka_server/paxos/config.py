@@ -28,8 +28,8 @@ class PaxosConfig:
     window_bytes: int = 8 << 20
     """The maximum payload bytes of undecided proposals. One entry is always admitted."""
 
-    resend_bytes: int = 1 << 20
-    """The maximum payload bytes retransmitted to a follower in one batch. One entry is always sent."""
+    accept_bytes: int = 256 << 10
+    """The maximum payload bytes in one Accept. One entry is always sent."""
 
     election_lag_entries: int = 10_000
     """A voter grants no pre-vote to a candidate that lags it by more than this number of decided entries."""
@@ -46,6 +46,11 @@ class PaxosConfig:
     def late_round_s(self) -> float:
         """How long reads wait for the fastest followers to confirm them before the leader asks all followers."""
         return self.heartbeat_s / 3
+
+    @property
+    def unreported_sync_s(self) -> float:
+        """How long a leader waits for the sync of a follower whose release does not report that it is syncing."""
+        return self.election_timeout_s / 2
 
     @property
     def election_step_s(self) -> float:
@@ -74,5 +79,5 @@ class PaxosConfig:
                 f"{AHEAD_ENTRIES_MAX // 2} and {AHEAD_BYTES_MAX // 2}, which is half of what a replica accepts "
                 "beyond its last decided entry"
             )
-        if min(self.window_entries, self.window_bytes, self.resend_bytes, self.election_lag_entries) < 1:
-            raise ValueError("window_entries, window_bytes, resend_bytes and election_lag_entries must be at least 1")
+        if min(self.window_entries, self.window_bytes, self.accept_bytes, self.election_lag_entries) < 1:
+            raise ValueError("window_entries, window_bytes, accept_bytes and election_lag_entries must be at least 1")

@@ -3,10 +3,9 @@
 Rule 1: Each slot has one payload (P3). Slots are assigned once, in order, starting above the decided prefix.
 Rule 2: An entry is chosen once a quorum of distinct replicas has made it durable under this ballot.
 Rule 3: Nothing is served until the barrier, the first new entry of this ballot, is decided.
-Rule 4: Entries that a follower has not accepted within a heartbeat are retransmitted in batches of
-`resend_bytes`, one batch at a time. The next batch is sent as soon as the previous one is accepted.
-Rule 5: A slow follower is not flooded. If it takes longer than a heartbeat to accept a batch, the next batch waits for
-the next heartbeat. An unacknowledged batch is repeated with backoff.
+Rule 4: An entry is sent to each follower once. If it is lost or withheld (`follower.py`) and is still undecided, it is
+sent with the next periodic heartbeat.
+Rule 5: An Accept has at most `accept_bytes` or one entry, so a follower syncs and votes while later entries arrive.
 Rule 6: Only a response to the latest heartbeat triggers an early heartbeat. Otherwise duplicates would multiply.
 Rule 7: Nothing is proposed after a seal, whether it is new or adopted. A leader that has adopted one never serves.
 Rule 8: Learners receive the periodic heartbeats, and nothing else. Their responses never reach this module.
@@ -16,13 +15,14 @@ Rule 9: Leadership is never handed to a follower that is behind, because the gro
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from math import inf
 
 from ostraka_server.epochs import SEAL_TAG, ends_epoch
 from ostraka_server.paxos.acceptor import Acceptor
 from ostraka_server.paxos.config import PaxosConfig
+from ostraka_server.paxos.follower import Follower
 from ostraka_server.paxos.messages import Accept, Accepted, Heartbeat, HeartbeatAck, Message, Send, TakeOver
 from ostraka_server.paxos.reads import ReadRounds
 from ostraka_server.paxos.ready import Ready
@@ -41,15 +41,6 @@ class Pending:
     entry: Entry
     sent_at: float
     accepted_by: set[ReplicaId] = field(default_factory=set)
-
-
-@dataclass(frozen=True, slots=True)
-class Retransmission:
-    """A batch of entries retransmitted to a follower. `times` counts consecutive sends without a response."""
-
-    slots: frozenset[int]
-    sent_at: float
-    times: int
 
 
 @dataclass(slots=True)
@@ -111,7 +102,7 @@ class Leadership:
         self._successor: ReplicaId | None = None
         self._successors_tried: set[ReplicaId] = set()
         self._unsent: list[Entry] = []
-        self._retransmissions: dict[ReplicaId, Retransmission] = {}
+        self._followers = {other: Follower(self.decided_through, config.unreported_sync_s) for other in others}
 
     def begin(self, adopted: Iterable[tuple[int, bytes]], now: float, ready: Ready) -> None:
         """Propose again every entry that may have been chosen earlier, followed by a no-op as the barrier.
@@ -168,7 +159,7 @@ class Leadership:
         return entry.slot
 
     def flush(self, ready: Ready) -> None:
-        """Send the new proposals in one Accept, and start a round of heartbeats if reads are waiting for one."""
+        """Send the new proposals, and start a round of heartbeats if reads are waiting for one."""
         if self._unsent:
             self._send_proposals(ready)
         if self.reads.wants_round and self.serving:
@@ -180,7 +171,8 @@ class Leadership:
     def _send_proposals(self, ready: Ready) -> None:
         """Broadcast the new proposals. The leader's own vote counts only after its sync."""
         entries, self._unsent = tuple(self._unsent), []
-        self._broadcast(Accept(self.ballot, entries, self.decided_through), ready)
+        for other in self._others:
+            self._replicate(other, entries, ready)
         own = Accepted(self.ballot, tuple([entry.slot for entry in entries]))
         ready.after_sync.append(Send(self.ballot.replica, own))
 
@@ -188,16 +180,13 @@ class Leadership:
         """Count a replica's durable accepts under this ballot, and decide the entries that have a quorum."""
         if replica != self.ballot.replica:
             self.heard[replica] = now
+            if replica in self._followers:
+                self._followers[replica].voted(slots)
         for slot in slots:
             pending = self.pending.get(slot)
             if pending is not None:
                 pending.accepted_by.add(replica)
         self._decide_chosen(ready)
-        batch = self._retransmissions.get(replica)
-        if batch is not None and batch.slots.issubset(slots):
-            del self._retransmissions[replica]
-            if batch.times == 1 and now - batch.sent_at <= self._config.heartbeat_s:
-                self._retransmit_batch(replica, now, ready)
 
     def _decide_chosen(self, ready: Ready) -> None:
         """Decide the gapless prefix of chosen entries, and remove it from the pending proposals."""
@@ -224,7 +213,7 @@ class Leadership:
         if self.transfer is not None and now >= self.transfer.deadline:
             self.transfer = None
         if now >= self.heartbeat_at:
-            self._retransmit(now, ready)
+            self._retransmit(ready)
             self.send_heartbeats(now, ready)
             self.reads.fastest = ()
         elif now >= self.round_late_at:
@@ -248,8 +237,14 @@ class Leadership:
         """Process an idle leader's heartbeat acknowledgement. Return False if `acknowledged` must handle it instead."""
         if ack.ballot != self.ballot or not self.is_idle or sender not in self.heard:
             return self.receive_learner_ack(sender, ack, now)
-        self.heard[sender], self._acks[sender] = now, (ack, now)
+        self._record_ack(sender, ack, now)
         return True
+
+    def _record_ack(self, replica: ReplicaId, ack: HeartbeatAck, now: float) -> None:
+        self.heard[replica] = now
+        self._acks[replica] = ack, now
+        if replica in self._followers:
+            self._followers[replica].acknowledged(ack, self.decided_through, now)
 
     def receive_learner_ack(self, sender: ReplicaId, ack: HeartbeatAck, now: float) -> bool:
         """Record that a learner receives heartbeats, which confirms nothing else. Return False for any other sender."""
@@ -293,41 +288,34 @@ class Leadership:
         """Return whether the follower has reported that it would have to catch up before it could serve."""
         return follower in self._acks and self._acks[follower][0].is_behind
 
-    # Retransmission
+    # Replication
 
-    def _retransmit(self, now: float, ready: Ready) -> None:
-        """Retransmit to responsive followers on each heartbeat, unless a batch in flight may still be accepted."""
-        config = self._config
-        for other in self._others:
-            batch = self._retransmissions.get(other)
-            if self.heard[other] < now - 2 * config.heartbeat_s:
-                self._retransmissions.pop(other, None)
-            elif batch is None:
-                self._retransmit_batch(other, now, ready)
-            elif now >= batch.sent_at + min(batch.times * config.heartbeat_s, config.election_timeout_s):
-                self._retransmit_batch(other, now, ready, batch.times + 1)
+    def _replicate(self, to: ReplicaId, entries: Sequence[Entry], ready: Ready) -> None:
+        """Send as many of these entries as the follower has room for."""
+        taken = self._followers[to].take(entries, self.nonce)
+        for batch in _batches(taken, self._config.accept_bytes) if len(taken) != 1 else (taken,):
+            ready.before_sync.append(Send(to, Accept(self.ballot, tuple(batch), self.decided_through)))
 
-    def _retransmit_batch(self, to: ReplicaId, now: float, ready: Ready, times: int = 1) -> None:
-        """Retransmit one batch of the entries that `to` has not accepted within a heartbeat."""
-        entries = self._unanswered(to, now - self._config.heartbeat_s)
-        if entries:
-            self._retransmissions[to] = Retransmission(frozenset(entry.slot for entry in entries), now, times)
-            ready.before_sync.append(Send(to, Accept(self.ballot, entries, self.decided_through)))
-        else:
-            self._retransmissions.pop(to, None)
+    def _retransmit(self, ready: Ready) -> None:
+        """Send each follower the undecided entries that it has not accepted and that are not in flight."""
+        first_unsent = self.next_slot - len(self._unsent)
+        for other, follower in self._followers.items():
+            missing = [
+                pending.entry
+                for slot, pending in self.pending.items()
+                if slot < first_unsent and slot not in follower.in_flight and other not in pending.accepted_by
+            ]
+            self._replicate(other, missing, ready)
 
-    def _unanswered(self, replica: ReplicaId, since: float) -> tuple[Entry, ...]:
-        """Return the first batch of entries that were sent before `since` and that this replica has not accepted."""
-        entries: list[Entry] = []
-        room = self._config.resend_bytes
-        for pending in self.pending.values():
-            if replica in pending.accepted_by or pending.sent_at > since:
-                continue
-            room -= len(pending.entry.payload)
-            if entries and room < 0:
-                break
-            entries.append(pending.entry)
-        return tuple(entries)
+    def overtake(self, replica: ReplicaId) -> None:
+        """Record that entries for a follower are waiting for its link, so that other messages overtake them."""
+        if replica in self._followers:
+            self._followers[replica].overtaken_nonce = self.nonce
+
+    def fetch_through(self, replica: ReplicaId, first: int) -> int | None:
+        """Return the last slot to send to a replica that fetches from `first` on, or None if that slot is in flight."""
+        follower = self._followers.get(replica)
+        return self.decided_through if follower is None else follower.fetch_through(first, self.decided_through)
 
     # Reads
 
@@ -365,7 +353,7 @@ class Leadership:
 
     def acknowledged(self, replica: ReplicaId, ack: HeartbeatAck, now: float, ready: Ready) -> None:
         """Process a follower's acknowledgement of a heartbeat of this ballot."""
-        self.heard[replica], self._acks[replica] = now, (ack, now)
+        self._record_ack(replica, ack, now)
         self.reads.record_ack(replica, ack.nonce)
         self._confirm_reads(ready)
         transfer = self.transfer
@@ -420,3 +408,16 @@ class Leadership:
 
     def _broadcast(self, message: Message, ready: Ready) -> None:
         ready.before_sync.extend([Send(other, message) for other in self._others])
+
+
+def _batches(entries: Sequence[Entry], bytes_max: int) -> Iterator[Sequence[Entry]]:
+    """Divide entries into batches, each of which has at most `bytes_max` of payload or a single entry."""
+    first = size = 0
+    for index, entry in enumerate(entries):
+        if index > first and size + len(entry.payload) > bytes_max:
+            yield entries[first:index]
+            first = index
+            size = 0
+        size += len(entry.payload)
+    if entries:
+        yield entries[first:]

@@ -93,6 +93,8 @@ class HeartbeatAck:
     decided_through: int
     is_behind: bool = False
     """Whether the sender would have to catch up before it could serve as the leader (`lag.py`)."""
+    is_syncing: bool | None = False
+    """Whether votes of the sender are waiting for a sync (`follower.py`). It is None for releases before 0.6."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,6 +103,8 @@ class Fetch:
 
     ballot: Ballot
     first: int
+    is_pipelined: bool = True
+    """Whether the sender accepts several batches in response. Releases before 0.6 do not."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,6 +18,7 @@ class ServeDecided:
     ballot: Ballot
     first: int
     through: int
+    is_pipelined: bool = True
 
 
 @dataclass(slots=True, init=False)

@@ -42,7 +42,7 @@ from ostraka_server.paxos.messages import (
     TakeOver,
 )
 from ostraka_server.paxos.ready import Ready, ServeDecided
-from ostraka_server.values import Ballot, Entry, ReplicaId
+from ostraka_server.values import NO_BALLOT, Ballot, Entry, ReplicaId
 
 if TYPE_CHECKING:
     from random import Random
@@ -79,6 +79,10 @@ class Replica:
         self._leader: ReplicaId | None = None
         self._timer = ElectionTimer(config, random, now)
         self._ready = Ready()
+        self._is_syncing = False
+        """Whether the driver holds messages of this replica that wait for a sync."""
+        self._reported = NO_BALLOT, 0
+        """The decided prefix that a leader has reported last while entries were missing, and that leader's ballot."""
         if self.epoch > max(durable.promised.epoch, FIRST_EPOCH):
             self.acceptor.enter(self._epoch.opening, self._ready)
 
@@ -322,9 +326,11 @@ class Replica:
 
     # Output
 
-    def synced(self, promise: Ballot) -> None:
-        """Record that the driver has made the promise of a `Ready` durable."""
-        self.acceptor.promised_durably = max(promise, self.acceptor.promised_durably)
+    def synced(self, promise: Ballot | None) -> None:
+        """Record that the driver has made a `Ready` with this promise durable, and has released its messages."""
+        self._is_syncing = False
+        if promise is not None:
+            self.acceptor.promised_durably = max(promise, self.acceptor.promised_durably)
 
     def has_output(self) -> bool:
         """Return whether `ready` has accumulated any output."""
@@ -345,6 +351,7 @@ class Replica:
         if self.leadership is not None:
             self.leadership.flush(self._ready)
         ready, self._ready = self._ready, Ready()
+        self._is_syncing |= bool(ready.after_sync)
         return ready
 
     def _before_sync(self, to: ReplicaId, message: Message) -> None:
@@ -468,9 +475,12 @@ class Replica:
             return
         self._on_leader_contact(sender, message.ballot, now)
         self._mark_decided(sender, message.ballot, message.decided_through, now)
-        ack = HeartbeatAck(message.ballot, message.nonce, self.decided_through, self.lag.is_behind)
-        if self.acceptor.promised_durably == message.ballot:
-            # The ack asserts only the promise, so it need not wait for entries to be synced.
+
+        # The ack asserts only the promise. If that is durable, it overtakes the votes that wait for a sync.
+        is_durable = self.acceptor.promised_durably == message.ballot
+        is_syncing = is_durable and (self._is_syncing or bool(self._ready.after_sync))
+        ack = HeartbeatAck(message.ballot, message.nonce, self.decided_through, self.lag.is_behind, is_syncing)
+        if is_durable:
             self._before_sync(sender, ack)
         else:
             self._after_sync(sender, ack)
@@ -484,6 +494,7 @@ class Replica:
 
     def _mark_decided(self, leader: ReplicaId, ballot: Ballot, through: int, now: float) -> None:
         if not self.acceptor.mark_decided(ballot, through, self._ready):
+            self._reported = ballot, through
             self.catchup.behind(leader, through, now, urgent=not self.is_voter)  # No Accept reaches a learner.
         self.catchup.reached(self.decided_through)
         self.lag.report(through, now)
@@ -493,7 +504,11 @@ class Replica:
     def _on_fetch(self, sender: ReplicaId, message: Fetch, now: float) -> None:
         if not 1 <= message.first <= self.decided_through:
             return self._ignore("fetch of what is not known decided")
-        self._ready.serve.append(ServeDecided(sender, message.ballot, message.first, self.decided_through))
+        lead = self.leadership
+        through = self.decided_through if lead is None else lead.fetch_through(sender, message.first)
+        if through is None:
+            return self._ignore("fetch of entries in flight")
+        self._ready.serve.append(ServeDecided(sender, message.ballot, message.first, through, message.is_pipelined))
 
     def _on_decided(self, sender: ReplicaId, message: Decided, now: float) -> None:
         if self.leads:
@@ -510,7 +525,8 @@ class Replica:
         entries = self.acceptor.up_to_seal(message.entries, self.epoch)
         if any(entry.ballot.epoch > self.epoch or entry.ballot.round > ROUND_MAX for entry in entries):
             return self._ignore("decided entries of an absurd ballot")
-        if not self.catchup.answered(sender, now):
+        is_useful = bool(entries) and message.ballot.epoch == self.epoch
+        if not (self.catchup.answered(sender, now) or (is_useful and self.catchup.continued(sender, now))):
             return self._ignore("decided entries not asked for")
         highest = max((entry.ballot for entry in entries), default=self.ballot)
         if highest > self.ballot:  # Learned entries count as accepted, so they raise the promise.
@@ -523,6 +539,9 @@ class Replica:
     def _catch_up(self, now: float) -> None:
         """Handle a decided prefix that has grown by a fetch or a snapshot. A waiting candidate resumes recovery."""
         self.acceptor.recover_marked((), self._ready)
+        ballot, through = self._reported
+        if ballot == self.ballot:  # The entries that were accepted above the gap need not be fetched.
+            self.acceptor.mark_decided(ballot, through, self._ready)
         self.catchup.reached(self.decided_through)
         if self.acceptor.is_sealed:
             self._on_sealed(now)

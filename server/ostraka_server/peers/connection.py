@@ -12,6 +12,7 @@ import logging
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Protocol, cast
 
 from ostraka.clock import Clock
@@ -23,6 +24,8 @@ from ostraka_server.paxos.formation import PeerRejected
 from ostraka_server.peers.admission.hellos import printable
 from ostraka_server.peers.frames import FrameReader, MalformedFrame, encode, other_protocol
 from ostraka_server.peers.rpc import RpcClient, RpcServer, Serve, ServeUnary
+from ostraka_server.peers.send_queue import REQUESTS, Reassembler, SendQueue
+from ostraka_server.peers.sockets import unsent_in_kernel
 from ostraka_server.tls.certificates import names_in
 from ostraka_server.wire.replica_pb2 import Frame, Hello, Report
 
@@ -198,6 +201,28 @@ class Outgoing(_Dialed):
         self.rpc = RpcClient(node, self, owner.clock)
         self._node = node
         self._address = address
+        self.queue = SendQueue(self, owner.clock, partial(owner.handler.sequence, node))
+
+    def connection_lost(self, error: Exception | None) -> None:
+        super().connection_lost(error)
+        self.queue.clear()
+
+    @property
+    def untransmitted_bytes(self) -> int:
+        if self._transport is None or self._transport.is_closing():
+            return 0
+        return self.unsent_bytes + unsent_in_kernel(self._transport)
+
+    @property
+    def has_queued_requests(self) -> bool:
+        return REQUESTS in self.queue.lanes
+
+    def send_requests(self, frame: Frame, size: int) -> None:
+        if not self.queue.may_bypass(size):
+            self.queue.add(REQUESTS, frame)
+            self.queue.flush()
+        elif not self.write(encode(frame)):
+            self.close()
 
     def say_hello(self) -> None:
         frame = Frame(hello=self._owner.handler.hello())
@@ -221,6 +246,7 @@ class Outgoing(_Dialed):
         if rejection or peer is None or peer.name != self._node:
             raise PeerRejected(rejection or f"the node at this address is not the admitted node {self._node}")
         self.peer = peer
+        self.queue.may_fragment = frame.hello.feature_level >= Level.FRAGMENTS
         handler.on_connected(self._node, self._address)
 
 
@@ -231,6 +257,7 @@ class Incoming(_Connection):
         super().__init__(owner)
         self.sends_reports = False
         self._rpc = RpcServer(owner.serve, self, owner.serve_unary)
+        self._reassembler = Reassembler()
         self._is_closing = self._is_dismissed = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -248,6 +275,12 @@ class Incoming(_Connection):
         self._finish(Frame(hello=self._owner.handler.hello()))
 
     def _receive(self, frame: Frame) -> None:
+        if frame.HasField("fragment") and (self.peer is not None or self._is_dismissed):
+            if (whole := self._reassembler.add(frame.fragment)) is None:
+                return
+            whole.sequence = frame.sequence
+            frame = whole
+
         if frame.HasField("hello") and not self._is_closing:
             self._receive_hello(frame.hello)
         if self._is_closing:

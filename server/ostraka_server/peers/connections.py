@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from math import inf
 
 from ostraka._shared.background import Background
 from ostraka.clock import Clock
@@ -118,9 +119,9 @@ class Peers:
 
     @property
     def unsent_bytes(self) -> dict[str, int]:
-        """The bytes that wait to be sent, by node."""
+        """The bytes that wait to be sent, by node. They include those in the kernel's buffer."""
         links = ((node, self._links.get(node)) for node in self._addresses)
-        return {node: link.unsent_bytes if link else 0 for node, link in links}
+        return {node: link.queue.queued_bytes + link.untransmitted_bytes if link else 0 for node, link in links}
 
     def say_hello(self) -> None:
         """Send a new handshake message to every connected node, because its contents have changed."""
@@ -133,13 +134,31 @@ class Peers:
             if (link := self._link(node)) is not None:
                 link.write(encode(Frame(report=report, sequence=self.handler.sequence(node))))
 
-    def send(self, node: str, messages: Sequence[bytes]) -> None:
-        """Send replica messages. They are dropped if there is no connection or the peer does not read."""
+    def send(self, node: str, messages: Sequence[bytes], lanes: Sequence[int | None] = ()) -> Collection[int]:
+        """Send replica messages, and return the lanes in which messages are waiting. See `driver.outbox.Transport`."""
         link = self._link(node) if self.handler.takes_part(node) else None
+        if link is None:
+            self.frames_dropped += 1
+            return ()
+
+        queue = link.queue
+        if any(lanes) and not queue.may_bypass(sum(map(len, messages))):
+            for message, lane in zip(messages, lanes, strict=True):
+                if lane is not None:
+                    queue.add(lane, Frame(messages=(message,)))
+            queue.flush()  # This comes first, so that the other messages overtake only the lanes that are returned.
+            self.frames_dropped += queue.drop_excess()
+            messages = [message for message, lane in zip(messages, lanes, strict=True) if lane is None]
+
         for batch in _batches(messages) if len(messages) > 1 else (messages,):
-            frame = encode(Frame(messages=batch, sequence=self.handler.sequence(node)))
-            if link is None or not link.write(frame):
+            if batch and not link.write(encode(Frame(messages=batch, sequence=self.handler.sequence(node)))):
                 self.frames_dropped += 1
+        return queue.lanes
+
+    def last_queued_at(self, node: str, lane: int) -> float:
+        """Return the latest time at which a message was waiting in a lane of the current connection, or `-inf`."""
+        link = self._links.get(node)
+        return -inf if link is None else link.queue.last_queued_at(lane)
 
     def request(self, node: str, call: Call, on_reply: OnReply, *, relay: bool) -> Cancel | None:
         """Send a request. See `gateway.shard_client.Remote`.

@@ -65,12 +65,15 @@ class FrameReader:
             del self._buffer[:end]
             if crc32(body) != checksum:
                 raise MalformedFrame("a frame's checksum does not match: check the network between the nodes")
-            try:
-                yield Frame.FromString(body)
-            except DecodeError as error:
-                raise MalformedFrame(
-                    "a frame's body is not a wire.Frame: check that the peer is an Ostraka node"
-                ) from error
+            yield parse(body)
+
+
+def parse(body: bytes) -> Frame:
+    """Parse the body of a frame. Raises MalformedFrame."""
+    try:
+        return Frame.FromString(body)
+    except DecodeError as error:
+        raise MalformedFrame("a frame's body is not a wire.Frame: check that the peer is an Ostraka node") from error
 
 
 def other_protocol(data: bytes) -> str:

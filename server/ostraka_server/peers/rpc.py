@@ -5,8 +5,8 @@ requests, on both sides. A response from an earlier process can therefore never 
 Rule 2. A request is written once. It is reported as definitely not applied only if it was never written.
 Rule 3. Nothing is dropped silently. A request waits in a queue, and a response is sent, replaced by an error, or lost
 together with the connection.
-Rule 4. Requests do not delay consensus messages by more than `UNSENT_REQUEST_BYTES_MAX` plus one frame. Responses
-travel in the direction that carries no consensus messages.
+Rule 4. Requests share the connection with the groups, as one lane of `send_queue.py`, which holds one frame of them at
+a time. Responses travel in the direction that carries no consensus messages.
 Rule 5. Everything that is queued during one iteration of the event loop shares a frame, up to `BATCH_BYTES_MAX`.
 
 A request is a command for a shard, or a unary RPC (`unary.py`). The rules apply to both.
@@ -39,11 +39,8 @@ BATCH_BYTES_MAX = 256 << 10
 PAYLOAD_BYTES_MAX = FRAME_BYTES_MAX // 2
 """The largest command or reply. Only limits far above their defaults allow a larger one."""
 
-UNSENT_REQUEST_BYTES_MAX = 256 << 10
-"""While this many bytes of requests wait in the connection's write buffer, further requests stay in the queue."""
-
 BACKLOG_RETRY_S = 0.002
-"""How often the queue checks whether the write buffer has drained."""
+"""How often the queue checks whether the previous frame has been written."""
 
 UNSENT_READ_BYTES_MAX = 32 << 20
 """While this many bytes wait for a peer that reads slowly, the results of its reads are replaced by errors."""
@@ -60,10 +57,19 @@ class _UnaryCall(NamedTuple):
     deadline: float
 
 
-class Stream(Protocol):
-    """The writing side of a connection."""
+class RequestStream(Protocol):
+    """The writing side of a connection that this node opened."""
 
-    written_bytes: int
+    @property
+    def has_queued_requests(self) -> bool:
+        """Whether an earlier frame of requests is waiting for the link."""
+
+    def send_requests(self, frame: Frame, size: int) -> None:
+        """Write or queue a frame of about `size` bytes. It is lost only together with the connection."""
+
+
+class Stream(Protocol):
+    """The writing side of a connection that a peer opened."""
 
     @property
     def unsent_bytes(self) -> int: ...
@@ -74,7 +80,7 @@ class Stream(Protocol):
 class RpcClient:
     """Sends requests over the connection that this node opened to a peer."""
 
-    def __init__(self, node: str, stream: Stream, clock: Clock) -> None:
+    def __init__(self, node: str, stream: RequestStream, clock: Clock) -> None:
         self._node = node
         self._stream = stream
         self._clock = clock
@@ -85,9 +91,6 @@ class RpcClient:
         """The results of the unary RPCs among the pending requests."""
         self._cancellations: list[int] = []
         self._is_flush_scheduled = False
-        self._buffered_bytes = 0
-        """An upper bound for the bytes of requests in the write buffer."""
-        self._last_frame_end = 0
 
     def send(self, call: Call, on_reply: OnReply, *, relay: bool) -> Cancel:
         """Queue a request. See `gateway.shard_client.Remote`."""
@@ -165,22 +168,14 @@ class RpcClient:
             asyncio.get_running_loop().call_soon(self._flush)
 
     def _flush(self) -> None:
-        stream = self._stream
         while self._unsent or self._cancellations:
-            if stream.written_bytes - stream.unsent_bytes >= self._last_frame_end:
-                self._buffered_bytes = 0
-            if self._buffered_bytes >= UNSENT_REQUEST_BYTES_MAX:
+            if self._stream.has_queued_requests:
                 self._clock.call_at(self._clock.now() + BACKLOG_RETRY_S, self._flush)
                 return
-            frame = encode(self._next_frame())
-            if not stream.write(frame):
-                stream.close()  # The peer has stopped reading.
-                break
-            self._buffered_bytes += len(frame)
-            self._last_frame_end = stream.written_bytes
+            self._send_frame()
         self._is_flush_scheduled = False
 
-    def _next_frame(self) -> Frame:
+    def _send_frame(self) -> None:
         frame, size, now = Frame(cancellations=self._cancellations), 0, self._clock.now()
         self._cancellations.clear()
         for id_, (call, relay) in self._unsent.items():
@@ -196,7 +191,7 @@ class RpcClient:
                 break
         for request in frame.requests:
             del self._unsent[request.id]
-        return frame
+        self._stream.send_requests(frame, size)
 
 
 class RpcServer:

@@ -475,8 +475,7 @@ class Group:
 
     def finish(self, ready: Ready) -> None:
         """After `ready` has been synced, apply its remaining decided entries and notify the listeners."""
-        if ready.promise is not None:
-            self.replica.synced(ready.promise)
+        self.replica.synced(ready.promise)
         self._apply(ready, ready.decided)
         for number in ready.failed_reads:
             self._reroute(self.read_index.pending.fail(number))

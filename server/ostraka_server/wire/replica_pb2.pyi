@@ -281,45 +281,57 @@ Global___Heartbeat: _TypeAlias = Heartbeat  # noqa: Y015
 
 @_typing.final
 class HeartbeatAck(_message.Message):
-    """`is_behind` is a hint for leader transfers (paxos/lag.py). Releases before 0.5 neither send nor read it."""
+    """`is_behind` is a hint for leader transfers (paxos/lag.py). Releases before 0.5 neither send nor read it.
+    `is_syncing` is a hint for retransmissions (paxos/follower.py). Releases before 0.6 neither send nor read it.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
     NONCE_FIELD_NUMBER: _builtins.int
     DECIDED_THROUGH_FIELD_NUMBER: _builtins.int
     IS_BEHIND_FIELD_NUMBER: _builtins.int
+    IS_SYNCING_FIELD_NUMBER: _builtins.int
     nonce: _builtins.int
     decided_through: _builtins.int
     is_behind: _builtins.bool
+    is_syncing: _builtins.bool
     def __init__(
         self,
         *,
         nonce: _builtins.int = ...,
         decided_through: _builtins.int = ...,
         is_behind: _builtins.bool = ...,
+        is_syncing: _builtins.bool | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_is_syncing", b"_is_syncing", "is_syncing", b"is_syncing"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["decided_through", b"decided_through", "is_behind", b"is_behind", "nonce", b"nonce"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_is_syncing", b"_is_syncing", "decided_through", b"decided_through", "is_behind", b"is_behind", "is_syncing", b"is_syncing", "nonce", b"nonce"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__is_syncing: _TypeAlias = _typing.Literal["is_syncing"]  # noqa: Y015
+    _WhichOneofArgType__is_syncing: _TypeAlias = _typing.Literal["_is_syncing", b"_is_syncing"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__is_syncing) -> _WhichOneofReturnType__is_syncing | None: ...
 
 Global___HeartbeatAck: _TypeAlias = HeartbeatAck  # noqa: Y015
 
 @_typing.final
 class Fetch(_message.Message):
+    """With `is_pipelined`, the sender accepts several batches (driver/fetches.py). Releases before 0.6 respond with one."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     FIRST_FIELD_NUMBER: _builtins.int
+    IS_PIPELINED_FIELD_NUMBER: _builtins.int
     first: _builtins.int
+    is_pipelined: _builtins.bool
     def __init__(
         self,
         *,
         first: _builtins.int = ...,
+        is_pipelined: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["first", b"first"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["first", b"first", "is_pipelined", b"is_pipelined"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -623,6 +635,7 @@ class Beats(_message.Message):
     NONCE_FIELD_NUMBER: _builtins.int
     DECIDED_THROUGH_FIELD_NUMBER: _builtins.int
     BEHIND_GROUPS_FIELD_NUMBER: _builtins.int
+    IS_SYNCING_FIELD_NUMBER: _builtins.int
     answers: _builtins.bool
     @_builtins.property
     def group(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
@@ -638,6 +651,10 @@ class Beats(_message.Message):
     def behind_groups(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The groups whose acknowledgements have `is_behind`."""
 
+    @_builtins.property
+    def is_syncing(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bool]:
+        """For acknowledgements, the value of each group. It is empty before 0.6."""
+
     def __init__(
         self,
         *,
@@ -648,10 +665,11 @@ class Beats(_message.Message):
         nonce: _abc.Iterable[_builtins.int] | None = ...,
         decided_through: _abc.Iterable[_builtins.int] | None = ...,
         behind_groups: _abc.Iterable[_builtins.int] | None = ...,
+        is_syncing: _abc.Iterable[_builtins.bool] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answers", b"answers", "behind_groups", b"behind_groups", "decided_through", b"decided_through", "epoch", b"epoch", "group", b"group", "nonce", b"nonce", "round", b"round"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answers", b"answers", "behind_groups", b"behind_groups", "decided_through", b"decided_through", "epoch", b"epoch", "group", b"group", "is_syncing", b"is_syncing", "nonce", b"nonce", "round", b"round"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -855,6 +873,7 @@ class Frame(_message.Message):
     CANCELLATIONS_FIELD_NUMBER: _builtins.int
     RESPONSES_FIELD_NUMBER: _builtins.int
     REJECTION_FIELD_NUMBER: _builtins.int
+    FRAGMENT_FIELD_NUMBER: _builtins.int
     sequence: _builtins.int
     """The durable position of the sender's log. Every frame with messages or a report includes it."""
     rejection: _builtins.str
@@ -885,6 +904,10 @@ class Frame(_message.Message):
 
     @_builtins.property
     def responses(self) -> _containers.RepeatedCompositeFieldContainer[Global___Response]: ...
+    @_builtins.property
+    def fragment(self) -> Global___Fragment:
+        """It is sent only to nodes that support feature level 13. The frame has no other field except `sequence`."""
+
     def __init__(
         self,
         *,
@@ -896,14 +919,43 @@ class Frame(_message.Message):
         cancellations: _abc.Iterable[_builtins.int] | None = ...,
         responses: _abc.Iterable[Global___Response] | None = ...,
         rejection: _builtins.str = ...,
+        fragment: Global___Fragment | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["hello", b"hello", "report", b"report"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["fragment", b"fragment", "hello", b"hello", "report", b"report"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancellations", b"cancellations", "hello", b"hello", "messages", b"messages", "rejection", b"rejection", "report", b"report", "requests", b"requests", "responses", b"responses", "sequence", b"sequence"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancellations", b"cancellations", "fragment", b"fragment", "hello", b"hello", "messages", b"messages", "rejection", b"rejection", "report", b"report", "requests", b"requests", "responses", b"responses", "sequence", b"sequence"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Frame: _TypeAlias = Frame  # noqa: Y015
+
+@_typing.final
+class Fragment(_message.Message):
+    """A part of a serialized Frame with messages or requests. See peers/send_queue.py."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LANE_FIELD_NUMBER: _builtins.int
+    DATA_FIELD_NUMBER: _builtins.int
+    IS_LAST_FIELD_NUMBER: _builtins.int
+    lane: _builtins.int
+    """The fragments of different lanes may be interleaved."""
+    data: _builtins.bytes
+    is_last: _builtins.bool
+    def __init__(
+        self,
+        *,
+        lane: _builtins.int = ...,
+        data: _builtins.bytes = ...,
+        is_last: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "is_last", b"is_last", "lane", b"lane"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Fragment: _TypeAlias = Fragment  # noqa: Y015
 
 @_typing.final
 class Request(_message.Message):

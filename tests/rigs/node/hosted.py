@@ -115,8 +115,9 @@ class HostedNode(Node):
         await self.kill()
         return await self.started(self.clock, self.disk)
 
-    def send(self, node, messages):
+    def send(self, node, messages, lanes):
         """Discard the replicas' messages to other nodes."""
+        return ()
 
     @property
     def parent(self):

@@ -291,8 +291,7 @@ class Life:
         self._advance()
 
     def _finish(self, ready: Ready) -> None:
-        if ready.promise is not None:
-            self.replica.synced(ready.promise)
+        self.replica.synced(ready.promise)
         for send in ready.after_sync:
             self._send(send)
         if self.crash_point is Boundary.BEFORE_APPLY:

@@ -93,7 +93,7 @@ def _config(random: Random) -> PaxosConfig:
         election_timeout_s=election_timeout_s,
         window_entries=random.choice((1, 4, 64)),
         window_bytes=random.choice((64, 8 << 20)),
-        resend_bytes=random.choice((64, 1 << 20)),
+        accept_bytes=random.choice((64, 1 << 20)),
         election_lag_entries=(lag_entries := random.choice((1, 20, 10_000))),
         election_deferral_timeouts=0 if lag_entries > 20 else 3,  # Candidates that are far behind must win too.
     )

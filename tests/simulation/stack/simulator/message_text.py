@@ -29,6 +29,8 @@ def _messages(data: bytes) -> Iterator[str]:
     for frame in FrameReader().feed(data):
         if frame.HasField("hello"):
             yield f"Hello {frame.hello.self.node}"
+        if frame.HasField("fragment"):
+            yield f"Fragment of lane {frame.fragment.lane} with {len(frame.fragment.data)} bytes"
         for message in frame.messages:
             group, _, _, decoded = decode(message)
             yield f"{decoded} of group {group}"

@@ -74,7 +74,7 @@ class Frames(Network[Letter]):
     def send(self, source: int, target: int, message: Letter) -> None:
         conditions, link = self.conditions, (source, target)
         rough = conditions.loss or conditions.duplicate or conditions.straggle or self._flickers(link)
-        if (rough or link in self.unheard) and message.is_rpc:
+        if (rough or link in self.unheard) and message.relies_on_tcp:
             self._send_rpc(link, message)
         elif link in self.unheard and not message.is_hello:
             self._trace.count(Fault.BARE_QUORUM)
@@ -86,7 +86,7 @@ class Frames(Network[Letter]):
             super().send(source, target, message)
 
     def _send_rpc(self, link: Link, message: Letter) -> None:
-        """Requests and responses rely on TCP, so one of their frames is lost only together with its connection.
+        """Requests, responses and fragments rely on TCP, so such a frame is lost only together with its connection.
 
         Steps of two-phase commit are also delivered late and repeatedly, as relays and older releases may deliver them.
         """

@@ -124,9 +124,12 @@ class Letter:
         return describe("frame", self.data)
 
     @property
-    def is_rpc(self) -> bool:
-        """Whether the frame carries requests, cancellations or responses."""
-        return any(frame.requests or frame.cancellations or frame.responses for frame in FrameReader().feed(self.data))
+    def relies_on_tcp(self) -> bool:
+        """Whether the frame carries requests, cancellations, responses or a fragment."""
+        return any(
+            frame.requests or frame.cancellations or frame.responses or frame.HasField("fragment")
+            for frame in FrameReader().feed(self.data)
+        )
 
     @property
     def has_steps(self) -> bool:

@@ -23,6 +23,7 @@ from unittest.mock import patch
 
 from ostraka.errors import OstrakaError
 from ostraka_server.config import Log
+from ostraka_server.gateway.routing import SYSTEM_GROUP
 from ostraka_server.paxos.messages import Accept, Decided, Message
 from ostraka_server.shard.group import Group
 from tests.simulation.faults import Fault
@@ -149,7 +150,7 @@ class Run:
         for prefix in self._prefixes[1:]:
             await admin.split(prefix)
         await admin.prefer_leaders([first.config.zone])
-        await cluster.until(lambda: all(map(first.leads_group, cluster.group_numbers)), 60.0)
+        await cluster.until(lambda: all(map(first.leads_group, set(cluster.group_numbers) - {SYSTEM_GROUP})), 60.0)
         await cluster.until_caught_up()
 
         slow = replace(plan.distance, bytes_per_s=plan.distance.bytes_per_s * plan.slow_share)
@@ -192,7 +193,7 @@ class Run:
         put_s = plan.value_bytes / distance.bytes_per_s + distance.round_trip_s * (2 if distance.loss else 1)
         put_s *= 1 + plan.is_writer_remote
         possible = min(distance.bytes_per_s, callers * plan.value_bytes / put_s)
-        rate = self._written_bytes / (cluster.now - began - put_s)
+        rate = self._written_bytes / (cluster.now - began)
         self.trace.note(f"- the writer got {rate / possible:.0%} of the possible rate")
         if rate < RATE_SHARE_MIN * possible:
             raise Violation("B5", f"the writer got {rate / 1e6:.2f} MB/s of {possible / 1e6:.2f}")

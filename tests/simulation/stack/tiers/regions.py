@@ -2,8 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
+from random import Random
+from unittest.mock import patch
 
+from ostraka_server.paxos import follower
+from ostraka_server.peers import send_queue
 from tests.simulation.faults import Fault
 from tests.simulation.recorder import Recorder
 from tests.simulation.stack.injectors.withheld_plans import Withholding
@@ -24,6 +30,7 @@ class RegionsTier:
 
     def draw(self, seed: int, always: frozenset[Fault] = frozenset()) -> StackPlan:
         plan = with_fewer_splits(_TIERS[seed % len(_TIERS)].draw(seed, always))
+        plan = replace(plan, operations_per_s=plan.operations_per_s / 2)
         random = plan.random("distance")
         distance = Distance(
             round_trip_s=random.choice((0.002, 0.04, 0.12)),
@@ -33,4 +40,16 @@ class RegionsTier:
         return replace(plan, distance=distance, members=max(3, plan.members), zones=3, paxos=USUAL_PAXOS)
 
     def run(self, plan: StackPlan, recorder: Recorder | None = None) -> Outcome:
-        return _TIERS[plan.seed % len(_TIERS)].run(plan, recorder)
+        with _small_windows(plan.random("windows")):
+            return _TIERS[plan.seed % len(_TIERS)].run(plan, recorder)
+
+
+@contextmanager
+def _small_windows(random: Random) -> Iterator[None]:
+    """In half of the runs, let the small values of these workloads be queued, fragmented, withheld and dropped."""
+    with ExitStack() as stack:
+        if random.random() < 0.5:
+            stack.enter_context(patch.multiple(send_queue, BACKLOG_BYTES_MIN=300, SHARE_BYTES_MIN=100))
+            stack.enter_context(patch.object(send_queue, "QUEUED_BYTES_MAX", random.choice((20_000, 1 << 20))))
+            stack.enter_context(patch.object(follower, "AHEAD_ENTRIES_MAX", random.choice((16, 128))))
+        yield

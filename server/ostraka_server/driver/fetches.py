@@ -1,0 +1,70 @@
+"""Sends decided entries to a replica that catches up, at the rate of its link instead of one batch per round trip.
+
+Rule 1. A fetch acknowledges all entries before its first slot. It is answered with up to `BATCHES_PER_FETCH` batches
+that follow those in flight, so the amount in flight grows for as long as the link is not the limit.
+Rule 2. No further batch is sent while `IN_FLIGHT_BYTES_MAX` are in flight. An older release gets one batch at a time.
+Rule 3. A fetch that acknowledges nothing is a repetition. The entries are sent again only if they had time to arrive.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Sequence
+from math import inf
+
+from ostraka_server.paxos import ServeDecided
+from ostraka_server.paxos.messages import Decided
+from ostraka_server.values import Entry
+
+BATCHES_PER_FETCH = 3
+"""It bounds the reads of the log in one iteration of the driver."""
+
+IN_FLIGHT_BYTES_MAX = 8 << 20
+"""Half of what the receiver's inbox holds."""
+
+
+class FetchStream:
+    """The batches of one group that are in flight to one replica."""
+
+    def __init__(self, read: Callable[[int, int], Sequence[Entry]], arrival_s: float) -> None:
+        """Create the stream. `read(first, through)` returns one batch, which arrives `arrival_s` after it has left."""
+        self._read = read
+        self._arrival_s = arrival_s
+        self._in_flight = deque[tuple[int, int]]()
+        """The first slot and the payload bytes of each batch."""
+        self._next_slot = 0
+        self._epoch = 0
+        self._sent_at = -inf
+
+    def respond(self, fetch: ServeDecided, now: float, last_queued_at: float) -> list[Decided]:
+        """Return the batches to send. `last_queued_at` is the latest time at which one was waiting for the link."""
+        in_flight = self._in_flight
+        if fetch.ballot.epoch != self._epoch:  # The replica has discarded the entries after a seal.
+            self._epoch = fetch.ballot.epoch
+            in_flight.clear()
+        elif in_flight and fetch.first <= in_flight[0][0]:
+            if now < max(self._sent_at, last_queued_at) + self._arrival_s:
+                return []
+            in_flight.clear()
+
+        while in_flight and in_flight[0][0] != fetch.first:
+            in_flight.popleft()
+        if not in_flight:
+            self._next_slot = fetch.first
+
+        batches = list[Decided]()
+        for _ in range(BATCHES_PER_FETCH if fetch.is_pipelined else 1):
+            if self._next_slot > fetch.through or sum(size for _, size in in_flight) >= IN_FLIGHT_BYTES_MAX:
+                break
+            entries = tuple(self._read(self._next_slot, fetch.through))
+            if not entries:  # The log has lost this slot.
+                break
+            batches.append(Decided(fetch.ballot, self._next_slot, entries, fetch.through))
+            in_flight.append((self._next_slot, sum([len(entry.payload) for entry in entries])))
+            self._next_slot += len(entries)
+            self._sent_at = now
+        return batches
+
+    def has_sent(self, slot: int) -> bool:
+        """Return whether the entries through `slot` have been sent."""
+        return self._next_slot > slot

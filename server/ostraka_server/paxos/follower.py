@@ -1,0 +1,114 @@
+"""A leader's record of the entries that it has sent to one follower, so that it sends each of them once.
+
+The record affects only which messages are sent. If the network reorders messages, an entry may be sent again.
+
+Rule 1: An entry is in flight until the follower votes for it or it is known to be lost. Time alone proves no loss.
+Rule 2: An entry is lost if the follower votes for one that was sent later, or if it acknowledges a later heartbeat
+while it has no votes to sync. A heartbeat that has overtaken entries in the sender's queue proves nothing.
+Rule 3: A follower is sent no more than it can hold above a gap in its log (`acceptor.py`). At that limit, the leader
+pauses until half of it is free, and the follower fetches what is decided meanwhile. This bounds the memory for a slow
+follower, and leaves few large gaps instead of many small ones.
+Rule 4: The response to a fetch leaves out the entries that the follower holds or is about to receive.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from math import inf
+
+from ostraka_server.paxos.acceptor import AHEAD_BYTES_MAX, AHEAD_ENTRIES_MAX
+from ostraka_server.paxos.messages import HeartbeatAck
+from ostraka_server.values import Entry
+
+
+class Follower:
+    """The replication to one follower under one ballot."""
+
+    def __init__(self, decided_through: int, sync_s: float) -> None:
+        """Assume that the follower has the leader's decided prefix, until its first acknowledgement.
+
+        `sync_s` is the time that a follower gets for a sync if its release does not report whether it is syncing.
+        """
+        self.in_flight: dict[int, int] = {}
+        """The slots in flight, in the order of sending. Each has the nonce of the last heartbeat before it."""
+        self.overtaken_nonce = -1
+        """The nonce of the last heartbeat that may have overtaken entries."""
+        self._sync_s = sync_s
+        self._has_through = decided_through
+        """The follower has decided or accepted all slots through this one."""
+        self._sizes: dict[int, int] = {}
+        """The payload bytes of the later slots that are in flight or accepted."""
+        self._bytes = 0
+        self._is_paused = False
+        self._acknowledged_nonce = 0
+        self._syncing = 0, -inf
+        """For an older release, an acknowledged nonce and the time by which all entries before it must be synced."""
+
+    def take(self, entries: Sequence[Entry], nonce: int) -> Sequence[Entry]:
+        """Return the first entries, as many as the follower has room for, and count them as in flight."""
+        for index, entry in enumerate(entries):
+            size = len(entry.payload)
+            if (ahead := entry.slot - self._has_through) > 1:  # The next slot is always accepted.
+                self._is_paused |= ahead > AHEAD_ENTRIES_MAX or self._bytes + size > AHEAD_BYTES_MAX
+                if self._is_paused:
+                    return entries[:index]
+            self.in_flight[entry.slot] = nonce
+            self._sizes[entry.slot] = size
+            self._bytes += size
+        return entries
+
+    def voted(self, slots: Iterable[int]) -> None:
+        """Record the follower's votes."""
+        for slot in slots:
+            if slot in self.in_flight:
+                while (earliest := next(iter(self.in_flight))) != slot:
+                    self._forget(earliest)
+                del self.in_flight[slot]
+        self._advance()
+
+    def acknowledged(self, ack: HeartbeatAck, decided_through: int, now: float) -> None:
+        """Record the acknowledgement of a heartbeat. `decided_through` is the leader's."""
+        through = min(ack.decided_through, decided_through)  # The leader needs votes for all later slots.
+        if through > self._has_through or not self._acknowledged_nonce:
+            self._has_through = through
+            for slot in [slot for slot in self._sizes if slot <= through]:
+                self._forget(slot)
+            self._advance()
+        self._acknowledged_nonce = max(self._acknowledged_nonce, ack.nonce)
+
+        if self.in_flight and (settled := self._settled_nonce(ack, now)) > self.overtaken_nonce:
+            for slot in [slot for slot, nonce in self.in_flight.items() if nonce < settled]:
+                self._forget(slot)
+
+        if self._is_paused:
+            missing = decided_through - self._has_through
+            self._is_paused = missing > 0 and (2 * missing > AHEAD_ENTRIES_MAX or 2 * self._bytes > AHEAD_BYTES_MAX)
+
+    def fetch_through(self, first: int, decided_through: int) -> int | None:
+        """Return the last slot to send for a fetch from `first` on, or None if that slot was merely overtaken."""
+        was_sent = first <= self._has_through or first in self._sizes
+        if was_sent and self._acknowledged_nonce <= self.overtaken_nonce:
+            return None
+
+        # If the first slot was lost without other evidence so far, the later ones in flight probably were too.
+        held = self._sizes.keys() - self.in_flight.keys() if first in self.in_flight else self._sizes.keys()
+        return min([decided_through, *(slot - 1 for slot in held if slot > first)])
+
+    def _settled_nonce(self, ack: HeartbeatAck, now: float) -> int:
+        """Return a nonce such that the follower has voted for all entries that it received before it, or 0."""
+        if ack.is_syncing is not None:
+            return 0 if ack.is_syncing else ack.nonce
+        nonce, synced_by = self._syncing
+        if now < synced_by:
+            return 0
+        self._syncing = ack.nonce, now + self._sync_s
+        return nonce
+
+    def _advance(self) -> None:
+        while (slot := self._has_through + 1) in self._sizes and slot not in self.in_flight:
+            self._bytes -= self._sizes.pop(slot)
+            self._has_through = slot
+
+    def _forget(self, slot: int) -> None:
+        self.in_flight.pop(slot, None)
+        self._bytes -= self._sizes.pop(slot)

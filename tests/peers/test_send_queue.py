@@ -1,0 +1,137 @@
+"""Tests that bulk data shares a connection fairly, fills it, and does not delay small messages."""
+
+from __future__ import annotations
+
+import itertools
+import socket
+import sys
+from types import SimpleNamespace
+
+import pytest
+
+from ostraka_server.peers import send_queue
+from ostraka_server.peers.frames import FrameReader, MalformedFrame
+from ostraka_server.peers.send_queue import BACKLOG_BYTES_MIN, BACKLOG_S, REQUESTS, Reassembler, SendQueue
+from ostraka_server.peers.sockets import unsent_in_kernel
+from ostraka_server.wire.replica_pb2 import Fragment, Frame
+from tests.rigs.clocks import ManualClock
+
+RATE = 2_000_000
+
+
+class Link:
+    """A queue in front of a socket that sends `RATE` bytes per second."""
+
+    def __init__(self, *, may_fragment=True):
+        self.written_bytes = self.untransmitted_bytes = self.backlog_max = 0
+        self.is_full = self.is_closed = False
+        self.frames = []
+        self.clock = ManualClock()
+        self.queue = SendQueue(self, self.clock, itertools.count(1).__next__)
+        self.queue.may_fragment = may_fragment
+
+    def write(self, frame):
+        if not self.is_full:
+            self.frames += FrameReader().feed(frame)
+            self.written_bytes += len(frame)
+            self.untransmitted_bytes += len(frame)
+            self.backlog_max = max(self.backlog_max, self.untransmitted_bytes)
+        return not self.is_full
+
+    def close(self):
+        self.is_closed = True
+
+    def send(self, lane, *messages):
+        for message in messages:
+            self.queue.add(lane, Frame(messages=[message]))
+        self.queue.flush()
+
+    def run(self, seconds, step_s=0.002):
+        for _ in range(round(seconds / step_s)):
+            self.untransmitted_bytes = max(0, self.untransmitted_bytes - round(RATE * step_s))
+            self.clock.advance(step_s)
+
+    def received(self):
+        reassembler = Reassembler()
+        frames = [reassembler.add(each.fragment) if each.HasField("fragment") else each for each in self.frames]
+        return [message for frame in frames if frame is not None for message in frame.messages]
+
+
+def test_a_large_message_fills_the_link_with_a_short_backlog():
+    link = Link()
+    link.send(1, bytes(RATE))
+    link.run(1.02)
+    assert (link.received(), link.untransmitted_bytes, link.queue.queued_bytes) == ([bytes(RATE)], 0, 0)
+    assert link.backlog_max < 1.3 * BACKLOG_S * RATE
+
+
+def test_long_iterations_of_the_event_loop_do_not_throttle_the_link():
+    link = Link()
+    link.send(1, bytes(2 * RATE))
+    link.run(2.0, step_s=0.1)
+    assert link.written_bytes > 0.7 * 2 * RATE
+
+
+def test_lanes_keep_their_order_and_overtake_each_other():
+    link = Link()
+    link.send(1, b"a" * 500_000, b"b")
+    link.send(2, b"c" * 100_000)
+    link.send(REQUESTS, b"d")
+    link.run(0.4)
+    assert link.received() == [b"d", b"c" * 100_000, b"a" * 500_000, b"b"]
+    assert [frame.sequence for frame in link.frames] == list(range(1, len(link.frames) + 1))
+
+
+def test_an_older_release_gets_whole_frames_one_at_a_time():
+    link = Link(may_fragment=False)
+    link.send(1, bytes(200_000), bytes(200_000))
+    assert len(link.frames) == 1
+    link.run(0.2)
+    assert [list(frame.messages) for frame in link.frames] == [[bytes(200_000)]] * 2
+
+
+def test_nothing_bypasses_a_backlog_and_a_pause_resets_the_rate():
+    link = Link()
+    link.send(1, bytes(RATE // 2))
+    assert not link.queue.may_bypass(1)
+    link.run(0.51)
+    assert link.queue.may_bypass(BACKLOG_BYTES_MIN + 1)
+    link.run(0.5)
+    assert not link.queue.may_bypass(BACKLOG_BYTES_MIN + 1)
+
+
+def test_the_longest_lane_is_dropped_except_for_requests_and_a_frame_that_has_begun(monkeypatch):
+    monkeypatch.setattr(send_queue, "QUEUED_BYTES_MAX", 600_000)
+    link = Link()
+    link.send(1, *[b"a" * 100_000] * 3)
+    link.send(2, b"b")
+    link.send(REQUESTS, b"c" * 400_000)
+    assert link.queue.drop_excess() == 2
+    link.run(0.4)
+    assert link.received() == [b"b", b"a" * 100_000, b"c" * 400_000]
+
+
+def test_a_frame_that_cannot_be_written_closes_the_connection():
+    link = Link()
+    link.is_full = True
+    link.send(REQUESTS, b"a")
+    assert (link.is_closed, link.queue.queued_bytes) == (True, 0)
+
+
+@pytest.mark.parametrize("limit", ["UNFINISHED_BYTES_MAX", "UNFINISHED_LANES_MAX"])
+def test_unfinished_frames_are_limited(monkeypatch, limit):
+    monkeypatch.setattr(send_queue, limit, 1)
+    reassembler = Reassembler()
+    assert reassembler.add(Fragment(lane=1, data=b"a")) is None
+    with pytest.raises(MalformedFrame, match="unfinished"):
+        reassembler.add(Fragment(lane=2, data=b"a"))
+
+
+def test_linux_reports_the_bytes_that_wait_for_a_peer_that_does_not_read():
+    with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()) as sender:
+        transport = SimpleNamespace(get_extra_info={"socket": sender}.get)
+        assert unsent_in_kernel(transport) == 0
+        sender.setblocking(False)
+        written = sender.send(bytes(16 << 20))
+        assert (0 < unsent_in_kernel(transport) <= written) == (sys.platform == "linux")
+    assert unsent_in_kernel(transport) == 0

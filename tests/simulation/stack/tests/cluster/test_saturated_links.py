@@ -1,0 +1,76 @@
+"""Tests of replication over distant, slow and lossy links, with the default settings. See `tiers/links.py`."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from ostraka_server.driver import driver
+from ostraka_server.gateway.routing import FIRST_GROUP
+from tests.simulation.stack.simulator.cluster import Cluster, run
+from tests.simulation.stack.simulator.sites import MBIT, Distance
+from tests.simulation.stack.tiers.links import SETTINGS, LinksPlan, LinksTier, repeated_entries
+from tests.simulation.stack.tiers.regions import RegionsTier
+
+pytestmark = pytest.mark.deep
+
+PLANS = {
+    "100 Mbit/s and 120 ms": LinksPlan(distance=Distance(0.12, 100 * MBIT), value_bytes=50_000, duration_s=1.5),
+    "a value takes an election timeout": LinksPlan(distance=Distance(0.04, 10 * MBIT, 0.01), value_bytes=1_000_000),
+    "a slow follower": LinksPlan(
+        distance=Distance(0.04, 100 * MBIT), value_bytes=500_000, duration_s=1.5, slow_share=0.2
+    ),
+    "four shards": LinksPlan(distance=Distance(0.04, 30 * MBIT), value_bytes=500_000, duration_s=1.5, shards=4),
+}
+
+
+@pytest.mark.parametrize("name", PLANS)
+def test_a_saturated_link_is_used_well_and_disturbs_nothing(name):
+    assert LinksTier().run(PLANS[name]).failure is None
+
+
+def test_a_cluster_across_regions_recovers_from_faults():
+    tier = RegionsTier()
+    assert tier.run(tier.draw(3)).failure is None
+
+
+def test_a_restarted_replica_fetches_each_entry_once_at_the_rate_of_its_link(monkeypatch):
+    monkeypatch.setattr(driver, "DECIDED_BYTES_MAX", 100_000)  # One batch per round trip would take 8 s.
+
+    async def scenario(cluster: Cluster) -> None:
+        client = cluster.client(near=cluster.must_lead)
+        follower = cluster.followers[0]
+        follower.kill()
+        for number in range(60):
+            await client.put(f"key {number}", bytes(100_000))
+        goal = cluster.must_lead.up.replicas.groups[FIRST_GROUP].machine.applied_slot
+
+        with repeated_entries() as repeated:
+            follower.start()
+            await cluster.until_serves(follower)
+            group = follower.up.replicas.groups[FIRST_GROUP]
+            await cluster.until(lambda: group.replica.leader is not None, 5.0)
+            began = cluster.now
+            while group.machine.applied_slot < goal:
+                await client.put("other", "value")
+                assert cluster.now - began < 1.6
+            await cluster.until_caught_up()
+        assert not repeated
+
+    run(scenario, distance=Distance(0.12, 100 * MBIT), **SETTINGS)
+
+
+def test_a_leader_that_dies_with_a_full_window_is_replaced_promptly():
+    async def scenario(cluster: Cluster) -> None:
+        leader = cluster.must_lead
+        client = cluster.client(near=leader, timeout=10.0)
+        await client.put("key", "value")
+        puts = asyncio.gather(*(client.put(f"key {number}", bytes(500_000)) for number in range(20)))
+        await cluster.sleep(0.5)
+
+        leader.kill()
+        await cluster.until(lambda: cluster.leader is not None, 2.0)
+        await puts
+
+    run(scenario, distance=Distance(0.12, 100 * MBIT), **SETTINGS)
