@@ -57,11 +57,12 @@ class Member(HostedNode):
     def stores(self):
         return sorted(number for number, factory in self.disk.factories.items() if number and factory.size)
 
-    def send(self, name, messages):
+    def send(self, name, messages, lanes):
         self.sent += [(to, message) for data in messages for _, _, to, message in codec.decode_all(data)]
         receiver = self._nodes[self._nodes.directory.named(name).id]
         if receiver.running and not self._nodes.drops(self, receiver):
             asyncio.get_running_loop().call_soon(receiver.replicas.receive, self.record, messages)
+        return ()
 
 
 class Nodes(dict):

@@ -119,6 +119,9 @@ class HostedNode(Node):
         """Discard the replicas' messages to other nodes."""
         return ()
 
+    def last_queued_at(self, node, lane):
+        return float("-inf")
+
     @property
     def parent(self):
         return self.replicas.hosted[FIRST_GROUP]

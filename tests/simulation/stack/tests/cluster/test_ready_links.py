@@ -123,7 +123,7 @@ def test_the_survivors_stay_ready_and_can_restart_while_a_node_is_down(fault):
         elif fault == "partitioned":
             cluster.cut_off([down], 1000.0)
         else:  # Its connections stay open, but it sends nothing.
-            down.up.node.peers.send = down.up.node.peers.send_report = lambda *_: None
+            down.up.node.peers.send = down.up.node.peers.send_report = lambda *_: ()
         await holds(cluster, {leader: True, other: True}, SETTLED_S)
         await other.stop()
         other.start()
