@@ -332,8 +332,10 @@ class _Client(Http2Client):
             if not isinstance(rpc := stream.receiver, Rpc):
                 assert len(rpc._unread) <= unread_bytes_max, "a stream buffers too much"
                 continue
-            assert len(rpc._buffer) + stream.window <= rpc.reserved_bytes + AHEAD_BYTES_MAX, "a window is too large"
-            assert len(rpc._buffer) <= rpc.reserved_bytes + unread_bytes_max, "a stream buffers too much"
+            assert len(rpc._buffer) + stream.window <= rpc.reserved_bytes + rpc.ahead_bytes, "a window is too large"
+            extra_bytes = rpc.ahead_bytes - AHEAD_BYTES_MAX
+            assert 0 <= extra_bytes <= connection.server.read_ahead_bytes <= LIMITS.calls_in_flight_bytes_max
+            assert len(rpc._buffer) <= rpc.reserved_bytes + extra_bytes + unread_bytes_max, "a stream buffers too much"
 
     async def finish(self, port: MemoryPort) -> None:
         """Behave well from now on, and check that every RPC then ends, unless its handler is sleeping."""

@@ -7,9 +7,9 @@ from typing import NamedTuple
 from ostraka_server.config import Limits
 
 AHEAD_BYTES_MAX = 32 << 10
-"""The flow-control window of a stream: how much a client may send beyond the message that is being read.
+"""The initial flow-control window of a stream: how much a client may send beyond the message that is being read.
 
-Admission control cannot see the data in the window, so it holds only milliseconds of work.
+Admission control cannot see the data in the window, so it grows only for a stream that is being read quickly.
 """
 
 METADATA_BYTES_MAX = 16 << 10

@@ -8,6 +8,8 @@ Rule 5. A stream's window grows only through `grant`. That is what bounds the me
 connection is replenished as soon as data arrives.
 Rule 6. After `widen`, streams may borrow beyond their windows, until `grant` repays that. The offer is withdrawn when
 they have borrowed `BORROWED_BYTES_MAX` together. At most the connection's window can be in flight by then.
+Rule 7. A slow upload is acknowledged every `ACKNOWLEDGE_S`. The client's pings wait behind its data, so it would
+otherwise take the server for dead.
 """
 
 from __future__ import annotations
@@ -42,6 +44,8 @@ BORROWED_BYTES_MAX: Final = 4 << 20
 
 PROGRESS_BYTES: Final = 16 << 10
 """The amount of unsent data that has to move to count as progress."""
+
+ACKNOWLEDGE_S: Final = 1.0
 
 BLOCK_FRAMES_MAX: Final = 64
 """The maximum number of frames into which one block of headers may be divided."""
@@ -154,6 +158,7 @@ class Http2:
         self._window = self._initial_window = frames.DEFAULT_WINDOW_BYTES
         self._frame_bytes_max = frames.DEFAULT_FRAME_BYTES
         self._unacknowledged = 0
+        self._acknowledge_at = inf
         self._early_bytes = max(0, frames.DEFAULT_WINDOW_BYTES - settings.window_bytes)
         """How far a client that has not seen the settings yet may exceed a stream's window."""
         self._extra_bytes = 0
@@ -463,8 +468,11 @@ class Http2:
 
     def _on_data(self, flags: int, number: int, payload: bytes) -> None:
         stream, data = self._find(number), frames.unpadded(payload) if flags & PADDED else payload
+        if not self._unacknowledged:
+            self._acknowledge_at = self._now + ACKNOWLEDGE_S
         self._unacknowledged += len(payload)
-        if self._unacknowledged >= CONNECTION_WINDOW_BYTES // 4:
+        is_overdue = self._now >= self._acknowledge_at and self._unacknowledged >= frames.DEFAULT_FRAME_BYTES
+        if is_overdue or self._unacknowledged >= CONNECTION_WINDOW_BYTES // 4:
             self._emit_number(frames.WINDOW_UPDATE, 0, self._unacknowledged)
             self._unacknowledged = 0
         if stream is None:

@@ -24,7 +24,7 @@ from ostraka_server.config import Limits
 from tests.rigs import http2_client as h2
 from tests.rigs.clocks import VirtualClock, virtual_time
 from tests.rigs.http2_client import END_STREAM, Http2Client, message
-from tests.rigs.memory_port import METHODS, UNARY, MemoryPort
+from tests.rigs.memory_port import METHODS, UNARY, UPLOAD, MemoryPort
 
 LARGE = message(bytes(100_000))
 ROOM_FOR_TWO = Limits(calls_in_flight_bytes_max=2 * len(LARGE))
@@ -221,4 +221,56 @@ async def test_e10_large_windows_end_when_their_data_is_not_read(
             assert (await client.response(stream)).messages == [LARGE[5:]]
     else:
         assert client.responses[streams[-1]].reset == h2.FLOW_CONTROL_ERROR
+    await port.close()
+
+
+async def upload_from_afar(port: MemoryPort, client: Http2Client, request: bytes, round_trips: int) -> int:
+    """Fill the window of a new stream with requests once in every 120 ms, and return the last window."""
+    stream = client.start(UPLOAD)
+    sent = 0
+    for _ in range(round_trips):
+        window = client.send_window(stream)
+        send_now(client, stream, (request * (window // len(request) + 2))[sent % len(request) :][:window])
+        sent += window
+        await port.clock.sleep(0.12)
+        await client.call(UNARY, b"")
+    return client.send_window(stream)
+
+
+@pytest.mark.deep
+@pytest.mark.parametrize(("size", "round_trips"), [(4000, 9), (50_000, 9), (1 << 20, 6)])
+@virtual_time
+async def test_e11_a_distant_stream_gets_a_large_window(clock: VirtualClock, size: int, round_trips: int) -> None:
+    port = MemoryPort(clock)
+    assert await upload_from_afar(port, await port.client(), message(bytes(size)), round_trips) > 5_000_000
+    await port.close()
+
+
+@virtual_time
+async def test_e11_a_stream_that_is_read_slowly_keeps_a_small_window(clock: VirtualClock) -> None:
+    port = MemoryPort(clock)
+    await upload_from_afar(port, await port.client(), message(b"s" * 4000), 20)
+    assert port.server.read_ahead_bytes == 0
+    await port.close()
+
+
+@virtual_time
+async def test_e11_the_windows_of_all_streams_are_bounded(clock: VirtualClock) -> None:
+    port = MemoryPort(clock, ROOM_FOR_TWO)
+    client = await port.client()
+    windows = [await upload_from_afar(port, client, message(bytes(16_000)), 1) for _ in range(20)]
+    assert 0 < sum(windows) - 20 * AHEAD_BYTES_MAX <= ROOM_FOR_TWO.calls_in_flight_bytes_max
+    await port.close()
+
+
+@virtual_time
+async def test_a_slow_upload_gets_signs_of_life(clock: VirtualClock) -> None:
+    port = MemoryPort(clock)
+    client = await port.client()
+    stream = await begin_large(port, client)
+    window = client.send_window(0)
+
+    await clock.sleep(1.1 * protocol.ACKNOWLEDGE_S)
+    client.send_data(stream, bytes(h2.FRAME_BYTES))
+    await client.until(lambda: client.send_window(0) >= window)
     await port.close()

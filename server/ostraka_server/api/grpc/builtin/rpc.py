@@ -20,6 +20,7 @@ from ostraka.v1.exchange_pb2 import Error
 from ostraka_server.api.capacity import WAITING_METHODS
 from ostraka_server.api.grpc.builtin import wire
 from ostraka_server.api.grpc.builtin.inflater import Inflater
+from ostraka_server.api.grpc.builtin.read_ahead import ReadAhead
 from ostraka_server.api.grpc.builtin.wire import PREFIX, RpcFailure
 from ostraka_server.api.grpc.context import Metadata, Metered, abort, status_code, trailers_of
 from ostraka_server.api.grpc.policy import AHEAD_BYTES_MAX, METADATA_BYTES_MAX
@@ -71,6 +72,7 @@ class Rpc(Metered):
         "_on_delivery",
         "_parts",
         "_path",
+        "_read_ahead",
         "_readable",
         "_stream",
         "_task",
@@ -97,6 +99,7 @@ class Rpc(Metered):
         self._writable: asyncio.Future[None] | None = None
         self._parts: deque[bytes] | None = None
         """The rest of a response that was given in parts."""
+        self._read_ahead: ReadAhead | None = None
         self._backlog: Backlog | None = None
         self._on_delivery: Callable[[bool], None] | None = None
         self._path = named.get(b":path", b"")
@@ -113,6 +116,11 @@ class Rpc(Metered):
         timeout_s = wire.timeout_s(named[b"grpc-timeout"]) if b"grpc-timeout" in named else None
         self.deadline = inf if timeout_s is None else now + timeout_s
         self._task: asyncio.Task[None] | None = connection.server.start_task(self._run(named))
+
+    @property
+    def ahead_bytes(self) -> int:
+        """How much the client may send beyond the message that is being read."""
+        return AHEAD_BYTES_MAX if self._read_ahead is None else AHEAD_BYTES_MAX + self._read_ahead.extra_bytes
 
     def invocation_metadata(self) -> Sequence[tuple[str, str | bytes]]:
         if self._metadata is None:
@@ -219,6 +227,8 @@ class Rpc(Metered):
             self._is_over = True
             self._cancel()
         self._buffer, self._wants_data, self._task, self._parts = b"", False, None, None
+        if self._read_ahead is not None:
+            self._read_ahead.close()
         if self._backlog is not None:
             self._backlog.close()
         if self._on_delivery is not None:
@@ -350,21 +360,30 @@ class Rpc(Metered):
         self._check_size(size)
         end = PREFIX.size + size
         data = bytes(memoryview(buffer)[PREFIX.size : end]) if size > SMALL_BYTES else bytes(buffer[PREFIX.size : end])
-        self._buffer, self._wants_data = (b"", False) if is_only else (buffer[end:], True)
+        self._buffer, self._wants_data = (b"", False) if is_only else (_without_start(buffer, end), True)
         if is_compressed and size:  # Some clients also mark empty messages, which grpcio accepts.
             del buffer  # It holds a second copy of the message.
             data = await self._inflate(data)
         if self.reserved_bytes:
             self._connection.release(self)
-        if len(self._buffer) > AHEAD_BYTES_MAX:  # Admission control cannot see the requests that queue here.
-            self._http.narrow()
-            self._connection.flush_soon()
-        elif end > AHEAD_BYTES_MAX:
+        if is_only and end > AHEAD_BYTES_MAX:
             self._connection.server.expect_large_requests(self._connection, end)
-        if self._buffer:  # Otherwise the next read opens the window.
-            self._open_window(AHEAD_BYTES_MAX)
+        elif not is_only and not self._is_over:
+            self._adapt_window(end)
         parse = self._handler.request_deserializer
         return data if parse is None else parse(data)
+
+    def _adapt_window(self, size: int) -> None:
+        """Adapt the window of a stream of requests, whose handler has just read `size` bytes."""
+        if self._read_ahead is None:
+            self._read_ahead = ReadAhead(self._connection.server)
+        self._read_ahead.count(size, granted_bytes=len(self._buffer) + self._stream.window)
+
+        if len(self._buffer) > self.ahead_bytes:  # The stream has used a window that was meant for single requests.
+            self._http.narrow()
+            self._connection.flush_soon()
+        if self._buffer:  # Otherwise the next read opens the window.
+            self._open_window(self.ahead_bytes)
 
     async def _receive_message(self, *, is_only: bool) -> bool:
         """Wait until the buffer starts with a whole message. Return False if the client has sent its last one."""
@@ -381,9 +400,9 @@ class Rpc(Metered):
                         raise RpcFailure(StatusCode.INTERNAL, "the request ended in the middle of a message")
                     return False
                 if end <= AHEAD_BYTES_MAX:
-                    self._open_window(AHEAD_BYTES_MAX)
+                    self._open_window(self.ahead_bytes)
                 elif self._connection.reserve(self, end):
-                    self._open_window(end + AHEAD_BYTES_MAX)
+                    self._open_window(end + self.ahead_bytes)
                 self._readable = asyncio.get_running_loop().create_future()
                 await self._readable
         finally:
@@ -484,6 +503,14 @@ class Rpc(Metered):
         if self._code is None and not self._trailing:
             return wire.OK_TRAILERS
         return wire.trailers(self._code or StatusCode.OK, self._details, self._trailing)
+
+
+def _without_start(buffer: bytes | bytearray, size: int) -> bytes | bytearray:
+    """Remove a message from the buffer. A large rest is not copied, because it may hold thousands of messages."""
+    if isinstance(buffer, bytes) or len(buffer) - size <= SMALL_BYTES:
+        return buffer[size:]
+    del buffer[:size]
+    return buffer
 
 
 def _cancel_all(waiting: Sequence[asyncio.Future[None] | None]) -> None:

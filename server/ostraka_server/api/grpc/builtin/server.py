@@ -87,6 +87,8 @@ class BuiltinServer:
         """Held while a large compressed request is inflated."""
         self.reserved_bytes = 0
         """The size of the large requests that are being received."""
+        self.read_ahead_bytes = 0
+        """The total by which the windows of streams of requests have grown."""
         self.interceptor = services
         self.unsent = services.unsent
         self.incomplete_requests = 0

@@ -1,0 +1,49 @@
+"""Sizes the flow-control window of a stream of requests by the rate at which its handler reads them."""
+
+from __future__ import annotations
+
+from math import exp
+from typing import TYPE_CHECKING, Final
+
+from ostraka_server.api.grpc.policy import AHEAD_BYTES_MAX
+
+if TYPE_CHECKING:
+    from ostraka_server.api.grpc.builtin.server import BuiltinServer
+
+READ_AHEAD_S: Final = 0.5
+"""A window holds what the handler reads in about this time. It therefore grows if the round trip is shorter."""
+
+FREE_SHARE: Final = 8
+"""A stream gets at most an eighth of the memory that the other streams have left, which is 8 MiB by default."""
+
+
+class ReadAhead:
+    """The part of one stream's window that exceeds `AHEAD_BYTES_MAX`."""
+
+    __slots__ = ("_read_at", "_recent_bytes", "_server", "extra_bytes")
+
+    def __init__(self, server: BuiltinServer) -> None:
+        self.extra_bytes = 0
+        self._server = server
+        self._recent_bytes = 0.0
+        self._read_at = server.clock.now()
+
+    def count(self, size: int, *, granted_bytes: int) -> None:
+        """Record that a message was read. The client has been allowed `granted_bytes` more, which cannot be revoked."""
+        server = self._server
+        now = server.clock.now()
+        self._recent_bytes = self._recent_bytes * exp((self._read_at - now) / READ_AHEAD_S) + size
+        self._read_at = now
+
+        wanted = int(self._recent_bytes) if 2 * self._recent_bytes > AHEAD_BYTES_MAX else 0
+        if wanted or self.extra_bytes:
+            free = server.limits.calls_in_flight_bytes_max - server.read_ahead_bytes + self.extra_bytes
+            self._resize(max(min(wanted, free // FREE_SHARE), granted_bytes - AHEAD_BYTES_MAX))
+
+    def close(self) -> None:
+        """Return the memory of a stream that has ended."""
+        self._resize(0)
+
+    def _resize(self, extra_bytes: int) -> None:
+        self._server.read_ahead_bytes += extra_bytes - self.extra_bytes
+        self.extra_bytes = extra_bytes
