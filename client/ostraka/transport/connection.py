@@ -20,6 +20,7 @@ Rules:
    node. The connection attempt continues for up to `CONNECT_ATTEMPT_S`, so that a slow one succeeds for later calls.
 8. An idle connection can be lent to threads (`loan.py`). The next call from the event loop recalls it.
 9. A stream also retires when the client's token file has changed. A call whose old token is rejected can be retried.
+10. The renewal of a lease overtakes a long queue, and has twice the bounds of rule 6.
 """
 
 from __future__ import annotations
@@ -35,6 +36,7 @@ from typing import Final, TypeAlias, TypeVar
 
 from google.protobuf.message import DecodeError
 
+from ostraka._shared.renewals import is_renewal
 from ostraka.clock import Clock, Timer, next_turn
 from ostraka.errors import Status, to_wire
 from ostraka.transport import CONNECT_ATTEMPT_S, Stream, Transport, TransportError
@@ -173,11 +175,18 @@ class Connection:
         answer = self._loop.create_future()
         pending = Pending(next(self._ids), command, forwarded, elsewhere, deadline, answer)
         rejection = self._rejection(len(command))
+        is_long = self._queued_bytes + len(command) > FRAME_BYTES_MAX or len(self._queue) >= FRAME_CALLS_MAX
+        overtakes = (is_long or rejection is not None) and is_renewal(command)
+        if overtakes:
+            rejection = self._rejection(len(command), bounds_factor=2)
         if rejection is not None:
             answer.set_result(rejection)
             return pending
         self._unanswered[pending.id] = pending
-        self._queue.append(pending)
+        if overtakes:
+            self._queue.appendleft(pending)
+        else:
+            self._queue.append(pending)
         self._queued_bytes += len(command)
         self._wake.set()
         if deadline < self._expiry_at:
@@ -243,7 +252,7 @@ class Connection:
 
     # -- calls that end without the node's reply
 
-    def _rejection(self, size: int) -> Reply | None:
+    def _rejection(self, size: int, bounds_factor: int = 1) -> Reply | None:
         """Return the error for a call of `size` bytes that cannot be queued, or None if it can be."""
         if self._end_error is not None:
             return _ended_reply(self._end_error, sent=False)
@@ -251,9 +260,9 @@ class Connection:
             why = f"a request of {size} bytes exceeds the limit of {COMMAND_BYTES_MAX} bytes (COMMAND_BYTES_MAX)"
             return _failure(Status.INVALID_ARGUMENT, why, pb.TOO_LARGE)
         calls = max(len(self._unanswered), len(self._queue))  # The queue can hold withdrawn calls.
-        if calls - self.long_polls >= UNANSWERED_CALLS_MAX:
+        if (calls - self.long_polls) // bounds_factor >= UNANSWERED_CALLS_MAX:
             why = f"{UNANSWERED_CALLS_MAX} calls wait on this connection"
-        elif self._queued_bytes >= QUEUED_BYTES_MAX:
+        elif self._queued_bytes // bounds_factor >= QUEUED_BYTES_MAX:
             why = f"{QUEUED_BYTES_MAX} bytes wait to be sent on this connection"
         else:
             return None

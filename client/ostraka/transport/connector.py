@@ -39,6 +39,9 @@ ACCEPTED_PAUSES_S: Final = 0.1, 1.0
 REFUSED_PAUSES_S: Final = 0.05, 0.25
 """The bounds of the pause if nothing accepted the connection. They are short, so a restarted node is found quickly."""
 
+KERNEL_UNSENT_BYTES_MAX: Final = 128 << 10
+"""The unsent data above which the kernel accepts no more. Renewals and pings cannot overtake what it has accepted."""
+
 _Target = tuple[socket.AddressFamily, tuple[Any, ...]]
 """An address family, and a socket address of that family."""
 
@@ -152,6 +155,7 @@ class Connector:
                 process.keep_from_children(sock)
                 sock.setblocking(False)
                 sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                _limit_unsent(sock)
                 await loop.sock_connect(sock, target[1])
                 was_accepted, host = True, host_and_port(address)[0].partition("%")[0].removesuffix(".")
                 http2 = Http2(address, None if context is None else TlsSession(context, host))
@@ -222,3 +226,10 @@ def _repeated(backoff: _Backoff) -> TransportError:
 
 def _unavailable(message: str) -> TransportError:
     return TransportError(to_wire(Status.UNAVAILABLE, message))
+
+
+def _limit_unsent(sock: socket.socket) -> None:
+    """Apply `KERNEL_UNSENT_BYTES_MAX` if the system can. Data in flight does not count, so throughput is unaffected."""
+    if (option := getattr(socket, "TCP_NOTSENT_LOWAT", None)) is not None:
+        with suppress(OSError):
+            sock.setsockopt(socket.IPPROTO_TCP, option, KERNEL_UNSENT_BYTES_MAX)

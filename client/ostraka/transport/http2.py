@@ -390,7 +390,7 @@ class Http2:
                 return self.end(rpc, to_wire(Status.RESOURCE_EXHAUSTED, why))
             if len(partial) < (end := _PREFIX.size + size):
                 return
-            rpc.inbox.append(bytes(partial[_PREFIX.size : end]))
+            rpc.inbox.append(bytes(memoryview(partial)[_PREFIX.size : end]))
             del partial[:end]
 
     def _resume_sending(self) -> None:

@@ -1,7 +1,8 @@
 """Runs one HTTP/2 connection on the event loop, and checks with pings that its node is alive.
 
-Only bytes from the node end a silence. It continues when a call times out and when the connection is lent, so a dead
-connection is dropped even if every call on it has a short timeout.
+A silence ends when bytes arrive from the node, or when a full socket accepts more data, behind which a ping would wait.
+It continues when a call times out and when the connection is lent, so a dead connection is dropped even if every call
+on it has a short timeout.
 """
 
 from __future__ import annotations
@@ -46,6 +47,8 @@ class Link(asyncio.BufferedProtocol):
         self._reads = 0
         self._reads_at_start = 0
         """The value of `Http2.reads` when the latest call started."""
+        self._unsent_bytes = 0
+        """The size of the write buffer if nothing had left it since the last tick, or 0 if it was empty."""
         self._silent_s = 0.0
         self._has_pinged = False
         self._timer: Timer | None = None
@@ -225,6 +228,8 @@ class Link(asyncio.BufferedProtocol):
             return
         if (data := http2.data_to_send()) and not transport.is_closing():
             transport.write(data)
+            if self._unsent_bytes:
+                self._unsent_bytes += len(data)
         if http2.is_draining and not http2.rpcs:
             http2.fail(EOFError("the node closed the connection"))
         if http2.failure is not None:
@@ -247,8 +252,16 @@ class Link(asyncio.BufferedProtocol):
         if (reads := self._http2.reads) != self._reads:
             self._reads, self._silent_s, self._has_pinged = reads, 0.0, False
 
+    def _check_upload(self) -> None:
+        """End the silence if data that was waiting for the socket at the last tick has been sent."""
+        unsent_bytes = 0 if self._transport is None else self._transport.get_write_buffer_size()
+        if unsent_bytes < self._unsent_bytes:
+            self._silent_s = 0.0
+        self._unsent_bytes = unsent_bytes
+
     def _tick(self) -> None:
         self._check_for_life()
+        self._check_upload()
         if self._loan is None and not self._http2.rpcs and self._http2.reads != self._reads_at_start:
             self._timer = None
             return

@@ -5,7 +5,7 @@ import socket
 from contextlib import asynccontextmanager, suppress
 from itertools import pairwise
 
-from hyperframe.frame import PingFrame, SettingsFrame
+from hyperframe.frame import PingFrame, SettingsFrame, WindowUpdateFrame
 
 from ostraka.transport import EXCHANGE
 from ostraka.transport.http2 import Http2
@@ -26,7 +26,8 @@ async def connected(clock, *, responds):
 
     async def node():
         far.setblocking(False)
-        far.send(SettingsFrame().serialize())
+        far.send(SettingsFrame(settings={SettingsFrame.INITIAL_WINDOW_SIZE: 1 << 30}).serialize())
+        far.send(WindowUpdateFrame(0, 1 << 30).serialize())
         while True:
             await clock.sleep(STEP_S)
             with suppress(OSError):
@@ -95,3 +96,15 @@ async def test_loans_do_not_keep_a_dead_connection_open(clock):
             await clock.sleep(STEP_S)
         assert loans > 1
         assert len(pings) == 1
+
+
+@virtual_time
+async def test_a_slow_upload_keeps_the_connection_until_it_ends(clock):
+    async with connected(clock, responds=False) as (link, _):
+        rpc = await link.start(EXCHANGE)
+        await link.send(rpc, bytes(6 << 20))
+        assert clock.now() > DEAD_AFTER_S
+        assert link.status_of(rpc) is None
+
+        await clock.sleep(DEAD_AFTER_S + 2 * TICK_S)
+        assert "keepalive" in link.status_of(rpc).message
