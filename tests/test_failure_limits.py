@@ -44,8 +44,7 @@ from ostraka_server.api.etcd.waiters import Waiters
 from ostraka_server.api.http2.protocol import Http2, Settings
 from ostraka_server.calls import errors
 from ostraka_server.cluster.leader_balancer import LeaderBalancer
-from ostraka_server.config import Limits
-from ostraka_server.gateway import admission, shard_client
+from ostraka_server.gateway import shard_client
 from ostraka_server.hosting.space_recovery import SpaceRecovery
 from ostraka_server.hosting.stragglers import Stragglers
 from ostraka_server.paxos import PaxosConfig
@@ -273,17 +272,6 @@ async def deferred_election(clock, script):
     return await script.reaches(
         clock, lambda fails: not timer.defer(clock.now()) if fails else timer.hear_leader(clock.now())
     )
-
-
-@limit("admission._congested_since", 2)
-async def bursts_of_calls(clock, script):
-    gate = admission.Admission(Limits(), clock.now())
-
-    def admit(is_burst):
-        gate.in_flight = admission.MIN_CALLS if is_burst else 0
-        return gate.check_node(1, clock.now())
-
-    return await script.reaches(clock, admit, admission.WINDOW_S / 4)
 
 
 @limit("shard_client.stranded_since", 2)

@@ -7,6 +7,7 @@ from types import SimpleNamespace
 from google.protobuf.message import DecodeError
 
 from ostraka._shared import tokens
+from ostraka._shared.renewals import is_renewal
 from ostraka.v1.access_pb2 import ACCESS_ON, ADMIN, LOCK, READ, ChangePolicyRequest, ExplainRequest, ExplainResponse
 from ostraka.v1.common_pb2 import INVALID, TOO_LARGE
 from ostraka.v1.exchange_pb2 import Command, Reply
@@ -21,7 +22,6 @@ from ostraka_server.access.sentences import of_policy_changes
 from ostraka_server.admin.methods import AUDIENCES
 from ostraka_server.api.grpc.credentials import credentials_of
 from ostraka_server.calls.errors import RequestFailed
-from ostraka_server.gateway.admission import is_renewal
 from ostraka_server.wire.policy_pb2 import PolicyHead, PolicyPage
 from tests.fuzz.decoder import Decoder
 
@@ -84,7 +84,7 @@ def decoders() -> list[Decoder]:
             [Command(renew={"leases": [1]}).SerializeToString()], shape=Command, share=1,
         ),
         Decoder(
-            "command at an overloaded node", ("gateway.admission:is_renewal",), is_renewal,
+            "command at an overloaded node", ("ostraka._shared.renewals:is_renewal",), is_renewal,
             [Command(renew={"leases": [1]}).SerializeToString()], shape=Command, share=1,
         ),
         Decoder(

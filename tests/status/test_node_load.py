@@ -8,7 +8,7 @@ from ostraka.errors import Status, to_wire
 from ostraka.v1.common_pb2 import NO_LEADER
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka.v1.load_pb2 import LoadReport
-from ostraka_server.gateway.admission import MIN_CALLS
+from ostraka_server.config import Limits
 from ostraka_server.status.node_load import MEASURE_INTERVAL_S
 from tests.status.measured_node import Node
 
@@ -19,7 +19,7 @@ def test_utilization_is_that_of_the_busiest_resource() -> None:
     assert report.application_utilization == report.cpu_utilization == pytest.approx(0.4, rel=0.01)
     assert report.rps_fractional == pytest.approx(1050, rel=0.01)
     assert report.eps == pytest.approx(50, rel=0.01)
-    node.gateway._admission.admit(1, 0, MIN_CALLS // 2)
+    node.gateway._admission.admit(1, 0, Limits().calls_in_flight_max // 2)
     report = node.after(MEASURE_INTERVAL_S, cpu=0.4)
     assert report.application_utilization == report.utilization["queue"] == 0.5
     assert set(report.utilization) == {"cpu", "queue", "lag", "sync"}

@@ -246,6 +246,11 @@ class Caller:
         """The user to record in commands that use leases, or None if there is none."""
         return None
 
+    @property
+    def peer(self) -> str:
+        """The address of the caller's connection, or "" if it has none. Connections share a busy node equally."""
+        return ""
+
     def origin(self, index: int) -> tuple[str, str]:
         """Return the user and the address that have sent one operation of a call. Each is "" if it is unknown."""
         return "", ""
@@ -302,6 +307,11 @@ class OnBehalfOf(Caller):
     def __init__(self, clients: Sequence[Caller]) -> None:
         """Create the caller of a command that has one operation for each of `clients`."""
         self._clients = clients
+
+    @property
+    def peer(self) -> str:
+        peers = {each.peer for each in self._clients}
+        return peers.pop() if len(peers) == 1 else ""
 
     def origin(self, index: int) -> tuple[str, str]:
         return self._clients[index].origin(0)

@@ -285,8 +285,8 @@ class Limits:
     wait_ms_max: Annotated[
         int,
         About(
-            "Target for the queueing delay. New requests are rejected as overloaded once the expected delay has "
-            "been above it for 0.5 s."
+            "Target for the queueing delay of running requests, apart from their time on the network. Further requests "
+            "wait for their turn."
         ),
     ] = 5
     read_point_wait_ms: Annotated[

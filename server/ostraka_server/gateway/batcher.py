@@ -16,11 +16,14 @@ the same for callers that send one request per RPC.
    all of them.
 6. Each request is checked against its own caller before it joins a batch. The batch is then the node's own request,
    which it sends on behalf of those callers.
+7. While calls wait for their turn (`pacing.py`), a connection with many requests gets batches of its own. The requests
+   of other connections would otherwise wait behind its backlog.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -41,6 +44,9 @@ from ostraka_server.gateway.unary import execute, timeout_ms
 BATCH_REQUESTS_MAX = 256
 PUT_BYTES_MAX = 4096
 """A larger put or transaction is not batched, because its cost depends mostly on its size."""
+
+OWN_BATCH_REQUESTS_MIN = 8
+"""The number of requests in one batch from which rule 7 applies to their connection."""
 
 QUIET_ITERATIONS = 8
 STALLED_S = 0.05
@@ -178,13 +184,15 @@ class _Queue:
         while left:
             earliest = min(each.deadline for each in left)
             latest = earliest + DEADLINE_SHARE * max(0.0, earliest - self._clock.now())
-            self._send([each for each in left if each.deadline <= latest], earliest)
+            similar = [each for each in left if each.deadline <= latest]
+            for callers in _by_connection(similar) if self._gateway.waiting else (similar,):
+                self._send(callers, earliest)
             left = [each for each in left if each.deadline > latest]
 
     def _send(self, callers: Sequence[_Caller], deadline: float) -> None:
         command = self._kind.combine([each.request for each in callers]).SerializeToString()
         clients = OnBehalfOf([each.client for each in callers])
-        if (rejection := self._gateway.precheck(len(callers), len(command))) is not None:
+        if (rejection := self._gateway.precheck(len(callers), len(command), caller=clients)) is not None:
             self._gateway.observer.reject(clients, command, rejection)
             return _complete(callers, [rejection] * len(callers))
         timeout = timeout_ms(deadline - self._clock.now())
@@ -205,6 +213,16 @@ class _Queue:
             _complete(callers, [] if should_retry_separately(reply) else [reply] * len(callers))
         if self._waiting:
             self._flush_when_drained(self._waiting, len(self._waiting))
+
+
+def _by_connection(callers: Sequence[_Caller]) -> list[list[_Caller]]:
+    """Divide a batch into one for each connection with many requests, and one for all others."""
+    requests = Counter(each.client.peer for each in callers)
+    batches = defaultdict[str, list[_Caller]](list)
+    for each in callers:
+        peer = each.client.peer
+        batches[peer if requests[peer] >= OWN_BATCH_REQUESTS_MIN else ""].append(each)
+    return list(batches.values())
 
 
 def _complete(callers: Sequence[_Caller], results: Sequence[Any]) -> None:

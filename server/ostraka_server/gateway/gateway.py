@@ -15,6 +15,7 @@ from typing import NamedTuple, Protocol
 
 from google.protobuf.message import DecodeError
 
+from ostraka._shared.renewals import is_renewal
 from ostraka.clock import Clock
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.transaction_pb2 import Attempt, OutcomeResponse
@@ -29,10 +30,12 @@ from ostraka_server.calls.phases import Phase
 from ostraka_server.calls.request_levels import has_unknown_fields
 from ostraka_server.commands.prefix_limits import validate
 from ostraka_server.commands.spec import CrossShard, Routing
-from ostraka_server.commands.table import AGE_LEASES, CHANGES, OUTCOME, RANGE, RENEW
+from ostraka_server.commands.table import AGE_LEASES, CHANGES, CLOSE, OUTCOME, RANGE, RENEW
 from ostraka_server.commands.validation import Limits
-from ostraka_server.gateway.admission import Admission, AdmissionLimits, CallCounter, Renewals, Tally, is_renewal
+from ostraka_server.gateway.admission import Admission, AdmissionLimits, CallCounter, Renewals, Tally
+from ostraka_server.gateway.distances import RoundTripTo, network_time_s
 from ostraka_server.gateway.feeds.feed import Feeds
+from ostraka_server.gateway.pacing import Pacer
 from ostraka_server.gateway.routing import FIRST_LAYOUT, SHARDS, SYSTEM_GROUP, Layout, RoutingTable, Shard
 from ostraka_server.gateway.shard_client import OnReply, ShardClient
 from ostraka_server.shard.group import Group
@@ -103,6 +106,7 @@ class Gateway:
         clock: Clock,
         etcd_prefix: Callable[[], bytes | None] = lambda: None,
         random: Random | None = None,
+        round_trip_to: RoundTripTo = lambda node: None,
     ) -> None:
         self.rejection: Reply | None = errors.not_ready("the other nodes")
         """The reply to every new call, or None while the node accepts calls."""
@@ -121,7 +125,16 @@ class Gateway:
         self._limits = limits
         self._etcd_prefix = etcd_prefix
         self._clock = clock
-        self._admission = Admission(limits, clock.now())
+        self._round_trip_to = round_trip_to
+        self._admission = Admission(limits, lambda: not self._table.has_one_shard)
+        self._pacer = Pacer(
+            node,
+            self._admission,
+            clock,
+            wait_ms_max=limits.wait_ms_max,
+            round_trip_s=self._network_time_s,
+            start=self._start,
+        )
         self._renewals = Renewals(limits)
         self._admitted: dict[Call, tuple[CallCounter, int, int]] = {}
         """The calls in flight, each with its counter and the shard and bytes under which it is counted."""
@@ -159,7 +172,12 @@ class Gateway:
     @property
     def fullness(self) -> float:
         """The fraction of the node's capacity that is in use."""
-        return self._admission.fullness
+        return max(self._admission.fullness, self._pacer.fullness)
+
+    @property
+    def waiting(self) -> int:
+        """The number of admitted calls that wait for their turn, because the node is at its capacity."""
+        return self._pacer.waiting
 
     @property
     def parked(self) -> int:
@@ -228,7 +246,7 @@ class Gateway:
         """
         if caller is None:
             caller = current_caller()
-        if (rejection := self.precheck(1, len(command), (command,))) is not None:
+        if (rejection := self.precheck(1, len(command), (command,), caller)) is not None:
             self.observer.reject(caller, command, rejection)
             on_reply(rejection)
             return None
@@ -250,7 +268,7 @@ class Gateway:
         if rejection is not None:
             self._reject(call, command, rejection, on_reply)
             return None
-        self._dispatch(call, target)
+        self._pace(call, target)
         return call
 
     def hold(self, command: Command, on_reply: OnReply, caller: Caller) -> Call | None:
@@ -293,7 +311,9 @@ class Gateway:
         self.begin(call)
         return call
 
-    def precheck(self, calls: int, first_bytes: int, commands: Iterable[bytes] = ()) -> Reply | None:
+    def precheck(
+        self, calls: int, first_bytes: int, commands: Iterable[bytes] = (), caller: Caller = NODE
+    ) -> Reply | None:
         """Return the error for a batch of calls if not even its first call can be admitted now. Otherwise return None.
 
         A rejection costs almost nothing. The serialized `commands` are only searched for a renewal, which has its own
@@ -301,7 +321,9 @@ class Gateway:
         """
         rejection = self.rejection
         if rejection is None:
-            limit = self._admission.check_node(first_bytes, self._clock.now(), has_shards=not self._table.has_one_shard)
+            limit = self._admission.check_node(first_bytes)
+            if limit is None and self._floods(caller):
+                limit = "share of calls_in_flight_max or calls_in_flight_bytes_max for this connection"
             if limit is None or any(map(is_renewal, commands)):
                 return None
             rejection = errors.overloaded(f"node {self._node}'s {limit}")
@@ -310,7 +332,14 @@ class Gateway:
 
     def cancel(self, call: Call) -> None:
         """Cancel a call on this node and on the node to which it was forwarded. A queued write is dropped."""
-        call.respond(errors.cancelled())
+        if call.spec is not CLOSE:  # A client may disconnect as soon as this node has the request to close its session.
+            call.respond(errors.cancelled())
+
+    def _floods(self, caller: Caller) -> bool:
+        """Return whether a caller's commands are not worth decoding, because its backlog is full."""
+        if not (self._pacer.full_backlogs and caller.peer in self._pacer.full_backlogs):
+            return False
+        return self._table.has_one_shard or self._admission.is_flooded(self._clock.now())
 
     def _parse(
         self, command: bytes, timeout_ms: int, on_reply: OnReply, *, forwarded: bool, admitted: bool
@@ -350,7 +379,7 @@ class Gateway:
             limit = self._renewals.check(size_bytes)
         else:
             counter = self._admission
-            limit = None if self._table.has_one_shard else self._admission.check_shard(shard, call.received_at)
+            limit = None if self._table.has_one_shard else self._admission.check_shard(shard)
         if limit is not None:
             return errors.overloaded(f"node {self._node}'s {limit}")
 
@@ -378,11 +407,32 @@ class Gateway:
         elif (counted := self._admitted.pop(call, None)) is not None:
             counter, shard, size_bytes = counted
             counter.release(shard, size_bytes, call.size)
+            self._pacer.leave(call, has_succeeded=not reply.HasField("error"))
             if not self._admitted:
                 self._idle.set()
         now = self._clock.now()
         self.tally.end(call, reply, now - call.received_at)
         self.observer.end(call, reply, now)
+
+    # Pacing
+
+    def _pace(self, call: Call, target: Target) -> None:
+        """Dispatch a call now or in its turn. Renewals, long polls and the node's own calls never wait."""
+        counted = self._admitted.get(call)
+        if counted is None or counted[0] is self._renewals or self._pacer.enter(call, counted[1]):
+            self._dispatch(call, target)
+
+    def _start(self, call: Call) -> None:
+        now = self._clock.now()
+        if call.waits_until < call.deadline:  # It has waited for its turn, and not for a leader.
+            self._limit_wait(call, now)
+        call.expire(now)
+        self.begin(call)
+
+    def _network_time_s(self, shard: int) -> float:
+        if shard == SEVERAL_SHARDS:  # A transaction is staged in some shards, and then committed in another.
+            return 2 * max(self._network_time_s(each.group) for each in self.layout.shards)
+        return network_time_s(self._node, self._table.descriptor(shard), self._round_trip_to)
 
     # Routing
 
@@ -509,11 +559,9 @@ class Gateway:
             call.respond(errors.batch_would_wait())
         else:
             if group not in self._parked:
-                self._parked[group] = DeadlineQueue(
-                    self._clock, self._resume, lambda c, _: self._count_parked(c, -1), phase=Phase.CONSENSUS
-                )
+                self._parked[group] = DeadlineQueue(self._clock, self._resume, phase=Phase.CONSENSUS)
             self._parked[group].add(call, None, min(until, call.waits_until))
-            self._count_parked(call, 1)
+            self._pacer.leave(call, has_succeeded=False)
             self._schedule_retry()
 
     def _wait_for_leader_until(self, call: Call) -> float:
@@ -525,11 +573,6 @@ class Gateway:
         if call.forwarded or (call.is_long_poll and not call.spec.any_replica):
             return -inf
         return call.received_at + self._limits.read_point_wait_ms / 1000 if call.can_redirect else inf
-
-    def _count_parked(self, call: Call, sign: int) -> None:
-        if (counted := self._admitted.get(call)) is not None:
-            counter, shard, _ = counted
-            counter.park(shard, sign * call.size)
 
     def _schedule_retry(self) -> None:
         if self._parked and not self._is_retry_scheduled:
@@ -548,10 +591,9 @@ class Gateway:
     def _unpark(self, group: int) -> None:
         calls = self._parked[group].take() if group in self._parked else []
         for call in calls:
-            self._count_parked(call, -1)
-        for call in calls:
             self._resume(call)
 
     def _resume(self, call: Call) -> None:
         call.expire(self._clock.now())
-        self.begin(call)
+        if not call.is_done:
+            self._pace(call, self._locate(call))

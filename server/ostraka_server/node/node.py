@@ -213,6 +213,7 @@ class Node:
             clock=self.surroundings.clock,
             etcd_prefix=self.etcd_setting.get,
             random=self.surroundings.random,
+            round_trip_to=lambda node: self.round_trips.to(node) if self.peers.is_reachable(node) else None,
         )
 
     def _handshake(self) -> Handshake:

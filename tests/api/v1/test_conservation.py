@@ -86,7 +86,8 @@ def held(rig: ScriptedNode, service: ExchangeService) -> dict[str, int]:
     return {
         "calls": rig.gateway.in_flight,
         "bytes of calls": rig.gateway.in_flight_bytes,
-        "parked calls": admission._parked,
+        "parked calls": rig.gateway.parked,
+        "paced calls": rig.gateway.waiting + len(rig.gateway._pacer._running),
         "shards with calls": len(admission._shards),
         "streams": service.streams + len(service._open),
         "unsent bytes": service.unsent_bytes,

@@ -1,4 +1,4 @@
-"""Offers a cluster many times its capacity. It must serve admitted requests quickly, and then recover fully.
+"""Offers a cluster many times its capacity. It must serve another client quickly, and then recover fully.
 
 All phases are in one run, so that their figures are comparable on a busy machine. The phases are a probe of the
 cluster's capacity, a load of SUSTAINABLE times that capacity, an overload of TIMES that load, and the sustainable load
@@ -7,6 +7,7 @@ again.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -27,6 +28,9 @@ STEADY_SECONDS_MIN, STEADY_SHARE = 8.0, 1 / 3
 
 Large values occasionally stall the disk, and in a short phase a few stalls would determine the p99 latency.
 """
+
+BYSTANDER = Offer(50, 128, frame_calls=1, streams=1)
+"""The load of another client during the overload. The calls of the flood itself wait behind each other."""
 
 SLOWDOWN_MAX = 5.0
 RECOVERED_MIN, RECOVERED_MAX = 0.95, 2.0
@@ -70,16 +74,17 @@ async def _overload(cluster: Cluster, client: Client, value_bytes: int, seconds:
     rate = SUSTAINABLE * probe.done_per_s
     await offer(rate, RECOVERY_SECONDS)
     steady = await offer(rate, steady_seconds)
-    over = await offer(TIMES * rate, seconds)
+    over, bystander = await asyncio.gather(offer(TIMES * rate, seconds), flood(leader.endpoint, BYSTANDER, seconds))
     mib = [member.peak_mib for member in cluster]
     await offer(rate, RECOVERY_SECONDS)
     after = await offer(rate, steady_seconds)
-    figures = _figures(steady, over, after) | {"peak MiB": mib}
+    figures = _figures(steady, over, bystander, after) | {"peak MiB": mib}
     problems = {
         "an election": await ballot() != first_ballot,
         "calls failed for another reason than overload": any(load.failed for load in (steady, over, after)),
         "over the stated memory": max(mib) > NODE_MIB_MAX,
-        "admitted calls are slow": _slowdown(over, steady) > SLOWDOWN_MAX,
+        "calls of another client failed": bool(bystander.refused or bystander.failed),
+        "calls of another client are slow": _slowdown(bystander, steady) > SLOWDOWN_MAX,
         "lower throughput after the overload": after.done_per_s < RECOVERED_MIN * steady.done_per_s,
         "higher latency after the overload": _slowdown(after, steady) > RECOVERED_MAX,
     }
@@ -92,8 +97,8 @@ def _slowdown(load: Outcome, other: Outcome) -> float:
     return max(load.milliseconds(share) / other.milliseconds(share) for share in (0.5, 0.99))
 
 
-def _figures(steady: Outcome, over: Outcome, after: Outcome) -> dict[str, object]:
-    loads = {"sustainable": steady, "overload": over, "after": after}
+def _figures(steady: Outcome, over: Outcome, bystander: Outcome, after: Outcome) -> dict[str, object]:
+    loads = {"sustainable": steady, "overload": over, "another client": bystander, "after": after}
     rates = {
         "offered/s": over.offered / over.seconds,
         "held back/s": over.held_back / over.seconds,

@@ -24,6 +24,7 @@ from typing import Any, NamedTuple
 import grpc
 from google.protobuf.message import DecodeError
 
+from ostraka._shared.renewals import is_renewal
 from ostraka.clock import Clock
 from ostraka.transport import frames_pb2 as frames
 from ostraka.v1.exchange_pb2 import Command, Reply
@@ -173,6 +174,8 @@ class ExchangeService:
                     await self.intake.enter(len(frame.calls))
                     if rejected := stream.submit(frame):
                         await self._clock.sleep(DENIAL_PAUSE_S + rejected * DENIAL_PAUSE_PER_CALL_S)
+                    elif stream.is_full and self._gateway.waiting:
+                        await self._clock.sleep(OVERLOAD_PAUSE_S)
             await stream.drain()
         except asyncio.CancelledError:
             if stream.termination is None:
@@ -230,6 +233,11 @@ class _Stream:
         """Whether new calls have to wait. They do not overtake those that wait already."""
         return bool(self._delayed) or not self._has_space_for(0)
 
+    @property
+    def is_full(self) -> bool:
+        """Whether the stream has reached its limit of calls in flight."""
+        return len(self._calls) - self._watches >= self._limits.calls_per_stream_max
+
     async def delay(self, frame: frames.ExchangeRequest) -> None:
         """Submit the renewals of a frame, and queue its other calls. Return when the next frame may be read."""
         for call in frame.calls:
@@ -282,7 +290,8 @@ class _Stream:
         """
         calls = frame.calls
         commands = (call.command for call in calls)
-        rejection = self._gateway.precheck(len(calls), len(calls[0].command), commands) if calls else None
+        # The size is checked when each call is submitted, because reading a command from the frame copies it.
+        rejection = self._gateway.precheck(len(calls), 0, commands, self._caller) if calls else None
         if rejection is None:
             return False
         body = Reply(error=rejection.error).SerializeToString()  # The replies differ only in their id.
@@ -398,7 +407,8 @@ class _Stream:
             why = f"call id {call_id} is in use on this stream: give each call in flight a unique id"
             self._reject(call_id, errors.invalid(why))
             return False
-        if len(self._calls) - self._watches >= (limit := self._limits.calls_per_stream_max):
+        if self.is_full and not is_renewal(call.command):
+            limit = self._limits.calls_per_stream_max
             rejection = errors.overloaded(f"this stream's quota of concurrent calls, calls_per_stream_max ({limit}),")
             self._gateway.observer.reject(self._caller, call.command, rejection)
             self._reject(call_id, rejection)

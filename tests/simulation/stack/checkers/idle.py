@@ -14,10 +14,9 @@ from tests.simulation.stack.simulator.cluster import Cluster
 
 KEPT: Mapping[str, Set[str]] = {
     # on nodes
-    "admission.Admission": {
-        *("_completed", "_decoded_rejections", "_window_began", "_rates", "_target_calls"),
-        *("_congested_since", "_rejected_at"),
-    },
+    "admission.Admission": {"_decoded_rejections", "_interval_end"},
+    "pacing.Pacer": {"_node", "_wait_s", "_pipelines"},
+    "pacing._Turns": {"_served"},
     "gateway.Gateway": {"_node", "backend", "watches_rejected"},
     "shard_client.ShardClient": {"forwarded_calls", "_node", "_addresses", "_relayed", "_turn", "_disconnected"},
     "rpc.RpcClient": {"_node", "_last_id", "_buffered_bytes", "_last_frame_end"},

@@ -33,6 +33,9 @@ WINDOW_BYTES = 4096
 Runs with sites use the SDK's real window, because this one would allow only one response per round trip.
 """
 
+UNSENT_BYTES_MAX, DRAIN_POLL_S = 192 << 10, 0.005
+"""In runs with sites, a sender waits while this much is not transmitted, as it does for asyncio and the kernel."""
+
 _parse: Final = lenient(ExchangeRequest.FromString, "ostraka.v1.ExchangeRequest")
 
 
@@ -46,6 +49,8 @@ class Credentials(NamedTuple):
     token: str | None = None
     certificate: tuple[str, ...] = ()
     """The DNS names in the client's certificate. Without names, the client has no certificate."""
+    port: int = 1
+    """The client's port, by which a node distinguishes its connections."""
 
 
 class RpcContext:
@@ -68,7 +73,7 @@ class RpcContext:
         return {"transport_security_type": [b"ssl"], **certificate}
 
     def peer(self) -> str:
-        return "ipv4:127.0.0.1:1"
+        return f"ipv4:127.0.0.1:{self._credentials.port}"
 
     def code(self) -> grpc.StatusCode | None:
         return self._code
@@ -94,7 +99,7 @@ class ClientWire:
         self.tried[address] += 1
         connection = Connection(self._me, self._process, self._wires.hosts[address], self._wires, self._open)
         try:
-            await connection.connect(Credentials(token, self.certificate))
+            await connection.connect(Credentials(token, self.certificate, self._me))
         except asyncio.CancelledError:
             connection.close()
             raise
@@ -107,7 +112,7 @@ class ClientWire:
         there = Line(
             self._wires.lines, (self._me, host.number), lambda: host.process, silence_timeout_s=SILENCE_TIMEOUT_S
         )
-        context = UnaryContext(host, back, outcome, timeout, Credentials(token, self.certificate))
+        context = UnaryContext(host, back, outcome, timeout, Credentials(token, self.certificate, self._me))
         there.send(method, request, lambda data: context.arrive(method, data))
         late = to_wire(Status.DEADLINE_EXCEEDED, f"no answer within {timeout} s")
         timer = clock.call_at(clock.now() + timeout, lambda: resolve(outcome, late))
@@ -159,6 +164,9 @@ class Connection:
     async def send(self, frame: bytes) -> None:
         self._check()
         self._to_server("calls", frame, lambda server, data: server.take(data))
+        while self._wires.lines.sites.usual is not None and self._to.unsent > UNSENT_BYTES_MAX:
+            await self._process.clock.sleep(DRAIN_POLL_S)
+            self._check()
 
     async def receive(self) -> bytes:
         await self._reads.wait()

@@ -261,7 +261,7 @@ def test_a_lock_survives_held_back_writes_that_overload_its_node(monkeypatch):
             writer = cluster.client(timeout=20)
             writes = asyncio.gather(*(writer.put(f"k{number}", bytes(16_000)) for number in range(100)))
             await cluster.sleep(5.0)
-            assert gateway.precheck(1, 100) is not None
+            assert gateway.waiting
         await writes
         await lock.release()
 

@@ -1,0 +1,297 @@
+"""Decides when an admitted call starts. Calls beyond the node's capacity wait here, where others can overtake them.
+
+Rule 1. The running calls of a pipeline fit its window. That is a minimum, plus the work that the pipeline completes in
+two round trips and `wait_ms_max`. The queues behind the gateway therefore stay short, and the links stay busy.
+Rule 2. Connections take turns by the cost of their calls (fair queueing). The calls of one connection keep their order.
+Rule 3. A connection's backlog leaves space for the calls of other connections. Beyond that, its calls are rejected.
+Rule 4. A waiting call has had no effect. It is rejected once it has too little time left to complete.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from heapq import heappop, heappush
+from itertools import count
+from math import exp, inf
+
+from ostraka.clock import Clock
+from ostraka_server.calls import errors
+from ostraka_server.calls.call import Call
+from ostraka_server.calls.conditions import Condition
+from ostraka_server.calls.deadlines import DeadlineQueue
+from ostraka_server.calls.intake import STEPS_MAX
+from ostraka_server.gateway.admission import SHARE, Admission
+
+OPERATION_BYTES = 1024
+"""The cost of a call is its size, but at least this much for each of its operations."""
+
+WINDOW_BYTES_MIN = 1 << 20
+"""The part of the windows that does not depend on any rate. The pipelines share it.
+
+A window follows from the completion rate, and that rate from the size of the batches. Without a minimum, both would
+fall together.
+"""
+
+RUNNING_CALLS_MIN = 2
+"""This many calls of a pipeline run however large they are, so that one is replicated while another is synced."""
+
+ROUND_TRIPS = 2
+"""One round trip would only sustain the current rate. The second lets it grow, and covers lost packets."""
+
+AVERAGE_S = 0.25
+"""The time constant of the moving average of a completion rate, and the time for which a round trip is cached."""
+
+RESERVED_SHARE = 0.25
+"""The share of its timeout that a call keeps for running. If it started later, its outcome would often be unknown."""
+
+RETRY_AFTER_MS_MAX = 2000
+
+PIPELINES_MAX = 1024
+"""Idle pipelines are forgotten beyond this number, because a client can name any number as its shard."""
+
+
+@dataclass(slots=True, eq=False)
+class _Backlog:
+    """The waiting calls of one connection in one pipeline."""
+
+    peer: str
+    calls: OrderedDict[Call, None] = field(default_factory=OrderedDict)
+    operations: int = 0
+    size: int = 0
+
+
+class _Turns:
+    """Orders backlogs by when their first calls would finish if all of them were served at the same speed."""
+
+    def __init__(self) -> None:
+        self.backlogs: dict[str, _Backlog] = {}
+        """The backlogs by connection. One whose calls were cancelled stays until its turn."""
+        self.waiting = 0
+        self._heap: list[tuple[float, int, _Backlog]] = []
+        self._numbers = count()
+        self._served = 0.0
+        """The cost that a connection would have been served if it had always been waiting (the virtual time)."""
+
+    def add(self, peer: str, call: Call) -> _Backlog:
+        if (backlog := self.backlogs.get(peer)) is None:
+            backlog = self.backlogs[peer] = _Backlog(peer)
+            heappush(self._heap, (self._served + _cost_of(call), next(self._numbers), backlog))
+
+        backlog.calls[call] = None
+        backlog.operations += call.size
+        backlog.size += len(call.command)
+        self.waiting += 1
+        return backlog
+
+    def advance(self) -> Call:
+        """Return the call whose turn it is. There must be one, and the caller must then `remove` it."""
+        while not self._heap[0][2].calls:
+            del self.backlogs[heappop(self._heap)[2].peer]
+
+        finish, _, backlog = heappop(self._heap)
+        calls = iter(backlog.calls)
+        call = next(calls)
+        self._served = min(finish, self._served + _cost_of(call) / len(self.backlogs))
+
+        if (following := next(calls, None)) is None:
+            del self.backlogs[backlog.peer]
+        else:
+            heappush(self._heap, (finish + _cost_of(following), next(self._numbers), backlog))
+        return call
+
+    def remove(self, backlog: _Backlog, call: Call) -> None:
+        del backlog.calls[call]
+        backlog.operations -= call.size
+        backlog.size -= len(call.command)
+        self.waiting -= 1
+        if not self.waiting:
+            self.backlogs.clear()
+            self._heap.clear()
+
+
+@dataclass(slots=True, eq=False)
+class _Pipeline:
+    """The calls that take the same path, and therefore complete at a common rate."""
+
+    shard: int
+    measured_at: float
+    turns: _Turns = field(default_factory=_Turns)
+    running: int = 0
+    running_cost: int = 0
+    completed_cost: int = 0
+    """The cost of the calls that have succeeded since `measured_at`."""
+    cost_per_s: float = 0.0
+    round_trip_s: float = 0.0
+    round_trip_until: float = -inf
+    is_start_scheduled: bool = False
+
+
+class Pacer:
+    """Holds the admitted calls that cannot run yet, and starts them as others complete."""
+
+    def __init__(
+        self,
+        node: str,
+        admission: Admission,
+        clock: Clock,
+        *,
+        wait_ms_max: int,
+        round_trip_s: Callable[[int], float],
+        start: Callable[[Call], None],
+    ) -> None:
+        """Create a pacer without calls.
+
+        `round_trip_s` returns the time that a call to a shard spends on idle links. `start` runs a waiting call.
+        """
+        self._node = node
+        self._admission = admission
+        self._clock = clock
+        self._wait_s = wait_ms_max / 1000
+        self._round_trip_s = round_trip_s
+        self._start = start
+        self._pipelines: dict[tuple[int, bool, bool, bool], _Pipeline] = {}
+        self._busy: dict[_Pipeline, None] = {}
+        """The pipelines that have running calls."""
+        self._running: dict[Call, tuple[_Pipeline, int]] = {}
+        self._running_cost = 0
+        self._waiting = DeadlineQueue[tuple[_Pipeline, _Backlog]](clock, self._reject_late, self._on_leave)
+        self.full_backlogs: dict[str, _Backlog] = {}
+        """The backlogs that have rejected a call and have not shrunk since, by connection."""
+
+    @property
+    def waiting(self) -> int:
+        """The number of calls that wait for their turn. A batch counts once."""
+        return len(self._waiting)
+
+    @property
+    def fullness(self) -> float:
+        """The fraction of the windows that is in use. Calls begin to wait at about 1."""
+        return self._running_cost / (WINDOW_BYTES_MIN + sum(map(self._earned_window, self._busy)))
+
+    def enter(self, call: Call, shard: int) -> bool:
+        """Return True if an admitted call may run now. Otherwise the pacer starts or rejects it."""
+        # If forwarded calls waited behind a node's own, two nodes that forward to each other could deadlock.
+        key = shard, call.is_read, call.forwarded, call.is_relayed
+        if (pipeline := self._pipelines.get(key)) is None:
+            self._forget_idle()
+            pipeline = self._pipelines[key] = _Pipeline(shard, self._clock.now())
+
+        if pipeline.turns.waiting or not self._has_space(pipeline):
+            self._hold(pipeline, call)
+            return False
+        self._count_running(pipeline, call)
+        return True
+
+    def leave(self, call: Call, *, has_succeeded: bool) -> None:
+        """Free the space of a call that has ended or is being parked. This has no effect unless it is running."""
+        if (counted := self._running.pop(call, None)) is None:
+            return
+
+        pipeline, cost = counted
+        pipeline.running -= 1
+        pipeline.running_cost -= cost
+        self._running_cost -= cost
+        if has_succeeded:
+            pipeline.completed_cost += cost
+        if not pipeline.running:
+            del self._busy[pipeline]
+        if pipeline.turns.waiting:
+            self._schedule_start(pipeline)
+
+    def _forget_idle(self) -> None:
+        if len(self._pipelines) >= PIPELINES_MAX + 2 * len(self._busy):
+            self._pipelines = {key: each for key, each in self._pipelines.items() if each.running or each.turns.waiting}
+
+    # The window
+
+    def _count_running(self, pipeline: _Pipeline, call: Call) -> None:
+        cost = _cost_of(call)
+        self._running[call] = pipeline, cost
+        self._running_cost += cost
+        self._busy[pipeline] = None
+        pipeline.running += 1
+        pipeline.running_cost += cost
+
+    def _has_space(self, pipeline: _Pipeline) -> bool:
+        if self._running_cost < WINDOW_BYTES_MIN or pipeline.running < RUNNING_CALLS_MIN:
+            return True
+
+        unused_by_others = WINDOW_BYTES_MIN - (self._running_cost - pipeline.running_cost)
+        minimum = max(unused_by_others, WINDOW_BYTES_MIN / len(self._busy))
+        return pipeline.running_cost < minimum + self._earned_window(pipeline)
+
+    def _earned_window(self, pipeline: _Pipeline) -> float:
+        """Update the completion rate of a pipeline, and return the part of its window that follows from that rate."""
+        now = self._clock.now()
+        if now >= pipeline.round_trip_until:
+            pipeline.round_trip_s = self._round_trip_s(pipeline.shard)
+            pipeline.round_trip_until = now + AVERAGE_S
+        latency_s = ROUND_TRIPS * pipeline.round_trip_s + self._wait_s
+
+        if (elapsed_s := now - pipeline.measured_at) > 0:
+            kept = exp(-elapsed_s / max(AVERAGE_S, latency_s))
+            pipeline.cost_per_s = kept * pipeline.cost_per_s + (1 - kept) * pipeline.completed_cost / elapsed_s
+            pipeline.completed_cost = 0
+            pipeline.measured_at = now
+        return pipeline.cost_per_s * latency_s
+
+    # Waiting
+
+    def _hold(self, pipeline: _Pipeline, call: Call) -> None:
+        peer = call.client.peer
+        backlog = pipeline.turns.backlogs.get(peer) or _Backlog(peer)
+        free_calls, free_bytes = self._admission.free(pipeline.shard)
+        if backlog.operations + call.size > SHARE * free_calls:
+            return self._reject_excess(call, backlog, "calls_in_flight_max")
+        if backlog.size + len(call.command) > SHARE * free_bytes:
+            return self._reject_excess(call, backlog, "calls_in_flight_bytes_max")
+
+        reserved_s = max(RESERVED_SHARE * (call.deadline - call.received_at), ROUND_TRIPS * pipeline.round_trip_s)
+        self._waiting.add(call, (pipeline, pipeline.turns.add(peer, call)), call.deadline - reserved_s)
+
+    def _reject_excess(self, call: Call, backlog: _Backlog, limit: str) -> None:
+        if backlog.peer and backlog.calls:
+            self.full_backlogs[backlog.peer] = backlog
+        self._admission.count_decoded_rejection(self._clock.now())
+        call.respond(errors.overloaded(f"node {self._node}'s share of {limit} for this connection"))
+
+    def _reject_late(self, call: Call) -> None:
+        """Reject a call, and advise its client against retries that would only time out on their way."""
+        reply = Condition.QUEUE_FULL.reply(
+            f"the request has waited on node {self._node} for most of its timeout, and had no effect: "
+            "send fewer concurrent requests, or use a longer timeout"
+        )
+        left_ms = round(1000 * (call.deadline - self._clock.now()))
+        detail = reply.error.detail
+        detail.retry_after_ms = max(detail.retry_after_ms, min(2 * left_ms, RETRY_AFTER_MS_MAX))
+        call.respond(reply)
+
+    def _on_leave(self, call: Call, place: tuple[_Pipeline, _Backlog]) -> None:
+        pipeline, backlog = place
+        pipeline.turns.remove(backlog, call)
+        if self.full_backlogs.get(backlog.peer) is backlog:
+            del self.full_backlogs[backlog.peer]
+
+    def _schedule_start(self, pipeline: _Pipeline) -> None:
+        """Start calls in the next iteration, because a replica that is delivering replies must not be reentered."""
+        if not pipeline.is_start_scheduled:
+            pipeline.is_start_scheduled = True
+            asyncio.get_running_loop().call_soon(self._start_waiting, pipeline)
+
+    def _start_waiting(self, pipeline: _Pipeline) -> None:
+        pipeline.is_start_scheduled = False
+        for _ in range(STEPS_MAX):
+            if not pipeline.turns.waiting or not self._has_space(pipeline):
+                return
+            call = pipeline.turns.advance()
+            self._waiting.drop(call)
+            self._count_running(pipeline, call)
+            self._start(call)
+        self._schedule_start(pipeline)
+
+
+def _cost_of(call: Call) -> int:
+    return max(len(call.command), call.size * OPERATION_BYTES)
