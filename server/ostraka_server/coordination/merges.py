@@ -62,8 +62,8 @@ async def merge_gets(scatter: Scatter) -> Reply:
 
     async def read(keys: Sequence[bytes]) -> None:
         nonlocal bytes_left
-        whole = call.parsed.gets
-        request = GetsRequest(keys=keys, takes_columns=whole.takes_columns, unconfirmed=whole.unconfirmed)
+        gets = call.parsed.gets
+        request = GetsRequest(keys=keys, takes_columns=gets.takes_columns, unconfirmed=gets.unconfirmed)
         reply = await scatter.send(request, may_wait=False)
         bytes_left -= reply.ByteSize()
         if reply.HasField("error") or reply.range.more or bytes_left < 0:
