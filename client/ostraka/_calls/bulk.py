@@ -27,7 +27,7 @@ UNBATCHED_SCALE_MAX: Final = 3
 """Limits the growth for gets with options. Each is a request of its own, of which a stream can have 4,096."""
 
 Result = TypeVar("Result")
-Entry = TypeVar("Entry", bytes, tuple[bytes, bytes])
+Entry = TypeVar("Entry", bound=bytes | tuple[bytes, bytes])
 Items: TypeAlias = Mapping[Any, Bytes] | Iterable[tuple[Bytes, Bytes]]
 """The argument of `put_many`. The key type of a mapping is invariant, so it cannot be given as a union."""
 
@@ -173,7 +173,8 @@ class BulkWrite(Generic[Entry]):
         if errors:
             raise next((error for error in errors if not isinstance(error, Retryable | Permanent)), errors[0])
 
-        items = [entry if isinstance(entry, tuple) else (entry, b"") for entry in window]
+        entries: Collection[bytes | tuple[bytes, bytes]] = window
+        items = [entry if isinstance(entry, tuple) else (entry, b"") for entry in entries]
         size = sum([len(key) + len(value) for key, value in items])
         await self.limits.adapt(self._pacer, began, items[-1][0], len(items), size)
 

@@ -5,6 +5,7 @@ The initial sizes are lowered, so that little data takes `BATCHES` of them.
 
 import io
 from contextlib import contextmanager
+from random import Random
 
 import pytest
 
@@ -15,7 +16,7 @@ from ostraka.backup import pages, restore_steps
 from ostraka.cli.commands import load
 from ostraka.cli.formats.records import encode_record
 from tests.migration.fake_etcd import FakeEtcd
-from tests.simulation.stack.helpers.backups import create, directly, restore_into, values_of_cuts, write_backup
+from tests.simulation.stack.helpers.backups import create, directly, restore_into, update, values_of_cuts, write_backup
 from tests.simulation.stack.helpers.membership import ready
 from tests.simulation.stack.simulator.cluster import run
 from tests.simulation.stack.simulator.sites import Distance
@@ -121,6 +122,20 @@ def test_a_backup(tmp_path):
 
     run(scenario, distance=FAR)
     assert values_of_cuts(tmp_path / "backup.db") == [ITEMS]
+
+
+def test_an_update_of_a_backup(tmp_path):
+    changes = dict.fromkeys(Random(0).sample(list(ITEMS), 2 * BATCHES), bytes(12_000))
+
+    async def scenario(cluster):
+        client = await filled(cluster)
+        await create(client, tmp_path / "backup.db")
+        await client.put_many(changes)
+        with round_trips(cluster, at_most=BATCHES * 1.25):
+            await update(client, tmp_path / "backup.db")
+
+    run(scenario, distance=FAR)
+    assert values_of_cuts(tmp_path / "backup.db") == [ITEMS, ITEMS | changes]
 
 
 def test_a_restore(tmp_path):
