@@ -8,7 +8,7 @@ import gc
 from ostraka._shared.init_process import exit_on_sigterm
 
 exit_on_sigterm()  # This precedes the other imports, which take most of the startup time.
-gc.disable()  # Imports create almost no garbage, and searching for it would take a quarter of their time.
+gc.disable()  # Imports create almost no garbage, and searching for it would take about 10 % of their time.
 
 import argparse
 import asyncio
