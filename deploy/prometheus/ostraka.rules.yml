@@ -317,9 +317,10 @@ groups:
       # A request at a follower can take four round trips, and the histogram has no bound between 0.5 s and 1 s.
       - alert: OstrakaSlowCalls
         expr: >-
-          job_operation:ostraka_operation_seconds:p99_rate5m > 0.5
-          unless job_operation:ostraka_operation_seconds:p99_rate5m
-          <= on (job) group_left () (0.5 + 5 * max by (job) (ostraka_replica_round_trip_seconds))
+          job_operation:ostraka_operation_seconds:p99_rate5m > on (job) group_left () (0.5 + 5 * (
+            max by (job) (ostraka_replica_round_trip_seconds)
+            or 0 * count by (job) (job_operation:ostraka_operation_seconds:p99_rate5m)
+          ))
         for: 10m
         labels:
           severity: warning
