@@ -37,6 +37,8 @@ class _Planner:
         self._blocked: list[PlannedMove] = []
         self._active = {node.id for node in view.directory.in_state(State.ACTIVE)}
         self._zone = {node.id: node.contact.zone for node in view.directory.nodes}
+        self._leader_zone = next(iter(view.directory.leader_zones), None)
+        """The first preferred zone for leaders, in which each shard should keep a voter."""
         self._name = {node.id: node.name for node in view.directory.nodes}
         self._usable = {n for n in self._active if view.is_present(n) and not view.nodes[n].is_drained}
         """The nodes that can take a replica if they have the space."""
@@ -125,7 +127,9 @@ class _Planner:
             is_doubtful = view.nodes[node].is_drained or node in view.unstable or not group.has_store(node)
             crowding = max(1, zones[self._zone[node]])
             fitness = node not in view.live, node not in self._active, is_doubtful
-            return *fitness, crowding, self._spare[node] < 0, len(self._shards[node]), node != group.leader, node
+            is_dispensable = self._zone[node] != self._leader_zone or crowding > 1
+            load = len(self._shards[node]), node != group.leader
+            return *fitness, crowding, self._spare[node] < 0, is_dispensable, *load, node
 
         while len(kept) > wanted:
             zones = self._count_zones(kept)
@@ -269,12 +273,13 @@ class _Planner:
         return None if group is None else (group, source, target)
 
     def _movable_to_zone(self, source: NodeId, zone: str) -> set[int]:
-        """Return the shards of a node that can move to a zone without losing zone diversity."""
-        if not zone or zone == self._zone[source]:
+        """Return the shards of a node that can move to a zone without losing zone diversity or the leaders' zone."""
+        own = self._zone[source]
+        if zone == own or (not zone and own != self._leader_zone):
             return self._shards[source]
         if zone not in (known := self._movable[source]):
-            own = self._zone[source]
-            known[zone] = {n for n in self._shards[source] if self._zones[n][zone] < max(1, self._zones[n][own])}
+            free = (n for n in self._shards[source] if own != self._leader_zone or self._zones[n][own] > 1)
+            known[zone] = {n for n in free if self._zones[n][zone] < max(1, self._zones[n][own])}
         return known[zone]
 
     # Targets
@@ -297,7 +302,9 @@ class _Planner:
         def rank(node: NodeId) -> tuple[object, ...]:
             is_doubtful = node in view.unstable or node in view.avoided or self._spare[node] < 0
             has_no_copy = node not in group.replicas
-            return is_doubtful, zones[self._zone[node]], has_no_copy, len(self._shards[node]), self._name[node]
+            crowding = zones[self._zone[node]]
+            is_dispensable = self._zone[node] != self._leader_zone or crowding > 0
+            return is_doubtful, crowding, is_dispensable, has_no_copy, len(self._shards[node]), self._name[node]
 
         return min(targets, key=rank, default=None)
 
