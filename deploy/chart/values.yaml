@@ -32,6 +32,10 @@ spread:
   hosts: required
   zones: preferred
 
+# The zones in which the shards should have their leaders, the most preferred one first, such as [eu-1a, eu-1b].
+# [] clears the preference, and null leaves it as it is.
+preferLeaders: null
+
 tls:
   # builtin: a Job creates the CAs and the certificates, and a CronJob renews the certificates.
   # cert-manager: cert-manager does both. It must be installed.

@@ -110,6 +110,17 @@ def test_scaling_and_new_users_do_not_restart_the_pods_but_run_new_jobs() -> Non
 
 
 @pytest.mark.long
+def test_the_setup_job_receives_the_preferred_zones() -> None:
+    for values in ({}, {"preferLeaders": []}, documented_values("Zones")):
+        containers = (each["spec"]["containers"][0] for each in pod_templates(render(**values)))
+        (plan,) = next(each["args"] for each in containers if each["name"] == "setup")
+        assert json.loads(plan)["leader_zones"] == values.get("preferLeaders")
+
+    with pytest.raises(Rejected, match="needs the setup Job"):
+        render(preferLeaders=["a"], setup={"enabled": False})
+
+
+@pytest.mark.long
 def test_a_new_version_changes_no_immutable_field(tmp_path: Path) -> None:
     """This uses a package, which must also contain the files to which the chart's symbolic links lead."""
     package = [tool("helm"), "package", CHART, "--version=9.0.0", "--app-version=9.0.0", f"--destination={tmp_path}"]

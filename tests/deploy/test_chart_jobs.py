@@ -98,6 +98,15 @@ def test_a_cluster_is_formed_until_that_has_succeeded_and_never_again(jobs, api:
     assert len(outcomes) == 1
 
 
+@pytest.mark.long
+def test_the_preferred_zones_are_set_and_cleared(jobs) -> None:
+    with Cluster(1, zones=1) as cluster:
+        client = cluster.client(timeout=60)
+        for zones in ([], ["z1"], []):
+            jobs.configure.prefer_leaders(client, zones)
+            assert client.nodes().leader_zones == zones
+
+
 def grants(client: Client) -> dict[str, set[tuple[bytes, bytes]]]:
     """Return the key ranges of each user's grants."""
     policy = client.access.policy()

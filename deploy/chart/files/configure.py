@@ -1,4 +1,4 @@
-"""The setup Job: forms the cluster once, replaces outdated pods, and applies the values `access` and `etcd`.
+"""The setup Job: forms the cluster once, replaces outdated pods, and applies `access`, `etcd` and `preferLeaders`.
 
 Every step is idempotent, so the Job can be interrupted and repeated.
 """
@@ -90,14 +90,24 @@ def form_once(api: Api, name: str, init: Callable[[], object]) -> None:
         api.request("PUT", path, {**state, "data": {FORMED: "true"}})
 
 
+def prefer_leaders(client: Client, zones: list[str]) -> None:
+    """Set the preferred zones. Leaders return to pods that have just restarted only later, so this does not wait."""
+    if zones or client.nodes().leader_zones:  # An empty list must not fail before an upgrade is finished.
+        for warning in client.prefer_leaders(zones, wait=False).warnings:
+            print(f"Warning: {warning}", flush=True)
+
+
 class Setup:
     """One run of the Job. Its methods raise NotNow if a step times out, and Permanent if the cluster rejects it."""
 
-    def __init__(self, api: Api, name: str, access: Any, etcd: Any, timeout_s: float) -> None:
+    def __init__(
+        self, api: Api, name: str, access: Any, etcd: Any, leader_zones: list[str] | None, timeout_s: float
+    ) -> None:
         self._api = api
         self._name = name
         self._access = access
         self._etcd = etcd
+        self._leader_zones = leader_zones
         self._timeout_s = timeout_s
         self._stateful_set = StatefulSetInCluster(api, name)
 
@@ -115,6 +125,10 @@ class Setup:
         if self._etcd["enabled"]:
             self._step("Enabling etcd's API", lambda client: client.enable_etcd(self._etcd["prefix"]))
         self._step("Checking that every node has a pod", lambda _: self._confirm_members())
+
+        # This comes last, because the first node of a zone may be one of the new pods.
+        if (zones := self._leader_zones) is not None:
+            self._step("Applying the value preferLeaders", lambda client: prefer_leaders(client, zones))
 
     def _form(self, client: Client) -> None:
         client.init_cluster()

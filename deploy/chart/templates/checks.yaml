@@ -10,6 +10,10 @@
 {{- fail "backup.s3.bucket needs backup.s3.credentialsSecret: set the name of a Secret with the keys AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY" -}}
 {{- end -}}
 
+{{- if and .Values.preferLeaders (not .Values.setup.enabled) -}}
+{{- fail "preferLeaders needs the setup Job: set setup.enabled, or run `ostraka placement --prefer-leaders` yourself" -}}
+{{- end -}}
+
 {{- $clients := include "ostraka.clients" . | fromJsonArray -}}
 {{- range .Values.access.users -}}
 {{- if has .name (list "admin" "admin-token" "backup" "ca" "client-ca" "node") -}}
