@@ -7,7 +7,7 @@ from contextlib import suppress
 from functools import partial
 from random import Random
 
-from ostraka.errors import ChangeRejected, OutcomeUnknown, Retryable
+from ostraka.errors import ChangeRejected, InvalidRequest, OutcomeUnknown, Retryable
 from ostraka.v1.cluster_pb2 import ChangeResponse
 from tests.simulation.faults import Fault
 from tests.simulation.nemesis import Injector
@@ -20,6 +20,8 @@ from tests.simulation.violation import Violation
 
 WHOLE_MOVES = 0.2
 """The share of the moves that replace every voter, if there are enough nodes."""
+PREFERENCES = 0.3
+"""In a run with zones, the share of the moves during which another operator changes the preferred zones."""
 RESUMED_WITHIN_S = 20.0
 
 
@@ -48,6 +50,9 @@ class PlacementOperators:
 
     def _move(self, random: Random) -> None:
         """Move a replica. Half of the moves return a shard to a node that it has recently left."""
+        if self._scene.plan.zones and random.random() < PREFERENCES:
+            self._prefer_leaders(random)
+
         if self._moves and random.random() < 0.5:
             shard, target = random.choice(self._moves[-3:])
         else:
@@ -81,9 +86,24 @@ class PlacementOperators:
         self._has_paused |= kind == "pause" and paused
         self._run(kind, requests[kind], random, Fault.DRAIN)
 
+    def _prefer_leaders(self, random: Random) -> None:
+        """Prefer one or two zones for leaders, or clear the preference."""
+        known = sorted({host.config.zone for host in self._cluster.nodes})
+        zones = random.sample(known, min(len(known), random.choice((0, 1, 1, 2, 2))))
+        self._run("prefer leaders", partial(_set_leader_zones, zones), random, Fault.DRAIN)
+
     def _run(self, kind: str, request: Request, random: Random, fault: Fault = Fault.MOVE) -> None:
         if self._operators.may_change:
             self._operators.run(kind, request, random, fault=fault)
+
+
+async def _set_leader_zones(zones: list[str], client: SimulatedClient) -> ChangeResponse:
+    try:
+        return await client.prefer_leaders(zones, wait=False)
+    except InvalidRequest as error:  # The nodes of a zone may all be pending or leaving.
+        if "no active node is in zone" not in str(error):
+            raise
+        return await client.prefer_leaders([], wait=False)
 
 
 async def _set_factor(factor: int, client: SimulatedClient) -> ChangeResponse:
