@@ -564,7 +564,7 @@ class AdminMethods(BaseClient):
         Example:
             await client.prefer_leaders(["east", "west"])
         """
-        ordered = [zones] if isinstance(zones, str) else zones
+        ordered: object = [zones] if isinstance(zones, str) else zones
         if not isinstance(ordered, Sequence) or not all(isinstance(zone, str) for zone in ordered):
             raise TypeError(f"zones must be a str or a list of them, or [] to clear the preference; got {zones!r}")
 

@@ -97,9 +97,33 @@ def test_only_the_given_settings_are_sent(command: Command, cluster: FakeCluster
     ]
 
 
+def test_the_preferred_zones_are_set_explained_and_cleared(command: Command, cluster: FakeCluster) -> None:
+    cluster.membership.entry("n1").zone = "east"
+    outcome = command("placement", "--prefer-leaders", "east, west")
+    assert outcome.out == b"leaders prefer east, then west; east leads 1 of 1 shard\n"
+
+    shard = cluster.membership.report.shards[1]
+    shard.leader_elsewhere = "node n2 is catching up"
+    shard.leader_pending = True
+    assert command("placement", "--prefer-leaders", "west", "--wait-timeout", "0.02").code == 5
+    lines = command("placement").out.decode().splitlines()
+    assert lines[1] == "leaders prefer west; west leads 0 of 1 shard"
+    assert lines[-2:] == ["Leaders elsewhere:", "  shard 1: node n2 is catching up"]
+
+    assert command("placement", "--no-prefer-leaders").out == b"leaders prefer no zone\n"
+    assert [each.zones for each in cluster.membership.requests] == [["east", "west"], ["west"], []]
+
+
 @pytest.mark.parametrize(
     "line",
-    ["placement --replicas 2", "placement --pause --resume", "placement --yes", "placement --dry-run", "move 1 n1"],
+    [
+        *(f"placement --prefer-leaders={rest}" for rest in ("", "a,", "a/b", "a --pause", "a --no-prefer-leaders")),
+        "placement --replicas 2",
+        "placement --pause --resume",
+        "placement --yes",
+        "placement --dry-run",
+        "move 1 n1",
+    ],
 )
 def test_invalid_arguments_send_nothing(command: Command, cluster: FakeCluster, line: str) -> None:
     assert command(*line.split()).code == 2

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from tests.rigs.transport.cluster import FakeCluster, FakeNode
 
 GROUPS = 2
-CHANGES = ("AddNode", "ReplaceNode", "RemoveNodes", "DrainNode", "MoveReplica", "ConfigurePlacement")
+CHANGES = ("AddNode", "ReplaceNode", "RemoveNodes", "DrainNode", "MoveReplica", "ConfigurePlacement", "PreferLeaders")
 REQUESTS = {name: getattr(pb, f"{name}Request") for name in CHANGES}
 
 
@@ -67,6 +67,9 @@ class Membership:
             case pb.MoveReplicaRequest(shard=shard, from_node=old, to_node=new):
                 change.requested.CopyFrom(pb.ShardMove(shard=shard, from_nodes=[old], to_nodes=[new]))
                 self.report.moves.insert(0, change.requested)
+            case pb.PreferLeadersRequest(zones=zones):
+                self.report.leader_zones[:] = zones
+                change.leader_zones[:] = zones
             case pb.AddNodeRequest(node=new):
                 joining, leaving = [new], []
             case pb.ReplaceNodeRequest(old_node=old, new_node=new):
