@@ -110,6 +110,7 @@ nav:
           - security.md
           - proxies.md
           - capacity.md
+          - zones.md
       - Run:
           - operations.md
           - verify.md

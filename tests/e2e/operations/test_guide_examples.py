@@ -24,6 +24,7 @@ from tests.e2e.foreground import endpoints, in_foreground
 from tests.e2e.harness import tool
 from tests.e2e.manual import block_with, blocks
 from tests.e2e.member import KILL_WITH_PARENT, environment
+from tests.e2e.reader import has_lines
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
@@ -214,6 +215,19 @@ def test_verify_finds_no_violation_and_writes_its_report(cluster: Cluster, optio
     # A run this short may be inconclusive. tests/verify checks that a longer one passes.
     assert result.returncode in (0, 11), result.stdout + result.stderr
     assert "linearizability" in Path("verify.html").read_text().lower()
+
+
+def test_leaders_move_to_the_preferred_zone_until_it_is_drained() -> None:
+    with Cluster(nodes=3, zones=3, timeout=HANG_S) as cluster:
+        for text in ("--prefer-leaders", "node drain"):
+            lines = block_with("zones", text).splitlines()
+            *_, printed = (ostraka(cluster, *line.split()[2:]) for line in lines if line.startswith("$"))
+            expected = "\n".join(line for line in lines if not line.startswith("$"))
+
+            deadline = monotonic() + HANG_S
+            while not has_lines(printed, expected):  # The node that responds may not know the new leader yet.
+                assert monotonic() < deadline, printed
+                printed = ostraka(cluster, "placement")
 
 
 def test_a_client_authenticates_with_a_token_file_over_tls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

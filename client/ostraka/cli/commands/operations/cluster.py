@@ -180,7 +180,8 @@ def transfer_leader(session: Session, shard: int, node: str) -> None:
     """Transfer the leadership of SHARD to NODE.
 
     NODE must have a replica of the shard. The command returns when NODE is the leader. Automatic balancing gives the
-    previous leader no other shard for a minute, or for an hour if this was the last shard that it led.
+    previous leader no other shard for a minute, or for an hour if this was the last shard that it led. If leaders
+    prefer a zone, the shard returns there after a minute; use `ostraka node drain` to keep it away for longer.
 
     \b
     Example:
