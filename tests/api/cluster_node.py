@@ -107,7 +107,12 @@ class ClusterNode:
     def _serving(self) -> Any:
         assert self.gateway.backend is not None
         local = self.local = self.gateway.backend.shards.local
-        balancer: Any = Fake(declines_shards=False, drain=lambda: None)
+        balancer: Any = Fake(
+            declines_shards=False,
+            drain=lambda: None,
+            announce_manual_transfer=lambda group: None,
+            withdraw_manual_transfer=lambda group: None,
+        )
         unused: Any = None
         admin = Admin(
             local,
