@@ -64,9 +64,9 @@ def seal(pending: Sequence[Pending], states: bytes, start: int, last: Manifest, 
     """
     headers = [pack_header(name, payload) for name, payload in pending]
     listed = b"".join(headers)
-    records = _to_sector(
-        b"".join([part for header, (_, payload) in zip(headers, pending, strict=True) for part in (header, payload)])
-    )
+    records = [part for header, (_, payload) in zip(headers, pending, strict=True) for part in (header, payload)]
+    records_bytes = sum(map(len, records))
+    padding = bytes(-records_bytes % SECTOR)
     footer_bytes = align(manifest_bytes(len(states) // STATE_BYTES, len(pending)), SECTOR)
     manifest = Manifest(
         segment=last.segment,
@@ -74,18 +74,14 @@ def seal(pending: Sequence[Pending], states: bytes, start: int, last: Manifest, 
         sequence=last.sequence + 1,
         durable=last.sequence,
         start=start,
-        end=start + len(records) + footer_bytes,
+        end=start + records_bytes + len(padding) + footer_bytes,
         previous=last.chain,
         chain=next_chain(last.chain, states, listed),
         states=states,
         headers=listed,
     )
     mark = manifest.pack()
-    return Sealed(records + _to_sector(mark), mark, manifest)
-
-
-def _to_sector(data: bytes) -> bytes:
-    return data.ljust(align(len(data), SECTOR), b"\0")
+    return Sealed(b"".join((*records, padding, mark.ljust(footer_bytes, b"\0"))), mark, manifest)
 
 
 class Image:

@@ -196,8 +196,9 @@ def _crc(run: int, key: bytes, end_revision: int, rows: int, block: bytes) -> in
 def _packed(rows: Sequence[PastFields]) -> bytes:
     keys, values, *numbers, leases, ended = zip(*rows, strict=True)
     texts = (*keys, *values)
-    block = _head(len(rows)).pack(*chain.from_iterable(numbers), *ended, *map(len, texts)) + b"".join(texts)
-    return block + _lease_column(len(rows)).pack(*leases) if any(leases) else block
+    head = _head(len(rows)).pack(*chain.from_iterable(numbers), *ended, *map(len, texts))
+    lease_column = _lease_column(len(rows)).pack(*leases) if any(leases) else b""
+    return b"".join((head, *texts, lease_column))
 
 
 @lru_cache(BLOCK_ROWS_MAX)
