@@ -36,6 +36,8 @@ RESUME_S = 2.5
 """The time that the SDK may take to leave a failed node. The SDK's timers do not depend on the election timeout."""
 FURTHER_NODE_S = 1.0
 """Added for each further failed node, because the SDK may try one of them after the other."""
+ROUND_TRIPS = 20
+"""Added between sites. The first put with a lease in another shard takes ten steps, each of two round trips."""
 SAMPLE_S = 0.04
 """The interval between two samples of the cluster's health. The shortest injected fault lasts 0.05 seconds."""
 BURSTS = frozenset({Fault.OVERLOAD, Fault.SLOW_READER})
@@ -188,6 +190,8 @@ class Liveness:
             return
         failed = len(self._cluster.nodes) - len(majority.nodes)
         self._operation_s = RESUME_S + self._election_timeout_s + FURTHER_NODE_S * max(0, failed - 1)
+        if (distance := self._cluster.sites.usual) is not None:
+            self._operation_s += ROUND_TRIPS * distance.round_trip_s
         clients = [client for client in self._cluster.clients if self._health.reaches(client, majority)]
         self._reachable_since = {client: self._reachable_since.get(client, now) for client in clients}
         if self._health.has_leaders(majority):
