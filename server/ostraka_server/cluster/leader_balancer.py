@@ -230,7 +230,7 @@ class LeaderBalancer:
         return ""
 
     def _why_kept(self, group: Group, lead: Leadership) -> str:
-        """Return why this node keeps a leadership for now unless it must give up all of them, or ""."""
+        """Return why this node keeps a leadership for now unless it must transfer all of them, or ""."""
         now = self._clock.now()
 
         # Only this node keeps the log for a replica that is catching up.
