@@ -19,6 +19,7 @@ Writes always go to the leader, but any replica can serve a read. The client's b
 from __future__ import annotations
 
 import math
+from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple, Protocol
 
@@ -38,6 +39,8 @@ FULL_MAX: Final = 10.0
 BLACKOUT_S: Final = 1.0
 """The number of seconds after a node's first response in which its latency counts as unknown, because a new connection
 is slow."""
+RECENT_READS: Final = 8
+"""The number of latest reads at a node from which the weighted policy estimates the node's distance."""
 
 
 class Endpoint:
@@ -56,6 +59,7 @@ class Endpoint:
         "_count",
         "_known_at",
         "_loaded_at",
+        "_recent",
         "_seconds",
         "_seen_at",
         "_unanswered_since",
@@ -81,6 +85,7 @@ class Endpoint:
         self.picks = 0
         """The total number of reads sent to the node."""
         self._seconds = self._count = 0.0
+        self._recent: deque[float] = deque(maxlen=RECENT_READS)
         self._known_at = math.inf
         self._seen_at = self._asked_at = self._loaded_at = -math.inf
         self._unanswered_since = math.inf  # When the first read after the last response was sent.
@@ -138,6 +143,7 @@ class Endpoint:
         if self._known_at == math.inf:
             self._known_at = now + BLACKOUT_S
         self._observe(now, seconds)
+        self._recent.append(seconds)
 
     def outrun(self, now: float, seconds: float) -> None:
         """Record, at time `now`, that a read which was sent to two nodes was answered by the other node first.
@@ -167,6 +173,7 @@ class Endpoint:
     def forget(self) -> None:
         """Discard the latency and silence measurements, which are obsolete after the node was unavailable."""
         self._known_at, self._seen_at, self._unanswered_since = math.inf, -math.inf, math.inf
+        self._recent.clear()
 
     def reported(self, now: float, load: LoadReport) -> None:
         """Record the load report `load`, which arrived from the node at time `now`."""

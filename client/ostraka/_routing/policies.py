@@ -10,10 +10,10 @@ import math
 import random
 from collections.abc import Mapping, Sequence
 from statistics import median
-from typing import Final, Literal, TypeAlias
+from typing import Final, Literal, NamedTuple, TypeAlias
 
 from ostraka._routing.endpoints import checked
-from ostraka.balancing import Endpoint, Policy
+from ostraka.balancing import EXPIRY_S, Endpoint, Policy
 
 Name: TypeAlias = Literal["round_robin", "random", "weighted", "least_loaded"]
 Balancer: TypeAlias = Name | Mapping[str, float] | Policy
@@ -38,6 +38,16 @@ A shorter one may only mean that the client itself was busy.
 """
 SIMILAR_RATIO: Final = 1.5
 """Two endpoints count as equally fast if their expected waits differ by less than this factor."""
+OTHER_ZONE_RATIO: Final = 1.15
+"""The same factor for the distances of nodes in different zones, where a difference is less likely to be noise."""
+DISTANCE_MIN_S: Final = 0.001
+"""A smaller difference in latency is not attributed to distance. Reads at a leader and at a follower differ by less."""
+DISTANCE_EXPONENT: Final = 32
+"""How steeply the weight of a distant endpoint falls. At 16 % above the tolerated latency, under 1 % remains."""
+DISTANCE_READS_MIN: Final = 3
+"""The number of reads that an endpoint must have served before it can count as distant."""
+DISTANCE_KEPT_READS: Final = 200
+"""The number of reads at other endpoints for which a distance stays known, so that measuring it again costs little."""
 
 
 class Uniform:
@@ -87,6 +97,10 @@ class WeightedByLoad(SmoothWeighted):
 
     The weight is the configured weight x the node's reported spare capacity x (median latency / its latency) squared.
 
+    That avoids a slow minority, but not a distant majority. An endpoint therefore also loses most of its weight if
+    even its fastest recent read was much slower than the average read at the best endpoint. Noise rarely causes that,
+    and the effect ends when the best endpoint becomes slow or overloaded.
+
     gRPC's `weighted_round_robin` (gRFC A58) divides a node's request rate by its utilization instead. That assumes that
     all of a node's load comes from the balancer. A leader also handles writes, which cannot go elsewhere, so its share
     of the reads would keep falling, and would stay low after the writes have ended.
@@ -96,22 +110,89 @@ class WeightedByLoad(SmoothWeighted):
         super().__init__(rng)
         self._weights: dict[str, float] = {}
         self._updated_at = -math.inf
-        self._offered: dict[Endpoint, None] = {}
-        """The endpoints of all picks since the last update. Each shard may have other ones."""
         self._last_offered: Sequence[Endpoint] = ()
+        self._distances = _Distances()
+        self._factors: dict[str, _Factors] = {}
+        self._offered: dict[tuple[Endpoint, ...], dict[str, float]] = {}
+        """The endpoints of all picks since the last update, and their weights. Each shard may have other ones."""
 
     def pick(self, endpoints: Sequence[Endpoint], now: float) -> Endpoint:
+        if now >= self._updated_at + UPDATE_S:
+            self._update([*self._offered.copy(), endpoints], now)  # Another thread may still add to it.
         if endpoints is not self._last_offered:
             self._last_offered = endpoints
-            self._offered |= dict.fromkeys(endpoints)
-        if now >= self._updated_at + UPDATE_S:
-            offered, self._offered = self._offered, dict.fromkeys(endpoints)
-            self._weights |= _live_weights([*offered.copy()], now)  # Another thread may still add to it.
-            self._updated_at = now
+            if (weights := self._offered.get(tuple(endpoints))) is None:
+                weights = self._offered[tuple(endpoints)] = self._weights_among(endpoints, now)
+            self._weights |= weights
         return super().pick(endpoints, now)
 
     def weight(self, endpoint: Endpoint) -> float:
         return self._weights.get(endpoint.address, endpoint.weight)
+
+    def _update(self, offers: Sequence[Sequence[Endpoint]], now: float) -> None:
+        self._updated_at = now
+        self._offered = {}
+        self._last_offered = ()
+
+        endpoints = list(dict.fromkeys(each for offer in offers for each in offer))
+        self._factors |= _live_factors(endpoints, now)
+        self._distances.update(endpoints)
+        for offer in offers:
+            self._weights |= self._weights_among(offer, now)
+
+    def _weights_among(self, endpoints: Sequence[Endpoint], now: float) -> dict[str, float]:
+        """Return the weights for one shard's endpoints. They are distant only compared with each other."""
+        weights = {}
+        for each, nearness in zip(endpoints, self._distances.nearness(endpoints, now), strict=True):
+            free, speed = self._factors.get(each.address, (1.0, 1.0))
+            weights[each.address] = each.weight * free * max(SPEED_MIN, speed * nearness)
+        return weights
+
+
+class _Factors(NamedTuple):
+    """The factors by which a node's spare capacity and its latency scale its weight."""
+
+    free: float
+    speed: float
+
+
+class _Distances:
+    """Finds the distant endpoints. Time alone does not expire a distance, or a quiet client would know none."""
+
+    def __init__(self) -> None:
+        self._reads = 0
+        self._last_used: dict[str, tuple[int, int]] = {}
+        """For each address, its own number of reads, and the total before the latest of them."""
+
+    def update(self, endpoints: Sequence[Endpoint]) -> None:
+        """Count the reads since the previous update."""
+        before = self._reads
+        for each in endpoints:
+            picks, _ = self._last_used.get(each.address, (0, 0))
+            if each.picks != picks:
+                self._reads += max(0, each.picks - picks)
+                self._last_used[each.address] = each.picks, before
+
+    def nearness(self, endpoints: Sequence[Endpoint], now: float) -> list[float]:
+        """Return a factor for the weight of each endpoint, which is 1 unless it is distant."""
+        measured = (each for each in endpoints if each._recent)
+        averages = ((_latency(each, each._seconds / each._count, now), each.zone) for each in measured)
+        best, best_zone = min(averages, default=(math.inf, ""))
+
+        factors = []
+        for each in endpoints:
+            ratio = SIMILAR_RATIO if each.zone == best_zone else OTHER_ZONE_RATIO
+            limit = max(ratio * best, best + DISTANCE_MIN_S)
+            seconds = self._fastest_read(each, now)
+            factors.append((limit / seconds) ** DISTANCE_EXPONENT if seconds > limit else 1.0)
+        return factors
+
+    def _fastest_read(self, endpoint: Endpoint, now: float) -> float:
+        """Return the shortest recent latency of an endpoint, or 0 if it has to be measured."""
+        recent = endpoint._recent.copy()  # Another thread may add to it.
+        _, used_at = self._last_used.get(endpoint.address, (0, 0))
+        is_outdated = self._reads - used_at > DISTANCE_KEPT_READS and now > endpoint._asked_at + EXPIRY_S
+        return 0.0 if is_outdated or len(recent) < DISTANCE_READS_MIN else min(recent)
 
 
 class LeastLoaded:
@@ -135,11 +216,14 @@ class LeastLoaded:
         return one if wait < other_wait else other
 
 
-def _live_weights(endpoints: Sequence[Endpoint], now: float) -> dict[str, float]:
+BUILT_IN: Final = Uniform, SmoothWeighted, LeastLoaded
+
+
+def _live_factors(endpoints: Sequence[Endpoint], now: float) -> dict[str, _Factors]:
     typical = _median_latency(endpoints, now)
     reported = [load for each in endpoints if (load := each.utilization(now)) is not None]
     typical_load = median(reported) if reported else 0.0
-    weights = {}
+    factors = {}
     for each in endpoints:
         latency, load = _latency(each, typical, now), each.utilization(now)
         if load is None or (
@@ -147,8 +231,8 @@ def _live_weights(endpoints: Sequence[Endpoint], now: float) -> dict[str, float]
         ):  # It is idle only because it is avoided.
             load = typical_load
         speed, free = (typical / latency) ** 2, max(FREE_MIN, 1.0 - load)
-        weights[each.address] = each.weight * free * min(SPEED_MAX, max(SPEED_MIN, speed))
-    return weights
+        factors[each.address] = _Factors(free, min(SPEED_MAX, speed))
+    return factors
 
 
 def _median_latency(endpoints: Sequence[Endpoint], now: float) -> float:

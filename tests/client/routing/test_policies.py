@@ -203,3 +203,38 @@ def test_one_endpoint_is_enough_for_any_policy() -> None:
 def test_an_invalid_balancer_is_rejected(balancer: object, message: str) -> None:
     with pytest.raises(ValueError, match=message):
         Client("a:1", balancer=balancer, _transport=FakeCluster())
+
+
+@pytest.mark.parametrize("latencies", [(0.0022, 0.004, 0.006), (0.12, 0.36, 0.36)])
+def test_a_distant_majority_is_avoided_until_the_near_endpoint_is_slow(latencies: tuple[float, ...]) -> None:
+    candidates, chosen = endpoints(), policy("weighted", random.Random(1))
+    now = record_reads(candidates, *latencies)
+    assert shares(chosen, candidates, now, 1000)[0] > 0.98
+
+    now = record_reads(candidates[:1], 20 * latencies[0], start=now, until=now + 3)
+    assert shares(chosen, candidates, now, 1000)[0] < 0.02
+
+
+def test_equally_near_endpoints_share_the_reads_of_their_shard() -> None:
+    candidates, chosen = endpoints(1, 1, 1, 1, 1), policy("weighted", random.Random(1))
+    now = record_reads(candidates, 0.04, 0.042, 0.12, 0.12, 1.0)
+    assert shares(chosen, candidates, now, 1000) == pytest.approx([0.5, 0.5, 0, 0, 0], abs=0.02)
+    assert shares(chosen, candidates[2:], now, 1000) == pytest.approx([0.5, 0.5, 0], abs=0.02)
+
+
+@pytest.mark.parametrize("pause_s", [0.12, 1, 60])
+def test_a_client_with_few_reads_learns_distances_and_notices_a_change(pause_s: float) -> None:
+    candidates, chosen = endpoints(), policy("weighted", random.Random(1))
+    times = itertools.count(0.0, pause_s)
+
+    def round_trips(*counts: int) -> float:
+        total = 0
+        for now in itertools.islice(times, 500):
+            picked = chosen.pick(candidates, now)
+            count = counts[candidates.index(picked)]
+            picked.served(now, 0.04 * count)
+            total += count
+        return total / 500
+
+    assert round_trips(1, 3, 3) < 1.1
+    assert round_trips(3, 1, 3) < 1.15
