@@ -18,6 +18,8 @@ from ostraka._shared import tokens
 from ostraka.parsing.addresses import host_and_port, several, written
 from ostraka.parsing.durations import duration
 from ostraka.parsing.paths import path
+from ostraka.parsing.text import check_unquoted
+from ostraka.parsing.words import boolean
 from ostraka.tls import Tls
 
 DEFAULT_HOST: Final = "127.0.0.1"
@@ -30,6 +32,8 @@ DEFAULT_TIMEOUT_S: Final = 5.0
 
 TLS_FILES: Final = ("ca", "cert", "key")
 """The client options that name TLS files. URLs and environment variables use the same names."""
+BALANCERS: Final = ("round_robin", "random", "weighted", "least_loaded")
+"""The names of the built-in balancing policies."""
 
 _TOKEN_OPTIONS: Final = frozenset(("token", "token_file"))
 _SECURE: Final = re.compile("(ostrakas|https|grpcs)://", re.IGNORECASE)
@@ -55,7 +59,8 @@ class ClientFactories:
 
         OSTRAKA_ENDPOINTS lists the endpoints, and defaults to the local cluster of `ostraka dev`. OSTRAKA_TIMEOUT sets
         the timeout. OSTRAKA_CA, OSTRAKA_CERT and OSTRAKA_KEY name the TLS files. OSTRAKA_TOKEN_FILE names a file
-        with the access token, or OSTRAKA_TOKEN contains the token.
+        with the access token, or OSTRAKA_TOKEN contains the token. OSTRAKA_BALANCER, OSTRAKA_ZONE and
+        OSTRAKA_STAY_IN_ZONE set the arguments with those names (since 0.6).
 
         Args:
             timeout: The default time limit of a call, in seconds. It overrides OSTRAKA_TIMEOUT.
@@ -65,6 +70,7 @@ class ClientFactories:
             ValueError: A variable or an argument is invalid.
         """
         settings = _settings_from_env(timeout)
+        settings.options.update(balancing_from_env(options))
         if not options.keys() & _TOKEN_OPTIONS:
             settings.options.update(token_from_env())
         client = cls._from_settings(settings, options)
@@ -179,6 +185,42 @@ def _settings_from_env(timeout: float | timedelta | None) -> Settings:
         return Settings(endpoints, options)
     except ValueError as error:
         raise ValueError(f"{variable}: {error}") from None
+
+
+def balancing_from_env(given: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the options `balancer`, `zone` and `stay_in_zone` that the environment sets, unless they are `given`.
+
+    Raises ValueError, which names the invalid variable.
+    """
+    parsers: dict[str, Callable[[str], object]] = {"balancer": _balancer, "zone": _zone, "stay_in_zone": boolean}
+    options: dict[str, Any] = {}
+    for name, parse in parsers.items():
+        variable = f"OSTRAKA_{name.upper()}"
+        if name not in given and (text := os.environ.get(variable, "").strip()):
+            try:
+                options[name] = parse(text)
+            except ValueError as error:
+                raise ValueError(f"{variable}: {error}") from None
+
+    if options.get("stay_in_zone") and not (options.get("zone") or given.get("zone")):
+        if "zone" not in given:
+            raise ValueError("OSTRAKA_STAY_IN_ZONE needs the client's zone: also set OSTRAKA_ZONE")
+        del options["stay_in_zone"]  # The program has asked for no zone.
+    return options
+
+
+def _zone(text: str) -> str:
+    check_unquoted(text)
+    return text
+
+
+def _balancer(text: str) -> str:
+    """Parse the name of a policy, such as "round_robin", "round-robin" or "RoundRobin". Raises ValueError."""
+    check_unquoted(text)
+    for name in BALANCERS:
+        if name.replace("_", "") == re.sub(r"[-_\s]", "", text.lower()):
+            return name
+    raise ValueError(f"must be one of {', '.join(BALANCERS)}, not {text!r}")
 
 
 def token_from_env() -> dict[str, Any]:

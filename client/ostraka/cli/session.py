@@ -13,6 +13,7 @@ import click
 from ostraka._routing.endpoints import (
     LOCAL_ENDPOINTS,
     asks_for_tls,
+    balancing_from_env,
     endpoints_of,
     token_from_env,
     token_path,
@@ -76,7 +77,8 @@ class Session:
 
         async def connected() -> T:
             with as_usage_error():
-                client = self.connect(self.endpoints, self.timeout, **options, **self.tls, **self.credentials())
+                chosen = balancing_from_env(options) | options
+                client = self.connect(self.endpoints, self.timeout, **chosen, **self.tls, **self.credentials())
             hint = nullcontext() if reports_outages else hint_if_unreachable(self.endpoints, self.timeout)
             with interrupted_once(), hint:
                 async with client:

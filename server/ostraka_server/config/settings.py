@@ -42,7 +42,19 @@ _UNITS = (
 
 # Read by the command line, not by a node.
 _CLIENT_VARIABLES = frozenset(
-    f"{ENV_PREFIX}{name}" for name in ("CONFIG", "ENDPOINTS", "TIMEOUT", "CA", "CERT", "KEY", "TOKEN", "TOKEN_FILE")
+    f"{ENV_PREFIX}{name}"
+    for name in (
+        "CONFIG",
+        "ENDPOINTS",
+        "TIMEOUT",
+        "CA",
+        "CERT",
+        "KEY",
+        "TOKEN",
+        "TOKEN_FILE",
+        "BALANCER",
+        "STAY_IN_ZONE",
+    )
 )
 
 # Kubernetes sets these in each pod of a namespace that has a Service named "ostraka...". No setting ends like them.

@@ -18,9 +18,10 @@ from ostraka._blocking.typed_queue import TypedQueue
 from ostraka._blocking.wrapping import unwrapped
 from ostraka._client.base import core_of
 from ostraka._client.core import Core
-from ostraka._routing.endpoints import TLS_FILES, asks_for_tls, endpoints_of, tls_of
+from ostraka._routing.endpoints import TLS_FILES, asks_for_tls, balancing_from_env, endpoints_of, tls_of
 from ostraka._typed.inspection import codec_of
 from ostraka.cli.exits import Exit
+from ostraka.cli.parameters import as_usage_error
 from ostraka.cli.session import Session
 from ostraka.cli.work import handlers
 from ostraka.cli.work.application import Application
@@ -86,6 +87,8 @@ class Runner:
         with on_sigterm(self._stop):
             if not self._is_async:
                 settings: dict[str, Any] = {**session.tls, **session.credentials(), **_connection(session, core)}
+                with as_usage_error():
+                    settings |= balancing_from_env(settings)
                 with sync.Client(session.endpoints, timeout=session.timeout, **settings) as client:
                     self._serve(client, self._try_on_thread if handlers.wraps_async(handler) else handler)
             if self._is_async:  # `_try_on_thread` may have set this.

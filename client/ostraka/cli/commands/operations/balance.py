@@ -8,12 +8,14 @@ import itertools
 import math
 import sys
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
+from click.core import ParameterSource
 
+from ostraka._routing.endpoints import BALANCERS, balancing_from_env
 from ostraka.cli.output.printer import Table, write_report
-from ostraka.cli.parameters import Seconds
+from ostraka.cli.parameters import Seconds, as_usage_error
 from ostraka.cli.session import Session, pass_session
 from ostraka.clock import BootClock
 from ostraka.errors import OstrakaError
@@ -22,7 +24,6 @@ if TYPE_CHECKING:
     from ostraka.aio import Client
     from ostraka.balancing import EndpointState
 
-POLICIES = ("round_robin", "random", "weighted", "least_loaded")
 COLUMNS = ("ENDPOINT", "NODE", "STATE", "READS/S", "SHARE", "LATENCY", "LOAD", "EJECTED", "WHY")
 KEY = b"\0"
 """The key that `ostraka balance` reads in the first shard. It does not need to exist."""
@@ -31,7 +32,11 @@ REFRESH_S = 1.0
 
 @click.command()
 @click.option(
-    "--balancer", type=click.Choice(POLICIES), default="weighted", show_default=True, help="Load-balancing policy."
+    "--balancer",
+    type=click.Choice(BALANCERS),
+    default="weighted",
+    show_default=True,
+    help="Load-balancing policy. [env: OSTRAKA_BALANCER]",
 )
 @click.option("--rate", type=click.IntRange(1, 10_000), default=50, show_default=True, help="Reads to send per second.")
 @click.option(
@@ -41,7 +46,9 @@ REFRESH_S = 1.0
     help="Stop after this duration. [default: run until interrupted on a terminal; 3 seconds otherwise or with --json]",
 )
 @click.option(
-    "--zone", default="", help="Zone of this client. Among otherwise equal nodes, those in this zone are preferred."
+    "--zone",
+    default="",
+    help="Zone of this client. Among otherwise equal nodes, those in this zone are preferred. [env: OSTRAKA_ZONE]",
 )
 @pass_session
 def balance(session: Session, balancer: str, rate: int, seconds: float | None, zone: str) -> None:
@@ -79,7 +86,12 @@ def balance(session: Session, balancer: str, rate: int, seconds: float | None, z
             table = _table(endpoints, initial_picks, clock.now() - began)
             session.print({"endpoints": [each._asdict() for each in endpoints]}, [table])
 
-    session.run(work, balancer=balancer, zone=zone)
+    options: dict[str, Any] = {"balancer": balancer, "zone": zone}
+    source_of = click.get_current_context().get_parameter_source
+    given = {name: value for name, value in options.items() if source_of(name) is ParameterSource.COMMANDLINE}
+    with as_usage_error():
+        options |= balancing_from_env(given)
+    session.run(work, **options)
 
 
 async def _send_reads(client: Client, keys: Sequence[bytes], rate: int) -> None:
