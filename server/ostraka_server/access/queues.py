@@ -8,6 +8,7 @@ from typing import Any
 
 from ostraka._shared.recipe_keys import QUEUES, escaped
 from ostraka.v1.access_pb2 import PRODUCE, READ, WRITE
+from ostraka.v1.common_pb2 import SERIALIZABLE
 from ostraka.v1.kv_pb2 import GetRequest, PutRequest
 from ostraka_server.access.permissions import needs_of
 from ostraka_server.access.rights import Need, Rights, recipe_of
@@ -50,19 +51,24 @@ def _produced_queue(need: Need | None, rights: Rights) -> bytes | None:
 
 def _is_step_of_put(spec: CommandSpec[Any], request: Any, prefix: bytes, *, enforced: bool) -> bool:
     markers = prefix + b"dedup/"
+    counter = prefix + b"counter"
     if spec is table.UPDATE:
-        return bool(request.key == prefix + b"counter" and request.increment > 0)
+        return bool(request.key == counter and request.increment > 0)
     if spec is table.GET:
-        return bool(request.key.startswith(markers))
+        return bool(request.key.startswith(markers) or (request.key == counter and request.strength == SERIALIZABLE))
     if enforced:  # One of the steps above comes first, so the others are reached only in mode `audit`.
         return False
 
-    if spec is table.TXN:
-        only_puts = not request.otherwise and all(each.HasField("put") for each in request.then)
-    else:
-        only_puts = spec is table.PUT
     places = prefix + b"jobs/", prefix + b"later/", markers
-    return only_puts and all(span.start.startswith(places) for span in spec.spans(request))
+    if spec is not table.TXN:
+        return spec is table.PUT and bool(request.key.startswith(places))
+
+    def assigns_id(operation: Any) -> bool:
+        return bool(operation.update.key == counter and operation.update.increment > 0)
+
+    only_adds = all(each.put.key.startswith(places) or assigns_id(each) for each in request.then)
+    is_in_queue = all(span.start == counter or span.start.startswith(places) for span in spec.spans(request))
+    return only_adds and is_in_queue and all(map(assigns_id, request.otherwise))
 
 
 def _operations(spec: CommandSpec[Any], request: Any) -> Iterator[table.Request]:

@@ -38,8 +38,11 @@ class CursorHead(Head):
 
     async def available(self, wanted: int) -> list[KeyValue] | Position:
         # Any state of one shard offers its jobs in order. Only the current state shows that there is none.
-        if (local := await self._local_position()) is not None and (jobs := await self._read_at(local, wanted)):
-            return jobs
+        if (local := await self._local_position()) is not None:
+            if jobs := await self._read_at(local, wanted):
+                return jobs
+            if not self.must_confirm():
+                return local
 
         while jobs := await self._read_at(position := await self._read_position(RangeRequest()), wanted):
             # A position of several shards can include a job, and miss an older one. The next position cannot.

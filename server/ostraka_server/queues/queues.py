@@ -12,7 +12,7 @@ from google.protobuf.message import DecodeError
 from ostraka._leases.lease import DEFAULT_TTL_S
 from ostraka._shared.background import shielded
 from ostraka.clock import Clock, Interrupt, interruptible
-from ostraka.recipes.queue import puts as queue_puts
+from ostraka.recipes.queue import single_puts
 from ostraka.recipes.queue.claims import Claim, Claimant
 from ostraka.recipes.queue.keys import Keys
 from ostraka.recipes.queue.line import LAST_ATTEMPT_S, Taker
@@ -129,7 +129,7 @@ class Queues:
     async def put(self, job: Enqueue) -> pb.PutJobResponse:
         """Add a job."""
         with executing():
-            job_id, is_new = await queue_puts.get_or_put(self._clients.of(None), job, None, None)
+            job_id, is_new = await single_puts.add(self._clients.of(None), Keys(job.queue), job, None, None)
         return pb.PutJobResponse(id=job_id, is_new=is_new)
 
     async def take(

@@ -27,7 +27,7 @@ from ostraka._codec import Bytes, Duration, Fence, seconds_of, ttl_of
 from ostraka._leases.waits import Waits
 from ostraka._shared import isolation
 from ostraka.errors import WaitCancelled
-from ostraka.recipes.queue import puts
+from ostraka.recipes.queue import puts, single_puts
 from ostraka.recipes.queue.claims import Claim
 from ostraka.recipes.queue.dispatcher import Dispatcher
 from ostraka.recipes.queue.inspection import Inspector, JobInfo, QueueStats
@@ -38,7 +38,7 @@ from ostraka.recipes.queue.producer import Producer
 from ostraka.recipes.queue.worker import SHUTDOWN_TIMEOUT_S, Settings, Worker, routes_of, start_task
 from ostraka.recipes.store import Store
 from ostraka.transport import process
-from ostraka.txn import Enqueue, Txn
+from ostraka.txn import Enqueue
 
 __all__ = ["Job", "PendingJob", "Queue"]
 
@@ -131,15 +131,7 @@ class Queue:
             OutcomeUnknown: No response arrived in time. The job may have been added. With `key`, repeat the call.
         """
         job = Enqueue(self._keys.raw_name, value, delay=delay, at=at, key=key)
-        directly = partial(self._put, job, fence, timeout)
-        return await self._producer.add([job], fence, timeout, directly, lambda added: added[0].id)
-
-    async def _put(self, job: Enqueue, fence: Fence | Iterable[Fence] | None, timeout: Duration | None) -> int:
-        if job.key is not None:
-            return (await puts.execute(self._client, Txn(then=[job]), fence, timeout))[job]
-        call = puts.Call(self._client, timeout)  # A plain put is batched more cheaply than a transaction.
-        place = await call.place(self._keys, job, job_id := await call.assign(self._keys, 1))
-        await self._client.put(place, job.value, fence=fence, timeout=call.left())
+        job_id, _ = await self._add(job, fence, timeout)
         return job_id
 
     async def get_or_put(
@@ -164,7 +156,10 @@ class Queue:
             job_id, is_new = await queue.get_or_put("ada@example.com", key="welcome/ada")
         """
         job = Enqueue(self._keys.raw_name, value, delay=delay, at=at, key=key)
-        directly = partial(puts.get_or_put, self._client, job, fence, timeout)
+        return await self._add(job, fence, timeout)
+
+    async def _add(self, job: Enqueue, fence: single_puts.Fences, timeout: Duration | None) -> tuple[int, bool]:
+        directly = partial(single_puts.add, self._client, self._keys, job, fence, timeout)
         return await self._producer.add([job], fence, timeout, directly, lambda added: (added[0].id, added[0].is_new))
 
     async def put_many(

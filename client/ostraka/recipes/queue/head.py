@@ -43,6 +43,8 @@ class Head(ABC):
         """The number of claimed jobs that the latest read passed. It sizes the next read."""
         self.skips: Callable[[KeyValue], bool] | None = None
         """Selects unclaimed jobs that are not to be offered."""
+        self.must_confirm: Callable[[], bool] = lambda: True
+        """Called when an unconfirmed read has found no job. It returns whether a linearizable read must follow."""
         self.has_delayed: bool | None = None
         """Whether the queue has delayed jobs, or None if the latest call of `available` has not found out."""
 

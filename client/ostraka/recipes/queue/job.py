@@ -9,7 +9,7 @@ from types import TracebackType
 from typing import Any, Self
 
 from ostraka._client.base import core_of
-from ostraka._client.enclosing import running_acks
+from ostraka._client.enclosing import confirm_reads, running_acks
 from ostraka._codec import Duration, delay_of
 from ostraka._leases.lease import logging_failure
 from ostraka._shared.background import shielded
@@ -130,6 +130,8 @@ class Job:
             if acks.accepts(self):
                 return acks.add(self, operations)
 
+        if running and operations:  # Another run of the function could not repeat this call.
+            await confirm_reads(self._claim._mover.client)
         done = await self._claim.ack(operations, timeout)
         for acks in running:
             acks.note_separate(self, done)

@@ -34,7 +34,10 @@ class Taker:
     count: int = 1
     """The number of jobs that the taker accepts, unless it has had to wait."""
     on_claim: Callable[[], object] = lambda: None
-    """It is called just before jobs are claimed for the taker. A write that it starts shares their command."""
+    """It is called just before jobs are claimed for the taker. A write that it starts shares their command.
+
+    It is also called when there is probably no job to claim, and can be called repeatedly.
+    """
     waits_before: int = 0
     """How often its line had waited for a job when the taker arrived."""
     result: asyncio.Future[list[Claim] | Exception] = field(default_factory=asyncio.Future)

@@ -9,6 +9,7 @@ import asyncio
 import math
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from contextlib import suppress
+from functools import partial
 from itertools import islice
 from typing import Final, NamedTuple
 
@@ -79,6 +80,7 @@ class Matcher(Line):
             await read_ms(core, core.timeout)  # An older cluster is rejected before a job has been claimed.
 
         self._head.skips = self._skipped_by_all()
+        self._head.must_confirm = partial(_must_confirm, overdue)
         found = await self._head.available(wanted)
         self._failure = None
         if not isinstance(found, Position):
@@ -207,6 +209,13 @@ class Matcher(Line):
             self._watch = None
             self._waits += 1
             await watch.close()
+
+
+def _must_confirm(overdue: Sequence[Taker]) -> bool:
+    """Return whether any taker would get an empty result. The others rely on the watch."""
+    for taker in overdue:
+        taker.on_claim()  # Its acknowledgement should not wait for a claim that is now unlikely.
+    return bool(overdue)
 
 
 def _offers_a_job(events: Sequence[Event], next_delayed: bytes) -> bool:

@@ -1,0 +1,137 @@
+"""Adds one job with one write, by predicting its id. Invariant 18 of DESIGN.md applies."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any, Final
+
+from ostraka._client.core import Core
+from ostraka._codec import Duration, Fence
+from ostraka.clock import next_turn
+from ostraka.errors import AnswerLost, OutcomeUnknown
+from ostraka.recipes.queue import puts
+from ostraka.recipes.queue.keys import Keys
+from ostraka.recipes.queue.moves import all_of
+from ostraka.recipes.store import KeyStore
+from ostraka.txn import Enqueue, Increment, Operation, Put, Txn, absent, value
+from ostraka.v1.common_pb2 import SERIALIZABLE
+from ostraka.v1.exchange_pb2 import Command
+from ostraka.v1.kv_pb2 import GetRequest
+
+CONTENDED_PUTS: Final = 16
+"""The number of puts after a conflict that predict no id. A wrong prediction sends the job's value twice."""
+STREAK_MIN: Final = 3
+"""The number of consecutive ids after which a client assumes that it is the only producer, and skips the read."""
+QUEUES_MAX: Final = 1000
+"""The number of queues for which a client remembers the latest id."""
+
+Fences = Fence | Iterable[Fence] | None
+
+
+@dataclass(slots=True)
+class _Counter:
+    """One client's view of the counter of a queue."""
+
+    latest: int = 0
+    streak: int = 0
+    """The number of consecutive ids, up to `latest`, that this client has received."""
+    contended_puts: int = 0
+    running_puts: int = 0
+
+    def note(self, job_id: int) -> None:
+        """Record the id of a job that this client has added."""
+        self.streak = self.streak + 1 if job_id == self.latest + 1 else 1
+        self.latest = job_id
+        self.contended_puts = max(0, self.contended_puts - 1)
+
+
+async def add(client: KeyStore, keys: Keys, job: Enqueue, fence: Fences, timeout: Duration | None) -> tuple[int, bool]:
+    """Add a job unless its deduplication key is in use. Return the id, and whether the job is new."""
+    call = puts.Call(client, timeout)
+    counter = _counter_of(call.core, keys)
+    fence = list(fence) if isinstance(fence, Iterator) else fence  # Every attempt iterates over it.
+
+    counter.running_puts += 1
+    try:
+        await next_turn()  # Puts that begin together share their batches instead, and keep their order.
+        is_alone = counter.running_puts == 1 and not counter.contended_puts
+        job_id = await _add_predicted(call, keys, job, fence, counter) if is_alone else None
+        is_new = True
+        if job_id is None and job.key:
+            job_id, is_new = await puts.get_or_put(client, job, fence, call.left())
+        elif job_id is None:
+            job_id = await _add_with_id(call, keys, job, fence, await call.assign(keys, 1))
+    finally:
+        counter.running_puts -= 1
+
+    if is_new:
+        counter.note(job_id)
+    return job_id, is_new
+
+
+def _counter_of(core: Core, keys: Keys) -> _Counter:
+    """Return the state that all queue objects with this name share."""
+    counters = core.state_of(_Counter, dict[bytes, _Counter])
+    if keys.raw_name not in counters:
+        if len(counters) >= QUEUES_MAX:
+            del counters[next(iter(counters))]
+        counters[keys.raw_name] = _Counter()
+    return counters[keys.raw_name]
+
+
+async def _add_with_id(call: puts.Call, keys: Keys, job: Enqueue, fence: Fences, job_id: int) -> int:
+    place = await call.place(keys, job, job_id)
+    await call.client.put(place, job.value, fence=fence, timeout=call.left())
+    return job_id
+
+
+async def _add_predicted(call: puts.Call, keys: Keys, job: Enqueue, fence: Fences, counter: _Counter) -> int | None:
+    """Add the job together with the increment of the counter. Return its id, or None if nothing was written."""
+    shard_of = call.core.caller.router.shard_of
+    if shard_of(keys.counter) != shard_of(keys.end):  # Two writes cost less than a cross-shard transaction.
+        return None
+
+    is_remembered = counter.streak >= STREAK_MIN and not job.key
+    latest = counter.latest if is_remembered else await _read_latest(call, keys, job)
+    if latest is None:
+        return None
+
+    increment = Increment(keys.counter)
+    txn = _adding(keys, job, latest, await call.place(keys, job, latest + 1))
+    otherwise = [] if job.key else [increment]
+    try:
+        done = await call.client.txn(txn.compares, then=txn.then, otherwise=otherwise, fence=fence, timeout=call.left())
+    except AnswerLost as lost:  # The transaction was applied, but the prediction may have been wrong.
+        raise OutcomeUnknown(f"the response to the write that adds a job was lost: {lost.why}") from None
+    if done:
+        return latest + 1
+
+    counter.contended_puts = 0 if is_remembered else CONTENDED_PUTS
+    return None if job.key else await _add_with_id(call, keys, job, fence, done[increment])
+
+
+def _adding(keys: Keys, job: Enqueue, latest: int, place: bytes) -> Txn:
+    """Return the transaction that adds a job at the key `place`, if the counter still has the value `latest`."""
+    compares = [value(keys.counter) == b"%d" % latest if latest else absent(keys.counter)]
+    then: list[Operation[Any]] = [Increment(keys.counter), Put(place, job.value)]
+    if job.key:
+        compares.append(absent(keys.marker(job.key)))
+        then.append(Put(keys.marker(job.key), place))
+    return Txn(compares, then=then)
+
+
+async def _read_latest(call: puts.Call, keys: Keys, job: Enqueue) -> int | None:
+    """Return the latest id, or None if the job's deduplication key may be in use."""
+    wanted = [keys.counter, keys.marker(job.key)] if job.key else [keys.counter]
+    counter, *markers = await all_of(_peek(call, key) for key in wanted)
+    with suppress(ValueError):  # The increment reports a counter that is not a number.
+        return None if any(markers) else int(counter or 0)
+    return None
+
+
+async def _peek(call: puts.Call, key: bytes) -> bytes:
+    """Return the value that a key has at its leader, or b"". No quorum confirms it, because the write checks it."""
+    reply = await call.core.query(Command(get=GetRequest(key=key, strength=SERIALIZABLE)), key, call.left())
+    return reply.get.kv.value
