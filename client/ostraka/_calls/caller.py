@@ -15,11 +15,13 @@ from typing import Any, Final, TypeVar
 
 from google.protobuf.message import Message
 
+from ostraka._calls.detours import HEAD_START_S, Detours, TimedOpenings
 from ostraka._calls.direct import DirectCall, DirectCalls, Sent
 from ostraka._calls.discovery import REFRESH_TIMEOUT_S, Discovery
 from ostraka._calls.failover import LONG_OVERDUE_S, OVERDUE_S, RECHECK_S, Checks, Failover
 from ostraka._calls.hedging import HedgedReads
 from ostraka._calls.reconnection import Reconnection
+from ostraka._codec import SMALLEST_KEY
 from ostraka._routing.failures import Failures, TimeoutWithoutLeader, no_node
 from ostraka._routing.retries import BACKOFF_MAX_S
 from ostraka._routing.router import Router
@@ -40,8 +42,18 @@ from ostraka.transport import INIT, MEMBERS, NODES, SHARDS, Method, Reconnectabl
 from ostraka.transport.connection import ConnectionPool
 from ostraka.transport.identity import OneCluster, OtherCluster
 from ostraka.v1.cluster_pb2 import MembersRequest, MembersResponse, SplitRequest, TransferLeaderRequest
-from ostraka.v1.common_pb2 import DEADLINE, NO_LEADER, NOT_READY, OVERLOADED, SHUTTING_DOWN, ErrorDetail, ResponseHeader
-from ostraka.v1.exchange_pb2 import Error, Reply
+from ostraka.v1.common_pb2 import (
+    DEADLINE,
+    NO_LEADER,
+    NOT_READY,
+    OVERLOADED,
+    SERIALIZABLE,
+    SHUTTING_DOWN,
+    ErrorDetail,
+    ResponseHeader,
+)
+from ostraka.v1.exchange_pb2 import Command, Error, Reply
+from ostraka.v1.kv_pb2 import RangeRequest
 
 REFRESH_POLL_S: Final = 0.01
 """The interval at which a call that waits for a refresh checks whether it has finished."""
@@ -52,6 +64,8 @@ LIMITED_REPLY_S: Final = 0.25
 
 LIMITED_RECENTLY_S: Final = 1.0
 """A timeout is attributed to a user's limit if that limit still delayed a request this long before."""
+HANDED_OFF_S: Final = 5.0
+"""The time that a node has for a write whose client does not wait. It is long enough for an election."""
 
 _LEADER_CHECKS: Final = OVERDUE_S, None
 _HEDGED_CHECKS: Final = LONG_OVERDUE_S, RECHECK_S
@@ -92,9 +106,11 @@ class Caller:
         reconnectable = transport if isinstance(transport, Reconnectable) else None
         self._transport = transport = OneCluster(transport)
         self._clock = clock
+        openings = TimedOpenings(transport, clock)
         self._connections = ConnectionPool(
-            transport, clock, self._nodes.reported, _log_connection_failure, self._stream_ended
+            openings, clock, self._nodes.reported, _log_connection_failure, self._stream_ended
         )
+        self._detours = Detours(self._nodes, self._connections, openings, clock)
         self._reconnection = Reconnection(
             router, self._connections, reconnectable, clock, has_credentials=has_credentials
         )
@@ -104,6 +120,7 @@ class Caller:
             transport,
             clock,
             on_timeout=self._reconnection.check,
+            connect_to_seeds=self._detours.connect_to_seeds,
             has_credentials=has_credentials,
         )
         self._hedged_reads = HedgedReads(router, self._connections, clock, early=hedge, probe=self._discovery.probe)
@@ -126,6 +143,9 @@ class Caller:
                 return reply
             sent = await direct.hand_over()
         address = self._pick(key, began) if sent is None else sent[0].address
+        if address not in self._detours.not_needed and sent is None:
+            sent = await self._send_or_detour(address, command, began + timeout, to_leader=True)
+            address = sent[0].address
         send = functools.partial(self._call, command, key)
         first = send(address, timeout, sent)
         return await self._retry(first, address, send, began, timeout, write=write, key=key)
@@ -144,9 +164,33 @@ class Caller:
         if sent is None:
             self._check_usable()
         address = (node or self.router.pick_to_read(key, began)).address
+        if address not in self._detours.not_needed and sent is None and not self._nodes.is_users_choice(address):
+            sent = await self._send_or_detour(address, command, began + timeout, to_leader=False)
+            address = sent[0].address
         send = functools.partial(self._read, command, key, is_small)
         first = send(address, timeout, sent)
         return await self._retry(first, address, send, began, timeout, write=False, reads=key)
+
+    async def hand_off(self, command: bytes, key: bytes, *, timeout: float) -> bool:
+        """Send a write that a node finishes even if its client disconnects. Return whether a node has accepted it.
+
+        A node submits the calls of a stream in order, so the response to a later local read serves as a receipt.
+        """
+        self._check_usable()
+        if (address := self._detours.nearest(self.router.usable_leader(key))) is None:
+            return False
+
+        connection, pending, began = self._send(address, command, HANDED_OFF_S, elsewhere=False)
+        await self.pause(began + HEAD_START_S, pending.answer)
+        if not pending.answer.done():
+            # A read of only the revision needs no permission.
+            read = RangeRequest(key=key or SMALLEST_KEY, count_only=True, without_count=True, strength=SERIALIZABLE)
+            receipt = connection.send(Command(range=read).SerializeToString(), began + timeout).answer
+            await asyncio.wait((receipt, pending.answer), return_when=asyncio.FIRST_COMPLETED)
+            if not pending.answer.done() and receipt.result().HasField("range"):
+                return True
+            await self.pause(began + timeout, pending.answer)
+        return pending.answer.done() and not pending.answer.result().HasField("error")
 
     async def find_replica(self, command: bytes, key: bytes, *, timeout: float) -> tuple[Reply, str]:
         """Send a serialized read to any replica without hedging. Return its reply, and the address that served it."""
@@ -334,6 +378,7 @@ class Caller:
     async def wait_for_first_refresh(self, until: float) -> None:
         """Wait until the first request for the shard layout has succeeded or failed, but no longer than `until`."""
         self._check_usable()
+        self._discovery.is_awaited = True
         if not (refreshing := self._discovery.first_refresh()).done():
             await self.pause(until, refreshing)
 
@@ -356,6 +401,7 @@ class Caller:
         """End every call and connection."""
         self.check_loop()
         self._closed = True
+        self._detours.close()
         for pause in self._pauses:
             _end(pause)
         await self._discovery.close()
@@ -384,6 +430,13 @@ class Caller:
     def _send(self, address: str, command: bytes, timeout: float, *, elsewhere: bool) -> Sent:
         connection, began = self._connections.to(address), self._clock.now()
         return connection, connection.send(command, began + timeout, elsewhere=elsewhere), began
+
+    async def _send_or_detour(self, address: str, command: bytes, deadline: float, *, to_leader: bool) -> Sent:
+        def send_to(chosen: str) -> Sent:
+            elsewhere = not to_leader or self._nodes.has_alternative(chosen)
+            return self._send(chosen, command, deadline - self._clock.now(), elsewhere=elsewhere)
+
+        return await self._detours.send(address, send_to)
 
     async def _attempt(
         self, sent: Sent, key: bytes | None, checks: Checks, command: bytes = b""

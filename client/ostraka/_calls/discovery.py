@@ -11,19 +11,22 @@ import asyncio
 import logging
 import weakref
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
 from math import inf
 from typing import Final
 
+from ostraka._calls.detours import HEAD_START_S
 from ostraka._codec import SMALLEST_KEY
 from ostraka._routing.router import Router
-from ostraka._shared.background import Background
+from ostraka._shared.background import Background, ignore_outcome
+from ostraka._shared.waiting import within
 from ostraka.clock import Clock, Timer
 from ostraka.errors import DENIALS
 from ostraka.transport import MEMBERS, SHARDS, TransportError
 from ostraka.transport.connection import Connection, ConnectionPool
 from ostraka.transport.identity import OneCluster, OtherCluster
-from ostraka.v1.cluster_pb2 import MembersRequest, ShardsRequest
+from ostraka.v1.cluster_pb2 import MembersRequest, ShardsRequest, ShardsResponse
 from ostraka.v1.common_pb2 import DEADLINE, OVERLOADED, REASON_UNSPECIFIED
 from ostraka.v1.exchange_pb2 import Command, Error
 from ostraka.v1.kv_pb2 import GetRequest, RangeRequest
@@ -57,6 +60,17 @@ async def probe(connection: Connection, key: bytes, timeout: float, *, has_crede
     return reply.error if reply.WhichOneof("result") in (None, "error") and not is_caused_by_client else None
 
 
+@dataclass(slots=True)
+class _Survey:
+    """The findings of one refresh at the nodes that it has asked so far."""
+
+    asked: set[str] = field(default_factory=set)
+    others: Counter[int] = field(default_factory=Counter)
+    """The number of configured endpoints that belong to each other cluster."""
+    is_alive: bool = False
+    """Whether a node of the client's cluster has responded."""
+
+
 class Discovery:
     """Refreshes one client's list of nodes and shards, and probes unhealthy nodes to detect their recovery."""
 
@@ -68,9 +82,14 @@ class Discovery:
         clock: Clock,
         *,
         on_timeout: Callable[[str], None],
+        connect_to_seeds: Callable[[], list[str]],
         has_credentials: bool = False,
     ) -> None:
-        """Create the component. `on_timeout` receives each address at which a probe has timed out."""
+        """Create the component.
+
+        `on_timeout` receives each address at which a probe has timed out. `connect_to_seeds` is that of `Detours`.
+        """
+        self._connect_to_seeds = connect_to_seeds
         self._on_timeout = on_timeout
         self._has_credentials = has_credentials
         self._router = router
@@ -80,6 +99,8 @@ class Discovery:
         self._clock = clock
         self._refresh: asyncio.Task[None] | None = None
         self._first_refresh: asyncio.Future[None] | None = None
+        self.is_awaited = False
+        """Whether a call waits for the first refresh, which is then worth further connections."""
         self._timer: Timer | None = None
         self._is_refresh_due = False
         self._is_pausing = False
@@ -184,29 +205,66 @@ class Discovery:
         Return the id of another cluster if it has replaced the client's cluster. That is the case if no node of the
         client's cluster responds, and most configured addresses belong to the other cluster.
         """
-        others, is_alive = Counter[int](), False
-        for address in self._nodes.each():
-            sent_at = self._clock.now()
-            try:
-                members = await MEMBERS.call(self._transport, address, MembersRequest(), REFRESH_TIMEOUT_S)
-                is_alive |= bool(members.header.cluster)
-                if members.unix_ms:
-                    self._router.time_reading = members.unix_ms, sent_at
-                shards = await SHARDS.call(self._transport, address, ShardsRequest(), REFRESH_TIMEOUT_S)
-            except OtherCluster as other:
-                others[other.cluster] += address in self._nodes.seeds
-                self._nodes.replace_contact(address)
-            except TransportError:
-                self._nodes.replace_contact(address)
-            else:
-                if not shards.shards or not all(shard.leader_node for shard in shards.shards):
-                    self._nodes.replace_contact(address)  # It may be cut off from the other nodes.
-                self._router.update(members.members, shards.shards, shards.layout)
-                self._overdue_at = self._clock.now() + REFRESH_INTERVAL_S
-                self._find_weighted()
-                return None
-        majority = (cluster for cluster, count in others.items() if 2 * count > len(self._nodes.seeds))
-        return None if is_alive else next(majority, None)
+        survey = _Survey()
+        is_first = not self.first_refresh().done()
+        connected = [each for each in self._nodes.seeds if is_first and self._connections.heard_at(each) > -inf]
+        for address in self._nodes.each(connected):
+            if address not in survey.asked:
+                is_urgent = is_first and self.is_awaited and not survey.asked
+                if await (self._ask_or_race(address, survey) if is_urgent else self._ask(address, survey)):
+                    return None
+        majority = (cluster for cluster, count in survey.others.items() if 2 * count > len(self._nodes.seeds))
+        return None if survey.is_alive else next(majority, None)
+
+    async def _ask_or_race(self, address: str, survey: _Survey) -> bool:
+        """Ask one node, and also other configured endpoints if it is distant."""
+        tasks = [self._background.start(self._ask_in_one_round_trip(address, survey))]
+        try:
+            if not await within(self._clock, self._clock.now() + HEAD_START_S, asyncio.wait(tasks)):
+                others = [each for each in self._connect_to_seeds() if each != address]
+                tasks += [self._background.start(self._ask_in_one_round_trip(each, survey)) for each in others]
+            while not any(task.done() and task.result() for task in tasks):
+                if not (running := [task for task in tasks if not task.done()]):
+                    return False
+                await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
+            return True
+        finally:
+            for task in tasks:
+                task.cancel()
+
+    async def _ask_in_one_round_trip(self, address: str, survey: _Survey) -> bool:
+        early = self._background.start(self._shards_at(address))
+        ignore_outcome(early)
+        try:
+            return await self._ask(address, survey, early)
+        finally:
+            early.cancel()
+
+    async def _shards_at(self, address: str) -> ShardsResponse:
+        return await SHARDS.call(self._transport, address, ShardsRequest(), REFRESH_TIMEOUT_S)
+
+    async def _ask(self, address: str, survey: _Survey, early: Awaitable[ShardsResponse] | None = None) -> bool:
+        """Update the router from one node, and return whether it has responded. `early` has requested its shards."""
+        survey.asked.add(address)
+        sent_at = self._clock.now()
+        try:
+            members = await MEMBERS.call(self._transport, address, MembersRequest(), REFRESH_TIMEOUT_S)
+            survey.is_alive |= bool(members.header.cluster)
+            if members.unix_ms:
+                self._router.time_reading = members.unix_ms, sent_at
+            shards = await (early or self._shards_at(address))
+        except TransportError as failed:
+            if isinstance(failed, OtherCluster):
+                survey.others[failed.cluster] += address in self._nodes.seeds
+            self._nodes.replace_contact(address)
+            return False
+
+        if not shards.shards or not all(shard.leader_node for shard in shards.shards):
+            self._nodes.replace_contact(address)  # It may be cut off from the other nodes.
+        self._router.update(members.members, shards.shards, shards.layout)
+        self._overdue_at = self._clock.now() + REFRESH_INTERVAL_S
+        self._find_weighted()
+        return True
 
     async def _move_to(self, cluster: int) -> None:
         text = "cluster %016x has replaced cluster %016x at the configured endpoints; the client now uses the new one"

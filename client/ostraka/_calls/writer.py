@@ -83,6 +83,8 @@ CLOSE_TIMEOUT_S: Final = 0.5
 """The time limit for closing a session. Closing is optional, because the nodes eventually evict idle sessions."""
 ACCESS_LEVEL: Final = 10
 """The feature level from which a cluster can enforce permissions."""
+HAND_OFF_LEVEL: Final = 13
+"""The feature level from which every node finishes closing a session after its client has disconnected."""
 
 _LOOP: Final = "the event loop"
 _BLOCKED: Final = "this write had to wait for an earlier write that was cancelled or timed out and is still in flight"
@@ -503,8 +505,15 @@ class Sessions:
         command = Command()
         command.close.shard = session.shard
         command.close.client = session.client
+        data = command.SerializeToString()
+        deadline = self._clock.now() + CLOSE_TIMEOUT_S
+
         with contextlib.suppress(OstrakaError):
-            await self._caller.call(command.SerializeToString(), session.key, write=True, timeout=CLOSE_TIMEOUT_S)
+            can_hand_off = self._caller.router.feature_level >= HAND_OFF_LEVEL
+            if can_hand_off and await self._caller.hand_off(data, session.key, timeout=CLOSE_TIMEOUT_S):
+                return
+            if (left := deadline - self._clock.now()) > 0:
+                await self._caller.call(data, session.key, write=True, timeout=left)
 
 
 def _may_cross_shards(command: Command) -> bool:

@@ -26,7 +26,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from ostraka._routing.policies import DEFAULT_WEIGHT, SmoothWeighted
+from ostraka._routing.policies import BUILT_IN, DEFAULT_WEIGHT, SmoothWeighted
 from ostraka._shared.waiting import Backoff
 from ostraka.balancing import Endpoint, EndpointState, Policy
 from ostraka.v1.cluster_pb2 import Member
@@ -166,6 +166,11 @@ class Nodes:
         if not isinstance(picked, Endpoint):
             raise TypeError(f"{self._policy!r}.pick returned {picked!r:.100}; it must return one of the endpoints")
         return picked
+
+    def is_users_choice(self, address: str) -> bool:
+        """Return whether `stay_in_zone`, a configured weight or a custom policy has sent a read to this address."""
+        is_in_zone = bool(self._zone) and self.at(address).zone == self._zone
+        return is_in_zone or bool(self._weights) or not isinstance(self._policy, BUILT_IN)
 
     def is_preferred(self, address: str, among: frozenset[str]) -> bool:
         """Return whether the address is one of `among`, or none of those is usable."""
