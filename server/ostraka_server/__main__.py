@@ -32,6 +32,7 @@ from ostraka_server.file_system import is_disk_full
 from ostraka_server.levels import UnknownLevel
 from ostraka_server.log_handler import NonBlockingHandler
 from ostraka_server.logging_setup import fields
+from ostraka_server.node.allocator import tune_allocator
 from ostraka_server.node.endpoints import MachinePorts
 from ostraka_server.node.memory import available_bytes, usable_bytes
 from ostraka_server.node.node import Node
@@ -133,6 +134,7 @@ async def _run(config: Config, serves_test_kit: bool) -> None:
     if certificates is not None:
         checks.append(partial(of_cas_and_clients, config.node, certificates, node.surroundings.wall))
     _tune_garbage_collector()
+    tune_allocator()
     loop = asyncio.get_running_loop()
     for signal_number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(signal_number, node.stop)
