@@ -6,7 +6,7 @@ A write that follows a read stands for a replaced leader here, because a validat
 import asyncio
 import signal
 import sys
-from unittest.mock import patch
+from unittest.mock import AsyncMock, patch
 
 import pytest
 
@@ -108,7 +108,7 @@ def test_a_rejection_is_raised_only_if_the_reads_were_current(client, use):
 def test_a_value_that_cannot_be_decoded_is_validated(client):
     outdated = client.get("a")
     client.put("a", "1")
-    with patch.object(Batcher, "get_unconfirmed", lambda *_: asyncio.sleep(0, outdated)):
+    with patch.object(Batcher, "get_unconfirmed", AsyncMock(return_value=outdated)):
         assert client.typed(int).update("a", lambda old: old) == 1
 
 
@@ -164,10 +164,11 @@ async def test_a_single_read_is_repeated_without_reserving_its_key(clock):
 
 
 @virtual_time
-async def test_a_range_that_is_too_large_to_validate_is_read_again(clock):
+async def test_a_range_that_cannot_be_validated_is_read_again(clock):
     async with over_shards(clock) as client:
-        with patch.object(client, "txn", side_effect=TooLarge("too many keys")):
-            assert await client.transact(lambda tx: tx.range()) == []
+        for error in (TooLarge("too many keys"), InvalidRequest("unknown compare")):
+            with patch.object(client, "txn", side_effect=error):
+                assert await client.transact(lambda tx: tx.range()) == []
 
 
 @virtual_time

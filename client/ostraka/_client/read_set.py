@@ -16,7 +16,7 @@ from ostraka._calls.scan import Scan
 from ostraka._calls.tracing import traced
 from ostraka._client.base import HasCore, core_of
 from ostraka._codec import END_OF_KEYS
-from ostraka.errors import Compacted, NotUpgraded, Retryable, TooLarge
+from ostraka.errors import Compacted, InvalidRequest, NotUpgraded, Retryable, TooLarge
 from ostraka.position import Position
 from ostraka.txn import Compare
 from ostraka.v1 import kv_pb2
@@ -186,7 +186,7 @@ class ReadSet:
 
         try:
             return (await self._client.txn(self.compares(), timeout=self._timeout())).succeeded
-        except TooLarge:
+        except (TooLarge, InvalidRequest, NotUpgraded):  # Release 0.1 cannot compare a range.
             if self.has_unconfirmed:  # A run with confirmed reads may read less, or need no validation.
                 return False
             raise

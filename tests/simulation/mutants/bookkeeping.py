@@ -8,7 +8,7 @@ from typing import Any
 from unittest.mock import patch
 from weakref import WeakKeyDictionary
 
-from ostraka._calls.batcher import Batcher
+from ostraka._calls.batcher import Batcher, Read
 from ostraka._calls.writer import Writer
 from ostraka.errors import OutcomeUnknown
 from ostraka.transport.connection import Connection
@@ -66,9 +66,11 @@ def truncated_gets_reported_missing() -> Patches:
     """Keys that did not fit into the response to a batch of gets are reported as missing."""
     original, batches = Batcher._send_gets, WeakKeyDictionary[Batcher, int]()
 
-    async def send_gets(self: Batcher, keys: Sequence[bytes], timeout: float) -> Sequence[KeyValue | None]:
+    async def send_gets(
+        self: Batcher, read: Read, keys: Sequence[bytes], timeout: float, **options: bool
+    ) -> Sequence[KeyValue | None]:
         batches[self] = batches.get(self, 0) + 1
-        results = await original(self, keys, timeout)
+        results = await original(self, read, keys, timeout, **options)
         missing = len(keys) - len(results) if batches[self] > WAKES_AFTER_BATCHES else 0
         return [*results, *[None] * missing]
 
