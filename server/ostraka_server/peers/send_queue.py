@@ -148,7 +148,7 @@ class SendQueue:
 
     def _poll(self) -> None:
         self._has_timer = False
-        self._poll_s = min(2 * self._poll_s, POLL_S_MAX)
+        self._poll_s = min(max(POLL_S_MIN, 2 * self._poll_s), POLL_S_MAX)
         self.flush()
 
     def _measure_room(self) -> int:
@@ -161,7 +161,7 @@ class SendQueue:
 
         self._recent_bytes = self._recent_bytes * exp(-periods) + progress / max(1.0, periods)
         if not untransmitted:
-            self._poll_s = POLL_S_MIN
+            self._poll_s = 0.0  # A fast link takes the next bytes too, but uvloop writes them after this iteration.
             if self._is_waiting:  # The link was idle although data waited, for example during a long iteration.
                 self._recent_bytes = max(self._recent_bytes, 2 * progress)
 
