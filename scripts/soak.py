@@ -100,6 +100,9 @@ PARTS = (
     _simulation("recipes", "seeds", 100),
     _simulation("spread", "seeds", 500),
     _simulation("access", "seeds", 200),
+    _simulation("links", "seeds", 100),
+    _simulation("regions", "seeds", 100),
+    _simulation("functions", "seeds", 200),
     Part(
         "moments",
         "tests.simulation.stack.scenarios.crash_sweep",
