@@ -105,8 +105,8 @@ class BulkRead(Generic[Result]):
     async def read(self, keys: list[bytes]) -> list[Result]:
         """Read the keys concurrently, and return the results in order or raise the first error.
 
-        The size of the values is unknown in advance. A read that times out is therefore repeated if values were still
-        arriving in the second half of its timeout.
+        The size of the values is unknown in advance. A window that has grown therefore gets one timeout for every
+        `WINDOW_KEYS` keys, as long as values are still arriving in the second half of each timeout.
         """
         clock = self._pacer.clock
         began = progressed_at = clock.now()
@@ -114,13 +114,15 @@ class BulkRead(Generic[Result]):
         async def get(key: bytes) -> Result:
             nonlocal progressed_at
             sent_at = began
+            repeats = (len(keys) - 1) // WINDOW_KEYS
             while True:
                 try:
                     result = await self._get(key)
                 except DeadlineExceeded:
-                    if progressed_at < sent_at + self._timeout / 2:
+                    if not repeats or progressed_at < sent_at + self._timeout / 2:
                         raise
                     sent_at = clock.now()
+                    repeats -= 1
                 else:
                     progressed_at = clock.now()
                     return result

@@ -15,6 +15,7 @@ from ostraka._migration import importer, source
 from ostraka.backup import pages, restore_steps
 from ostraka.cli.commands import load
 from ostraka.cli.formats.records import encode_record
+from ostraka.errors import DeadlineExceeded
 from tests.migration.fake_etcd import FakeEtcd
 from tests.simulation.stack.helpers.backups import create, directly, restore_into, update, values_of_cuts, write_backup
 from tests.simulation.stack.helpers.membership import ready
@@ -79,12 +80,17 @@ def test_windows_do_not_grow_on_a_slow_cluster_nearby(monkeypatch):
     run(scenario, distance=Distance(0.001, 1e6))
 
 
-def test_get_many_outlasts_its_timeout_while_values_arrive():
+def test_only_a_grown_window_of_get_many_outlasts_its_timeout(monkeypatch):
     async def scenario(cluster):
         client = await ready(cluster)
         items = {str(number): bytes(10_000) for number in range(40)}
         await client.put_many(items)
 
+        with pytest.raises(DeadlineExceeded):
+            await client.get_many(items, timeout=1.5)
+
+        monkeypatch.setattr(bulk, "WINDOW_KEYS", 5)
+        monkeypatch.setattr(bulk.WindowSize, "is_full", lambda *_: False)
         assert [row.value for row in await client.get_many(items, timeout=1.5)] == list(items.values())
 
     run(scenario, distance=FAR)
