@@ -22,11 +22,11 @@ async def size_after_batches(pacer, duration_s=0.25):
         ([0.12, 0.12], {}, SCALE_MAX),
         ([0.12, 0.001], {}, 1),
         ([60, 60], {}, 1),
-        ([0.12, 0.12], {"is_busy": lambda: True}, 1),
+        ([0.12, 0.12], {"is_limited": lambda: True}, 1),
         ([0.12, 0.12], {"may_burst": lambda: False}, 1),
         ([0.12, 0.12], {"timeout": 0.9}, 1),
     ],
-    ids=["distant", "one slow probe", "no quorum", "busy", "older leader", "short timeout"],
+    ids=["distant", "one slow probe", "no quorum", "rate limit", "older leader", "short timeout"],
 )
 @virtual_time
 async def test_only_distance_makes_batches_grow(clock, probes_s, options, size):

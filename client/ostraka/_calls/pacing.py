@@ -10,8 +10,6 @@ from ostraka._calls.discovery import probe_of
 from ostraka._shared.pacing import Pacer
 from ostraka.clock import Clock
 
-BUSY_UTILIZATION: Final = 0.8
-"""No transfer grows while a node reports this utilization."""
 BURSTS_LEVEL: Final = 13
 """Below this feature level, a leader's heartbeats may have to wait behind all the writes that it replicates."""
 
@@ -32,13 +30,7 @@ def pacer_for(
     async def read_revision(key: bytes) -> None:
         await caller().call(probe_of(key, has_credentials=True), key, write=False, timeout=timeout)
 
-    def is_busy() -> bool:
-        nodes = caller().router.nodes
-        now = clock.now()
-        utilizations = (nodes.at(address).utilization(now) or 0.0 for address in (*nodes.members, *nodes.seeds))
-        return caller().is_limited or max(utilizations) >= BUSY_UTILIZATION
-
     def may_burst() -> bool:
         return not writes or caller().router.feature_level >= BURSTS_LEVEL
 
-    return Pacer(clock, probe or read_revision, timeout, is_busy, may_burst)
+    return Pacer(clock, probe or read_revision, timeout, lambda: caller().is_limited, may_burst)

@@ -3,7 +3,8 @@
 1. The round trip is the duration of a probe, which is a tiny read. It is sent while the transfer has nothing in flight.
 2. The first probe follows the second batch. Batches that are quick need none.
 3. A probe that fails has no effect on the transfer.
-4. Nothing grows while the cluster reports that it is busy, because a probe then measures its queues.
+4. Nothing grows while the client's rate is limited, because a probe then measures that limit. A node's utilization is
+   no reason, because the syncs of the transfer's own batches raise it.
 """
 
 from __future__ import annotations
@@ -41,14 +42,14 @@ class Pacer:
         clock: Clock,
         probe: Callable[[bytes], Awaitable[object]],
         timeout: float = inf,
-        is_busy: Callable[[], bool] = lambda: False,
+        is_limited: Callable[[], bool] = lambda: False,
         may_burst: Callable[[], bool] = lambda: True,
     ) -> None:
         """Create a pacer. `probe` reads from the shard of a key. Unless `may_burst`, a batch is sized like a window."""
         self.clock = clock
         self._probe = probe
         self._timeout = timeout
-        self._is_busy = is_busy
+        self._is_limited = is_limited
         self._may_burst = may_burst
         self._samples: deque[float] = deque(maxlen=len(PROBED_BATCHES))
         self._slow_batches = 0
@@ -118,7 +119,7 @@ class Pacer:
 
     def _record(self, size: TransferSize, amount: float, duration_s: float, target_s: float) -> None:
         target_s = min(target_s, TIMEOUT_SHARE * self._timeout)
-        if duration_s >= target_s or not self._is_busy():
+        if duration_s >= target_s or not self._is_limited():
             size.record(amount, duration_s, target_s)
 
 

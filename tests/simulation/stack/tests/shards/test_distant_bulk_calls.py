@@ -16,6 +16,7 @@ from ostraka.backup import pages, restore_steps
 from ostraka.cli.commands import load
 from ostraka.cli.formats.records import encode_record
 from ostraka.errors import DeadlineExceeded
+from ostraka_server.status import node_load
 from tests.migration.fake_etcd import FakeEtcd
 from tests.simulation.stack.helpers.backups import create, directly, restore_into, update, values_of_cuts, write_backup
 from tests.simulation.stack.helpers.membership import ready
@@ -53,6 +54,8 @@ async def filled(cluster):
 
 
 def test_put_many_get_many_and_delete_many(monkeypatch):
+    monkeypatch.setattr(node_load, "SLOW_SYNC_S", 1e-6)  # Large batches make a real disk count as fully utilized.
+
     async def scenario(cluster):
         client = await filled(cluster)
         monkeypatch.setattr(bulk, "WINDOW_KEYS", KEYS)
