@@ -42,9 +42,15 @@ def state(client: Client, member: Member) -> EndpointState:
 
 def test_every_node_serves_reads_and_reports_its_utilization(tmp_path: Path) -> None:
     async def scenario(cluster: Cluster, client: Client, follower: Member) -> None:
+        async def is_connected() -> bool:
+            await read(client, 3)
+            return all(each.picks for each in client.balancer.snapshot())
+
+        await until(is_connected, "the client has connected to every node")  # Until then, reads take detours.
+        before = {each.address: each.picks for each in client.balancer.snapshot()}
         await read(client, 300)
         states = client.balancer.snapshot()
-        assert len(states) == 3 and all(each.picks > 80 for each in states)
+        assert len(states) == 3 and all(each.picks > before[each.address] + 80 for each in states)
         assert all(each.utilization is not None and 0 < each.utilization < 1 for each in states)
 
     with_follower(scenario, tmp_path)
