@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
 from ostraka.errors import ChangeIncomplete, InvalidRequest, NotUpgraded
@@ -64,6 +66,30 @@ def test_leaders_follow_each_change_of_the_preference_between_regions(keys):
         assert await reason(client) == ""
         assert cluster.leader_of(SYSTEM_GROUP) is system
         await assert_no_election(cluster, 3.0)
+
+    run(scenario, zones=3, distance=Distance(0.12))
+
+
+def test_a_transfer_between_regions_delays_steady_writes_by_a_few_round_trips():
+    async def scenario(cluster: Cluster) -> None:
+        operator = await sharded(cluster)
+        preferred = cluster.followers[0]
+        durations = []
+
+        async def write(client):
+            await client.put("key", "opens the session")
+            while (began := cluster.now) < end:
+                await client.put("key", "value")
+                durations.append(cluster.now - began)
+
+        end = cluster.now + 6.0
+        writers = asyncio.gather(*(write(cluster.client(near=host)) for host in cluster.nodes))
+        await cluster.sleep(2.0)
+        await prefer(operator, preferred)
+        assert cluster.now < end
+        await writers
+        assert cluster.leader is preferred
+        assert max(durations) < 10 * 0.12
 
     run(scenario, zones=3, distance=Distance(0.12))
 
