@@ -11,6 +11,7 @@ from ostraka_server.cluster import leader_balancer
 from ostraka_server.config import Placement
 from ostraka_server.gateway.routing import SYSTEM_GROUP
 from tests.simulation.stack.helpers.placement import move, outsiders, sharded
+from tests.simulation.stack.scenarios import recovery
 from tests.simulation.stack.simulator.cluster import Cluster, run
 from tests.simulation.stack.simulator.sites import Distance
 
@@ -224,6 +225,21 @@ def test_a_zone_without_a_replica_or_without_a_node_is_skipped():
         assert "has no active node" in await reason(client)
 
     run(scenario, size=4, zones=4, placement=Placement(replicas=3))
+
+
+def test_a_recovery_keeps_the_preference_although_its_zone_is_lost():
+    async def scenario(cluster: Cluster) -> None:
+        client = cluster.client(timeout=20)
+        lost = cluster.nodes[:2]
+        await prefer(client, lost[0])
+        await cluster.until_caught_up()
+
+        recovery.lose(cluster, *lost)
+        await recovery.recover(cluster, lost)
+        await client.put("key", "value")
+        assert "zone1 has no active node" in await reason(client)
+
+    recovery.run(scenario, zones=3)
 
 
 def test_an_invalid_request_or_a_dry_run_changes_nothing():
