@@ -88,7 +88,8 @@ class LeaderBalancer:
         self._late_checks_tolerated = LATE_CHECKS
         self._slow_s = SLOW_S
         self._slow_until = -inf
-        self._transferred_at: dict[int, float] = {}
+        self._transfers: dict[int, tuple[float, NodeId]] = {}
+        """When and to which node each shard was last transferred."""
         self._led_since: dict[Group, float] = {}
         self._declines: dict[str, tuple[float, str]] = {}
         """When and why each node last failed to take over a leadership."""
@@ -134,7 +135,7 @@ class LeaderBalancer:
         if self._zones != self._roster.directory.leader_zones:
             self._zones = self._roster.directory.leader_zones
             self._drained_at = -inf
-            self._transferred_at.clear()
+            self._transfers.clear()
             self._declines.clear()
             self._board.manual_transfers.clear()
             self._board.leader_waits_for = {}
@@ -203,11 +204,11 @@ class LeaderBalancer:
         ready = [node for node in fit if not self._why_not_yet(node, lead)]
         if not ready:
             return self._why_not_yet(min(fit, key=self._rank), lead)
-        if why := self._why_kept(group, lead):
-            return why
 
         led = self._count_leaders()
         target = min(ready, key=lambda node: (self._rank(node), led[node.name]))
+        if why := self._why_kept(group, lead, target.id):
+            return why
 
         # A node that knows another preference might send the shard straight back.
         notices = board.of_node(target.id)
@@ -229,8 +230,11 @@ class LeaderBalancer:
             return f"node {node.name} has not taken over, because {why}"
         return ""
 
-    def _why_kept(self, group: Group, lead: Leadership) -> str:
-        """Return why this node keeps a leadership for now unless it must transfer all of them, or ""."""
+    def _why_kept(self, group: Group, lead: Leadership, preferred: NodeId | None = None) -> str:
+        """Return why this node keeps a leadership for now unless it must transfer all of them, or "".
+
+        `preferred` is a target in a better zone. A recent transfer to another node does not delay it.
+        """
         now = self._clock.now()
 
         # Only this node keeps the log for a replica that is catching up.
@@ -239,7 +243,8 @@ class LeaderBalancer:
         if any(lead.is_behind(other) and lead.reaches(other, now) for other in group.replica.others):
             return "a replica is catching up from the current leader"
 
-        if now < self._transferred_at.get(group.id, -inf) + COOLDOWN_S:
+        transferred_at, target = self._transfers.get(group.id, (-inf, None))
+        if now < transferred_at + COOLDOWN_S and preferred in (None, target):
             return "the last automatic transfer was less than a minute ago"
         return ""
 
@@ -266,7 +271,8 @@ class LeaderBalancer:
         if not group.leads or target not in group.successors():  # Either may have changed in the meantime.
             return
         if decline is None:
-            self._transferred_at[group.id] = now = self._clock.now()
+            now = self._clock.now()
+            self._transfers[group.id] = now, target
             failure = await transfer(group, target, self._clock, now + 2 * self._election_timeout_s)
             decline = None if failure is None else _Decline(failure.value)
         if decline is None:

@@ -114,6 +114,20 @@ def test_new_shards_are_balanced_within_the_zone_until_the_preference_is_cleared
     run(scenario, zones=2)
 
 
+def test_a_recent_transfer_to_the_first_zone_does_not_delay_the_fallback_to_the_second():
+    async def scenario(cluster: Cluster) -> None:
+        client = await sharded(cluster, "bcd")
+        first, second, third = cluster.nodes
+        await prefer(client, third)
+        await prefer(client, first, second)
+
+        first.kill()
+        await cluster.until(lambda: third in leaders(cluster), 2.0)
+        await led_by(cluster, second, 4.0)
+
+    run(scenario, zones=3)
+
+
 def test_leaders_use_the_second_zone_during_an_outage_and_then_return(short_cooldown):
     async def scenario(cluster: Cluster) -> None:
         client = await sharded(cluster, "bcd")
