@@ -186,6 +186,10 @@ class Survey:
     def _findings(self) -> Iterator[tuple[str, str, str]]:
         """Yield each node's name and state, and a description of its problem, which is empty if it has none."""
         copying = {name for name, node in by_name(self.report).items() if is_copying(node, self.report)}
+        # If the node that listed the members is cut off, the ready nodes that it cannot reach are not at fault.
+        lister = next((each.response for each in self.nodes if each.node == self.members.header.node), None)
+        is_lister_unready = lister is not None and not isinstance(lister, OstrakaError) and not lister.ready
+
         for member, entry in zip(self.members.members, self.nodes, strict=True):
             node, address, status = entry
             if isinstance(status, PermissionDenied | Unauthenticated):
@@ -198,7 +202,7 @@ class Survey:
                 page = f"/readyz at {member.http_address}" if member.http_address else "its /readyz endpoint"
                 cause = ", because it is copying data" if node in copying else f"; {page} gives the reason"
                 yield node, "not ready", f"is not ready{cause}"
-            elif not member.reachable:
+            elif not (member.reachable or is_lister_unready):
                 yield node, "unreachable", f"cannot be reached from {self.members.header.node}"
             else:
                 yield node, "ready", ""

@@ -277,3 +277,10 @@ def test_a_learner_that_is_down_is_a_problem_that_costs_no_voter(ostraka: Runner
     assert outcome.code == 7
     assert b"2 of 3 nodes ready (2 of 2 with replicas)" in outcome.out
     assert b"It has no replicas, so no quorum depends on it." in outcome.out
+
+
+def test_ready_nodes_are_not_blamed_if_the_node_that_lists_them_is_cut_off(ostraka, client):
+    client.statuses["n1:1"].ready = False
+    for member in client.members_response.members[1:]:
+        member.reachable = False
+    assert ostraka("health").out.startswith(b"degraded: 2 of 3 nodes ready")
