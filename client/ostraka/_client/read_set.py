@@ -186,9 +186,11 @@ class ReadSet:
 
         try:
             return (await self._client.txn(self.compares(), timeout=self._timeout())).succeeded
-        except (TooLarge, InvalidRequest, NotUpgraded):  # Release 0.1 cannot compare a range.
+        except (TooLarge, InvalidRequest, NotUpgraded) as error:  # Release 0.1 cannot compare a range.
             if self.has_unconfirmed:  # A run with confirmed reads may read less, or need no validation.
                 return False
+            if isinstance(error, TooLarge):
+                error.add_note("The limit applies because the transaction has read a range or a missing key.")
             raise
 
     def _needs_validation(self) -> bool:
