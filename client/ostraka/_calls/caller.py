@@ -614,7 +614,8 @@ class Caller:
     ) -> float:
         """Return the number of seconds to wait before a failed call is retried. Raises OstrakaError if it is not."""
         error, address, attempt = failures.error, failures.address, failures.count
-        step = self.router.after_failure(error, address, key, write=write, attempt=attempt, now=now)
+        heard_at = self._connections.heard_at(address)
+        step = self.router.after_failure(error, address, key, write=write, attempt=attempt, now=now, heard_at=heard_at)
         if key is None and error.detail.reason == NO_LEADER and not self._nodes.is_ejected(address):
             self._discovery.probe(address)
         self._suspect_stream(address, error, step, attempt, deadline - timeout)

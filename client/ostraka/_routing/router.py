@@ -12,6 +12,7 @@ costs a forward or a retry, and never affects correctness.
   read, or when the leader is not among the known voters.
 - Only a node that knows a leader can make the client forget other nodes. A node without one may have been cut off
   or removed, and may list only nodes that no longer exist.
+- A leader that is slow but responds keeps its requests. A detour through a follower would load its links even more.
 - A failure in one shard says nothing about the other shards on the same node.
 """
 
@@ -38,6 +39,8 @@ IMMEDIATE_REDIRECTS_MAX: Final = 3
 """The number of attempts that follow a redirect without backoff. Nodes may redirect to each other in a loop."""
 AVOIDED_S: Final = 5.0
 """The time for which a shard's reads avoid the node that last reported no leader for it."""
+RESPONDING_S: Final = 0.01
+"""A node that has sent a message this recently is responding, even if a call to it has just timed out."""
 FORWARD_PAUSE_MIN_S: Final = 0.25
 FORWARD_PAUSE_MAX_S: Final = 10.0
 """The bounds of the time after a forwarded read in which further ones trigger no refresh. The time doubles until the
@@ -243,14 +246,27 @@ class Router:
         return not self.stale and self.nodes.all_healthy
 
     def after_failure(
-        self, error: Error, address: str, key: bytes | None, *, write: bool, attempt: int, now: float
+        self,
+        error: Error,
+        address: str,
+        key: bytes | None,
+        *,
+        write: bool,
+        attempt: int,
+        now: float,
+        heard_at: float = -math.inf,
     ) -> float | OstrakaError:
         """Learn from an error that `address` returned for a call. `attempt` counts the call's tries from 1.
 
         Return the number of seconds to wait before the next attempt, or the exception that ends the call.
+        `heard_at` is the time of the last message from that address.
         """
         fault = from_wire(error, write=write, origin=address)
-        self._learn(error, address, key, now)
+        if error.detail.reason == pb.DEADLINE and now - heard_at < RESPONDING_S and not error.detail.leader_address:
+            self.stale = True
+        else:
+            self._learn(error, address, key, now)
+
         if not isinstance(fault, Retryable) or isinstance(fault, DeadlineExceeded | SessionExpired):
             return fault
         detail = error.detail

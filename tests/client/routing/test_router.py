@@ -153,6 +153,13 @@ def test_a_permanent_error_is_not_retried() -> None:
     assert isinstance(after(router_with_layout(), invalid, "a1:1"), InvalidRequest)
 
 
+def test_a_leader_that_reports_a_timeout_itself_gets_the_next_calls() -> None:
+    router = router_with_layout()
+    late = to_wire(Status.DEADLINE_EXCEEDED, "", reason=pb.DEADLINE)
+    router.after_failure(late, "a1:1", b"a", write=False, attempt=1, now=1.0, heard_at=1.0)
+    assert (set(picks(router, 3)), router.stale) == ({"a1:1"}, True)
+
+
 def test_a_call_that_ran_out_of_time_ends_and_the_next_one_goes_elsewhere() -> None:
     router = router_with_layout()
     late = to_wire(Status.DEADLINE_EXCEEDED, "", reason=pb.DEADLINE)
