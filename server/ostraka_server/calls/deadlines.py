@@ -55,7 +55,7 @@ class DeadlineQueue(Generic[V]):
         self._clock = clock
         self._on_timeout = on_timeout or (lambda call: call.expire(clock.now()))
         self._on_drop = on_drop
-        self._phase = phase
+        self.phase = phase
         self._calls: dict[Call, tuple[float, V]] = {}
         self._timer: Timer | None = None
         self._earliest = inf
@@ -89,9 +89,9 @@ class DeadlineQueue(Generic[V]):
             call.queue.drop(call)
         if until is None:
             until = call.deadline
-        if call.phase is not self._phase:
+        if call.phase is not self.phase:
             call.trail = call.phase, self._clock.now(), call.trail
-            call.phase = self._phase
+            call.phase = self.phase
         call.queue = self
         self._calls[call] = until, value
         if until < self._earliest:

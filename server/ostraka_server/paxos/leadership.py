@@ -30,6 +30,10 @@ from ostraka_server.values import NO_OP, Ballot, Entry, ReplicaId
 
 SPARE_RESET_ENTRIES = 10
 """The number of entries after which `Leadership.spare` is cleared, so that the fastest followers are found again."""
+BACKLOG_BYTES_MIN = 256 << 10
+"""A smaller backlog of proposals says nothing about the rate of replication, and never counts as congestion."""
+FIRST_BACKLOG_BYTES_MAX = 1 << 20
+"""The backlog that counts as congestion until the rate has been measured."""
 HEARTBEATS_KEPT = 64
 """The number of recent heartbeats whose send time the leader remembers."""
 
@@ -40,6 +44,8 @@ class Pending:
 
     entry: Entry
     sent_at: float
+    backlog_bytes: int
+    """The payload bytes that were undecided just after this proposal."""
     accepted_by: set[ReplicaId] = field(default_factory=set)
 
 
@@ -73,6 +79,8 @@ class Leadership:
         self.pending: dict[int, Pending] = {}
         """The undecided proposals by slot, in slot order."""
         self.pending_bytes = 0
+        self.backlog_bytes_max: float = FIRST_BACKLOG_BYTES_MAX
+        """The payload bytes that a quorum accepts in one election timeout, at the latest rate."""
         self.next_slot = acceptor.decided_through + 1
         self.nonce = 0
         """The nonce of the most recent heartbeat."""
@@ -142,6 +150,11 @@ class Leadership:
         )
 
     @property
+    def is_congested(self) -> bool:
+        """Whether deciding the pending proposals would take more than an election timeout."""
+        return self.pending_bytes >= self.backlog_bytes_max
+
+    @property
     def may_seal(self) -> bool:
         """Whether the leader accepts a seal: it is `serving`, is not transferring, and has not proposed one yet."""
         return self.serving and self.transfer is None and not self.is_sealing
@@ -150,8 +163,8 @@ class Leadership:
         """Propose a payload for the next slot, which is returned."""
         entry = Entry(self.next_slot, self.ballot, payload)
         self.next_slot += 1
-        self.pending[entry.slot] = Pending(entry, now)
         self.pending_bytes += len(payload)
+        self.pending[entry.slot] = Pending(entry, now, self.pending_bytes)
         self._unsent.append(entry)
         self._acceptor.accept_own(entry, ready)
         if payload.startswith(SEAL_TAG) and ends_epoch(entry):
@@ -186,20 +199,29 @@ class Leadership:
             pending = self.pending.get(slot)
             if pending is not None:
                 pending.accepted_by.add(replica)
-        self._decide_chosen(ready)
+        self._decide_chosen(now, ready)
 
-    def _decide_chosen(self, ready: Ready) -> None:
+    def _decide_chosen(self, now: float, ready: Ready) -> None:
         """Decide the gapless prefix of chosen entries, and remove it from the pending proposals."""
         through = before = self._acceptor.decided_through
         while (pending := self.pending.get(through + 1)) and len(pending.accepted_by) >= self._quorum:
             del self.pending[through + 1]
             self.pending_bytes -= len(pending.entry.payload)
+            if pending.backlog_bytes >= BACKLOG_BYTES_MIN:
+                self._measure_rate(pending, now)
             through += 1
             if through >= self._spare_reset_slot:
                 self.spare = self.heard.keys() - pending.accepted_by
         if through > before:
             known = self._acceptor.mark_decided(self.ballot, through, ready)
             assert known, "a leader must hold every entry that it has proposed"
+
+    def _measure_rate(self, decided: Pending, now: float) -> None:
+        # A tiny entry may have been proposed when a large one had almost arrived, which would overstate the rate.
+        is_tiny = len(decided.entry.payload) * self._config.window_entries < decided.backlog_bytes
+        if now > decided.sent_at and not is_tiny:
+            bytes_per_s = decided.backlog_bytes / (now - decided.sent_at)
+            self.backlog_bytes_max = max(BACKLOG_BYTES_MIN, bytes_per_s * self._config.election_timeout_s)
 
     # Time
 

@@ -8,6 +8,7 @@ Rule 3. One replica may propose twice for the same slot. If it is elected again 
 proposal, it reuses the slot. A third leader may still find either entry and get it decided.
 Rule 4. Back-pressure comes before the log. While the replica is near its limit of unflushed changes, writes of data
 stay queued, and only those of leases and locks are proposed. Renewals and reads therefore never wait for a flush.
+The same applies while replication is congested, because nothing can overtake an entry, even if its calls time out.
 Rule 5. Large renewals take turns. Only `BULK_LEASES_MAX` of their leases are ahead of any other write, so a client that
 renews many leases cannot delay the renewal of another client's lock.
 """
@@ -86,7 +87,7 @@ class PendingWrites:
         self._replaced_sizes = replaced
         self._entry_bytes_max = entry_bytes_max
         self._queued = DeadlineQueue[None](clock)
-        self._deferred = DeadlineQueue[None](clock, phase=Phase.DISK)
+        self._deferred = DeadlineQueue[None](clock)
         self._must_wait: Callable[[Call], bool] | None = None
         self._bulk = DeadlineQueue[None](clock)  # The large renewals that wait for their turn.
         self._due = inf
@@ -132,16 +133,17 @@ class PendingWrites:
         """Make all queued writes due now."""
         self._due = -inf
 
-    def defer(self, must_wait: Callable[[Call], bool] | None) -> None:
+    def defer(self, must_wait: Callable[[Call], bool] | None, phase: Phase = Phase.DISK) -> None:
         """Set the queued writes aside for which `must_wait` is true, so that the others overtake them.
 
-        Those that another function has selected are queued again.
+        Those that another function has selected are queued again. `phase` is what the writes wait for.
         """
         if must_wait is not self._must_wait:
             self._must_wait = must_wait
             for call in self._deferred.take():
                 self.add(call)
         if must_wait is not None:
+            self._deferred.phase = phase
             for call in [each for each in self._queued if must_wait(each)]:
                 self._deferred.add(call, None)
 
@@ -153,7 +155,7 @@ class PendingWrites:
         """Yield the writes that were proposed and are not applied yet, including those that have timed out."""
         return (call for proposed in self._proposed.values() for each in proposed for call in each.calls)
 
-    def next_batch(self, among: Iterable[Call] | None = None) -> list[Call]:
+    def next_batch(self, among: Iterable[Call] | None = None, bytes_max: float = inf) -> list[Call]:
         """Remove and return the writes for one entry, from all that are queued or from `among`. There may be none.
 
         A range delete gets an entry of its own, so that the machine can wait for a flush before and after it.
@@ -162,6 +164,7 @@ class PendingWrites:
             self.admit_bulk()
 
         calls: list[Call] = []
+        bytes_max = min(bytes_max, self._entry_bytes_max)
         size = replaced = 0
         for call in list(self._queued if among is None else among):
             if call not in self._queued:  # Rejecting an earlier write may have cancelled this one.
@@ -169,9 +172,7 @@ class PendingWrites:
             size += len(call.command) + _COMMAND_FRAME_BYTES
             size += self._entry_bytes_max if call.spec.deletes_ranges(call.request) else 0
             replaced += self._replaced_bytes(call)
-            if calls and (
-                size > self._entry_bytes_max or replaced > REPLACED_BYTES_MAX or len(calls) >= ENTRY_COMMANDS_MAX
-            ):
+            if calls and (size > bytes_max or replaced > REPLACED_BYTES_MAX or len(calls) >= ENTRY_COMMANDS_MAX):
                 break
             if replaced > REPLACED_BYTES_MAX and (call.spec.size is not None or call.batch_part is not None):
                 call.respond(
@@ -287,18 +288,29 @@ class Proposer:
             self._metering = None
 
         self.is_holding_back = self._applier.is_near_limit
-        if self.is_holding_back:
-            self.writes.defer(_is_data)
-        else:  # A second large delete would wait for the flush of the first, and with it all later entries.
-            self.writes.defer(_deletes_ranges if self._applier.must_flush_delete else None)
+        leadership = self._replica.leadership
+        self._set_writes_aside(is_congested=leadership is not None and leadership.is_congested)
+        if not self.is_holding_back:
             self._not_before = -inf
-        if now < self._not_before:
+        if leadership is None or now < self._not_before:
             return
 
-        while now >= self.writes.due and self._replica.has_room and (calls := self.writes.next_batch()):
+        while now >= self.writes.due and self._replica.has_room:
+            if not (calls := self.writes.next_batch(bytes_max=leadership.backlog_bytes_max)):
+                return
             self.propose_calls(now, calls, stamp(now))
             if self.is_holding_back:
                 self._not_before = now + HELD_BACK_INTERVAL_S
+            elif leadership.is_congested:
+                self._set_writes_aside(is_congested=True)
+
+    def _set_writes_aside(self, *, is_congested: bool) -> None:
+        if self.is_holding_back:
+            self.writes.defer(_is_data)
+        elif is_congested:
+            self.writes.defer(_is_data, Phase.CONSENSUS)
+        else:  # A second large delete would wait for the flush of the first, and with it all later entries.
+            self.writes.defer(_deletes_ranges if self._applier.must_flush_delete else None)
 
     def propose_calls(self, now: float, calls: Sequence[Call], group_ms: int) -> int:
         """Propose the writes from `next_batch`, and return their slot. The proposal window must have room."""

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 
 import pytest
 
+from ostraka.errors import OutcomeUnknown, Retryable
 from ostraka_server.driver import driver
 from ostraka_server.gateway.routing import FIRST_GROUP
 from tests.simulation.stack.simulator.cluster import Cluster, run
@@ -74,3 +76,21 @@ def test_a_leader_that_dies_with_a_full_window_is_replaced_promptly():
         await puts
 
     run(scenario, distance=Distance(0.12, 100 * MBIT), **SETTINGS)
+
+
+def test_puts_that_time_out_on_a_very_slow_link_cost_no_lock():
+    async def scenario(cluster: Cluster) -> None:
+        holder = cluster.client(near=cluster.must_lead)
+        writer = cluster.client(near=cluster.must_lead, timeout=2.0)
+        end = cluster.now + 15.0
+
+        async def write(number):
+            while cluster.now < end:
+                with suppress(OutcomeUnknown, Retryable):
+                    await writer.put(f"key {number}", bytes(500_000))
+
+        async with holder.lock("lock", 5.0) as lock:
+            await asyncio.gather(*map(write, range(6)))
+            assert await lock.owned()
+
+    run(scenario, distance=Distance(0.04, 4 * MBIT), **SETTINGS)  # CUBIC reaches this rate if 1 % of packets are lost.
