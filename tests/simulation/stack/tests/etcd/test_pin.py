@@ -125,6 +125,7 @@ def test_enabling_continues_after_the_system_leader_is_killed(after_s: float) ->
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client(timeout=30)
         await client.put("connected", "yes")
+        await cluster.until(lambda: cluster.leader_of(0) is not None, 5.0)
         cluster.after(after_s, cluster.leader_of(0).kill)
         await client.enable_etcd()
         assert [host.up.node.etcd_prefix for host in cluster.alive] == [PREFIX] * 2

@@ -94,6 +94,7 @@ def test_start_revisions():
         await stream.create(b"a", start_revision=1, watch_id=9)
         first, second, third = [await put(client, "a") for _ in range(3)]
         await Port(cluster, cluster.nodes[1]).call("Compact", revision=second)
+        await cluster.until_caught_up()  # A follower serves the history until it has applied the compaction.
         for revision in (first, second, third + 1, 0, third + 3):
             created = await stream.create(b"a", start_revision=revision)
             assert (created.header.revision, created.canceled) == (third, False)
