@@ -267,8 +267,9 @@ class LeaderBalancer:
 
     async def _offer(self, group: Group, target: int) -> None:
         node = group.voters[target]
+        zones = self._zones
         decline = await self._reason_to_decline(node)
-        if not group.leads or target not in group.successors():  # Either may have changed in the meantime.
+        if not group.leads or target not in group.successors() or zones != self._zones:  # These may have changed.
             return
         if decline is None:
             now = self._clock.now()

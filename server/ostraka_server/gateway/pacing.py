@@ -26,7 +26,7 @@ from ostraka_server.calls.intake import STEPS_MAX
 from ostraka_server.gateway.admission import SHARE, Admission
 
 OPERATION_BYTES = 1024
-"""The cost of a call is its size, but at least this much for each of its operations."""
+"""The cost of a call is its size, with this minimum per operation."""
 
 WINDOW_BYTES_MIN = 1 << 20
 """The part of the windows that does not depend on any rate. The pipelines share it.

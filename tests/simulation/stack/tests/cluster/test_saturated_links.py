@@ -23,6 +23,7 @@ PLANS = {
     "a slow follower": LinksPlan(
         distance=Distance(0.04, 100 * MBIT), value_bytes=500_000, duration_s=1.5, slow_share=0.2
     ),
+    "the preference is set during a transfer": LinksTier().draw(2570344560),
     "four shards": LinksPlan(distance=Distance(0.04, 30 * MBIT), value_bytes=500_000, duration_s=1.5, shards=4),
 }
 
