@@ -24,6 +24,8 @@ from tests.simulation.stack.workloads.locks import LockLoad
 LEASES = 2
 """The number of leases that each client holds at a time. They are renewed together."""
 TTLS_S = 2.0, 4.0
+ROUND_TRIPS_PER_STEP = 40
+"""Between sites, a holder that does not renew during its requests needs this much more TTL for a put in a new shard."""
 STEPS = 2, 6, 20
 """The numbers of steps in a lease's lifetime."""
 
@@ -136,7 +138,8 @@ class LeaseLoad(LockLoad):
         """Hold a lease as a plain gRPC client would, from its grant to its end."""
         keys, lease = [], LeaseById(client, self._cluster, random)
         is_judged = self._true_clocks and self._is_upgraded()
-        await lease.grant(random.choice(TTLS_S))
+        round_trip_s = 0.0 if self._plan.distance is None else self._plan.distance.round_trip_s
+        await lease.grant(random.choice(TTLS_S) + ROUND_TRIPS_PER_STEP * round_trip_s)
         for _ in range(random.choice(STEPS)):
             if lease.lost or self._stopped:
                 break
