@@ -32,7 +32,7 @@ Fences = Fence | Iterable[Fence] | None
 
 @dataclass(slots=True)
 class _Counter:
-    """One client's view of the counter of a queue."""
+    """Tracks the ids that one client has received from the counter of a queue."""
 
     latest: int = 0
     streak: int = 0
