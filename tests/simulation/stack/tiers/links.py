@@ -44,7 +44,7 @@ LOCK_TTL_S = 5.0
 BYSTANDER_INTERVAL_S = 0.1
 OUTSTANDING_S = 1.2
 """The time in which the link carries one put of every caller."""
-CALLERS_MAX = 300
+PUTS_IN_SEQUENCE_MIN = 12
 RATE_SHARE_MIN = 0.7
 CATCH_UP_MARGIN_S = 3.0
 
@@ -66,6 +66,11 @@ class LinksPlan(Plan):
     slow_share: float = 1.0
     """The bandwidth of one follower's links, relative to the others."""
 
+    @property
+    def latency_s(self) -> float:
+        """The round trips of a put. A lost packet adds one, and a remote writer's put crosses a second link."""
+        return self.distance.round_trip_s * (2 if self.distance.loss else 1) * (1 + self.is_writer_remote)
+
 
 class LinksTier:
     """See `tests.simulation.tier.Tier`."""
@@ -77,7 +82,7 @@ class LinksTier:
         """Draw a plan. The low bandwidths are those that TCP with CUBIC reaches on a lossy link."""
         random = Random(f"{seed} plan")
         mbit = random.choice((10, 30, 100))
-        return LinksPlan(
+        plan = LinksPlan(
             seed=seed,
             duration_s=random.uniform(2.0, 3.0) if mbit == 100 else random.uniform(4.0, 8.0),
             distance=Distance(random.choice((0.002, 0.04, 0.12)), mbit * MBIT, random.choice((0.0, 0.01))),
@@ -86,6 +91,9 @@ class LinksTier:
             is_writer_remote=random.random() < 0.3,
             slow_share=random.choice((1.0, 1.0, 0.2, 0.6)),
         )
+
+        # The windows start at 1 MiB. A run must be long enough that their growth does not dominate B5.
+        return replace(plan, duration_s=max(plan.duration_s, PUTS_IN_SEQUENCE_MIN * plan.latency_s))
 
     def run(self, plan: LinksPlan, recorder: Recorder | None = None) -> Outcome:
         run = Run(plan, recorder)
@@ -186,12 +194,10 @@ class Run:
         await asyncio.gather(*(writer.put(prefix, "") for prefix in self._prefixes))  # This opens its sessions.
 
         began = cluster.now
-        callers = min(CALLERS_MAX, max(2, round(plan.load * OUTSTANDING_S * distance.bytes_per_s / plan.value_bytes)))
+        callers = max(2, round(plan.load * OUTSTANDING_S * distance.bytes_per_s / plan.value_bytes))
         await asyncio.gather(*(self._put(writer, number, began + plan.duration_s) for number in range(callers)))
 
-        # A lost packet costs one more round trip, and a put crosses a second link if the writer is remote.
-        put_s = plan.value_bytes / distance.bytes_per_s + distance.round_trip_s * (2 if distance.loss else 1)
-        put_s *= 1 + plan.is_writer_remote
+        put_s = plan.latency_s + (1 + plan.is_writer_remote) * plan.value_bytes / distance.bytes_per_s
         possible = min(distance.bytes_per_s, callers * plan.value_bytes / put_s)
         rate = self._written_bytes / (cluster.now - began)
         self.trace.note(f"- the writer got {rate / possible:.0%} of the possible rate")
