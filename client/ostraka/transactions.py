@@ -425,7 +425,16 @@ class Transaction:
 
     async def _may_blame_outdated_reads(self, rejection: Permanent) -> bool:
         """Return whether a commit that was rejected, for example as too large, was computed from outdated reads."""
-        return self._reads.has_unconfirmed and not isinstance(rejection, _NEVER_RETRIED) and not await self.holds()
+        is_retried = not self._owns_reservation  # Only the runs of a function share a reservation.
+        if not is_retried or isinstance(rejection, _NEVER_RETRIED):
+            return False
+
+        try:
+            return not await self.holds()  # Even confirmed reads can come from different instants.
+        except Permanent:
+            if self._reads.has_unconfirmed:
+                raise
+            return False  # The reads themselves were rejected, for example because they are too many.
 
     async def _send_commit(
         self, operations: list[Operation[Any]], reservation: int | None, timeout: float | None

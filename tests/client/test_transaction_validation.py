@@ -13,6 +13,7 @@ import pytest
 from ostraka import Client
 from ostraka._calls.batcher import Batcher
 from ostraka._calls.reservations import Reserver
+from ostraka._client.read_set import ReadSet
 from ostraka.clock import BootClock
 from ostraka.errors import Compacted, DeadlineExceeded, InvalidRequest, NoLeader, OutcomeUnknown, TooLarge
 from tests.rigs.clocks import virtual_time
@@ -103,6 +104,18 @@ def test_a_rejection_is_raised_only_if_the_reads_were_current(client, use):
     outdated_once(client, lambda tx, run: use(tx, "" if run == 1 else "c"))
     with pytest.raises(InvalidRequest):
         client.transact(lambda tx: (tx.get("a"), use(tx, "")))
+
+
+def test_a_rejection_that_follows_from_confirmed_reads_of_different_instants_is_not_raised(client):
+    def function(tx):
+        first = tx.get("a").value
+        if first == b"old":
+            client.put_many({"a": "new", "z": "new"})
+        tx.put("c" if tx.get("z").value == first else "", first)
+
+    with patch.object(ReadSet, "allow_unconfirmed"):
+        client.transact(function)
+    assert client.get("c").value == b"new"
 
 
 def test_a_value_that_cannot_be_decoded_is_validated(client):

@@ -189,8 +189,8 @@ class ReadSet:
         except (TooLarge, InvalidRequest, NotUpgraded) as error:  # Release 0.1 cannot compare a range.
             if self.has_unconfirmed:  # A run with confirmed reads may read less, or need no validation.
                 return False
-            if isinstance(error, TooLarge):
-                error.add_note("The limit applies because the transaction has read a range or a missing key.")
+            if isinstance(error, TooLarge) and not self.ranges:
+                error.add_note("The limit applies because the transaction has read a key that does not exist.")
             raise
 
     def _needs_validation(self) -> bool:
