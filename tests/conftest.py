@@ -19,8 +19,6 @@ from tests.processes import kill_descendants, ticks_since_boot
 
 HYPOTHESIS_EXAMPLES = 100
 TIMEOUT_REPEAT_SECONDS = 10.0
-GC_THRESHOLDS = 50_000, 5, 5
-"""With Python's defaults, the collector scans the objects of a simulated cluster many times before they are garbage."""
 PHASE_STARTED = pytest.StashKey[int]()
 """When the setup or the body of a test started, in `ticks_since_boot()`."""
 
@@ -69,7 +67,6 @@ def pytest_collection() -> Generator[None, object, object]:
         return (yield)
     finally:
         gc.freeze()
-        gc.set_threshold(*GC_THRESHOLDS)
         gc.enable()
 
 
