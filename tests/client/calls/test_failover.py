@@ -157,7 +157,7 @@ async def test_the_number_of_queries_does_not_depend_on_the_number_of_overdue_ca
     async with await cluster.client() as client:
         cluster.hold_calls("n1")
         writes = [asyncio.create_task(client.put(f"k{i}", "v", prev=True, timeout=11)) for i in range(200)]
-        await clock.sleep(10.0)
+        await clock.sleep(9.9)  # The periodic refresh follows at 10 s.
         assert cluster.queries == {"a1:1": 10}
         await asyncio.gather(*writes, return_exceptions=True)
 

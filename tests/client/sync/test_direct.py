@@ -454,6 +454,7 @@ def test_an_exception_at_any_step_leaves_the_client_usable(client, cluster, node
         client.put("key", "last")
     assert len(cluster.sessions) <= 2
     assert open_sockets(client) == 1
+    gc.collect()  # Otherwise a later test would get the warnings of the interrupted calls.
 
 
 @pytest.mark.parametrize("call", CALLS.values(), ids=CALLS)
