@@ -6,6 +6,8 @@ import json
 from dataclasses import dataclass, field, fields
 from typing import Any, Literal, NamedTuple, Protocol, TypeVar, cast
 
+from ostraka._shared.json_values import parse_json
+
 __all__ = ["DeleteResult", "Done", "Event", "KeyValue", "PutResult", "RangeResult", "Read", "Result", "TxnResult"]
 
 Done = TypeVar("Done")
@@ -95,7 +97,7 @@ def _text(key: bytes, value: bytes) -> str:
 
 def _json(key: bytes, value: bytes) -> Any:
     try:
-        return json.loads(_text(key, value).removeprefix("\N{BYTE ORDER MARK}"))
+        return parse_json(_text(key, value).removeprefix("\N{BYTE ORDER MARK}"))
     except json.JSONDecodeError as error:
         message = f"the value of key {key!r:.100} is not valid JSON: {error.msg}"
         raise json.JSONDecodeError(message, error.doc, error.pos) from None

@@ -40,6 +40,7 @@ def decoders(traffic: Traffic) -> list[Decoder]:
     unary = ("ostraka.transport:Method.parse",)
     routing = (*unary, "ostraka.transport.identity:_cluster_of")
     frames = tuple(f"ostraka.transport.http2:Http2.{name}" for name in ("_receive_frames", "_divide_into_messages"))
+    as_json = ("ostraka._shared.json_values:parse_json",)
     documents = [b'{"to": "ada", "tries": [1, 2.5, null]}', '\ufeff"é"'.encode()]
     return [
         Decoder(
@@ -58,12 +59,12 @@ def decoders(traffic: Traffic) -> list[Decoder]:
             shape=ErrorDetail,
         ),
         Decoder("HTTP/2 from a node", frames, _http2, _http2_samples()),
-        Decoder("value as JSON", ("ostraka.values:_json",), _value_as_json, documents, (ValueError,), share=1),
+        Decoder("value as JSON", as_json, _value_as_json, documents, (ValueError,), share=1),
         Decoder(
-            "job as JSON", ("ostraka.recipes.queue.job:Job.json",), _job_as_json, documents, (ValueError,), share=1
+            "job as JSON", as_json, _job_as_json, documents, (ValueError,), share=1
         ),
         Decoder(
-            "listed job as JSON", ("ostraka.recipes.queue.inspection:JobInfo.json",), _listed_job_as_json, documents,
+            "listed job as JSON", as_json, _listed_job_as_json, documents,
             (ValueError,), share=1,
         ),
     ]  # fmt: skip

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections import Counter
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
@@ -14,6 +13,7 @@ from urllib.parse import unquote_to_bytes
 from ostraka._calls.scan import PAGE_KEYS
 from ostraka._client.base import core_of
 from ostraka._codec import prefix_end
+from ostraka._shared.json_values import parse_json
 from ostraka._shared.recipe_keys import QUEUES
 from ostraka._shared.unix_time import datetime_of
 from ostraka.errors import AnswerLost, NotUpgraded, OutcomeUnknown, Retryable
@@ -69,7 +69,7 @@ class JobInfo:
 
     def json(self) -> Any:
         """Return the content of the job, parsed as JSON. Raises ValueError if it is not valid JSON."""
-        return json.loads(self.value)
+        return parse_json(self.value)
 
 
 @dataclass(frozen=True, slots=True)

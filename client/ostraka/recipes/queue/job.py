@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import weakref
 from types import TracebackType
 from typing import Any, Self
@@ -13,6 +12,7 @@ from ostraka._client.enclosing import confirm_reads, running_acks
 from ostraka._codec import Duration, delay_of
 from ostraka._leases.lease import logging_failure
 from ostraka._shared.background import shielded
+from ostraka._shared.json_values import parse_json
 from ostraka.errors import JobLost
 from ostraka.recipes.queue.claims import Claim
 from ostraka.recipes.queue.moves import UNUSED, Ending
@@ -68,7 +68,7 @@ class Job:
 
     def json(self) -> Any:
         """Return the content of the job, parsed as JSON. Raises ValueError if it is not valid JSON."""
-        return json.loads(self.value)
+        return parse_json(self.value)
 
     @property
     def deliveries(self) -> int:
