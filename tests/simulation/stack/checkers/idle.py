@@ -19,7 +19,7 @@ KEPT: Mapping[str, Set[str]] = {
     "pacing._Turns": {"_served"},
     "gateway.Gateway": {"_node", "backend", "watches_rejected"},
     "shard_client.ShardClient": {"forwarded_calls", "_node", "_addresses", "_relayed", "_turn", "_disconnected"},
-    "rpc.RpcClient": {"_node", "_last_id", "_buffered_bytes", "_last_frame_end"},
+    "rpc.RpcClient": {"_node", "_last_id"},
     "rpc.RpcServer": {"_last_id"},
     "legacy.LegacyAdapter": {"_levels", "_addresses", "_nonce"},
     "exchange_service.ExchangeService": {"streams", "_open", "streams_rejected", "streams_cut", "replies_dropped"},
