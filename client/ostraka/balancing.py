@@ -58,6 +58,7 @@ class Endpoint:
         "_asked_at",
         "_count",
         "_known_at",
+        "_leader_reads",
         "_loaded_at",
         "_recent",
         "_seconds",
@@ -84,6 +85,7 @@ class Endpoint:
         """The number of reads that are waiting for a response from the node."""
         self.picks = 0
         """The total number of reads sent to the node."""
+        self._leader_reads = 0  # The reads of transactions, which bypass the balancer.
         self._seconds = self._count = 0.0
         self._recent: deque[float] = deque(maxlen=RECENT_READS)
         self._known_at = math.inf

@@ -256,7 +256,7 @@ class Batcher:
         return self._caller.read(command.SerializeToString(), key, timeout=timeout)
 
     def _read_at_leader(self, command: Command, key: bytes, timeout: float) -> Awaitable[Reply]:
-        return self._caller.call(command.SerializeToString(), key, write=False, timeout=timeout)
+        return self._caller.read_at_leader(command.SerializeToString(), key, timeout=timeout)
 
 
 class _Call(Generic[Request, Result]):

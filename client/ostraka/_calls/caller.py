@@ -150,6 +150,14 @@ class Caller:
         first = send(address, timeout, sent)
         return await self._retry(first, address, send, began, timeout, write=write, key=key)
 
+    async def read_at_leader(self, command: bytes, key: bytes, *, timeout: float) -> Reply:
+        """Send a serialized read to the leader of the key's shard, and count it in that node's statistics."""
+        reply = await self.call(command, key, write=False, timeout=timeout)
+
+        # Until its first refresh, the client knows only the configured endpoints.
+        self._nodes.at(self.router.usable_leader(key) or self._nodes.seeds[0])._leader_reads += 1
+        return reply
+
     async def read(self, command: bytes, key: bytes, *, timeout: float, is_small: bool = True) -> Reply:
         """Send a serialized read that starts at `key` to any replica, and return its successful reply.
 

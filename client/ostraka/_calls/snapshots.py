@@ -45,7 +45,7 @@ async def read_range(caller: Caller, request: kv_pb2.RangeRequest, timeout: floa
     if request.sort_order == kv_pb2.DESCENDING and request.sort_target == kv_pb2.BY_KEY:
         key = caller.router.last_key_of(*position_range(request))  # The page begins in that shard.
     if request.unconfirmed:
-        read = caller.call(command.SerializeToString(), key, write=False, timeout=timeout)
+        read = caller.read_at_leader(command.SerializeToString(), key, timeout=timeout)
     else:
         read = caller.read(command.SerializeToString(), key, timeout=timeout, is_small=False)
     reply = await read_in((request.position.cluster,), caller, read)

@@ -352,7 +352,7 @@ class Nodes:
             zone=endpoint.zone,
             state="ejected" if ejection else "spare" if is_spare else "serving",
             why=ejection.why if ejection else "",
-            picks=endpoint.picks,
+            picks=endpoint.picks + endpoint._leader_reads,
             in_flight=endpoint.in_flight,
             weight=self._policy.weight(endpoint) if isinstance(self._policy, SmoothWeighted) else None,
             latency=endpoint.latency(now),
