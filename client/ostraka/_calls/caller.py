@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import functools
 import logging
+import math
 from collections.abc import Awaitable, Callable
 from typing import Any, Final, TypeVar
 
@@ -622,7 +623,7 @@ class Caller:
     ) -> float:
         """Return the number of seconds to wait before a failed call is retried. Raises OstrakaError if it is not."""
         error, address, attempt = failures.error, failures.address, failures.count
-        heard_at = self._connections.heard_at(address)
+        heard_at = -math.inf if failures.lacks_leader(address) else self._connections.heard_at(address)
         step = self.router.after_failure(error, address, key, write=write, attempt=attempt, now=now, heard_at=heard_at)
         if key is None and error.detail.reason == NO_LEADER and not self._nodes.is_ejected(address):
             self._discovery.probe(address)

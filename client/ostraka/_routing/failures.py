@@ -49,6 +49,10 @@ class Failures:
         """The latest error of each node, except timeouts and redirects. The most recent one comes last."""
         self._last_was_connection_lost = False
 
+    def lacks_leader(self, address: str) -> bool:
+        """Return whether this node's latest known failure is that it knew no leader for the call's shard."""
+        return self._causes.get(address, Error()).detail.reason == NO_LEADER
+
     def add(self, address: str, failed: TransportError) -> None:
         """Record a failed attempt of the call."""
         self.count += 1
@@ -62,7 +66,7 @@ class Failures:
         elif isinstance(failed, TimeoutWithoutLeader):
             cause = Error(code=cause.code, message="the node knows no leader for the shard", detail=cause.detail)
             cause.detail.reason = NO_LEADER
-            if self._causes.get(address, Error()).detail.reason == NO_LEADER:
+            if self.lacks_leader(address):
                 return  # The node's own message is more precise.
         else:
             return

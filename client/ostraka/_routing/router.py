@@ -259,7 +259,7 @@ class Router:
         """Learn from an error that `address` returned for a call. `attempt` counts the call's tries from 1.
 
         Return the number of seconds to wait before the next attempt, or the exception that ends the call.
-        `heard_at` is the time of the last message from that address.
+        `heard_at` is the time of the last message from that address, or `-inf` if that node is known not to lead.
         """
         fault = from_wire(error, write=write, origin=address)
         if error.detail.reason == pb.DEADLINE and now - heard_at < RESPONDING_S and not error.detail.leader_address:
