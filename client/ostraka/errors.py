@@ -158,6 +158,13 @@ class OutcomeUnknown(OstrakaError):
     remedy = "The write may or may not have been applied: read the data before you write again."
 
 
+@_shown_as_base
+class _PartlyApplied(OutcomeUnknown):
+    """A call that is not atomic has changed some of its keys, so the remedy differs."""
+
+    remedy = "The other keys may or may not have been changed: correct the cause, and repeat the call to finish it."
+
+
 class ChangeIncomplete(OutcomeUnknown):
     """The cluster recorded a change of its nodes or placement, but the wait ended before it was complete."""
 

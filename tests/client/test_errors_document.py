@@ -30,7 +30,7 @@ status. Any other response raises `ServerFault`. A [proxy's own response](proxie
 def described() -> Iterator[str]:
     """Yield the generated part of the document."""
     for branch in BRANCHES:
-        leaves = branch.__subclasses__()
+        leaves = [kind for kind in branch.__subclasses__() if kind.__name__ != branch.__name__]  # Omit private ones.
         yield f"\n## {branch.__name__}\n\n{inspect.getdoc(branch)}"
         yield "\n\n| Exception | Meaning |\n|---|---|\n" if leaves else f" {branch.remedy}\n"
         for kind in leaves:

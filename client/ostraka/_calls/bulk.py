@@ -15,7 +15,7 @@ from typing import Any, Final, Generic, Self, TypeAlias, TypeVar, cast
 
 from ostraka._codec import Bytes, as_bytes
 from ostraka._shared.pacing import SCALE_MAX, Pacer, growing
-from ostraka.errors import DeadlineExceeded, OstrakaError, OutcomeUnknown, Permanent, Retryable
+from ostraka.errors import DeadlineExceeded, OstrakaError, Permanent, Retryable, _PartlyApplied
 
 WINDOW_KEYS: Final = 1024
 """The number of keys that one bulk call has in flight at first."""
@@ -175,7 +175,7 @@ class PartialWrite:
             return
         progress = f"{self._progress} at least {self.changed:,} of its keys"
         if isinstance(error, OstrakaError):
-            raise OutcomeUnknown(f"{progress}; then {error.what}: {error.why}") from error
+            raise _PartlyApplied(f"{progress}; then {error.what}: {error.why}") from error
         error.add_note(f"{progress}.")
 
 

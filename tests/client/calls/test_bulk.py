@@ -68,7 +68,7 @@ async def test_an_error_says_that_nothing_was_written_only_if_that_is_true(clock
     async with over_shards(clock) as client:
         with pytest.raises(TooLarge):
             await client.put_many({"k" * 5000: "v"})
-        with pytest.raises(OutcomeUnknown, match="at least 1 of its keys; then invalid request"):
+        with pytest.raises(OutcomeUnknown, match=r"at least 1 of its keys; then invalid request.*repeat the call"):
             await client.put_many({"": "v", "a": "v"})
         assert await contents(client) == {b"a": b"v"}
         with pytest.raises(InvalidRequest):
