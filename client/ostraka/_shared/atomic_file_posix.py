@@ -85,9 +85,12 @@ def _copy_permissions(file: Path, descriptor: int) -> None:
         before = file.stat()
     except FileNotFoundError:
         return os.fchmod(descriptor, 0o666 & ~_umask())
-    for owner in ((-1, before.st_gid), (before.st_uid, -1)):
-        with suppress(PermissionError):
-            os.fchown(descriptor, *owner)
+
+    created = os.fstat(descriptor)
+    if (created.st_uid, created.st_gid) != (before.st_uid, before.st_gid):  # A service's sandbox may forbid the call.
+        for owner in ((-1, before.st_gid), (before.st_uid, -1)):
+            with suppress(PermissionError):
+                os.fchown(descriptor, *owner)
     os.fchmod(descriptor, stat.S_IMODE(before.st_mode))
 
 

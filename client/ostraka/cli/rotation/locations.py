@@ -9,6 +9,7 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Final
 
+from ostraka._shared.atomic_file import replacing
 from ostraka.backup.errors import BackupDamaged, NotABackup
 from ostraka.backup.reader import BackupReader
 from ostraka.cli.rotation.retention import Backup, backups_among
@@ -65,12 +66,8 @@ class LineFile:
 
     def write(self, lines: Iterable[str]) -> None:
         """Replace the lines."""
-        temporary = self._path.parent / INCOMPLETE / self._path.name
-        with temporary.open("w") as out:
-            out.writelines(f"{line}\n" for line in lines)
-            out.flush()
-            os.fsync(out.fileno())
-        rename_durably(temporary, self._path)
+        with replacing(self._path) as out:
+            out.writelines(f"{line}\n".encode() for line in lines)
 
     def prepend(self, line: str) -> None:
         """Add a line at the start, or move it there."""
