@@ -11,7 +11,8 @@ import sqlite3
 from bisect import bisect_left
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from itertools import accumulate, chain, pairwise
+from io import BytesIO
+from itertools import accumulate, chain
 from typing import Any, TypeVar
 
 from ostraka_server.disk.store.checksums import Total
@@ -81,7 +82,7 @@ def select_columns(
     if any(len(column) != rows for column in columns):
         raise DamagedStore(name, "a column lacks a value")
     for place, data in enumerate(each or b"" for each in found[: len(blobs)]):
-        columns[place] = tuple([data[start:end] for start, end in pairwise(accumulate(columns[place], initial=0))])
+        columns[place] = tuple(map(BytesIO(data).read, columns[place]))
     return columns
 
 

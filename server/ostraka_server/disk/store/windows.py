@@ -33,30 +33,35 @@ def find(
         (start, end), limit = bounds, keys_max
         query = _query(table, has_end=end is not None, values=values, descending=descending)
         while True:
-            rows, total, last = connection.execute(query, {"start": start, "end": end, "keys": limit}).fetchone()
+            rows, total, cut = connection.execute(query, {"start": start, "end": end, "keys": limit}).fetchone()
             if total <= bytes_max or rows == 1:
                 break
             limit = max(1, min(rows // 2, int(rows * bytes_max / total)))
         keys, size = keys + rows, size + int(total)
-        if rows == limit and not descending:  # The edge is an existing key, because users see it in reports.
-            (last,) = connection.execute(f"SELECT min(key) FROM {table} WHERE key > ?", (last,)).fetchone()
-        if rows == limit and last is not None:
-            if not isinstance(last, bytes) or (end is not None and last >= end if descending else last <= start):
-                raise DamagedStore(name, f"rows are out of order near the key {last!r:.80}")
-            bounds, rest = divide(bounds, last, descending=descending)
-            edge = edge if rest is None else last
+        if rows == limit and cut is not None:
+            if not isinstance(cut, bytes) or (end is not None and cut >= end if descending else cut <= start):
+                raise DamagedStore(name, f"rows are out of order near the key {cut!r:.80}")
+            bounds, rest = divide(bounds, cut, descending=descending)
+            edge = edge if rest is None else cut
     return Window(edge, keys, size)
 
 
 @cache
 def _query(table: str, *, has_end: bool, values: bool, descending: bool) -> str:
-    """Select the number of the first `:keys` rows, the bytes that reading them takes, and the last of their keys."""
+    """Select the number of the first `:keys` rows, the bytes that reading them takes, and the key at their edge.
+
+    The edge is an existing key, because users see it in reports. Skipping to it is faster than aggregating the keys.
+    """
     lower, upper = "key >= :start", "key < :end" if has_end else "TRUE"
-    where, size = f"{lower} AND {upper}", "size" if values else "0"
+    where = f"{lower} AND {upper}"
+    size = "length(key) + size" if values else "length(key)"
     if table == "kv":
         # SQLite loads a whole row, with its value, to compare it with the bound at which a scan ends. Even a count
         # therefore pays for the values. This query omits that bound, and so may include rows beyond the range.
-        where, size = upper if descending else lower, "length(value)"
-    return f"""SELECT count(*), total(bytes), {"min" if descending else "max"}(key) FROM (
-        SELECT key, length(key) + {size} AS bytes FROM {table} WHERE {where}
-        ORDER BY key {"DESC" if descending else "ASC"} LIMIT :keys)"""
+        where = upper if descending else lower
+        size = "length(key) + length(value)"
+
+    rows = f"{table} WHERE {where} ORDER BY key {'DESC' if descending else 'ASC'}"
+    edge = f"SELECT key FROM {rows} LIMIT 1 OFFSET {':keys - 1' if descending else ':keys'}"
+    sizes = f"SELECT {size} AS bytes FROM {rows} LIMIT :keys"
+    return f"SELECT count(*), total(bytes), ({edge}) FROM ({sizes})"

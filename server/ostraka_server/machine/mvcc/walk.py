@@ -182,7 +182,8 @@ class Walk:
                 if size > WINDOW_BYTES_MAX or (not number % TIMED_ROWS and rows.now() > deadline):
                     _, beyond = self._divide(rest, self._edge_after(row[0]))
                     break
-        self._budget.charge_rows(max(len(found), int((rows.now() - began) / ROW_S)))
+        # Even without a result, the queries cost as much as a row.
+        self._budget.charge_rows(max(1, len(found), int((rows.now() - began) / ROW_S)))
         self._budget.charge_bytes(size)
         return found, beyond
 
