@@ -148,6 +148,7 @@ class DictBase:
         return False
 
     is_measuring = False
+    is_checking = False
 
     def measure(self) -> bool:
         return False

@@ -64,6 +64,17 @@ def test_a_value_that_only_a_lookup_misses_is_found():
         finish(store)
 
 
+def test_only_a_requested_scrub_counts_as_a_check():
+    store, _ = scrubbing()
+    assert store.is_checking
+
+    finish(store)
+    assert not store.is_checking
+
+    store.begin_scrub(even_if_small=True)
+    assert not store.is_checking
+
+
 def test_a_flush_after_each_step_neither_restarts_the_scrub_nor_looks_like_damage():
     store, history = scrubbing()
     for _ in range(100):

@@ -12,10 +12,11 @@ from ostraka_server.machine import Machine
 from ostraka_server.shard.checkpoint.flusher import Flusher
 from ostraka_server.shard.checkpoint.reclaimer import (
     BATCH_S,
-    LOW_BLOCKS_MIN,
+    BLOCK_ROWS,
     PAUSE_S,
     RETRY_S,
     TRIM_INTERVAL_S,
+    URGENT_BLOCKS_MIN,
     Reclaimer,
 )
 from tests.machine.bases import DictBase
@@ -33,6 +34,7 @@ class GarbageBase(DictBase):
         self.left = 3
         self.reclaims: list[int] = []
         self.sizes: list[int] = []
+        self.scrubbed_rows: list[int] = []
         self.failure: Exception | None = None
         self.slack_steps = 0
         self.is_disk_full = False
@@ -62,6 +64,7 @@ class GarbageBase(DictBase):
         if self.failure is not None:
             raise self.failure
         self.scrub_steps -= 1
+        self.scrubbed_rows.append(rows_max)
         return self.is_scrubbing
 
     @property
@@ -206,6 +209,27 @@ def test_batches_grow_while_they_are_fast_and_shrink_when_they_are_slow(compacte
             rig.runner.gate.set()
             await turns(20)
         assert rig.base.sizes[-8:] == [32, 16, 8, 4, 2, 1, 1, 1]
+        await rig.stop()
+
+    scenario()
+
+
+@pytest.mark.parametrize(("is_checking", "steps", "blocks"), [(False, 1, 1), (True, 4, URGENT_BLOCKS_MIN)])
+def test_a_scrub_for_a_check_has_short_pauses_and_keeps_large_steps_on_a_busy_node(is_checking, steps, blocks) -> None:
+    @virtual_time
+    async def scenario(clock: VirtualClock) -> None:
+        rig = ReclaimedGroup(clock)
+        rig.base.scrub_steps = 1000
+        rig.base.is_checking = is_checking
+        await clock.sleep(3.5 * PAUSE_S)
+        assert len(rig.base.scrubbed_rows) == steps
+
+        for _ in range(10):
+            rig.runner.gate.clear()
+            await clock.sleep(4 * BATCH_S)
+            rig.runner.gate.set()
+            await turns(20)
+        assert rig.base.scrubbed_rows[-1] == blocks * BLOCK_ROWS
         await rig.stop()
 
     scenario()
@@ -392,5 +416,5 @@ async def test_a_low_disk_starts_with_large_steps_unless_one_has_found_no_space(
         await clock.sleep(1.0)
         rig.base.failure = None
         await clock.sleep(RETRY_S + 1)
-        assert rig.base.sizes[:2] == [1, LOW_BLOCKS_MIN]
+        assert rig.base.sizes[:2] == [1, URGENT_BLOCKS_MIN]
         await rig.stop()

@@ -27,6 +27,7 @@ class Scrub:
     def __init__(self, ledger: Ledger, name: str, *, verifies_index: bool = True, sums_index: bool = False) -> None:
         """Set up the pass. It can verify each row of the key index, and compare their total with the ledger."""
         self._name = name
+        self.sums_index = sums_index
         self._index_total = _IndexTotal(name) if sums_index else None
         self._done = 0
         self._work = ledger.versions + verifies_index * ledger.keys + sums_index * ledger.keys // SUMMED_PER_ROW

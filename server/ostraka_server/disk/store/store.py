@@ -526,6 +526,12 @@ class Store:
         return self._scrub is not None
 
     @property
+    def is_checking(self) -> bool:
+        """Whether a scrub `for_check` is in progress."""
+        scrub = self._scrub  # The writer's thread may reset it.
+        return scrub is not None and scrub.sums_index
+
+    @property
     def scrub_progress(self) -> float:
         """The approximate share of its rows that `scrub` has verified."""
         scrub = self._scrub  # The writer's thread may reset it.

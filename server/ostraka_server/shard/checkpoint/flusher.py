@@ -76,6 +76,10 @@ class Checkpoint(Protocol):
     def is_scrubbing(self) -> bool:
         """Whether `scrub` has work to do."""
 
+    @property
+    def is_checking(self) -> bool:
+        """Whether `ostraka check` has requested that work."""
+
     def trim(self, pages_max: int) -> bool:
         """Return up to `pages_max` unused pages of the store to the file system. Return whether to call this again."""
 

@@ -24,8 +24,11 @@ BATCH_BLOCKS_MIN, BATCH_BLOCKS_MAX = 1, 128
 Steps start small and grow while they are fast. A block holds 64 small rows, or one row of 1 MiB.
 """
 
-LOW_BLOCKS_MIN = 32
-"""The minimum size of a step that frees space on a low disk. With less, flushes could outpace it on a busy node."""
+URGENT_BLOCKS_MIN = 32
+"""The minimum size of a step that frees space on a low disk, or that `ostraka check` waits for.
+
+On a busy node, even a small step is slow, because it waits for the GIL. Smaller steps would make almost no progress.
+"""
 
 SWEEP_BLOCKS_MAX = 512
 """The maximum size of a step of a sweep. It visits the whole store, so its steps must fill `BATCH_S`."""
@@ -43,7 +46,7 @@ PAUSE_S = 0.01
 """The pause between two steps. It is short, because the steps run mostly inside SQLite, which releases the GIL."""
 
 SCRUB_PAUSE_S = 0.04
-"""The additional pause after a step of a scrub, which holds the GIL while it computes CRCs."""
+"""The additional pause after a step of a scrub that nobody waits for. It holds the GIL while it computes CRCs."""
 
 TRIM_INTERVAL_S = 15.0
 """The minimum time between two trims, which return a store's unused space to the file system.
@@ -199,7 +202,7 @@ class Reclaimer:
             return PAUSE_S
         if has_turn:
             await self._scrub(store)
-            return PAUSE_S + SCRUB_PAUSE_S
+            return PAUSE_S if store.is_checking else PAUSE_S + SCRUB_PAUSE_S
         return 0.0
 
     def _leave_queue(self) -> None:
@@ -234,7 +237,7 @@ class Reclaimer:
             return (revision > 0 and store.reclaim(revision, blocks)) or foreign
 
         self._is_swept = False
-        if await self._timed("reclaim", step):
+        if await self._timed("reclaim", step, is_urgent=self._is_disk_low):
             return True
         self._reclaimed = done
         return False
@@ -245,7 +248,11 @@ class Reclaimer:
         revision, (start, end) = machine.reclaimable_revision, machine.flushed_range
         if (revision == 0 and not (start or end)) or self._is_swept:
             return False
-        if await self._timed("sweep", lambda blocks: store.sweep(revision, start, end, blocks * BLOCK_ROWS)):
+
+        def step(blocks: int) -> bool:
+            return store.sweep(revision, start, end, blocks * BLOCK_ROWS)
+
+        if await self._timed("sweep", step, is_urgent=self._is_disk_low):
             return True
         self._is_swept, self._swept_range = True, (start, end)
         return False
@@ -259,23 +266,23 @@ class Reclaimer:
         """If it is due, return some unused space to the file system. Return whether another step should follow."""
         if not store.has_slack or self._next_trim_at > self._clock.now():
             return False
-        more = await self._timed("trim", lambda blocks: store.trim(blocks * BLOCK_PAGES))
+        more = await self._timed("trim", lambda blocks: store.trim(blocks * BLOCK_PAGES), is_urgent=self._is_disk_low)
         if not more:
             self._trimmed_at = self._clock.now()
         return more
 
     async def _scrub(self, store: Checkpoint) -> None:
         """Verify some of the rows that were left out when the store was opened."""
-        await self._timed("scrub", lambda blocks: store.scrub(blocks * BLOCK_ROWS))
+        await self._timed("scrub", lambda blocks: store.scrub(blocks * BLOCK_ROWS), is_urgent=store.is_checking)
 
-    async def _timed(self, kind: str, step: Callable[[int], bool]) -> bool:
+    async def _timed(self, kind: str, step: Callable[[int], bool], *, is_urgent: bool = False) -> bool:
         """Run one `step` in the store's thread, and adapt the size of later steps of its kind to its duration.
 
         The last step of a job resets the size, because its duration says nothing about the next job.
         """
         began, blocks = self._clock.now(), self._blocks.pop(kind, BATCH_BLOCKS_MIN)
-        if self._is_disk_low and kind in ("reclaim", "sweep", "trim") and not self._has_failed:
-            blocks = max(blocks, LOW_BLOCKS_MIN)
+        if is_urgent and not self._has_failed:
+            blocks = max(blocks, URGENT_BLOCKS_MIN)
 
         more = await self._runner.run(partial(step, blocks))
         took = self._clock.now() - began

@@ -76,7 +76,7 @@ def check(session: Session, shard: int | None, *, checksums_only: bool) -> int:
 
 async def _run(client: Client, shard: int | None, *, read_values: bool) -> tuple[list[ShardCheck], str]:
     """Return the comparisons, and the name of the backup that is being restored, if any."""
-    groups = 1 if shard is not None else 1 + len((await client.shards()).shards)
+    groups = 1 if shard is not None else len((await client.shards()).shards)
     fractions: dict[int, float] = {}
     with status_display(core_of(client).clock) as show:
 
@@ -87,8 +87,9 @@ async def _run(client: Client, shard: int | None, *, read_values: bool) -> tuple
                 fraction = SCRUB_SHARE * each.scrub_progress + (1 - SCRUB_SHARE) * fraction
                 text = f"{each.scrub_progress:.0%} of the rows verified, {text}"
 
-            fractions[each.shard] = fraction
-            show(sum(fractions.values()) / groups, f"{_name(each)}: {text}")
+            if each.shard or shard is not None:  # The system group is too small to count next to the shards.
+                fractions[each.shard] = fraction
+            show(sum(fractions.values()) / max(1, groups, len(fractions)), f"{_name(each)}: {text}")
 
         checks = await check_shards(client, shard, progress, read_values=read_values)
     try:
