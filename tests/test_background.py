@@ -14,6 +14,7 @@ import pytest
 import uvloop
 
 from ostraka._shared.background import shielded
+from ostraka._shared.pacing import Pacer
 from ostraka._shared.waiting import within
 from ostraka.backup import pages
 from ostraka.clock import BootClock, next_turn
@@ -87,16 +88,21 @@ def test_a_shielded_task_continues_and_is_not_logged() -> None:
 
 
 def test_a_backups_failed_read_ahead_is_not_logged(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def read(job: object, start: bytes, end: bytes, revision: int) -> RangeResponse:
+    failed = set()
+
+    async def read(job: object, start: bytes, end: bytes, revision: int, limit: int) -> RangeResponse:
         if start > b"a":
+            failed.add(start)
             raise OSError("failed")
         return RangeResponse(kvs=[{"key": b"a"}], more=True)
 
     monkeypatch.setattr(pages, "_read_rows", read)
     monkeypatch.setattr(pages, "_check_cluster", lambda header, cut: None)
+    monkeypatch.setattr(pages, "_pacer", lambda job: Pacer(BootClock(), lambda key: next_turn()))
     job: Any = SimpleNamespace(retry=lambda step: step(), observer=SimpleNamespace(advance=lambda rows: None))
     cut: Any = SimpleNamespace(position=Position.at(1, b"\0", b""))
     assert asyncio.run(logged_when_cancelled(lambda: pages.copy_rows(job, cut, lambda rows: None))) == []
+    assert failed == {b"a\0"}
 
 
 @pytest.mark.deep

@@ -119,6 +119,9 @@ class Level(IntEnum):
     ROW_SUMS = 13
     """Comparisons of replicas by row sums, and scrubs on request, which every voter must be able to do."""
 
+    STORAGE_READS = 13
+    """The RPC with which a backup reads a replica in storage order."""
+
     FRAGMENTS = 13
     """A node that supports this level reassembles frames from fragments, whatever the cluster's level is."""
 

@@ -131,7 +131,7 @@ _ADMIN_REQUESTS = (
 )  # fmt: skip
 _BACKUP_REQUESTS = (
     check.HashRangeRequest, backup.DescribeClusterRequest, backup.RecordBackupRequest, backup.ReadReplicaRequest,
-    backup.ReadReplicaLeasesRequest,
+    backup.ReadReplicaLeasesRequest, backup.ReadReplicaStorageRequest,
 )  # fmt: skip
 
 CASES = (

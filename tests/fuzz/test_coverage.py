@@ -28,6 +28,7 @@ OWN_BYTES = {
     "ostraka._shared.row_sum:sum_words",
     "ostraka._calls.failover:_is_long_poll",
     "ostraka._calls.writer:_without_reservations",
+    "ostraka.backup.spool:Spool.take",
     "ostraka.cli.queue_records:DeferredJobs.records",
     "ostraka.transport.relay:Relay.unary",
     "ostraka.transport.relay:_Stream.send",

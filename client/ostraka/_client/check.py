@@ -19,6 +19,7 @@ from ostraka.v1.check_pb2 import (
     CompareRangeRequest,
     CompareRangeResponse,
     HashRangeRequest,
+    HashRangeResponse,
     ScrubReplicaRequest,
     ScrubReplicaResponse,
 )
@@ -80,6 +81,7 @@ async def hash_shard(
     by_checksums: bool = False,
     by_sums: bool = False,
     advance: Callable[[int], object] | None = None,
+    on_part: Callable[[HashRangeResponse], object] = lambda part: None,
 ) -> ShardHash:
     """Return the row hash of a shard. This also works while the cluster is closed for a restore.
 
@@ -91,6 +93,7 @@ async def hash_shard(
         by_checksums: Return the hash by checksums, which is faster. See `can_hash_by_checksums`.
         by_sums: Return the row sum instead, which is faster still. It needs `SUMS_LEVEL`.
         advance: Called with the number of keys in each part that has been hashed.
+        on_part: Called with the range and the hash of each such part.
 
     Raises:
         Compacted: The revision was compacted before all rows were hashed.
@@ -107,6 +110,7 @@ async def hash_shard(
             raise ServerFault("the node cannot compute row sums, because it runs a release before 0.6: upgrade it")
         total, keys = row_hash.combine(total, row_hash.decode(page.hash)), keys + page.keys
         start = page.start if start is None else start
+        on_part(page)
         if advance is not None:
             advance(page.keys)
         if not page.more:

@@ -10,7 +10,7 @@ import asyncio
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from ostraka._client.base import core_of
 from ostraka._client.check import hash_shard
@@ -20,6 +20,7 @@ from ostraka.backup.job import BackupRejected
 from ostraka.backup.model import Confirmation
 from ostraka.errors import OstrakaError, Retryable
 from ostraka.position import Position
+from ostraka.v1.check_pb2 import HashRangeResponse
 from ostraka.v1.cluster_pb2 import Shard
 
 if TYPE_CHECKING:
@@ -39,12 +40,22 @@ class BackupContradicted(BackupRejected):
         )
 
 
+class HashedReplica(NamedTuple):
+    """A replica, and the consecutive key ranges in which it has hashed its shard."""
+
+    shard: int
+    address: str
+    is_leader: bool
+    parts: Sequence[HashRangeResponse]
+
+
 @dataclass(slots=True)
 class _Votes:
     """The hashes that the voters of one shard have returned."""
 
     shard: int
     hashes: dict[str, int] = field(default_factory=dict)
+    replicas: dict[str, HashedReplica] = field(default_factory=dict)
     copies: set[str] = field(default_factory=set)
     """The nodes whose replica is a copy of another one, and has not been compared since."""
     problem: str = "it has no second replica"
@@ -61,6 +72,15 @@ class Witnesses:
 
     def __init__(self, votes: Sequence[_Votes]) -> None:
         self._votes = votes
+
+    def sources(self) -> list[HashedReplica]:
+        """Return a replica of each shard that has the most common hash. A follower is preferred, as it is less busy."""
+        chosen = []
+        for votes in self._votes:
+            for value, _ in votes.tally()[:1]:
+                agreeing = (each for node, each in votes.replicas.items() if votes.hashes[node] == value)
+                chosen.append(min(agreeing, key=lambda each: each.is_leader))
+        return chosen
 
     def differ_from(self, cut_hash: int) -> bool:
         """Return whether any replica contradicts the hash of a cut, or another replica."""
@@ -96,15 +116,23 @@ async def ask_replicas(
     core = core_of(client)
     turns, nodes = asyncio.Semaphore(SHARDS_AT_ONCE), (await client.nodes()).nodes
     silent = {each.node for each in nodes} - {each.node for each in nodes if each.reachable}
+    addresses = {each.node: each.client_address for each in sorted(nodes, key=lambda each: each.reachable)}
 
     async def ask(shard: Shard, revision: int, node: str, votes: _Votes) -> None:
         if node in silent:  # The node would otherwise cost a timeout for each shard.
             votes.problem = f"node {node} does not respond"
             return
         began = core.clock.now()
+        parts = list[HashRangeResponse]()
         try:
             found = await hash_shard(
-                client, shard.shard, node=node, revision=revision, by_checksums=by_checksums, by_sums=by_sums
+                client,
+                shard.shard,
+                node=node,
+                revision=revision,
+                by_checksums=by_checksums,
+                by_sums=by_sums,
+                on_part=parts.append,
             )
         except OstrakaError as error:
             votes.problem = f"node {node} could not hash it ({error.why})"
@@ -115,6 +143,7 @@ async def ask_replicas(
             votes.problem = "it was split meanwhile"
             return
         votes.hashes[node] = found.row_hash
+        votes.replicas[node] = HashedReplica(shard.shard, addresses.get(node, ""), node == shard.leader_node, parts)
         if found.is_unconfirmed_copy:
             votes.copies.add(node)
             votes.problem = f"its replica on node {node} is a new copy"

@@ -14,9 +14,20 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from ostraka._client.base import core_of
+from ostraka._shared import row_hash
 from ostraka._shared.row_hash import RowFields
-from ostraka.backup.cuts import Cuts, FirstCutConfirmer, copy_lease_pages, copy_leases, describe, meta_of, name_of
+from ostraka.backup.cuts import (
+    Cuts,
+    FirstCutConfirmer,
+    TakenCut,
+    copy_lease_pages,
+    copy_leases,
+    describe,
+    meta_of,
+    name_of,
+)
 from ostraka.backup.errors import BackupDamaged
+from ostraka.backup.export import Export
 from ostraka.backup.job import BackupRejected, Job, Observer, Result, RunBlocking, in_thread, record
 from ostraka.backup.model import Shard
 from ostraka.backup.pages import copy_rows
@@ -72,13 +83,8 @@ async def create_backup(
             await copy_leases(job, taken, writer.add_leases)
             confirmer = await FirstCutConfirmer.begin(job, taken) if should_confirm else None
 
-            def add_rows(rows: list[RowFields]) -> None:
-                writer.add_rows(rows)
-                if confirmer is not None:
-                    confirmer.add(rows)
-
             try:
-                await copy_rows(job, taken, add_rows)
+                await _copy(job, taken, writer, confirmer)
             except Compacted as error:
                 error.add_note("the backup's cut was compacted before it was read completely; create the backup again")
                 raise
@@ -96,6 +102,25 @@ async def create_backup(
             cut = await job.access_file(commit)
             cuts.release_before(taken)
     return await record(client, Result(cut, source)) if should_record else Result(cut, source)
+
+
+async def _copy(job: Job, cut: TakenCut, writer: BackupWriter, confirmer: FirstCutConfirmer | None) -> None:
+    """Write the rows of a cut. The ranges that cannot be exported in storage order are read in key order."""
+    if confirmer is None:
+        await copy_rows(job, cut, writer.add_rows)
+        return
+
+    exported = []
+    for replica in confirmer.summed_replicas():
+        for part in await Export(job, replica, writer.directory).run(writer.add_rows):
+            confirmer.add_sum(row_hash.decode(part.hash))
+            exported.append((part.start, part.end))
+
+    def add_rows(rows: list[RowFields]) -> None:
+        writer.add_rows(rows)
+        confirmer.add(rows)
+
+    await copy_rows(job, cut, add_rows, without=exported)
 
 
 async def create_stale_backup(

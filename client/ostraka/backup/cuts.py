@@ -14,7 +14,7 @@ from ostraka._client.check import CHECKSUMS_LEVEL, SUMS_LEVEL, lowest_level
 from ostraka._shared import row_hash, row_sum
 from ostraka._shared.row_hash import RowFields
 from ostraka.backup import source as sources
-from ostraka.backup.confirmation import Witnesses, ask_replicas
+from ostraka.backup.confirmation import HashedReplica, Witnesses, ask_replicas
 from ostraka.backup.hold import RELEASE_TIMEOUT_S
 from ostraka.backup.job import BackupRejected, Job
 from ostraka.backup.model import Confirmation, Lease, Shard
@@ -148,7 +148,7 @@ async def confirmer(job: Job, cut: TakenCut) -> Callable[[int], Confirmation]:
 
 
 class FirstCutConfirmer:
-    """Confirms a cut whose rows all pass through `add`. That allows the cheaper hashes, which no file records."""
+    """Confirms a cut whose rows are all added to it. That allows the cheaper hashes, which no file records."""
 
     def __init__(self, job: Job, cut: TakenCut, level: int, witnesses: Witnesses) -> None:
         """Create the confirmer. Callers use `begin` instead."""
@@ -167,10 +167,18 @@ class FirstCutConfirmer:
         )
         return cls(job, cut, level, await job.retry(ask))
 
+    def summed_replicas(self) -> list[HashedReplica]:
+        """Return the replicas whose row sums allow an export, at most one for each shard."""
+        return [each for each in self._witnesses.sources() if each.address and self._level >= SUMS_LEVEL]
+
+    def add_sum(self, total: int) -> None:
+        """Include rows whose row sum the caller has computed."""
+        self._hash = row_hash.combine(self._hash, total)
+
     def add(self, rows: Sequence[RowFields]) -> None:
         """Include a page of the cut's rows."""
         if self._level >= SUMS_LEVEL:
-            self._hash = row_hash.combine(self._hash, row_sum.sum_rows(rows))
+            self.add_sum(row_sum.sum_rows(rows))
         elif self._level >= CHECKSUMS_LEVEL:
             self._hash = row_hash.combine(self._hash, row_hash.hash_by_checksums(rows))
 

@@ -7,7 +7,7 @@ watches do not fit: a scan omits the leases of its keys, and a watch keeps a who
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from operator import attrgetter
 from typing import Final
@@ -40,11 +40,21 @@ PAGE_SCALE_MAX: Final = 8
 CHANGES_TIMEOUT_S: Final = 30.0
 """The shortest timeout of a request for changes, for which a node may have to scan a whole shard."""
 
-_row_fields: Final = attrgetter("key", "value", "create_revision", "mod_revision", "version", "lease")
+row_fields: Final = attrgetter("key", "value", "create_revision", "mod_revision", "version", "lease")
 
 
-async def copy_rows(job: Job, cut: TakenCut, add: Callable[[list[RowFields]], None]) -> None:
-    """Pass all rows at a cut to `add`, in key order. Raises Compacted if the hold was lost."""
+async def copy_rows(
+    job: Job, cut: TakenCut, add: Callable[[list[RowFields]], None], without: Sequence[tuple[bytes, bytes]] = ()
+) -> None:
+    """Pass the rows at a cut to `add` in key order, except those in the ranges `without`.
+
+    Raises Compacted if the hold was lost.
+    """
+    parts = [
+        (start, end, revision)
+        for start, end, revision in _cursor(cut.position).divided(key for bounds in without for key in bounds).parts()
+        if not any(first <= start and (not last or start < last) for first, last in without)
+    ]
     background = Background()
     pacer = _pacer(job)
     keys = growing(PAGE_KEYS, PAGE_SCALE_MAX)
@@ -61,7 +71,7 @@ async def copy_rows(job: Job, cut: TakenCut, add: Callable[[list[RowFields]], No
         return task
 
     try:
-        for start, end, revision in _cursor(cut.position).parts():
+        for start, end, revision in parts:
             pending: asyncio.Task[RangeResponse] | None = request(start, end, revision)
             while pending is not None:
                 page, pending = await pending, None
@@ -70,7 +80,7 @@ async def copy_rows(job: Job, cut: TakenCut, add: Callable[[list[RowFields]], No
                     pending = request(next_key(page.kvs[-1].key), end, revision)
                     for _ in range(TURNS_TO_SEND):  # The node reads the next page while this one is written.
                         await next_turn()
-                add(list(map(_row_fields, page.kvs)))
+                add(list(map(row_fields, page.kvs)))
                 job.observer.advance(len(page.kvs))
     finally:
         await background.cancel()

@@ -56,6 +56,7 @@ __all__ = [
 
 DESCRIBE_NODE: Final = Method("/ostraka.v1.Backup/DescribeNode", pb.DescribeClusterResponse)
 READ_REPLICA: Final = Method("/ostraka.v1.Backup/ReadReplica", pb.ReadReplicaResponse)
+READ_REPLICA_STORAGE: Final = Method("/ostraka.v1.Backup/ReadReplicaStorage", pb.ReadReplicaStorageResponse)
 READ_REPLICA_LEASES: Final = Method("/ostraka.v1.Backup/ReadReplicaLeases", pb.ExportLeasesResponse)
 
 LeaseFields = tuple[int, int, int, bool, str]

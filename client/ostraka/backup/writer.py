@@ -201,6 +201,11 @@ class BackupWriter(_Writer):
             lease_versions.prepare(self._connection)
             self._resources = resources.pop_all()
 
+    @property
+    def directory(self) -> Path:
+        """The directory in which the backup is being written."""
+        return self._path.parent
+
     def add_rows(self, rows: Iterable[RowFields]) -> None:
         """Add a page of rows. Key order is fastest. Raises ValueError if a key has already been added."""
         with self._adding():

@@ -433,6 +433,154 @@ class ReadReplicaResponse(_message.Message):
 Global___ReadReplicaResponse: _TypeAlias = ReadReplicaResponse  # noqa: Y015
 
 @_typing.final
+class ReadReplicaStorageRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class Keys(_message.Message):
+        """The keys [start, end). An empty `end` means unbounded."""
+
+        DESCRIPTOR: _descriptor.Descriptor
+
+        START_FIELD_NUMBER: _builtins.int
+        END_FIELD_NUMBER: _builtins.int
+        start: _builtins.bytes
+        end: _builtins.bytes
+        def __init__(
+            self,
+            *,
+            start: _builtins.bytes = ...,
+            end: _builtins.bytes = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["end", b"end", "start", b"start"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
+    class Rows(_message.Message):
+        """Ascending ids that this replica has returned."""
+
+        DESCRIPTOR: _descriptor.Descriptor
+
+        IDS_FIELD_NUMBER: _builtins.int
+        @_builtins.property
+        def ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+        def __init__(
+            self,
+            *,
+            ids: _abc.Iterable[_builtins.int] | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["ids", b"ids"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
+    class History(_message.Message):
+        """A position in the stored history. The first request leaves it empty."""
+
+        DESCRIPTOR: _descriptor.Descriptor
+
+        RUN_FIELD_NUMBER: _builtins.int
+        KEY_FIELD_NUMBER: _builtins.int
+        END_REVISION_FIELD_NUMBER: _builtins.int
+        run: _builtins.int
+        key: _builtins.bytes
+        end_revision: _builtins.int
+        def __init__(
+            self,
+            *,
+            run: _builtins.int = ...,
+            key: _builtins.bytes = ...,
+            end_revision: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["end_revision", b"end_revision", "key", b"key", "run", b"run"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    SHARD_FIELD_NUMBER: _builtins.int
+    REVISION_FIELD_NUMBER: _builtins.int
+    KEYS_FIELD_NUMBER: _builtins.int
+    ROWS_FIELD_NUMBER: _builtins.int
+    HISTORY_FIELD_NUMBER: _builtins.int
+    shard: _builtins.int
+    revision: _builtins.int
+    """The revision to read. 0 reads the current state."""
+    @_builtins.property
+    def keys(self) -> Global___ReadReplicaStorageRequest.Keys:
+        """Returns the ids of the stored rows of these keys, except those that were written after the revision."""
+
+    @_builtins.property
+    def rows(self) -> Global___ReadReplicaStorageRequest.Rows:
+        """Returns the rows with these ids, if the store still has them."""
+
+    @_builtins.property
+    def history(self) -> Global___ReadReplicaStorageRequest.History:
+        """Returns the rows of the revision that the store has replaced or deleted since. A row may be repeated."""
+
+    def __init__(
+        self,
+        *,
+        shard: _builtins.int = ...,
+        revision: _builtins.int = ...,
+        keys: Global___ReadReplicaStorageRequest.Keys | None = ...,
+        rows: Global___ReadReplicaStorageRequest.Rows | None = ...,
+        history: Global___ReadReplicaStorageRequest.History | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["history", b"history", "keys", b"keys", "rows", b"rows", "source", b"source"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["history", b"history", "keys", b"keys", "revision", b"revision", "rows", b"rows", "shard", b"shard", "source", b"source"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_source: _TypeAlias = _typing.Literal["keys", "rows", "history"]  # noqa: Y015
+    _WhichOneofArgType_source: _TypeAlias = _typing.Literal["source", b"source"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_source) -> _WhichOneofReturnType_source | None: ...
+
+Global___ReadReplicaStorageRequest: _TypeAlias = ReadReplicaStorageRequest  # noqa: Y015
+
+@_typing.final
+class ReadReplicaStorageResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    IDS_FIELD_NUMBER: _builtins.int
+    SIZE_BYTES_FIELD_NUMBER: _builtins.int
+    KVS_FIELD_NUMBER: _builtins.int
+    REST_FIELD_NUMBER: _builtins.int
+    size_bytes: _builtins.int
+    """The total size of the keys and values of the rows in `ids`."""
+    @_builtins.property
+    def header(self) -> _common_pb2.ResponseHeader: ...
+    @_builtins.property
+    def ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def kvs(self) -> _containers.RepeatedCompositeFieldContainer[_common_pb2.KeyValue]: ...
+    @_builtins.property
+    def rest(self) -> Global___ReadReplicaStorageRequest:
+        """The request that continues the read. It is absent if the response is complete."""
+
+    def __init__(
+        self,
+        *,
+        header: _common_pb2.ResponseHeader | None = ...,
+        ids: _abc.Iterable[_builtins.int] | None = ...,
+        size_bytes: _builtins.int = ...,
+        kvs: _abc.Iterable[_common_pb2.KeyValue] | None = ...,
+        rest: Global___ReadReplicaStorageRequest | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "rest", b"rest"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "ids", b"ids", "kvs", b"kvs", "rest", b"rest", "size_bytes", b"size_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReadReplicaStorageResponse: _TypeAlias = ReadReplicaStorageResponse  # noqa: Y015
+
+@_typing.final
 class ReadReplicaLeasesRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

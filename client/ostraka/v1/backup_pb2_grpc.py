@@ -64,6 +64,11 @@ class BackupStub(object):
                 request_serializer=ostraka_dot_v1_dot_backup__pb2.ReadReplicaLeasesRequest.SerializeToString,
                 response_deserializer=ostraka_dot_v1_dot_backup__pb2.ExportLeasesResponse.FromString,
                 _registered_method=True)
+        self.ReadReplicaStorage = channel.unary_unary(
+                '/ostraka.v1.Backup/ReadReplicaStorage',
+                request_serializer=ostraka_dot_v1_dot_backup__pb2.ReadReplicaStorageRequest.SerializeToString,
+                response_deserializer=ostraka_dot_v1_dot_backup__pb2.ReadReplicaStorageResponse.FromString,
+                _registered_method=True)
 
 
 class BackupServicer(object):
@@ -110,6 +115,14 @@ class BackupServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ReadReplicaStorage(self, request, context):
+        """Reads one replica on the node that receives the request in storage order, which is faster for a large shard. The
+        caller must verify the result with a row sum; the SDK's `backup/export.py` has the rules. It needs feature level 13.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_BackupServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -137,6 +150,11 @@ def add_BackupServicer_to_server(servicer, server):
                     servicer.ReadReplicaLeases,
                     request_deserializer=ostraka_dot_v1_dot_backup__pb2.ReadReplicaLeasesRequest.FromString,
                     response_serializer=ostraka_dot_v1_dot_backup__pb2.ExportLeasesResponse.SerializeToString,
+            ),
+            'ReadReplicaStorage': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReadReplicaStorage,
+                    request_deserializer=ostraka_dot_v1_dot_backup__pb2.ReadReplicaStorageRequest.FromString,
+                    response_serializer=ostraka_dot_v1_dot_backup__pb2.ReadReplicaStorageResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -279,6 +297,33 @@ class Backup(object):
             '/ostraka.v1.Backup/ReadReplicaLeases',
             ostraka_dot_v1_dot_backup__pb2.ReadReplicaLeasesRequest.SerializeToString,
             ostraka_dot_v1_dot_backup__pb2.ExportLeasesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReadReplicaStorage(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/ostraka.v1.Backup/ReadReplicaStorage',
+            ostraka_dot_v1_dot_backup__pb2.ReadReplicaStorageRequest.SerializeToString,
+            ostraka_dot_v1_dot_backup__pb2.ReadReplicaStorageResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -50,6 +50,10 @@ class BackupStub:
     """Returns a page of the keys of one replica on the node that receives the request. It needs no quorum."""
     ReadReplicaLeases: _grpc.UnaryUnaryMultiCallable[_backup_pb2.ReadReplicaLeasesRequest, _backup_pb2.ExportLeasesResponse]
     """Returns a page of the leases of one replica on the node that receives the request. It needs no quorum."""
+    ReadReplicaStorage: _grpc.UnaryUnaryMultiCallable[_backup_pb2.ReadReplicaStorageRequest, _backup_pb2.ReadReplicaStorageResponse]
+    """Reads one replica on the node that receives the request in storage order, which is faster for a large shard. The
+    caller must verify the result with a row sum; the SDK's `backup/export.py` has the rules. It needs feature level 13.
+    """
 
 @_typing.type_check_only
 class BackupAsyncStub(BackupStub):
@@ -73,6 +77,10 @@ class BackupAsyncStub(BackupStub):
     """Returns a page of the keys of one replica on the node that receives the request. It needs no quorum."""
     ReadReplicaLeases: _aio.UnaryUnaryMultiCallable[_backup_pb2.ReadReplicaLeasesRequest, _backup_pb2.ExportLeasesResponse]  # type: ignore[assignment]
     """Returns a page of the leases of one replica on the node that receives the request. It needs no quorum."""
+    ReadReplicaStorage: _aio.UnaryUnaryMultiCallable[_backup_pb2.ReadReplicaStorageRequest, _backup_pb2.ReadReplicaStorageResponse]  # type: ignore[assignment]
+    """Reads one replica on the node that receives the request in storage order, which is faster for a large shard. The
+    caller must verify the result with a row sum; the SDK's `backup/export.py` has the rules. It needs feature level 13.
+    """
 
 class BackupServicer(metaclass=_abc_1.ABCMeta):
     """Provides what a client needs, in addition to ordinary reads, to make a backup.
@@ -123,5 +131,15 @@ class BackupServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_backup_pb2.ExportLeasesResponse, _abc.Awaitable[_backup_pb2.ExportLeasesResponse]]:
         """Returns a page of the leases of one replica on the node that receives the request. It needs no quorum."""
+
+    @_abc_1.abstractmethod
+    def ReadReplicaStorage(
+        self,
+        request: _backup_pb2.ReadReplicaStorageRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_backup_pb2.ReadReplicaStorageResponse, _abc.Awaitable[_backup_pb2.ReadReplicaStorageResponse]]:
+        """Reads one replica on the node that receives the request in storage order, which is faster for a large shard. The
+        caller must verify the result with a row sum; the SDK's `backup/export.py` has the rules. It needs feature level 13.
+        """
 
 def add_BackupServicer_to_server(servicer: BackupServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -169,6 +169,7 @@ _ROWS: Final = (
     _row("Backup/DescribeNode", _BACKUPS, lambda rpc: rpc.running.backups.describe_node(rpc.request)),
     _row("Backup/ReadReplica", _BACKUPS, lambda rpc: rpc.running.backups.read_replica(rpc.request)),
     _row("Backup/ReadReplicaLeases", _BACKUPS, lambda rpc: rpc.running.backups.read_replica_leases(rpc.request)),
+    _row("Backup/ReadReplicaStorage", _BACKUPS, lambda rpc: rpc.running.backups.read_storage(rpc.request)),
     _row("Restore/WriteSettings", _ADMINS, access.write_settings, at=access.route_settings),
     _row("Access/WhoAmI", _USERS, access.who_am_i),
     _row("Access/Explain", _USERS, access.explain_request),

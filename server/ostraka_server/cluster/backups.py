@@ -5,7 +5,7 @@ Each method raises RequestFailed with the error for the client.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import Final, TypeVar
 
 from ostraka.clock import Clock, WallClock, next_turn
@@ -16,6 +16,7 @@ from ostraka_server.calls import errors
 from ostraka_server.calls.backup_responses import description_of, fill_exported_leases
 from ostraka_server.calls.conditions import Condition
 from ostraka_server.calls.errors import RequestFailed
+from ostraka_server.cluster import storage_reads
 from ostraka_server.cluster.admin import TIMEOUT_FRACTION
 from ostraka_server.cluster.upgrade import Upgrade
 from ostraka_server.commands.bounds import FROM_KEY_ON, after_prefix
@@ -23,9 +24,10 @@ from ostraka_server.commands.result_codec import fill_rows
 from ostraka_server.commands.results import RangeResult, Rejected
 from ostraka_server.commands.table import RANGE
 from ostraka_server.config import Config
-from ostraka_server.disk.store import DamagedStore
+from ostraka_server.disk.store import DamagedStore, Store
 from ostraka_server.gateway.routing import SYSTEM_GROUP
 from ostraka_server.gateway.system_store import SystemStore
+from ostraka_server.hosting.replicas import Replicas
 from ostraka_server.levels import Level
 from ostraka_server.machine import Machine, RangeScan, ScanBudget, read
 from ostraka_server.machine.restore import CLOSED
@@ -57,15 +59,16 @@ class Backups:
     def __init__(
         self,
         config: Config,
-        groups: Mapping[int, Group],
+        replicas: Replicas,
         upgrade: Upgrade,
         roster: Roster,
         clock: Clock,
         wall: WallClock,
     ) -> None:
-        """Create the handler of the Backup service. `groups` is a live mapping of this node's replicas."""
+        """Create the handler of the Backup service."""
         self._config = config
-        self._groups = groups
+        self._groups = replicas.groups
+        self._hosted = replicas.hosted
         self._upgrade = upgrade
         self._roster = roster
         self._clock = clock
@@ -111,6 +114,46 @@ class Backups:
             await next_turn()
         response = pb.ReadReplicaResponse(more=found.more)
         fill_rows(response.kvs, found.rows)
+        return response
+
+    async def read_storage(self, request: pb.ReadReplicaStorageRequest) -> pb.ReadReplicaStorageResponse:
+        """Return a page of a local replica's store. It is read in steps."""
+        step = storage_reads.STEPS.get(request.WhichOneof("source"))
+        if step is None:
+            raise RequestFailed(Condition.INVALID.reply("the request has no source: set keys, rows or history"))
+        response = pb.ReadReplicaStorageResponse(rest=request)
+        revision = request.revision or self._read_shard(request.shard, lambda machine: machine.revision)
+        response.rest.revision = revision
+
+        def store_of(machine: Machine) -> Store:
+            hosted = self._hosted[request.shard]
+            if machine.level < Level.STORAGE_READS:
+                raise RequestFailed(self._upgrade.rejection("reading a store", Level.STORAGE_READS))
+            if isinstance(rejected := machine.rows_at(revision), Rejected):
+                raise RequestFailed(errors.rejected(rejected))
+            if not hosted.has_own_store or hosted.store.is_converting:
+                raise RequestFailed(Condition.LOADING.reply("the store is being split or converted: try again later"))
+            return hosted.store
+
+        def is_flushed(machine: Machine) -> bool:
+            state = store_of(machine).state()
+            return state is not None and state.revision >= revision and state.level >= Level.STORAGE_READS
+
+        def read_step(machine: Machine) -> bool:
+            if not is_flushed(machine):
+                raise RequestFailed(Condition.LOADING.reply("the store is still being flushed: try again"))
+            return step(store_of(machine), machine, response)
+
+        if not self._read_shard(request.shard, is_flushed):
+            await self._hosted[request.shard].flusher.flush_through(self._groups[request.shard].machine.applied_slot)
+
+        for _ in range(storage_reads.STEPS_MAX):
+            if not self._read_shard(request.shard, read_step):
+                response.ClearField("rest")
+                break
+            if response.ByteSize() >= storage_reads.RESPONSE_BYTES_MAX:
+                break
+            await next_turn()
         return response
 
     def read_replica_leases(self, request: pb.ReadReplicaLeasesRequest) -> pb.ExportLeasesResponse:

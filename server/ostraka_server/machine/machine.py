@@ -622,6 +622,10 @@ class Machine:
         revision = revision or current
         return self._history.check_read(revision, current) or RowsAt(self._layers, revision)
 
+    def with_leases(self, rows: Sequence[Row]) -> Sequence[Row]:
+        """Add the lease ids to rows that the checkpoint lists as current."""
+        return self._layers.with_leases(rows)
+
     def last_changes(self) -> list[KeyChange]:
         """Return the changes that the last entry made to keys. Call this directly after `apply`.
 

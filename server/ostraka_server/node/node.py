@@ -485,7 +485,7 @@ class Node:
         clock = self.surroundings.clock
         running = self._running = Running(
             recovery=self._recovery_for(serving),
-            backups=Backups(self.config, replicas.groups, upgrade, self.roster, clock, self.clocks),
+            backups=Backups(self.config, replicas, upgrade, self.roster, clock, self.clocks),
             checker=self._checker_for(serving),
             editor=self._editor_for(serving),
             etcd=self._etcd_pin_for(serving),

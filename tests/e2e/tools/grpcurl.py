@@ -105,6 +105,7 @@ REQUESTS: dict[str, Response] = {
     "ostraka.v1.Backup.Record": {},
     "ostraka.v1.Backup.DescribeNode": {},
     "ostraka.v1.Backup.ReadReplica": {"shard": SHARD, "start": KEY, "end": END},
+    "ostraka.v1.Backup.ReadReplicaStorage": {"shard": SHARD, "keys": {}},
     "ostraka.v1.Backup.ReadReplicaLeases": {"shard": SHARD},
     "ostraka.v1.Access.WhoAmI": {},
     "ostraka.v1.Access.GetPolicy": {},

@@ -216,6 +216,30 @@ def changed(
     return found, following
 
 
+def replaced_since(
+    connection: sqlite3.Connection, revision: int, cursor: PastCursor, name: str
+) -> tuple[list[PastFields], PastCursor | None]:
+    """Read a few blocks after `cursor`, and return their versions that were current at `revision`.
+
+    The first cursor is `(0, b"", 0)`. The next one is returned as in `changed`. Raises DamagedStore, sqlite3.Error.
+    """
+    cursor = max(cursor, (revision + 1, b"", 0))
+    found: list[PastFields] = []
+    following: PastCursor | None = None
+    with closing(connection.execute(_NEXT_BLOCKS, (*cursor, None, CHANGED_BLOCKS_MAX))) as rows:
+        for cells in rows:
+            block = Block(cells, name)
+            following = cells[0], cells[1], cells[2]
+            if following <= cursor:
+                raise DamagedStore(name, f"old versions are out of order near the key {cells[1]!r:.80}")
+
+            versions = list(map(block.row, block.alive(b"", None, revision)))
+            found += versions
+            if len(cells[4]) > 2 * blocks.BLOCK_BYTES_MAX or any(row[4] < 0 for row in versions):
+                break  # A referenced value may be large too.
+    return found, following
+
+
 _NEXT_BLOCKS = f"""SELECT {COLUMNS} FROM past WHERE (run, key, end_revision) > (?, ?, ?)
 AND run <= coalesce((SELECT min(run) FROM past WHERE run >= ?), {_LAST_REVISION})
 ORDER BY run, key, end_revision LIMIT ?"""

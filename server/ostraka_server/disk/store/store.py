@@ -18,6 +18,7 @@ from ostraka_server.disk.store import (
     past,
     queries,
     sampling,
+    storage_order,
     sums,
     sweeping,
     trimming,
@@ -60,6 +61,7 @@ from ostraka_server.runner import with_pauses
 from ostraka_server.values import (
     CHECKSUMS,
     EMPTY_STATE,
+    END,
     NO_LEASES,
     STORED,
     Delta,
@@ -409,6 +411,22 @@ class Store:
                 tables = self._tables
                 state = read_state(self._reader, self._name)[0] or EMPTY_STATE
             return sums.sum_range(self._reader, tables, (start, end), through, without, leases, self._name), state
+
+    def locate(self, start: bytes, end: bytes | None, through: int) -> tuple[Sequence[int], int]:
+        """See `storage_order.locate`."""
+        with translating_errors(self._name):
+            return storage_order.locate(self._reader, (start, end), through, self._name)
+
+    def read_located(self, ids: Sequence[int]) -> tuple[Sequence[Row], Sequence[int]]:
+        """See `storage_order.read`."""
+        with translating_errors(self._name):
+            return storage_order.read(self._reader, ids, self._name)
+
+    def replaced_since(self, revision: int, cursor: PastCursor) -> tuple[Sequence[Row], PastCursor | None]:
+        """See `past.replaced_since`."""
+        with translating_errors(self._name), reading(self._reader):
+            found, following = past.replaced_since(self._reader, revision, cursor, self._name)
+            return [row_of(self._with_value(row, values=True)[:END]) for row in found], following
 
     def sample_keys(self, stride: int, cursor: int) -> tuple[list[bytes], int | None] | None:
         """Return the next keys of a sample of 1 in `stride`, and the next cursor, which is None at the end.

@@ -166,6 +166,14 @@ class Layers:
                 return row._replace(lease=found.lease)
         return row._replace(lease=self.leases[row.key]) if row.key in self.leases else row
 
+    def with_leases(self, rows: Sequence[Row]) -> Sequence[Row]:
+        """Apply `leased` to many rows, most of which have no lease."""
+        keys = {row[0] for row in rows}
+        affected = self.leases.keys() & keys
+        for overlay in self.overlays():
+            affected |= overlay.rows.keys() & keys
+        return [self.leased(row) if row[0] in affected else row for row in rows]
+
     def put(self, row: Row, prev: Row | None) -> None:
         """Store a row. `prev` is the key's previous row, if it existed."""
         self._active.set(row.key, row, prev, row.mod_revision)

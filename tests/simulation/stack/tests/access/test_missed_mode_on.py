@@ -5,7 +5,12 @@ from __future__ import annotations
 import pytest
 
 from ostraka.v1.access_pb2 import ACCESS_ON, ADMIN, READ, AccessGrant, AccessMode, PolicyChange
-from ostraka.v1.backup_pb2 import DescribeClusterRequest, ReadReplicaLeasesRequest, ReadReplicaRequest
+from ostraka.v1.backup_pb2 import (
+    DescribeClusterRequest,
+    ReadReplicaLeasesRequest,
+    ReadReplicaRequest,
+    ReadReplicaStorageRequest,
+)
 from ostraka.v1.cluster_pb2 import StatusRequest, StatusResponse
 from ostraka.v1.common_pb2 import SERIALIZABLE
 from ostraka.v1.exchange_pb2 import Error
@@ -36,6 +41,7 @@ REQUESTS = {
     "/ostraka.v1.Watch/Watch": WatchRequest(key=b"z"),
     "/ostraka.v1.Backup/DescribeNode": DescribeClusterRequest(),
     "/ostraka.v1.Backup/ReadReplica": ReadReplicaRequest(shard=1),
+    "/ostraka.v1.Backup/ReadReplicaStorage": ReadReplicaStorageRequest(shard=1, keys={}),
     "/ostraka.v1.Backup/ReadReplicaLeases": ReadReplicaLeasesRequest(shard=1),
     "/ostraka.v1.Recovery/ReadLog": ReadLogRequest(),
     "/etcdserverpb.KV/Range": etcd.RangeRequest(key=b"z", serializable=True),

@@ -1,0 +1,47 @@
+"""Reads the rows of one revision in the order in which they are stored. `ostraka/backup/export.py` has the rules.
+
+All functions need the indexed layout, and raise DamagedStore or sqlite3.Error.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Sequence
+from contextlib import closing
+from typing import Final
+
+from ostraka_server.disk.store.checksums import all_checked
+from ostraka_server.disk.store.layout import CHECKED_NUMBERS, VALUE, WITH_TAIL
+from ostraka_server.disk.store.statements import marks, select_columns
+from ostraka_server.values import Bounds, Row
+
+READ_BYTES_MAX: Final = 256 << 10
+"""The size of the keys and values after which one read ends."""
+
+
+def locate(connection: sqlite3.Connection, bounds: Bounds, through: int, name: str) -> tuple[Sequence[int], int]:
+    """Return the ids of a window's current rows that were written by a revision, and the total size of these rows."""
+    start, end = bounds
+    keys = "key >= :start" if end is None else "key >= :start AND key < :end"
+    select = f"SELECT id, length(key) + size AS bytes FROM {{}} WHERE {keys} AND mod_revision <= :through"
+    is_visible = f"key NOT IN (SELECT key FROM recent WHERE {keys})"
+    rows = f"({select.format('recent')} UNION ALL {select.format('settled')} AND {is_visible})"
+
+    parameters = {"start": start, "end": end, "through": through}
+    ids, sizes = select_columns(connection, (), ("id", "bytes"), rows, parameters, name)
+    return ids, sum(sizes)
+
+
+def read(connection: sqlite3.Connection, ids: Sequence[int], name: str) -> tuple[Sequence[Row], Sequence[int]]:
+    """Return the first rows that have these ids, without their leases, and the ids that are still to be read."""
+    query = f"""SELECT key, {VALUE}, {", ".join(CHECKED_NUMBERS)}, id, coalesce(length(key) + length({VALUE}), 0)
+    FROM version {WITH_TAIL} WHERE id IN ({marks(ids)}) ORDER BY id"""
+    rows = []
+    size = 0
+    with closing(connection.execute(query, ids)) as cursor:
+        for *row, last_id, row_bytes in cursor:
+            rows.append(row)
+            size += row_bytes
+            if size >= READ_BYTES_MAX:
+                return all_checked(rows, name), [each for each in ids if each > last_id]
+    return all_checked(rows, name) if rows else (), ()
