@@ -95,6 +95,7 @@ class SpaceRecovery:
         self._board = board
         self._may_discard = config.history.discard_if_disk_low
         self._segment_bytes = config.log.segment_bytes
+        self._retain_bytes = config.log.retain_bytes
         self._full_since = inf
         self._is_keeping_room = False
         """Whether this node is freeing space for a future snapshot."""
@@ -115,6 +116,7 @@ class SpaceRecovery:
 
     def check(self) -> None:
         """Update the requests, and the limits on the log. Call this periodically."""
+        self._release_old_segments()
         self._limit_logs()
 
         # Ages are tracked at all times, so that they are known when space is needed.
@@ -197,6 +199,12 @@ class SpaceRecovery:
     def _notices_of(self, group: int) -> list[tuple[NodeId, Notice]]:
         notices = ((node, self._board.of_replica(node, group)) for node in self._roster.names)
         return [(node, notice) for node, notice in notices if notice is not None]
+
+    def _release_old_segments(self) -> None:
+        """Keep the log's files within the retention of all groups together, however much space is free."""
+        overdue = self._log.overdue(len(self._hosted) * self._retain_bytes)
+        for number, hosted in self._hosted.items():
+            hosted.flusher.release_log(overdue.get(number, 0))
 
     def _limit_logs(self) -> None:
         now = self._clock.now()

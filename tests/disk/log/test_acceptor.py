@@ -157,6 +157,29 @@ def test_read_spans_segments() -> None:
     assert reopen(directory).read(1, 1, 100, 10**6) == entries(*range(1, 60))
 
 
+@pytest.mark.parametrize(("size", "groups"), [(100, {2}), (30_000, {2, 3})])
+def test_truncating_the_overdue_slots_frees_old_segments_and_spares_small_groups(size: int, groups: set[int]) -> None:
+    log = reopen(MemoryDirectory())
+    accept(log, 1)
+    log.accept(2, 7, LOW, bytes(size + 1))
+    log.accept(3, 7, LOW, bytes(size))
+    log.flush()
+    for slot in (8, 9, 10):
+        assert log.overdue(2 * SMALL.segment_bytes) == {}
+        segments = log.segments
+        while log.segments == segments:
+            log.accept(2, slot, LOW, bytes(40_000))
+            log.flush()
+
+    overdue = log.overdue(2 * SMALL.segment_bytes)
+    assert overdue.keys() == groups
+    for group, slot in overdue.items():
+        log.truncate(group, slot)
+    assert log.segments <= 3
+    assert log.above(1, 0) == entries(1)
+    assert [entry.slot for entry in log.above(2, 8)] == [9, 10]
+
+
 def test_read_verifies_checksums() -> None:
     directory = MemoryDirectory()
     log = reopen(directory)

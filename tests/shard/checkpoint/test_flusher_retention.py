@@ -25,7 +25,7 @@ class HoldingLog:
 
 
 def truncated(
-    base: int, entries: int, durable: int, *, entry_bytes: int = 1, needed_from: int | None = None
+    base: int, entries: int, durable: int, *, entry_bytes: int = 1, needed_from: int | None = None, overdue: int = 0
 ) -> list[tuple[int, int]]:
     """Return the truncations of a log whose limits are 100 entries and 1,000 bytes."""
     done: list[tuple[int, int]] = []
@@ -38,6 +38,7 @@ def truncated(
         truncate=lambda group, to: done.append((group, to)),
     )
     assert bool(retention.surplus) == (entries > 100 or entries * entry_bytes > 1000)
+    retention.overdue_slot = overdue
     retention.truncate_behind(durable)
     return done
 
@@ -50,6 +51,13 @@ def test_log_within_both_limits_is_not_truncated(entries: int, entry_bytes: int)
 def test_log_beyond_a_limit_is_truncated_to_half_of_that_limit() -> None:
     assert truncated(7, 200, 1000) == [(GROUP, 7 + 150)]
     assert truncated(7, 20, 1000, entry_bytes=100) == [(GROUP, 7 + 15)]
+
+
+def test_overdue_entries_are_truncated_within_the_limits_unless_they_are_unflushed_or_still_needed() -> None:
+    assert truncated(7, 50, 1000, overdue=30) == [(GROUP, 30)]
+    assert truncated(7, 50, 20, overdue=30) == [(GROUP, 20)]
+    assert truncated(7, 50, 1000, overdue=30, needed_from=10) == [(GROUP, 10)]
+    assert truncated(7, 50, 1000, overdue=5) == []
 
 
 def test_truncation_keeps_entries_that_are_unflushed_or_still_needed() -> None:

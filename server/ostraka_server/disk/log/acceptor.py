@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from math import ceil
 
 from ostraka_server.disk.advice import REPLACE_NODE
 from ostraka_server.disk.log.batch import Pending, batch_bytes, seal
@@ -224,6 +225,25 @@ class AcceptorLog:
         This is safe to call during a flush. The result is then correct for some point in time during that flush.
         """
         return self._reader.held(group)
+
+    def overdue(self, retained_bytes: int) -> dict[int, int]:
+        """Return the slots through which groups must be truncated, so that the full segments take `retained_bytes`.
+
+        The size is rounded up to whole segments. The groups with the least data in the older segments are omitted if
+        `truncate` will copy that data. Like `held`, this is safe to call during a flush.
+        """
+        first_kept = self._last.segment - ceil(retained_bytes / self._config.segment_bytes)
+        if first_kept <= self._oldest:
+            return {}
+
+        holders = sorted((size, group, slot) for group, (size, slot) in self._reader.before(first_kept).items() if size)
+        room = self._config.segment_bytes // RELOCATION_DIVISOR
+        slots = {}
+        for count, (size, group, slot) in enumerate(holders, 1):
+            room -= size
+            if room < 0 or count == len(holders):  # Only a truncation deletes segments, so one is always needed.
+                slots[group] = slot
+        return slots
 
     def unreadable(self, group: int) -> int:
         """Return the number of the group's damaged entries that have been neither repaired nor truncated.

@@ -42,6 +42,7 @@ class SlotIndex:
         self._ballots: list[Ballot] = []
         self._numbers: dict[Ballot, int] = {}
         self._slots = 0
+        self._last_slots: dict[int, int] = {}  # The highest slot written to each segment that has live records.
         self.segments: Counter[int] = Counter()
         """For each segment, the total bytes of its live records, which are the latest records of their slots."""
 
@@ -49,6 +50,15 @@ class SlotIndex:
     def held(self) -> Held:
         """The number of slots that have a record, and the total size of those records."""
         return Held(self._slots, self.segments.total())
+
+    def before(self, segment: int) -> tuple[int, int]:
+        """Return the size of the live records before `segment`, and a slot that none of them exceeds.
+
+        This iterates over copies, so it is safe to call while another thread changes the index.
+        """
+        size = sum(size for number, size in dict(self.segments).items() if number < segment)
+        slot = max((slot for number, slot in self._last_slots.copy().items() if number < segment), default=0)
+        return size, slot
 
     def note(self, record: Record, segment: int, at: int) -> None:
         """Record that `record` is at offset `at` of `segment`."""
@@ -64,6 +74,7 @@ class SlotIndex:
         self._forget(chunk, place)
         self._slots += 1
         self.segments[segment] += record.size
+        self._last_slots[segment] = max(record.slot, self._last_slots.get(segment, 0))
         chunk[2 * place] = segment << _OFFSET_BITS | at
         chunk[2 * place + 1] = number << _LENGTH_BITS | record.length
 
@@ -105,4 +116,5 @@ class SlotIndex:
             self.segments[segment] -= HEADER_BYTES + (chunk[2 * place + 1] & _LENGTH_MASK)
             if not self.segments[segment]:
                 del self.segments[segment]
+                del self._last_slots[segment]
             chunk[2 * place] = 0

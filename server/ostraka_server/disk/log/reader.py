@@ -121,6 +121,10 @@ class Reader:
             needed.update(index.segments)
         return needed
 
+    def before(self, segment: int) -> dict[int, tuple[int, int]]:
+        """Return `SlotIndex.before` for each group. This is safe to call while another thread uses the reader."""
+        return {group: index.before(segment) for group, index in self._indexes.copy().items()}
+
     def has_faulty(self, segment: int) -> bool:
         """Return whether `segment` holds a damaged entry, which cannot be copied to another segment."""
         for group, slots in self._faulty.items():

@@ -147,17 +147,20 @@ class Retention:
         self._truncate = truncate
         self.bytes_allowed = inf
         """A further limit on the size of the log, which applies while the disk is low or full."""
+        self.overdue_slot = 0
+        """The entries through this slot keep the node's log above its total size, and are not retained."""
 
     @property
     def surplus(self) -> int:
         """How many of the oldest log entries to truncate to reach half the retention limits, or 0 if within them.
 
-        The estimate assumes that all entries have the same size.
+        The estimate assumes that all entries have the same size. Overdue entries always count.
         """
         held = self._log.held(self._group)
         bytes_max = min(self._bytes_max, self.bytes_allowed)
         share = min(self._entries_max / max(1, held.entries), bytes_max / max(1, held.bytes))
-        return 0 if share >= 1 else held.entries - int(held.entries * share / 2)
+        above_limits = 0 if share >= 1 else held.entries - int(held.entries * share / 2)
+        return max(above_limits, self.overdue_slot - self._log.base(self._group))
 
     def truncate_behind(self, durable: int) -> None:
         """Truncate the log entries that exceed the limits, but not beyond `durable`, the store's last durable slot."""
@@ -239,6 +242,17 @@ class Flusher:
             self._retention.bytes_allowed = size
             if size < inf and self._retention.surplus:
                 self.hurry()
+
+    def release_log(self, overdue_slot: int) -> None:
+        """Truncate the log through this slot once the store is durable, even if the shard is idle. 0 cancels that."""
+        if self._retention is None or self._applier.lost or self._is_forbidden:
+            return
+
+        if overdue_slot:
+            self._work.set()
+        if overdue_slot > self._retention.overdue_slot:  # A blocked truncation is retried only at the usual interval.
+            self._flush_at_full_speed()
+        self._retention.overdue_slot = overdue_slot
 
     def _flush_at_full_speed(self) -> None:
         self._pace.end()
