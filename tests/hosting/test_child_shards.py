@@ -159,6 +159,15 @@ async def test_child_is_not_started_from_a_state_older_than_its_log(clock):
 
 
 @virtual_time
+async def test_an_old_record_of_a_split_does_not_truncate_a_child_that_a_recovery_has_frozen(clock):
+    node = await HostedNode.started(clock)
+    await node.replicas.freeze(NEW, 1002)
+    await node.replicas.host_all([ChildShard(9, NEW, b"m", b"", 4)])
+    assert node.replicas.log.state(NEW).base == 0
+    await node.kill()
+
+
+@virtual_time
 async def test_child_is_not_started_from_a_store_that_has_passed_the_split(clock):
     node = await has_split(clock)
     node.child.group.applier.lose()

@@ -22,6 +22,7 @@ from ostraka_server.disk.log import RecoveredGroup
 from ostraka_server.disk.store import ConnectionFactory
 from ostraka_server.driver.driver import Driver
 from ostraka_server.driver.outbox import Transport
+from ostraka_server.epochs import FIRST_EPOCH
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.gateway.local import LocalReplicas, published_shards
 from ostraka_server.gateway.routing import FIRST_GROUP, SHARDS, SYSTEM_GROUP, RoutingTable
@@ -392,13 +393,15 @@ class Replicas:
     async def _host(self, child: ChildShard) -> HostedGroup | None:
         """Return the replica of a child shard, opening it if necessary.
 
-        Return None if this node is not one of its first voters, or if the replica has been deleted since.
+        Return None if this node is not one of its first voters, or if the replica has been deleted or frozen since.
         """
         first = child.configuration
         if not (self._is_founder if first is None else self._shard_replica in first.voters):
             return None
         if child.group not in self.hosted:
-            if child.group in self._deleting or self.log.state(child.group).decided_through > child.slot:
+            logged = self.log.state(child.group)
+            is_outdated = logged.promised.epoch > (FIRST_EPOCH if first is None else first.epoch)
+            if child.group in self._deleting or logged.decided_through > child.slot or is_outdated:
                 return None
             await self.add(child.group, 0, child.slot)
         hosted = self.hosted.get(child.group)
