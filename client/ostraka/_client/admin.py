@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
 from typing import Final, TypeAlias
 
 from google.protobuf.message import Message
@@ -229,21 +228,28 @@ class AdminMethods(BaseClient):
                 "pass either key= (the first key of the new shard) or shard= (the number of the shard to split)"
             )
         request = cluster_pb2.SplitRequest(key=b"" if key is None else as_bytes(key), shard=shard or 0)
-        was_preparing_key = False
+        if timeout is not None:
+            return await self._split(request, timeout)
+
+        unknown: OutcomeUnknown | None = None
+        may_repeat = True
         while True:
             try:
-                return await self._split(request, timeout)
-            except DeadlineExceeded as error:
-                if timeout is not None or not error.detail.retry_after_ms:
+                return await self._split(request, None)
+            except OutcomeUnknown as error:
+                # A preparation uses up the timeout, so the proposal or the report of a busy leader can be too late.
+                if not (request.key and may_repeat):
                     raise
+                unknown = error
+                may_repeat = False
+            except OstrakaError as error:
+                if not (isinstance(error, DeadlineExceeded) and error.detail.retry_after_ms):
+                    if unknown is None:
+                        raise
+                    raise unknown from error  # The earlier request may still take effect.
+                may_repeat = True
                 if error.detail.key:  # Otherwise the leader is still searching for the middle key.
                     request = cluster_pb2.SplitRequest(key=error.detail.key)
-                    was_preparing_key = True
-            except OutcomeUnknown:
-                if was_preparing_key:  # The preparation may have left the proposal very little of the timeout.
-                    with suppress(OstrakaError):
-                        return await self._split(request, timeout)
-                raise
 
     async def _split(self, request: cluster_pb2.SplitRequest, timeout: Duration | None) -> cluster_pb2.SplitResponse:
         action, since = "splitting a shard", "0.2"

@@ -69,8 +69,12 @@ class ChildShards:
         parent.flusher.hurry()  # After this flush, the child's rows can be removed (rule 6).
 
     async def elect(self, parent: HostedGroup, split: ChildShard) -> None:
-        """If this node leads the parent shard, make it lead the child without waiting for an election timeout."""
-        if parent.group.leads and (hosted := await self._host(split)) is not None:
+        """Vote in the child shard, and campaign in it if this node leads the parent.
+
+        Unlike `start`, this does not wait for the parent's flush, which takes seconds on a follower of a large shard.
+        """
+        leads = parent.group.leads
+        if (hosted := await self._host(split)) is not None and leads:
             child = hosted.group
             for _ in range(CAMPAIGNS_MAX):
                 if child.replica.leader is not None:

@@ -69,6 +69,9 @@ DIVIDED_LEASES_MAX = 2048
 KEPT_SUFFIX = "kept"
 """The suffix of the file that keeps a discarded store whose rows may differ from those of the other replicas."""
 
+AMPLE_COPIES = 3
+"""With room for this many copies of a store, a split omits the estimate of the child's size, which scans the index."""
+
 log = logging.getLogger("ostraka.group")
 
 
@@ -461,7 +464,10 @@ class HostedGroup:
     async def copy_store(self, parent: HostedGroup) -> None:
         """Copy this shard's keys from the parent's store, and switch to the copy. Raises StoreError or OSError."""
         number, start = parent.group.id, self.group.machine.key_range.start
-        if not self._node.space.has_room(size := await parent._child_bytes(start)):
+        size = parent._factory.size
+        if not self._node.space.has_room(AMPLE_COPIES * size):
+            size = await parent._child_bytes(start)
+        if not self._node.space.has_room(size):
             self._copy_bytes = size
             raise StoreError(
                 f"copying {size} bytes of the parent's store would leave too little free disk space: add space"

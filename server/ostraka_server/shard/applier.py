@@ -127,6 +127,7 @@ class Applier:
         """The state digests that `divergence.py` has requested, by slot. None until the slot has been applied."""
         self._unflushed_max = unflushed_max
         self._is_flush_large = False
+        self._uncounted_through = 0  # The last slot that was applied while `unflushed_max` was suspended.
         self._is_queued_for_delete = False  # Whether the memory budget may list this group for a large delete.
         self._budget = budget
         self._on_applied = on_applied
@@ -163,9 +164,19 @@ class Applier:
     @property
     def is_near_limit(self) -> bool:
         """Whether further writes of data would soon keep the replica from applying entries until a flush has ended."""
-        if self.machine.unflushed_entries >= DATA_ENTRIES_SHARE * self._unflushed_max and self._limits_entries:
+        if self._has_unflushed(DATA_ENTRIES_SHARE * self._unflushed_max):
             return True
         return self.memory.is_nearly_full(self.budgeted_bytes)
+
+    def _has_unflushed(self, entries: float) -> bool:
+        """Return whether this many entries count towards `unflushed_max`.
+
+        Those from a suspension never count. Its end would otherwise stop the replica for an especially long flush.
+        """
+        machine = self.machine
+        if machine.unflushed_entries < entries:
+            return False
+        return machine.applied_slot - self._uncounted_through >= entries and self._limits_entries
 
     @property
     def _limits_entries(self) -> bool:
@@ -257,6 +268,7 @@ class Applier:
         self.machine = machine
         self.memory.end_large_delete(self._wake)
         self.lost = self.is_paused_at_split = self.borrows_store = self._is_flush_large = False
+        self._uncounted_through = 0
         self.decided_through = max(machine.applied_slot, self.decided_through)
         self._backlog = Backlog(machine.applied_slot)
         self._wake()  # The next iteration reads the entries after the snapshot from the log.
@@ -291,13 +303,15 @@ class Applier:
                 return True
             self._is_queued_for_delete = True
             return not delete_bytes and self.memory.admits_large_delete(self._wake)
-        if machine.unflushed_entries >= self._unflushed_max and self._limits_entries:
+        if self._has_unflushed(self._unflushed_max):
             return False
         return not self.memory.is_full(machine.unflushed_bytes - delete_bytes)
 
     def _apply(self, entry: Entry) -> None:
         results = self.machine.apply(entry.slot, entry.payload)
         self.stats.commands += len(results)
+        if not self._limits_entries:
+            self._uncounted_through = entry.slot
         if entry.slot in self.sampled_digests:
             self.sampled_digests[entry.slot] = self.machine.digest
         self._on_applied(entry, results)

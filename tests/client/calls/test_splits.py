@@ -12,7 +12,8 @@ from tests.rigs.transport.cluster import FakeCluster, client_of
 
 @virtual_time
 async def test_a_split_stays_unknown_if_its_retry_is_definitely_not_applied(clock: VirtualClock) -> None:
-    attempts = [errors.OutcomeUnknown("the leader was deposed"), errors.ConnectionLost("connection refused")]
+    refused = errors.ConnectionLost("connection refused")
+    attempts = [errors.OutcomeUnknown("the leader was deposed"), refused, refused]
     async with client_of(FakeCluster(), clock) as client:
         with (
             patch.object(core_of(client).caller, "call_any", side_effect=attempts),

@@ -48,6 +48,7 @@ def copy_from(connection: sqlite3.Connection, start: bytes, progress: Callable[[
         connection.set_progress_handler(progress, PROGRESS_INSTRUCTIONS)
         with transaction(connection, "BEGIN"):
             _copy(connection, start)
+            connection.set_progress_handler(None, 0)  # The rest only reads, and each call would wait for the GIL.
             _subtract_the_rest(connection, ledger, start, name)
     connection.execute(f"DETACH {PARENT}")
     return is_converted

@@ -1,7 +1,8 @@
 """Splits and snapshots that take many seconds, under load. A slow disk makes a small shard stand for a large one."""
 
 import asyncio
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
+from unittest.mock import Mock
 
 import pytest
 
@@ -84,6 +85,43 @@ def test_a_new_shard_accepts_any_number_of_small_writes_while_its_store_is_copie
     run(scenario, store=Store(flush_interval_ms=500, unflushed_entries_max=20))
 
 
+def test_the_flush_after_the_copy_of_a_split_delays_no_request():
+    async def scenario(cluster):
+        client = cluster.client(timeout=1)
+        await client.put_many({"a": "", "z": ""})
+        await cluster.sleep(1.0)
+        make_large(cluster, copy_s=3.0)
+        await client.split("m", timeout=10)
+        for key in "az" * 25:
+            await client.put(key, "")
+
+        for node in cluster.nodes:
+            for hosted in node.up.replicas.hosted.values():
+                hosted.flusher._runner = Mock(run=lambda _: asyncio.Future())
+        await cluster.until(lambda: all(group.has_own_store for group in cluster.groups(2)), 20.0)
+        for key in "az":
+            await client.put(key, "new")
+            assert (await client.get(key)).value == b"new"
+        assert all(group.machine.unflushed_entries > 20 for group in cluster.groups(2))
+
+    run(scenario, store=Store(flush_interval_ms=500, unflushed_entries_max=20))
+
+
+def test_a_lock_in_a_new_shard_does_not_wait_for_the_flushes_of_the_followers():
+    async def scenario(cluster):
+        client = cluster.client(timeout=10)
+        lost = []
+        make_large(cluster, copy_s=3.0)
+        async with client.lock("z", timeout=2, on_lost=lambda *_: lost.append(cluster.now)):
+            for node in cluster.followers:
+                node.disk.hung_until["store"] = cluster.now + 4.0
+            await client.split("m")
+            await cluster.until(lambda: all(group.has_own_store for group in cluster.groups(2)), 20.0)
+            assert not lost
+
+    run(scenario, store=Store(flush_interval_ms=10_000))
+
+
 def test_every_voter_divides_its_leases_before_the_split_is_proposed(monkeypatch):
     async def scenario(cluster):
         client = cluster.client(timeout=20)
@@ -147,6 +185,27 @@ def test_a_split_that_was_prepared_at_the_end_of_a_timeout_gets_one_more(monkeyp
         else:
             with pytest.raises(OutcomeUnknown):
                 await client.split("m")
+
+    run(scenario)
+
+
+@pytest.mark.parametrize(("late", "succeeds"), [({1, 3}, True), ({1, 2}, False)])
+def test_a_split_at_a_key_continues_unless_two_responses_in_a_row_are_late(monkeypatch, late, succeeds):
+    async def scenario(cluster):
+        async def split(splitter, group, at, deadline):
+            requests.append(at)
+            if len(requests) in late:
+                await cluster.sleep(2.0)
+            elif len(requests) > 3:
+                return await original(splitter, group, at, deadline)
+            raise errors.RequestFailed(errors.still_preparing_split(at))
+
+        requests = []
+        original = Splitter.split
+        monkeypatch.setattr(Splitter, "split", split)
+        with nullcontext() if succeeds else pytest.raises(OutcomeUnknown):
+            await cluster.client(timeout=1).split("m")
+        assert len(requests) == (4 if succeeds else 2)
 
     run(scenario)
 
