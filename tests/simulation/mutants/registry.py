@@ -36,6 +36,7 @@ from tests.simulation.mutants import (
     watching,
 )
 from tests.simulation.mutants.mutant import Mutant, Patches
+from tests.simulation.protocol.scenarios import depose_a_leader_that_keeps_a_learner
 from tests.simulation.stack.scenarios import deletions
 from tests.simulation.stack.scenarios.lost_commits import leave_coordinators_in_doubt, lose_responses_to_commits
 from tests.simulation.stack.scenarios.missed_split import crash_after_the_parents_snapshot
@@ -158,8 +159,11 @@ MUTANTS: dict[str, Mutant] = {
     "old quorum size": _sealing("P5 P8", sealing.old_quorum_size),
     "learners vote": _sealing("P15", sealing.learners_vote),
     "learner confirms reads": _mutant(None, "P10", {Fault.LEARNER, Fault.PARTITION}, sealing.learner_confirms_reads),
-    "learner gets read index without round": _mutant(
-        None, "P10", {Fault.LEARNER, Fault.PARTITION, Fault.DRIFT}, sealing.learner_gets_read_index_without_round
+    "learner gets read index without round": replace(
+        _mutant(
+            None, "P10", {Fault.LEARNER, Fault.PARTITION, Fault.DRIFT}, sealing.learner_gets_read_index_without_round
+        ),
+        script=depose_a_leader_that_keeps_a_learner,
     ),
     "rounds restart": _sealing("P16", sealing.rounds_restart),
     "rounds continue": _sealing("P16", sealing.rounds_continue, Fault.PARTITION),

@@ -31,13 +31,13 @@ class Cluster:
         self.timeline = Timeline()
         self.trace = Trace(self.timeline, recorder)
         self.watch = Watch(self.trace, plan.members)
-        network: Network[Packet] = Network(
+        self.network: Network[Packet] = Network(
             self.timeline, plan.random("network"), self.trace, plan.conditions, self._deliver
         )
-        world = World(plan, self.timeline, self.watch, network.send, set(range(1, plan.members + 1)))
-        self._membership = Membership(world)
-        self.hosts = self._membership.hosts
-        self._injectors = Injectors(world, network, self._membership)
+        world = World(plan, self.timeline, self.watch, self.network.send, set(range(1, plan.members + 1)))
+        self.membership = Membership(world)
+        self.hosts = self.membership.hosts
+        self._injectors = Injectors(world, self.network, self.membership)
         self._nemesis = Nemesis(plan, self.timeline, self.trace, self._injectors.by_fault)
         self._load = Load(plan, self.timeline, self.hosts)
         world.on_new_leader.append(self._load.read_everywhere)
@@ -63,7 +63,7 @@ class Cluster:
         self._require("all replicas have caught up", CATCH_UP_WITHIN_S, lambda: self._caught_up(through))
 
     def _deliver(self, source: int, target: int, message: Packet) -> None:
-        self._membership.by_id[target].receive(source, message)
+        self.membership.by_id[target].receive(source, message)
 
     def _require(self, what: str, within_s: float, done: Callable[[], bool]) -> None:
         if not self.timeline.run_until(self.timeline.now + within_s, done):
