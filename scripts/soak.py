@@ -37,7 +37,12 @@ PARTS = (
     _scenario("competitors", "Runs `ostraka verify` while other clients stall, flood and overwrite on small disks."),
     _scenario("many-keys", "Checks memory, start-up time, scans and puts with 1,000,000 keys."),
     _scenario("compaction", "Compacts 1,000,000 revisions under load. Checks latency and reclaimed space."),
+    _scenario(
+        "level-off",
+        "Writes 3 GB to uneven shards under changing names. Checks that memory, open files and disk use level off.",
+    ),
     _scenario("upgrade", "Upgrades and downgrades a cluster node by node under load, then finishes the upgrade."),
+    _scenario("upgrade-all", "Upgrades and downgrades a cluster of each release under a light load, with snapshots."),
     _scenario(
         "replace-nodes",
         "Replaces a dead, a wiped and a running node under load, five times. Checks linearizability and atomicity.",

@@ -22,6 +22,7 @@ from tests.e2e.scenarios.compaction import compacts_under_load
 from tests.e2e.scenarios.competing_clients import verifies_despite_competitors
 from tests.e2e.scenarios.idle import idle
 from tests.e2e.scenarios.kills import Victims, kill_rounds
+from tests.e2e.scenarios.level_off import levels_off
 from tests.e2e.scenarios.many_keys import holds_many_keys
 from tests.e2e.scenarios.membership import replace_every_node
 from tests.e2e.scenarios.overload import survives_overload
@@ -32,7 +33,7 @@ from tests.e2e.scenarios.splits import splits_and_kills
 from tests.e2e.scenarios.stop import stops_and_transfers
 from tests.e2e.scenarios.traced import traced_writes
 from tests.e2e.scenarios.txns import die_between_steps
-from tests.e2e.scenarios.upgrade import rolls
+from tests.e2e.scenarios.upgrade import every_release_rolls, rolls
 from tests.e2e.scenarios.watch_faults import follow_through_faults
 from tests.e2e.scenarios.watch_sizes import large_delete, many_watchers, on_new_cluster, stopped_consumers
 from tests.upgrade import releases
@@ -51,9 +52,11 @@ PARTS = {
     "away": partial(catch_up_from_snapshot, writes=100_000, timed=True),
     "many-keys": partial(holds_many_keys, keys=1_000_000),
     "compaction": partial(compacts_under_load, revisions=1_000_000),
+    "level-off": partial(levels_off, steps=90, clients=16),
     "overload": partial(survives_overload, seconds=60),
     "competitors": partial(verifies_despite_competitors, seconds=180),
     "upgrade": partial(rolls, old_level=releases.RELEASED[-1], rounds=3, callers=100),
+    "upgrade-all": partial(every_release_rolls),
     "replace-nodes": partial(replace_every_node, rounds=5, callers=100),
     "grow-shrink": partial(grow_and_shrink, rounds=3, callers=100),
     "splits": partial(splits_and_kills, callers=100, seconds=240, seed=SEED),

@@ -6,20 +6,19 @@ import zipfile
 import pytest
 
 from tests.e2e.commands import output
-from tests.e2e.scenarios.upgrade import TODAY, rolls
-from tests.e2e.workloads.load import BACKGROUND_PAUSE_S
+from tests.e2e.scenarios.upgrade import TODAY, rolls_through_snapshots
 from tests.upgrade import releases
 
 pytestmark = [pytest.mark.e2e, pytest.mark.first]
 
-LOAD = {"callers": 4, "records_max": 2000, "pause_s": BACKGROUND_PAUSE_S}
 WITHOUT_LOGGING = "import logging, runpy, sys; logging.disable(); runpy.run_path(sys.argv.pop(), run_name='__main__')"
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("level", releases.RELEASED)
+@pytest.mark.parametrize("level", [releases.RELEASED[0], releases.RELEASED[-1]])
 def test_nodes_are_upgraded_and_downgraded_under_load(tmp_path, level):
-    figures = asyncio.run(rolls(tmp_path / "upgrade", level, rounds=1, short_log=True, **LOAD))
+    """`make soak PARTS=upgrade-all` also has the releases between the first and the latest."""
+    figures = asyncio.run(rolls_through_snapshots(tmp_path / "upgrade", level))
     assert figures["calls"]
 
 

@@ -22,6 +22,7 @@ from tests.e2e.harness import configured, data_replica, until
 from tests.e2e.member import KILL_WITH_PARENT, environment
 from tests.e2e.scenarios.real_data import write_cities
 from tests.e2e.workloads.caller import TIMEOUT_S
+from tests.e2e.workloads.load import BACKGROUND_PAUSE_S
 from tests.upgrade import releases
 
 TODAY = ()
@@ -72,6 +73,22 @@ async def rolls(directory, old_level, rounds, callers, records_max=None, *, shor
         "rounds": rounds,
         "calls": sum(each["calls"] for each in reports),
         "slowest call s": max(each["slowest s"] for each in reports),
+    }
+
+
+async def rolls_through_snapshots(directory, old_level):
+    """Run one upgrade and downgrade under a light load, in which each release installs a snapshot from the other."""
+    return await rolls(
+        directory, old_level, rounds=1, callers=4, records_max=2000, short_log=True, pause_s=BACKGROUND_PAUSE_S
+    )
+
+
+async def every_release_rolls(directory):
+    """Return the figures of `rolls_through_snapshots` for each stored release."""
+    directory.mkdir()
+    return {
+        RELEASES[level]: await rolls_through_snapshots(directory / f"level-{level}", level)
+        for level in releases.RELEASED
     }
 
 
