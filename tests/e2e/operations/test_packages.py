@@ -115,6 +115,9 @@ def test_the_guide_installs_from_a_git_url(tmp_path: Path) -> None:
     script = script.replace("python3 ", f"{sys.executable} ")  # The downloaded wheels are for this Python.
     assert output(*ISOLATED, "env", "-C", str(tmp_path), "bash", "-euc", script).endswith(f"ostraka {VERSION}\n")
 
+    # The README's tour stores a typed value, which needs an extra.
+    output(*ISOLATED, str(tmp_path / "venv" / "bin" / "python"), "-c", "import pydantic")
+
 
 def test_the_installed_command_shows_the_manual_without_a_checkout(cli: Environment, tmp_path: Path) -> None:
     for page, source in (("limits", "docs/limits.md"), ("deploy", "deploy/README.md")):
