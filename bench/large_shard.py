@@ -126,11 +126,17 @@ async def _replace(site: Site, cluster: Cluster) -> Sample:
 
 async def _rejoin(site: Site, cluster: Cluster) -> Sample:
     """Move the lock to a small shard, and kill a follower. The times include up to 1 s until it is started."""
-    leader, follower = await asyncio.to_thread(cluster.leader_and_follower)
     async with Client(cluster.endpoints, timeout=ROW_SECONDS_MAX) as client:
         small = (await client.split("l")).shard
     await asyncio.sleep(FLUSH_INTERVAL_S)
 
+    # Until the small shard has its own store, it depends on the verification of the large one.
+    for endpoint in cluster.endpoints.split(","):
+        while (child := (await _replicas(endpoint)).get(small)) is None or child.recounting:
+            await asyncio.sleep(1.0)
+    await asyncio.sleep(FLUSH_INTERVAL_S)
+
+    leader, follower = await asyncio.to_thread(cluster.leader_and_follower)
     began = perf_counter()
     os.kill(cluster.pid_of(follower), signal.SIGKILL)
     goal = await _replicas(leader)
@@ -228,6 +234,7 @@ def _measure(name: str, site: Site, puts_per_s: int) -> Sample:
 
     cluster = site.loaded_cluster()
     if name != "restart":  # The background work ends with the processes.
+        asyncio.run(probe.until_all_serve(cluster))
         settle(cluster)
 
     async def under_load() -> Sample:

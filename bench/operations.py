@@ -43,6 +43,8 @@ class Site:
         self.backup = directory / "backup.db"
         self._loaded = directory / "loaded"
         self._current = directory / "current"
+        # The daily comparison would begin five minutes after the start, and slow down whichever rows run then.
+        self._system = clusters.with_variable(clusters.ostraka(), "OSTRAKA_CHECK_INTERVAL_MS=0")
         self._stack = ExitStack()
         self._cluster: Cluster | None = None
 
@@ -59,13 +61,13 @@ class Site:
             self.stop()
             shutil.copytree(self._loaded, self._current / "data")
             os.sync()
-            self._cluster = self._stack.enter_context(clusters.running(clusters.ostraka(), self._current))
+            self._cluster = self._stack.enter_context(clusters.running(self._system, self._current))
         return self._cluster
 
     def empty_cluster(self) -> Cluster:
         """Replace the running cluster with a new one."""
         self.stop()
-        return self._stack.enter_context(clusters.running(clusters.ostraka(), self._current))
+        return self._stack.enter_context(clusters.running(self._system, self._current))
 
     def stop(self) -> None:
         """Stop the running cluster, and delete its data."""

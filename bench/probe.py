@@ -7,6 +7,7 @@ import asyncio
 import grpc
 
 from bench.clusters import Cluster
+from ostraka.aio import Client
 from ostraka_server.wire import etcd_pb2
 
 RECOVERY_S_MAX = 300
@@ -38,7 +39,7 @@ async def succeeds(cluster: Cluster, channel: grpc.aio.Channel, operation: str) 
 
 
 async def until_all_serve(cluster: Cluster) -> None:
-    """Wait until each node has served a linearizable get. Raises TimeoutError after RECOVERY_S_MAX."""
+    """Wait until each node serves linearizable gets from its own data. Raises TimeoutError after RECOVERY_S_MAX."""
     async with asyncio.timeout(RECOVERY_S_MAX):
         for endpoint in cluster.endpoints.split(","):
             while True:
@@ -46,3 +47,12 @@ async def until_all_serve(cluster: Cluster) -> None:
                     if await succeeds(cluster, channel, "get"):
                         break
                 await asyncio.sleep(_POLL_S)
+            if cluster.system.name == "ostraka":
+                await _until_verified(endpoint)
+
+
+async def _until_verified(endpoint: str) -> None:
+    """Wait until a node of Ostraka has verified its stores. Before that, it only forwards requests."""
+    async with Client(endpoint, timeout=RECOVERY_S_MAX) as client:
+        while any(problem.kind == "verifying" for problem in (await client.status(endpoint)).problems):
+            await asyncio.sleep(_POLL_S)
