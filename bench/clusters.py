@@ -32,6 +32,8 @@ BUILD = ROOT / "build"
 NODES = 3
 START_SECONDS_MAX = 60
 STOP_SECONDS_MAX = 20
+SHORT_FLUSH_INTERVAL_MS = 250
+"""See `flushing_often`."""
 
 
 class NotStarted(Exception):
@@ -125,7 +127,7 @@ def flushing_often(system: System) -> System:
 
     With the default of 10 s, most runs would not pay for flushing their writes, and the other side's runs would.
     """
-    return with_variable(system, "OSTRAKA_STORE_FLUSH_INTERVAL_MS=250")
+    return with_variable(system, f"OSTRAKA_STORE_FLUSH_INTERVAL_MS={SHORT_FLUSH_INTERVAL_MS}")
 
 
 def with_tls(system: System, directory: Path) -> System:

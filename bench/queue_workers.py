@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import multiprocessing
-from collections import Counter
 from collections.abc import Callable
-from contextlib import AsyncExitStack, suppress
+from contextlib import suppress
 from multiprocessing.queues import SimpleQueue
 from multiprocessing.synchronize import Barrier
 from time import perf_counter, process_time
@@ -15,15 +14,10 @@ from typing import Any, NamedTuple
 import ostraka
 from bench.clusters import Cluster
 from ostraka import aio
-from ostraka.transport import MEMBERS, SHARDS
-from ostraka.transport.frames_pb2 import ExchangeRequest
-from ostraka.transport.grpc import GrpcStream, GrpcTransport
 
 POLICY: dict[str, Any] = {"backoff": (1, 300), "max_deliveries": 10}
 VALUE = bytes(128)
 START_SECONDS_MAX = 120
-IDLE_JOBS, IDLE_PAUSE_S = 25, 0.2
-"""The jobs that arrive one at a time for idle workers, and the time between two of them."""
 RUNNING = 500
 
 Record = Callable[[str, str, float], None]
@@ -32,36 +26,10 @@ Record = Callable[[str, str, float], None]
 _SPAWN = multiprocessing.get_context("spawn")
 
 
-class _Counting(GrpcTransport):
-    """Counts a client's commands and RPCs. The queries for the nodes and their leaders are counted separately."""
-
-    def __init__(self, counts: Counter[str]) -> None:
-        super().__init__()
-        self._counts = counts
-
-    async def open(self, address: str, *, token: str | None = None) -> GrpcStream:
-        stream = await super().open(address, token=token)
-        send = stream.send
-
-        async def counted(frame: bytes) -> None:
-            self._counts["requests"] += len(ExchangeRequest.FromString(frame).calls)
-            await send(frame)
-
-        stream.send = counted  # type: ignore[method-assign]
-        return stream
-
-    async def unary(
-        self, address: str, method: str, request: bytes, timeout: float, *, token: str | None = None
-    ) -> bytes:
-        self._counts["queries" if method in (MEMBERS.path, SHARDS.path) else "requests"] += 1
-        return await super().unary(address, method, request, timeout, token=token)
-
-
 class _Outcome(NamedTuple):
     """What one worker process has done."""
 
     jobs: int
-    deliveries: int
     longest_wait_s: float
     cpu_s: float
 
@@ -70,43 +38,6 @@ async def fill(endpoints: str, name: str, jobs: int) -> None:
     """Add jobs to a queue."""
     async with aio.Client(endpoints, timeout=60.0) as client:
         await client.queue(name).put_many([VALUE] * jobs)
-
-
-async def measure_idle_workers(endpoints: str, workers: int, record: Record) -> None:
-    """Count the requests that idle workers, which have a client each, send for one job."""
-    label = f"{workers} idle workers"
-    counts = Counter[str]()
-    finished = asyncio.Semaphore(0)
-
-    async def work(queue: aio.Queue) -> None:
-        while True:
-            await (await queue.take()).ack()
-            finished.release()
-
-    async with AsyncExitStack() as stack:
-        producer = (await stack.enter_async_context(aio.Client(endpoints))).queue(label)
-        for _ in range(workers):
-            client = await stack.enter_async_context(aio.Client(endpoints, _transport=_Counting(counts)))
-            stack.callback(asyncio.create_task(work(client.queue(label, **POLICY))).cancel)
-        for jobs in (workers, IDLE_JOBS):  # The first jobs let the workers connect and open their sessions.
-            counts.clear()
-            began = perf_counter()
-            for _ in range(jobs):
-                await producer.put(VALUE)
-                await finished.acquire()
-                await asyncio.sleep(IDLE_PAUSE_S)
-        record(label, "requests per job", counts["requests"] / IDLE_JOBS)
-        record(label, "health queries per worker and s", counts["queries"] / workers / (perf_counter() - began))
-
-
-async def measure_round_trips(endpoints: str, jobs: int, record: Record) -> None:
-    """Count the requests of one busy worker. It sends one at a time, so each is a round trip."""
-    label = "one busy worker"
-    counts = Counter[str]()
-    await fill(endpoints, label, jobs)
-    async with aio.Client(endpoints, _transport=_Counting(counts)) as client:
-        await client.queue(label, **POLICY).run(lambda job: None, burst=True, stop_on_sigterm=False)
-    record(label, "round trips per job", counts["requests"] / jobs)
 
 
 async def measure_running_jobs(cluster: Cluster, jobs: int, record: Record) -> None:
@@ -148,17 +79,14 @@ def measure_processes(cluster: Cluster, processes: int, jobs: int, record: Recor
     record(label, "jobs/s", jobs / elapsed)
     if with_run:
         record(label, "CPU ms per job", 1000 * cpu_s / jobs)
-        record(label, "claims per job", sum(each.deliveries for each in outcomes) / jobs)
         record(label, "longest wait for a job, ms", 1000 * max(each.longest_wait_s for each in outcomes))
 
 
 def _serve(endpoints: str, name: str, with_run: bool, ready: Barrier, results: SimpleQueue[_Outcome]) -> None:
     times = list[float]()
-    deliveries = list[int]()
 
     def handle(job: ostraka.Job) -> None:
         times.append(perf_counter())
-        deliveries.append(job.deliveries)
 
     with ostraka.Client(endpoints) as client:
         queue = client.queue(name, **POLICY)
@@ -175,5 +103,5 @@ def _serve(endpoints: str, name: str, with_run: bool, ready: Barrier, results: S
                         handle(job)
         finally:
             longest = max(map(float.__sub__, times, [began, *times]), default=perf_counter() - began)
-            results.put(_Outcome(len(times), sum(deliveries), longest, process_time() - cpu_began))
+            results.put(_Outcome(len(times), longest, process_time() - cpu_began))
         ready.wait(START_SECONDS_MAX)

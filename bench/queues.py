@@ -68,9 +68,6 @@ def _measure_workers(cluster: clusters.Cluster, jobs: int, record: Record) -> No
     queue_workers.measure_processes(cluster, WORKERS, jobs // 2, record, with_run=False)
     for processes in (WORKERS, MANY_WORKERS):
         queue_workers.measure_processes(cluster, processes, jobs, record, with_run=True)
-    for workers in (2, MANY_WORKERS):
-        asyncio.run(queue_workers.measure_idle_workers(cluster.endpoints, workers, record))
-    asyncio.run(queue_workers.measure_round_trips(cluster.endpoints, jobs // 10, record))
     asyncio.run(queue_workers.measure_running_jobs(cluster, jobs // 6, record))
 
 

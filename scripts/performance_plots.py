@@ -14,9 +14,10 @@ from matplotlib.figure import Figure
 from matplotlib.ticker import EngFormatter, LogLocator, NullLocator
 
 from bench import unary, watches
-from bench.comparison import ETCD, OSTRAKA, P50, RATE, is_clear, number, ratios
+from bench.comparison import ETCD, OSTRAKA, P50, RATE, Rounds, is_clear, number, ratios
 from bench.data_size import ETCD_BATCHED
 from bench.failover import PAUSE
+from bench.sites import deployments, value_clients
 from scripts.results import Result, Results
 
 WIDTH_INCHES = 5.2
@@ -79,6 +80,43 @@ def _rows(axes: Axes, groups: dict[str, dict[str, list[float]]]) -> list[tuple[i
     axes.spines["left"].set_visible(False)
     axes.grid(axis="x")
     return rows
+
+
+def _paired_bars(axes: Axes, loads: dict[str, Rounds], figure: str) -> None:
+    """Draw one figure of both systems for each load, as the labelled median and the range of the rounds."""
+    for row, rounds in enumerate(loads.values()):
+        for side, y in ((OSTRAKA, row - 0.21), (ETCD, row + 0.21)):
+            values = rounds[side][figure]
+            median = statistics.median(values)
+            axes.barh(y, median, height=0.38, color=COLOURS[side], label=None if row else side)
+            axes.plot((min(values), max(values)), (y, y), color="black", linewidth=1)
+            axes.annotate(number(median), (max(values), y), (3, 0), textcoords="offset points", va="center", size=10)
+
+    axes.set_yticks(range(len(loads)), list(loads))
+    axes.set(xticks=[], xlim=(0, 1.35 * axes.dataLim.xmax), ylim=(len(loads) - 0.5, -0.5))
+    axes.tick_params(axis="y", length=0)
+    axes.spines["bottom"].set_visible(False)
+
+
+def _deployments(result: Result) -> Figure:
+    titles = {
+        value_clients.PUT_LATENCY: "Put latency in ms (lower is better)",
+        value_clients.GET_LATENCY: "Get latency in ms (lower is better)",
+        RATE: f"Puts/s of {deployments.CALLERS} callers (higher is better)",
+    }
+    figure = Figure(figsize=(WIDTH_INCHES, 7.0), layout="constrained")
+    for panel, (name, title) in zip(figure.subfigures(len(titles), squeeze=False).flat, titles.items(), strict=True):
+        panel.suptitle(title, fontsize=12, fontweight="bold")
+        for axes, distance in zip(panel.subplots(ncols=2, sharey=True), deployments.LINKS, strict=True):
+            loads = {size: result.loads[deployments.load_name(distance, size)] for size in deployments.VALUE_BYTES}
+            _paired_bars(axes, loads, name)
+            axes.set_title(distance, loc="left", size=11)
+
+    figure.legend(*figure.axes[0].get_legend_handles_labels(), loc="outside upper center", ncols=2)
+    figure.supxlabel(
+        "The delay is emulated. Each chart has its own scale.\nBars are medians. Lines span all rounds.", size=11
+    )
+    return figure
 
 
 def _ratios(python: Result, single: Result, watched: Result) -> Figure:
@@ -147,6 +185,7 @@ def _failover(result: Result) -> Figure:
 
 
 PLOTS = (
+    Plot("deployments.svg", "Latency and put rate across emulated zones and regions", _deployments, ("deployments",)),
     Plot("ratios.svg", "Ostraka's speed relative to etcd, by load", _ratios, ("python-clients", "unary", "watches")),
     Plot("data-size.svg", "The put rate against the number of keys", _data_size, ("data-size",)),
     Plot("failover.svg", "The pause in writes when the leader fails", _failover, ("failover",)),

@@ -12,7 +12,7 @@ from bench.comparison import ETCD, OSTRAKA, P50, P99, RATE, Rounds, number, rati
 from bench.data_size import ETCD_BATCHED
 from bench.failover import FAULTS, PAUSE
 from bench.locks import REDIS
-from bench.sites import value_clients
+from bench.sites import deployments, value_clients
 from bench.sites import values as site_values
 from bench.sites.network import Link
 from bench.transactions import ONE_SHARD, TWO_SHARDS
@@ -168,6 +168,10 @@ def _totals(figure: str) -> Cell:
     )
 
 
+def _tcp(result: Result) -> str:
+    return "TCP used the congestion control `{congestion_control}` and an MTU of {mtu:,}.".format_map(result.setup)
+
+
 def _side_effects(result: Result, loads: Mapping[str, Rounds], columns: Mapping[str, Cell]) -> str:
     """Render the traffic and the disruptions during loads over emulated links, followed by TCP's settings."""
     columns = {
@@ -178,8 +182,17 @@ def _side_effects(result: Result, loads: Mapping[str, Rounds], columns: Mapping[
         "Locks lost, other shard": _totals(value_clients.LOST_ELSEWHERE),
         "Longest small put (s)": _both(value_clients.SMALL_PUT),
     }
-    tcp = "TCP used the congestion control `{congestion_control}` and an MTU of {mtu:,}.".format_map(result.setup)
-    return f"{_by_load('Ostraka / etcd', loads, columns)}\n\n{tcp}"
+    return f"{_by_load('Ostraka / etcd', loads, columns)}\n\n{_tcp(result)}"
+
+
+def _deployments(result: Result) -> str:
+    columns = {
+        "Put (ms)": _both(value_clients.PUT_LATENCY),
+        "Get (ms)": _both(value_clients.GET_LATENCY),
+        f"Puts/s of {deployments.CALLERS} callers": _both(RATE),
+        "Ratio of the rates": _ratio(OSTRAKA, ETCD),
+    }
+    return f"{_with_rounds(result, _by_load('Ostraka / etcd', result.loads, columns))} {_tcp(result)}"
 
 
 def _site_values(result: Result) -> str:
@@ -275,7 +288,7 @@ def _backup(result: Result) -> str:
 
 def _large_shard(result: Result) -> str:
     def cell(row: str, *figures: str) -> str:
-        if row not in result.loads:
+        if row not in result.loads or not result.loads[row][OSTRAKA].keys() >= set(figures):
             return "not measured"
         return number(max(result.loads[row][OSTRAKA][figure][0] for figure in figures))
 
@@ -292,6 +305,7 @@ def _large_shard(result: Result) -> str:
         ("Longest wait of a get or a renewal during the replacement", cell("replace", *waits)),
         ("`ostraka split`", cell("split", seconds)),
         ("Longest wait of a get or a renewal during the split", cell("split", *waits)),
+        ("Longest wait of a put during the split", cell("split", steady_load.PUT)),
         ("From the start of the split until its disk space is returned", cell("split", large_shard.SPACE_RETURNED)),
         (f"Longest wait of another client during an atomic {delete}", cell("delete", *waits, steady_load.PUT)),
         (f"Longest wait of another client during a paged {delete}", cell("paged-delete", *waits, steady_load.PUT)),
@@ -328,10 +342,8 @@ def _many_leases(result: Result) -> str:
 
 
 def _measured_once(result: Result) -> str:
-    return (
-        f"Measured once on {result.date} with `python -m scripts.report {result.part}` at commit `{result.commit}`, "
-        f"on {result.machine}."
-    )
+    module = result.part.replace("-", "_")
+    return f"Measured once on {result.date} with `python -m bench.{module}` at `{result.commit}`, on {result.machine}."
 
 
 def _headlines(python: Result, failover: Result) -> str:
@@ -347,6 +359,7 @@ def _headlines(python: Result, failover: Result) -> str:
 
 
 _TABLES = {
+    "deployments": _deployments,
     "python-clients": _python_clients,
     "unary": _unary,
     "failover": _failover,

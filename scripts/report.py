@@ -1,7 +1,7 @@
 """Runs the benchmarks, and updates the tables and plots in docs/performance.md, docs/capacity.md and the README.
 
 Without names, all benchmarks run except large-shard and many-leases, which take longer than the others together.
-The parts site-values, site-copies and round-trips need root.
+The parts deployments, site-values, site-copies and round-trips need root.
 
 A benchmark prints its result as one line of JSON, which is stored in bench/results/ before anything is rendered. A
 benchmark has no threshold to pass. If it fails, its previous result is kept, and the other benchmarks still run.
@@ -30,6 +30,7 @@ PAGE = "docs/performance.md"
 OTHER_PAGES = {"headlines": "README.md", "large-shard": "docs/capacity.md", "many-leases": "docs/capacity.md"}
 
 PARTS = (
+    Part("deployments", "bench.sites.deployments", "Compares puts and gets across zones and regions with etcd."),
     Part("python-clients", "bench.python_clients --json", "Compares the SDK with etcd's Python clients."),
     Part("unary", "bench.unary", "Compares one RPC per request with etcd."),
     Part("failover", "bench.failover", "Compares the pause after a leader fails with etcd's."),

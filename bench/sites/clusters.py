@@ -141,6 +141,10 @@ class Ostraka(Cluster):
     _base_port = 7400
     _PROGRAM = (sys.executable, "-m", "ostraka")
 
+    def __init__(self, bed: Bed, flags: Sequence[str]) -> None:
+        super().__init__(bed)
+        self._flags = flags
+
     def start(self) -> None:
         members = ",".join(f"n{node}={self._peer_address(node)}/{self._endpoint(node)}" for node in SITES)
         for node in SITES:
@@ -195,7 +199,7 @@ class Ostraka(Cluster):
             "listen-replica": self._peer_address(node),
             "listen-http": self._http_address(node),
         }
-        self._launch(node, f"n{node}", [*self._PROGRAM, "serve"], {**flags, **membership})
+        self._launch(node, f"n{node}", [*self._PROGRAM, "serve", *self._flags], {**flags, **membership})
 
     def _call(self, request: Callable[[Client], Awaitable[Result]]) -> Result:
         async def run() -> Result:
@@ -313,8 +317,11 @@ def versions(options: argparse.Namespace) -> dict[str, str]:
 
 
 @contextmanager
-def running(link: Link, options: argparse.Namespace) -> Iterator[dict[str, Cluster]]:
-    """Start new sites and clusters, and yield the clusters by name. This thread is at the site HOME meanwhile."""
+def running(link: Link, options: argparse.Namespace, *flags: str) -> Iterator[dict[str, Cluster]]:
+    """Start new sites and clusters, and yield the clusters by name. This thread is at the site HOME meanwhile.
+
+    `flags` are further options of `ostraka serve`.
+    """
     etcd = None if options.no_etcd else clusters.etcd_server()  # A download needs the host's network.
     paths = {}
     if options.other:
@@ -327,7 +334,9 @@ def running(link: Link, options: argparse.Namespace) -> Iterator[dict[str, Clust
         closing(Launcher(Path(directory))) as launcher,
     ):
         bed = Bed(network, launcher, Path(directory), paths)
-        started: list[Cluster] = [Ostraka(bed), Etcd(bed, etcd)] if etcd else [Ostraka(bed)]
+        started: list[Cluster] = [Ostraka(bed, flags)]
+        if etcd:
+            started.append(Etcd(bed, etcd))
         for cluster in started:
             cluster.start()
         for cluster in started:

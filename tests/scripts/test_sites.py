@@ -8,7 +8,7 @@ import os
 import pytest
 
 from bench.comparison import OSTRAKA
-from bench.sites import clusters, value_clients, values
+from bench.sites import clusters, deployments, value_clients, values
 from bench.sites.network import Link
 
 
@@ -23,9 +23,11 @@ def test_puts_are_delayed_limited_and_counted() -> None:
 
     with clusters.running(link, parser.parse_args(["--no-etcd"])) as sides:
         figures = values.measure_puts(values.Puts(link, callers=4, value_bytes=50_000), 1.0, sides[OSTRAKA])
+        latencies = deployments.measure(128, 0.3, sides[OSTRAKA])
 
     # A slow machine only widens the distance to these limits.
     assert 0.001 < figures[values.THROUGHPUT] < link.mbit_per_s / 8
     assert figures[value_clients.SMALL_PUT] > link.round_trip_ms / 1000
     assert figures[values.SENT] > 0.5, "at least one of the two followers has received every value"
+    assert latencies[value_clients.PUT_LATENCY] > 0.9 * link.round_trip_ms, "the histogram rounds a latency"
     assert os.readlink("/proc/thread-self/ns/net") == namespace
