@@ -20,7 +20,7 @@ from tests.rigs.clocks import VirtualClock, turns, virtual_time
 from tests.rigs.node.base import roster_of
 from tests.shard.script import Script
 
-DAY_S = 24 * 3600.0
+DELAY_S = 3600.0
 ABSENT = "is not connected (if it is permanently down, use `ostraka upgrade --finish --without {}`)"
 OLD = Hello()
 NEW = Hello(feature_level=HIGHEST)
@@ -43,7 +43,7 @@ class Connections:
 class Node:
     """Node n1 of three, with one group. The test plays the other two nodes."""
 
-    def __init__(self, clock: VirtualClock, *others: Hello, finish_after_s: float = DAY_S) -> None:
+    def __init__(self, clock: VirtualClock, *others: Hello, finish_after_s: float = DELAY_S) -> None:
         names = ("n1", "n2", "n3")
         config = Config(
             cluster="c",
@@ -113,9 +113,9 @@ async def test_new_cluster_starts_at_the_level_that_all_its_nodes_support(clock:
 async def test_leader_waits_for_the_delay_after_all_nodes_support_a_level(clock: VirtualClock) -> None:
     node = Node(clock, NEW, OLD)
     node.script.lead()
-    assert await node.level(2 * DAY_S) == 4
+    assert await node.level(2 * DELAY_S) == 4
     node.levels.hear("n3", NEW)
-    assert await node.level(DAY_S - 2 * CHECK_INTERVAL_S) == 4
+    assert await node.level(DELAY_S - 2 * CHECK_INTERVAL_S) == 4
     assert await node.level(4 * CHECK_INTERVAL_S) == HIGHEST
     await node.stop()
 
@@ -191,7 +191,7 @@ def test_group_reports_the_nodes_that_it_waits_for(connected: bool) -> None:
         )
         node.levels.hear("n3", NEW)
         node.connections.heard = {"n2", "n3"}
-        assert node.upgrade.waits_for(node.group) == ["`ostraka upgrade --finish`, or 86400 s"]
+        assert node.upgrade.waits_for(node.group) == ["`ostraka upgrade --finish`, or 3600 s"]
         node.script.lead()
         node.levels.asked = HIGHEST
         await node.level()

@@ -10,9 +10,9 @@ import pytest
 from tests.e2e.harness import Cluster, configured
 
 
-@pytest.fixture(scope="package")
+@pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """A ready cluster that the tests of this package share, so none of them may stop its nodes."""
+    """A ready cluster that the tests of a file share, so none of them may stop its nodes."""
 
     async def until_ready(cluster: Cluster) -> None:
         async with cluster.client() as client:

@@ -37,6 +37,8 @@ GROUP = SHARD = 1
 """The data group and its shard."""
 READY_SECONDS_MAX = 30.0
 POLL_SECONDS = 0.05
+POLL_SECONDS_MAX = 0.2
+"""A wait backs off to this interval, because its requests compete for the CPU with the work that it waits for."""
 
 
 def tool(name: str) -> str:
@@ -52,9 +54,11 @@ def tool(name: str) -> str:
 async def until(holds: Callable[[], Awaitable[bool]], what: str, seconds: float = READY_SECONDS_MAX) -> None:
     """Wait until `holds()` is true. Raises an AssertionError that names `what` if the timeout expires."""
     deadline = perf_counter() + seconds
+    pause_s = POLL_SECONDS
     while not await holds():
         assert perf_counter() < deadline, f"not within {seconds:.0f} s: {what}"
-        await asyncio.sleep(POLL_SECONDS)
+        await asyncio.sleep(pause_s)
+        pause_s = min(1.5 * pause_s, POLL_SECONDS_MAX)
 
 
 async def connection_error(client: Client) -> str:

@@ -120,7 +120,10 @@ class TestWithMakeRun:
 @pytest.mark.e2e
 @pytest.mark.long
 @pytest.mark.parametrize("guide", ETCD_GUIDES, ids=name)
-def test_every_block_of_an_etcd_guide_runs_as_written(guide: Path, checkout: Path) -> None:
+def test_every_block_of_an_etcd_guide_runs_as_written(guide: Path, checkout: Path, monkeypatch) -> None:
+    if "--dial-timeout" not in guide.read_text():  # etcdctl rejects the flag together with the variable.
+        monkeypatch.setenv("ETCDCTL_DIAL_TIMEOUT", "1m")  # The default of 2 s includes hashing the password.
+
     start, *others = examples(guide.read_text())
     shutil.rmtree(checkout / "data", ignore_errors=True)
     with (

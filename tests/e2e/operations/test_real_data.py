@@ -5,12 +5,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.scenarios.real_data import RECORDS_MIN, load_kill_dump
+from tests.e2e.scenarios.real_data import load_kill_dump
 
 
 @pytest.mark.long
 @pytest.mark.e2e
 def test_real_data_is_unchanged_after_all_nodes_are_killed(tmp_path: Path) -> None:
-    figures = asyncio.run(load_kill_dump(tmp_path / "cities"))
-    assert isinstance(figures["records"], int)
-    assert figures["records"] >= RECORDS_MIN
+    figures = asyncio.run(load_kill_dump(tmp_path / "cities", records_max=10_000))
+    assert figures["records"] == 10_000

@@ -38,12 +38,12 @@ def write_cities(file: Path, records_max: int | None = None) -> int:
     return len(chosen)
 
 
-async def load_kill_dump(directory: Path) -> dict[str, object]:
+async def load_kill_dump(directory: Path, records_max: int | None = None) -> dict[str, object]:
     """Return figures. Raises AssertionError if any byte differs after all nodes were killed with SIGKILL."""
     directory.mkdir()
     loaded, dumped = directory / "cities.jsonl", directory / "dump.jsonl"
-    records = write_cities(loaded)
-    assert records >= RECORDS_MIN
+    records = write_cities(loaded, records_max)
+    assert records >= (records_max or RECORDS_MIN)
     async with running(directory / "cluster") as cluster, cluster.client() as client:
         endpoints = f"--endpoints={','.join(cluster.endpoints)}"
         began = perf_counter()

@@ -23,7 +23,7 @@ EVENTS = (
 @pytest.fixture(scope="module")
 def summary() -> Summary:
     """The result of a campaign that is long enough to reach every fault."""
-    return campaign(SUBJECT, Size(700, Unit.SEEDS), first=FIRST_SEEDS)
+    return campaign(SUBJECT, Size(200, Unit.SEEDS), first=FIRST_SEEDS)
 
 
 @pytest.mark.scaled

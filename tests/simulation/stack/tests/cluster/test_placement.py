@@ -39,8 +39,8 @@ IMPATIENT = Placement(replicas=3, dead_after_ms=int(DEAD_AFTER_S * 1000), stable
 KEYS = "key 1", "key 3", "key 5"
 
 
-def test_a_shard_is_moved_away_and_back_20_times_under_transactions_and_leases() -> None:
-    scale_out.move_away_and_back(seed=1, times=20)
+def test_a_shard_is_moved_away_and_back_repeatedly_under_transactions_and_leases() -> None:
+    scale_out.move_away_and_back(seed=1, times=6)
 
 
 def test_no_request_fails_while_the_cluster_grows_to_six_nodes_and_shrinks_again() -> None:

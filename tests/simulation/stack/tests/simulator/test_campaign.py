@@ -15,8 +15,8 @@ from tests.simulation.swarm import Size, Summary, Unit, campaign
 pytestmark = [pytest.mark.simulation, pytest.mark.deep, pytest.mark.first]
 
 SUBJECT = Subject("stack")
-PART_SEEDS = 12
-FIRST_SEEDS = 0, 12, 24, 36, 108  # No seed below 100 has a stray write.
+PARTS = range(12), range(14, 22), range(28, 33), range(108, 119)
+"""These seeds together reach every fault and event. `make soak` runs thousands of seeds."""
 EVENTS = (
     "snapshot installed", "data directory rejected", "ended by its disk", "connection lost by silence", "stall",
     "call ok", "call failed", "call unknown", "history searched",
@@ -27,14 +27,14 @@ EVENTS = (
 
 
 @cache
-def summary(first: int) -> Summary:
+def summary(seeds: range) -> Summary:
     """Run one part of the campaign. Parts keep each test far below the time limit, even on a slow machine."""
-    return campaign(SUBJECT, Size(PART_SEEDS, Unit.SEEDS), first=first, processes=1)
+    return campaign(SUBJECT, Size(len(seeds), Unit.SEEDS), first=seeds.start, processes=1)
 
 
-@pytest.mark.parametrize("first", FIRST_SEEDS)
-def test_no_invariant_breaks_and_a_run_is_the_same_with_another_string_hash(first: int) -> None:
-    part = summary(first)
+@pytest.mark.parametrize("seeds", PARTS, ids=str)
+def test_no_invariant_breaks_and_a_run_is_the_same_with_another_string_hash(seeds: range) -> None:
+    part = summary(seeds)
     assert not part.failed, "\n".join(describe(outcome, SUBJECT) for outcome in part.failed[:3])
     assert part.repeated > 0
     assert part.unrepeatable == []
@@ -42,4 +42,4 @@ def test_no_invariant_breaks_and_a_run_is_the_same_with_another_string_hash(firs
 
 @pytest.mark.parametrize("name", [*sorted(StackTier.faults), *EVENTS])
 def test_every_fault_and_event_occurs(name: str) -> None:
-    assert any(summary(first).counts[name] for first in FIRST_SEEDS)
+    assert any(summary(seeds).counts[name] for seeds in PARTS)
