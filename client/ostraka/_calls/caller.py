@@ -60,8 +60,8 @@ REFRESH_POLL_S: Final = 0.01
 """The interval at which a call that waits for a refresh checks whether it has finished."""
 UNREACHABLE_WARNING_S: Final = 1.0
 """A call that has reached no node for this time logs a warning, and keeps trying."""
-LIMITED_REPLY_S: Final = 0.25
-"""A node delays its replies to a user over a limit, so a retry with less time left could have an unknown outcome."""
+REPLY_MARGIN_MAX_S: Final = 0.25
+"""The longest time before its deadline in which a call is not retried, because the outcome could become unknown."""
 
 LIMITED_RECENTLY_S: Final = 1.0
 """A timeout is attributed to a user's limit if that limit still delayed a request this long before."""
@@ -603,6 +603,7 @@ class Caller:
         For a call that needs a leader, `key` selects the shard. For a read that any replica can serve, `reads` does.
         """
         failures = None
+        retried_at = None
         while True:
             try:
                 return await attempt
@@ -610,18 +611,31 @@ class Caller:
                 failures = failures or Failures()
                 failures.add(address, failed)
             now, deadline = self._clock.now(), began + timeout
-            pause = self._pause_after(failures, key, now, write=write, timeout=timeout, deadline=deadline)
+            took_s = 0.0 if retried_at is None else now - retried_at  # The first attempt may include connecting.
+            pause = self._pause_after(failures, key, now, took_s, write=write, timeout=timeout, deadline=deadline)
             if pause > 0:
                 await self.pause(now + pause)
                 now = self._clock.now()
             self._check_usable()
             address = self.router.pick(key, now) if reads is None else self.router.pick_to_read(reads, now).address
+            retried_at = now
             attempt = send(address, deadline - now)
 
     def _pause_after(
-        self, failures: Failures, key: bytes | None, now: float, *, write: bool, timeout: float, deadline: float
+        self,
+        failures: Failures,
+        key: bytes | None,
+        now: float,
+        took_s: float,
+        *,
+        write: bool,
+        timeout: float,
+        deadline: float,
     ) -> float:
-        """Return the number of seconds to wait before a failed call is retried. Raises OstrakaError if it is not."""
+        """Return the number of seconds to wait before a failed call is retried. Raises OstrakaError if it is not.
+
+        `took_s` is the duration of the previous retry, or 0 if there was none.
+        """
         error, address, attempt = failures.error, failures.address, failures.count
         heard_at = -math.inf if failures.lacks_leader(address) else self._connections.heard_at(address)
         step = self.router.after_failure(error, address, key, write=write, attempt=attempt, now=now, heard_at=heard_at)
@@ -640,12 +654,16 @@ class Caller:
                 raise step
             finally:
                 del step  # The exception would otherwise form a reference cycle with this frame.
+
+        margin_s = 2 * took_s if write else 0.0
         if error.detail.retry_after_ms and self.is_limited:
             step += self.router.backoff(attempt)  # Otherwise all waiting calls would compete for each free slot.
-            deadline -= min(LIMITED_REPLY_S, timeout / 2)
-        if now + step >= deadline and deadline - now > BACKOFF_MAX_S:
-            step = (deadline - now) / 2  # Leave time for one more attempt.
-        if now + step >= deadline:
+            margin_s = REPLY_MARGIN_MAX_S  # A node delays its replies to a user over a limit.
+        latest = deadline - min(margin_s, REPLY_MARGIN_MAX_S, timeout / 2)
+
+        if now + step >= latest and latest - now > BACKOFF_MAX_S:
+            step = (latest - now) / 2  # Leave time for one more attempt.
+        if now + step >= latest:
             raise self._out_of_time(failures, timeout)
         if now - (deadline - timeout) >= UNREACHABLE_WARNING_S and not self._has_warned:
             self._warn_unreachable(deadline - now)

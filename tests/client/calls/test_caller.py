@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 
 import pytest
 
@@ -376,3 +377,21 @@ async def test_a_reply_without_a_result_is_a_fault(clock: VirtualClock) -> None:
     async with client_of(cluster, clock) as client:
         with pytest.raises(errors.ServerFault):
             await client.get("k")
+
+
+@pytest.mark.parametrize("timeout", [1.0, 1.1, 1.2, 1.3, 1.4])
+@virtual_time
+async def test_a_rejected_write_is_not_retried_too_late_for_a_response(clock, timeout):
+    cluster = FakeCluster()
+
+    def reject_after_a_round_trip(node, call):
+        reply = failing(Status.UNAVAILABLE, pb.NOT_READY)(call)
+        reply.id = call.id
+        clock.call_at(clock.now() + 0.1, partial(node.streams[-1].deliver, reply))
+
+    async with await connected_client(cluster, clock) as client:
+        for node in map(cluster.named, ("n1", "n2", "n3")):
+            node.behaviour = partial(reject_after_a_round_trip, node)
+        with pytest.raises(errors.NodeNotReady):
+            await client.put("k", "v", timeout=timeout)
+        assert clock.now() > timeout / 2

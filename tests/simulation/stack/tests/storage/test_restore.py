@@ -208,7 +208,7 @@ def test_a_closed_cluster_serves_nothing_but_its_nodes_stay_ready(file: Path, tm
         with pytest.raises(Compacted):
             await watch
 
-    run(scenario, seed=2)  # With this seed, no retry of a write is still in flight at its deadline.
+    run(scenario)
 
 
 @pytest.mark.deep
