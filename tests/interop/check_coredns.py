@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 
-from ostraka._devcluster.ports import find_free
+from ostraka._devcluster.ports import reserved
 from tests.interop.programs import Programs, until
 from tests.interop.store import Store
 
@@ -26,7 +26,8 @@ example.test:{port} {{
 
 
 def test_coredns_serves_the_records_under_a_prefix(store: Store, programs: Programs) -> None:
-    (port,) = find_free(1)
+    with reserved(1) as ports:  # The reservation must end, because CoreDNS needs the UDP port too.
+        (port,) = ports
 
     def add_record(name: str, host: str) -> None:
         store.put(f"/skydns/test/example/web/{name}", json.dumps({"host": host}))

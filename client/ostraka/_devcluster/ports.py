@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import os
 import socket
 from collections.abc import Iterable, Iterator, Sequence
@@ -23,20 +24,22 @@ _CANDIDATES_MAX = 1000
 _CHECKS, _CHECK_INTERVAL_S = 10, 0.1
 """How often, and at what interval, a busy port is checked. A node that was just killed frees it in this time."""
 
+_held_until_exit = ExitStack()
+atexit.register(_held_until_exit.close)
+
 
 def find_free(count: int) -> list[int]:
-    """Return ports that are currently free and, if possible, lie outside the ephemeral range.
-
-    An outgoing connection therefore cannot take a node's port while the node restarts. Another process can still bind a
-    port before the node does; the node then reports the error.
-    """
-    with reserved(count) as ports:
-        return ports
+    """Return free ports that stay `reserved` until this process exits."""
+    return _held_until_exit.enter_context(reserved(count))
 
 
 @contextmanager
 def reserved(count: int) -> Iterator[list[int]]:
-    """Yield free ports, as `find_free` does, that no other cluster chooses until the block ends."""
+    """Yield free ports that no other cluster chooses until the block ends.
+
+    If possible, they lie outside the ephemeral range, so that no outgoing connection takes a node's port while the node
+    restarts. An unrelated program can still bind a port before the node does; the node then reports the error.
+    """
     with ExitStack() as held:
         yield list(islice((port for port in _candidates() if reserve(port, held)), count))
 

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import json
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
 from ostraka._devcluster.plan import Node, Placement, Saved, node_toml, nodes_in, plan, write_cluster_json
+from ostraka._devcluster.ports import reserve
 from ostraka.cli.commands.dev import banner, environment
 from ostraka_server.config import Config
 from tests.cli.fakes import Runner
@@ -28,6 +30,12 @@ def test_base_port_0_picks_distinct_free_ports(tmp_path: Path) -> None:
     ports = [port for node in free for port in (node.client_port, node.replica_port, node.http_port)]
     assert len(set(ports)) == 15
     assert all(1024 <= port <= 65535 for port in ports)
+
+
+def test_no_other_cluster_can_choose_the_ports_of_a_node_that_is_not_listening_yet(tmp_path):
+    (node,) = plan(1, tmp_path, 0)
+    with ExitStack() as held:
+        assert [reserve(port, held) for port in node.ports] == [False] * 3
 
 
 def test_the_generated_configurations_are_valid_and_agree_on_the_members(nodes: list[Node]) -> None:

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from ostraka._devcluster.plan import plan
-from ostraka._devcluster.ports import find_free, in_use, listeners
+from ostraka._devcluster.ports import in_use, listeners, reserved
 from ostraka.cli.exits import Exit
 from tests.cli.fakes import Runner
 
@@ -71,5 +71,5 @@ def test_free_ports_avoid_those_of_outgoing_connections_with_any_ephemeral_range
     (tmp_path / "range").write_text(ephemeral)
     monkeypatch.setattr("ostraka._devcluster.ports._EPHEMERAL_FILE", tmp_path / "range")
 
-    ports = find_free(45)
-    assert len(set(ports)) == 45 and all(port in expected for port in ports)
+    with reserved(45) as ports:
+        assert len(set(ports)) == 45 and all(port in expected for port in ports)
