@@ -184,6 +184,11 @@ class Applier:
         return not (self.is_store_frozen or self.borrows_store or self._is_flush_large or self._flushing_delete_bytes)
 
     @property
+    def has_own_store(self) -> bool:
+        """Whether the replica has state and keeps it in its own store, instead of that of its parent shard."""
+        return not (self.lost or self.borrows_store)
+
+    @property
     def is_within_entry(self) -> bool:
         """Whether an entry with several steps is incomplete, so that the state must not be read."""
         return self.machine.is_applying and not self.lost
@@ -191,8 +196,8 @@ class Applier:
     @property
     def must_flush_delete(self) -> bool:
         """Whether a large delete has been applied, and only a flush is needed to release its memory."""
-        return self.machine.unflushed_deletes > UNFLUSHED_DELETES_MAX and not (
-            self.lost or self.is_store_frozen or self.borrows_store
+        return (
+            self.machine.unflushed_deletes > UNFLUSHED_DELETES_MAX and self.has_own_store and not self.is_store_frozen
         )
 
     @property

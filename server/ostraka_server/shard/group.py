@@ -201,8 +201,8 @@ class Group:
 
     @property
     def has_own_store(self) -> bool:
-        """Whether the replica has state and keeps it in its own store, instead of that of its parent shard."""
-        return not (self.applier.lost or self.applier.borrows_store)
+        """See `Applier.has_own_store`."""
+        return self.applier.has_own_store
 
     @property
     def serves_reads(self) -> bool:

@@ -22,7 +22,7 @@ from ostraka_server.disk.store.layout import (
     index_weights,
     key_sum,
 )
-from ostraka_server.disk.store.statements import insert, marks, parts, select_columns
+from ostraka_server.disk.store.statements import insert, key_in_range, marks, parts, select_columns
 from ostraka_server.values import Bounds
 
 COLUMNS: Final = "key, mod_revision, age, version, value_crc, crc, id, size"
@@ -193,7 +193,7 @@ def _parts_of(
     connection: sqlite3.Connection, tier: str, start: bytes, end: bytes | None, name: str
 ) -> Iterator[Bounds]:
     """Divide a range into parts of `_SUMMED_ROWS` rows. Skipping rows is much cheaper than a subquery with a limit."""
-    query = f"SELECT key FROM {tier} WHERE {_within(end)} ORDER BY key LIMIT 1 OFFSET {_SUMMED_ROWS}"
+    query = f"SELECT key FROM {tier} WHERE {key_in_range(end)} ORDER BY key LIMIT 1 OFFSET {_SUMMED_ROWS}"
     while (found := connection.execute(query, {"start": start, "end": end}).fetchone()) is not None:
         if not isinstance(edge := found[0], bytes) or edge <= start:
             raise _invalid_rows(start, name)
@@ -208,17 +208,13 @@ def _summarize(connection: sqlite3.Connection, source: str, start: bytes, end: b
     padded = f"iif(length(key) = :length, key, key || zeroblob((:length - length(key)) & {KEY_WORD_BYTES - 1}))"
     totals = f"count(*), sum({INDEX_WEIGHT}), CAST(group_concat({padded}, :separator) AS BLOB)"
     parameters = {"start": start, "end": end, "length": len(start), "separator": bytes(-len(start) % KEY_WORD_BYTES)}
-    query = f"SELECT {totals} FROM {source} WHERE {_within(end)}"
+    query = f"SELECT {totals} FROM {source} WHERE {key_in_range(end)}"
     match connection.execute(query, parameters).fetchone():
         case (0, *_):
             return Summary()
         case (keys, int(weights), bytes(words)):
             return Summary(keys, weights, _sum_of_words(words))
     raise _invalid_rows(start, name)
-
-
-def _within(end: bytes | None) -> str:
-    return "key >= :start" if end is None else "key >= :start AND key < :end"
 
 
 def _invalid_rows(start: bytes, name: str) -> DamagedStore:

@@ -94,6 +94,11 @@ def whole_number(connection: sqlite3.Connection, query: str, name: str) -> int:
     return number
 
 
+def key_in_range(end: bytes | None) -> str:
+    """Return the condition for the keys from the parameter `start` on, and before the parameter `end` if it is set."""
+    return "key >= :start" if end is None else "key >= :start AND key < :end"
+
+
 def first_within(sizes: Sequence[int], bytes_max: int) -> int:
     """Return the number of rows with these sizes, which must not be empty, after which `bytes_max` is reached."""
     return min(bisect_left(list(accumulate(sizes)), bytes_max) + 1, len(sizes))

@@ -12,7 +12,7 @@ from typing import Final
 
 from ostraka_server.disk.store.checksums import all_checked
 from ostraka_server.disk.store.layout import CHECKED_NUMBERS, VALUE, WITH_TAIL
-from ostraka_server.disk.store.statements import marks, select_columns
+from ostraka_server.disk.store.statements import key_in_range, marks, select_columns
 from ostraka_server.values import Bounds, Row
 
 READ_BYTES_MAX: Final = 256 << 10
@@ -22,7 +22,7 @@ READ_BYTES_MAX: Final = 256 << 10
 def locate(connection: sqlite3.Connection, bounds: Bounds, through: int, name: str) -> tuple[Sequence[int], int]:
     """Return the ids of a window's current rows that were written by a revision, and the total size of these rows."""
     start, end = bounds
-    keys = "key >= :start" if end is None else "key >= :start AND key < :end"
+    keys = key_in_range(end)
     select = f"SELECT id, length(key) + size AS bytes FROM {{}} WHERE {keys} AND mod_revision <= :through"
     is_visible = f"key NOT IN (SELECT key FROM recent WHERE {keys})"
     rows = f"({select.format('recent')} UNION ALL {select.format('settled')} AND {is_visible})"

@@ -54,7 +54,7 @@ from ostraka_server.disk.store.schema import (
 )
 from ostraka_server.disk.store.scrubbing import Scrub
 from ostraka_server.disk.store.snapshot import ReadableImage
-from ostraka_server.disk.store.statements import parts, reading, transaction
+from ostraka_server.disk.store.statements import key_in_range, parts, reading, transaction
 from ostraka_server.disk.store.verification import verify, verify_records
 from ostraka_server.levels import Level
 from ostraka_server.runner import with_pauses
@@ -815,5 +815,5 @@ def _used_bytes(connection: sqlite3.Connection) -> int:
 
 
 def _between(start: bytes, end: bytes | None) -> tuple[str, dict[str, Any]]:
-    where = "key >= :start" if end is None else "key >= :start AND key < :end"
+    where = key_in_range(end)
     return where, {"start": start, "end": end}

@@ -303,7 +303,7 @@ class Flusher:
     async def pin(self) -> ReadableImage | None:
         """Call `Checkpoint.pin` between two writes. Return None if the replica has no store of its own."""
         async with self.exclusive():
-            if self._applier.lost or self._applier.borrows_store:
+            if not self._applier.has_own_store:
                 return None
             return await self._runner.run(self.store.pin)
 

@@ -152,7 +152,7 @@ class SnapshotSource:
         await self._remove()
 
     async def _offer(self, to: ReplicaId, want: WantSnapshot, tasks: asyncio.TaskGroup) -> None:
-        if self._applier.lost or self._applier.borrows_store:
+        if not self._applier.has_own_store:
             return
         slot = max(want.slot, self._applier.machine.forced_slot)  # Logs can disagree up to a forced seal.
         if self._snapshot is None or self._snapshot.slot < slot:
