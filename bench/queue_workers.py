@@ -18,7 +18,6 @@ from ostraka import aio
 POLICY: dict[str, Any] = {"backoff": (1, 300), "max_deliveries": 10}
 VALUE = bytes(128)
 START_SECONDS_MAX = 120
-RUNNING = 500
 
 Record = Callable[[str, str, float], None]
 """Takes the name of a load, the name of a figure, and its value in one round."""
@@ -38,20 +37,6 @@ async def fill(endpoints: str, name: str, jobs: int) -> None:
     """Add jobs to a queue."""
     async with aio.Client(endpoints, timeout=60.0) as client:
         await client.queue(name).put_many([VALUE] * jobs)
-
-
-async def measure_running_jobs(cluster: Cluster, jobs: int, record: Record) -> None:
-    """Measure the CPU time of the nodes and one worker for each job, without and with other running jobs."""
-    for running in (0, RUNNING):
-        label = f"{running} other jobs running"
-        await fill(cluster.endpoints, label, running + jobs)
-        async with aio.Client(cluster.endpoints, timeout=60.0) as other, aio.Client(cluster.endpoints) as client:
-            holder = other.queue(label, ttl=3600, **POLICY)
-            held = await asyncio.gather(*(holder.take() for _ in range(running)))
-            began = cluster.cpu_s() + process_time()
-            await client.queue(label, **POLICY).run(lambda job: None, burst=True, stop_on_sigterm=False)
-            record(label, "CPU ms per job", 1000 * (cluster.cpu_s() + process_time() - began) / jobs)
-            await asyncio.gather(*(job.ack() for job in held))
 
 
 def measure_processes(cluster: Cluster, processes: int, jobs: int, record: Record, *, with_run: bool) -> None:

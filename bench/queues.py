@@ -1,4 +1,4 @@
-"""Measures the work queue's rate, how its costs depend on the workers and on other jobs, and increments of one key.
+"""Measures the work queue's rate, how its costs depend on the workers and on a backlog, and increments of one key.
 
 The workers do nothing but take and acknowledge jobs that were put in advance, in a queue with a backoff and a limit on
 deliveries. The last line of the output has the value of each figure in each round.
@@ -68,7 +68,6 @@ def _measure_workers(cluster: clusters.Cluster, jobs: int, record: Record) -> No
     queue_workers.measure_processes(cluster, WORKERS, jobs // 2, record, with_run=False)
     for processes in (WORKERS, MANY_WORKERS):
         queue_workers.measure_processes(cluster, processes, jobs, record, with_run=True)
-    asyncio.run(queue_workers.measure_running_jobs(cluster, jobs // 6, record))
 
 
 async def _add(client: aio.Client, name: str, count: int, delay: float | None = None) -> None:

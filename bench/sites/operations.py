@@ -19,6 +19,7 @@ from bench.sites.value_clients import connect
 
 Operation = Callable[[], Awaitable[object]]
 
+GET = "Get, on average"
 WEIGHTED_GET = 'Get with `"weighted"`, on average'
 TRANSFER = "Transaction function with 2 reads, one shard"
 LONG_TRANSFER = "Transaction function with 5 reads, one shard"
@@ -69,8 +70,9 @@ def _etcd(client: Any) -> dict[str, Operation]:
 
 
 async def _duration_s(name: str, operation: Operation) -> float:
-    """Return the median duration after a warm-up. For a balancer that learns, return the mean of more calls."""
-    warm_up, calls = (20, 50) if name == WEIGHTED_GET else (1, 5)
+    """Return the median duration after a warm-up. For gets, which go to several nodes, return a mean."""
+    is_balanced = name in (GET, WEIGHTED_GET)
+    warm_up, calls = (20, 50) if is_balanced else (1, 5)
     durations = []
     for _ in range(warm_up + calls):
         began = perf_counter()
@@ -80,7 +82,7 @@ async def _duration_s(name: str, operation: Operation) -> float:
             await asyncio.sleep(_SETTLE_S)
 
     measured = durations[warm_up:]
-    return statistics.mean(measured) if name == WEIGHTED_GET else statistics.median(measured)
+    return statistics.mean(measured) if is_balanced else statistics.median(measured)
 
 
 async def _measure(system: str, endpoint: str) -> Sample:
@@ -97,7 +99,7 @@ async def _measure(system: str, endpoint: str) -> Sample:
         await asyncio.gather(*(client.put(key, b"0") for key in _KEYS))
         operations: dict[str, Operation] = {
             "Put": partial(client.put, b"f", b"1"),
-            "Get": partial(client.get, b"a"),
+            GET: partial(client.get, b"a"),
             **(_etcd(client) if system == ETCD else _ostraka(client, weighted)),
             "Lock and unlock": lock,
             "Connect, put and close": first_put,
