@@ -3,6 +3,10 @@
 All phases are in one run, so that their figures are comparable on a busy machine. The phases are a probe of the
 cluster's capacity, a load of SUSTAINABLE times that capacity, an overload of TIMES that load, and the sustainable load
 again.
+
+In the last phase, a control cluster that was not overloaded takes half of the load, and the two are compared. The
+median latencies of two consecutive phases can differ fivefold even without an overload. A new cluster is faster until
+it begins to flush and compact, so both have a warm-up and a short history.
 """
 
 from __future__ import annotations
@@ -13,6 +17,7 @@ from pathlib import Path
 
 from ostraka.aio import Client
 from tests.e2e.harness import Cluster, data_replica, running
+from tests.e2e.member import Member
 from tests.e2e.workloads.flood import Offer, Outcome, flood
 
 VALUE_BYTES = (128, 64 << 10, 1_000_000)
@@ -22,9 +27,10 @@ SUSTAINABLE = 0.7
 PROBE_CALLS_PER_S, PROBE_BYTES_PER_S = 50_000, 200_000_000
 """Rates per second that exceed the capacity of any cluster on one machine."""
 FRAME_BYTES = 32 << 10
-PROBE_SECONDS, RECOVERY_SECONDS = 10.0, 5.0
+SHORT_HISTORY = "[history]\nrevisions = 100_000"
+WARM_UP_SECONDS, RECOVERY_SECONDS = 15.0, 5.0
 STEADY_SECONDS_MIN, STEADY_SHARE = 8.0, 1 / 3
-"""The length of a steady phase: a minimum, and a share of the overload's length.
+"""The length of the probe and of a steady phase: a minimum, and a share of the overload's length.
 
 Large values occasionally stall the disk, and in a short phase a few stalls would determine the p99 latency.
 """
@@ -34,7 +40,7 @@ BYSTANDER = Offer(50, 128, frame_calls=1, streams=1)
 
 SLOWDOWN_MAX = 5.0
 RECOVERED_MIN, RECOVERED_MAX = 0.95, 2.0
-"""The minimum rate and the maximum latency after the overload, relative to those before it.
+"""The minimum rate and the maximum latency after the overload, relative to those of the control cluster.
 
 They allow for the machine's noise, but not for any lasting effect of the overload.
 """
@@ -52,41 +58,56 @@ async def survives_overload(directory: Path, seconds: float, sizes: Sequence[int
     """
     figures: dict[str, object] = {}
     for value_bytes in sizes:
-        async with running(directory / str(value_bytes)) as cluster, cluster.client() as client:
-            found = await _overload(cluster, client, value_bytes, seconds)
+        async with (
+            running(directory / str(value_bytes), settings=SHORT_HISTORY) as cluster,
+            running(directory / f"{value_bytes}-control", settings=SHORT_HISTORY) as control,
+            cluster.client() as client,
+            control.client() as control_client,
+        ):
+            found = await _overload(cluster, client, await control.leader(control_client), value_bytes, seconds)
         figures |= {f"{value_bytes} bytes, {name}": figure for name, figure in found.items()}
     return figures
 
 
-async def _overload(cluster: Cluster, client: Client, value_bytes: int, seconds: float) -> dict[str, object]:
+async def _overload(
+    cluster: Cluster, client: Client, control_leader: Member, value_bytes: int, seconds: float
+) -> dict[str, object]:
     leader = await cluster.leader(client)
 
-    async def offer(rate: float, seconds: float) -> Outcome:
+    async def offer(rate: float, seconds: float, to: Member = leader) -> Outcome:
         frame_calls = max(1, min(FRAME_BYTES // value_bytes, round(rate / 200)))
-        return await flood(leader.endpoint, Offer(rate, value_bytes, frame_calls), seconds)
+        return await flood(to.endpoint, Offer(rate, value_bytes, frame_calls), seconds)
+
+    async def offer_to_both(rate: float, seconds: float) -> tuple[Outcome, Outcome]:
+        return await asyncio.gather(offer(rate / 2, seconds), offer(rate / 2, seconds, control_leader))
 
     async def ballot() -> int:
         return data_replica(await client.status(leader.endpoint)).ballot_round
 
     steady_seconds = max(STEADY_SECONDS_MIN, STEADY_SHARE * seconds)
     first_ballot = await ballot()
-    probe = await offer(min(PROBE_CALLS_PER_S, PROBE_BYTES_PER_S / value_bytes), PROBE_SECONDS)
+    probe_rate = min(PROBE_CALLS_PER_S, PROBE_BYTES_PER_S / value_bytes)
+    await offer_to_both(probe_rate, WARM_UP_SECONDS)
+    probe = await offer(probe_rate, steady_seconds)
+
     rate = SUSTAINABLE * probe.done_per_s
     await offer(rate, RECOVERY_SECONDS)
     steady = await offer(rate, steady_seconds)
     over, bystander = await asyncio.gather(offer(TIMES * rate, seconds), flood(leader.endpoint, BYSTANDER, seconds))
     mib = [member.peak_mib for member in cluster]
-    await offer(rate, RECOVERY_SECONDS)
-    after = await offer(rate, steady_seconds)
-    figures = _figures(steady, over, bystander, after) | {"peak MiB": mib}
+
+    await offer_to_both(rate, RECOVERY_SECONDS)
+    after, control = await offer_to_both(rate, steady_seconds)
+
+    figures = _figures(steady, over, bystander, after, control) | {"peak MiB": mib}
     problems = {
         "an election": await ballot() != first_ballot,
         "calls failed for another reason than overload": any(load.failed for load in (steady, over, after)),
         "over the stated memory": max(mib) > NODE_MIB_MAX,
         "calls of another client failed": bool(bystander.refused or bystander.failed),
         "calls of another client are slow": _slowdown(bystander, steady) > SLOWDOWN_MAX,
-        "lower throughput after the overload": after.done_per_s < RECOVERED_MIN * steady.done_per_s,
-        "higher latency after the overload": _slowdown(after, steady) > RECOVERED_MAX,
+        "lower throughput after the overload": after.done_per_s < RECOVERED_MIN * control.done_per_s,
+        "higher latency after the overload": _slowdown(after, control) > RECOVERED_MAX,
     }
     assert not any(problems.values()), f"{[name for name, found in problems.items() if found]}: {figures}"
     return figures
@@ -97,8 +118,8 @@ def _slowdown(load: Outcome, other: Outcome) -> float:
     return max(load.milliseconds(share) / other.milliseconds(share) for share in (0.5, 0.99))
 
 
-def _figures(steady: Outcome, over: Outcome, bystander: Outcome, after: Outcome) -> dict[str, object]:
-    loads = {"sustainable": steady, "overload": over, "another client": bystander, "after": after}
+def _figures(steady: Outcome, over: Outcome, bystander: Outcome, after: Outcome, control: Outcome) -> dict[str, object]:
+    loads = {"sustainable": steady, "overload": over, "another client": bystander, "after": after, "control": control}
     rates = {
         "offered/s": over.offered / over.seconds,
         "held back/s": over.held_back / over.seconds,
@@ -106,6 +127,7 @@ def _figures(steady: Outcome, over: Outcome, bystander: Outcome, after: Outcome)
         "done/s": over.done_per_s,
         "sustainable/s": steady.done_per_s,
         "after/s": after.done_per_s,
+        "control/s": control.done_per_s,
     }
     return {
         **{name: round(rate) for name, rate in rates.items()},
