@@ -48,6 +48,7 @@ from ostraka.errors import (
     AnswerLost,
     ClientClosed,
     DeadlineExceeded,
+    NoSuchShard,
     NotUpgraded,
     OstrakaError,
     OutcomeUnknown,
@@ -73,7 +74,7 @@ REGISTER_PAUSE_S: Final = 0.05
 REGISTER_RETRY_MIN_S: Final = 0.2
 """The time that a write must have left before its deadline to retry a failed session registration.
 
-It exceeds the time that a failed call can leave unused.
+It exceeds the time that a failed call usually leaves unused.
 """
 REGISTER_GRACE_S: Final = 0.05
 """The time by which the registration of a session may overrun its deadline on a busy machine."""
@@ -475,7 +476,10 @@ class Sessions:
         await asyncio.gather(*(self._close(each) for each in sessions if each.take(_LOOP) and each.is_idle))
 
     async def _register(self, shard: int, key: bytes, deadline: float) -> OstrakaError | None:
-        """Register a session, with a new id for each attempt. Return the error if this does not succeed."""
+        """Register a session, with a new id for each attempt. Return the error if this does not succeed.
+
+        If the key turns out to be in another shard, return without a session, so that the waiting writes start again.
+        """
         why = ""
         while (left := deadline - self._clock.now()) > 0:
             client = self._rng.getrandbits(64) or 1  # On the wire, 0 means no client.
@@ -486,10 +490,11 @@ class Sessions:
                 reply = await self._caller.call(command.SerializeToString(), key, write=True, timeout=left)
             except OutcomeUnknown as unknown:  # A client id is never registered twice (rule 1).
                 why = unknown.why
-                again_at = self._clock.now() + REGISTER_PAUSE_S
-                if again_at >= deadline:
-                    break
-                await self._caller.pause(again_at)
+            except NoSuchShard as missing:  # The node has missed a split, or a recovery has undone it.
+                why = missing.why
+                await self._caller.refresh(deadline)
+                if self._caller.router.shard_of(key) != shard:
+                    return None
             except OstrakaError as error:
                 if why and isinstance(error, DeadlineExceeded):
                     break  # The last attempt had almost no time, so the previous error is more useful.
@@ -501,6 +506,11 @@ class Sessions:
                         self._spares.setdefault(number, []).append(other)
                     self._current[number] = session
                 return None
+
+            again_at = self._clock.now() + REGISTER_PAUSE_S
+            if again_at >= deadline:
+                break
+            await self._caller.pause(again_at)
         return self._caller.timed_out(
             f"the client's write session could not be registered: {why or 'no time was left'}"
         )

@@ -10,6 +10,7 @@ from ostraka import errors
 from ostraka._calls import writer as _writer
 from ostraka.errors import Status, to_wire
 from ostraka.v1 import common_pb2 as pb
+from ostraka.v1.cluster_pb2 import Member, Shard
 from ostraka.v1.exchange_pb2 import Call, Command, Reply
 from tests.rigs.clocks import VirtualClock, turns, virtual_time
 from tests.rigs.transport.cluster import FakeCluster, FakeNode, client_of
@@ -55,6 +56,23 @@ async def test_concurrent_writes_wait_for_one_registration(clock: VirtualClock) 
         assert numbers(node) == [(sequence, 1) for sequence in range(1, 21)]
         await client.put("k", "v")
         assert numbers(node)[-1] == (21, 21)
+
+
+@pytest.mark.parametrize("shard", [1, 8], ids=["the node's layout is outdated", "the client's layout is outdated"])
+@virtual_time
+async def test_a_write_continues_if_a_node_does_not_know_the_shard_of_its_session(clock, shard):
+    cluster = FakeCluster(1)
+    (node,) = cluster.nodes
+    async with client_of(cluster, clock) as client:
+        await client.get("k")
+        await turns()
+        members = [Member(node=node.name, client_address=node.address)]
+        client._core.caller.router.update(members, [Shard(shard=shard, leader_node=node.name)], 1)
+        node.greets = False
+        script(node, failing(Status.NOT_FOUND, pb.NO_SUCH_SHARD))
+
+        await client.put("k", "v")
+        assert [each.register.shard for each in node.greetings] == [shard, 1]
 
 
 @virtual_time
