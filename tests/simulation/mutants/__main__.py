@@ -8,8 +8,7 @@ import multiprocessing
 import os
 import sys
 from collections.abc import Sequence
-from concurrent.futures import ProcessPoolExecutor
-from functools import partial
+from concurrent.futures import ProcessPoolExecutor, as_completed
 from pathlib import Path
 
 from rich.console import Console
@@ -50,19 +49,19 @@ def _judge(names: Sequence[str], seeds: range, processes: int | None) -> list[Ve
     _print(f"{'goal':>4}  {'bug':38} {'verdict':10} {'broken':7} {'seed':>4} {'simulated':>10} {'real':>7}")
     context = multiprocessing.get_context("spawn")
     columns = (BarColumn(), MofNCompleteColumn(), TextColumn("bugs"), TimeElapsedColumn())
-    verdicts = []
     with (
         ProcessPoolExecutor(processes or os.cpu_count(), context) as pool,
         Progress(*columns, console=Console(stderr=True), disable=not sys.stderr.isatty()) as bar,
     ):
-        for verdict in bar.track(pool.map(partial(judge, seeds=seeds), names), total=len(names)):
-            verdicts.append(verdict)
+        searches = [pool.submit(judge, name, seeds) for name in names]
+        for search in bar.track(as_completed(searches), total=len(names)):  # A long search must not hide the others.
+            verdict = search.result()
             kill = verdict.kill
             _print(
                 f"{MUTANTS[kill.name].number or '':>4}  {kill.name:38} {verdict.text:10} {kill.invariant:7} "
                 f"{'' if kill.seed is None else kill.seed:>4} {kill.simulated_s:>8,.0f} s {verdict.wall_s:>5.1f} s"
             )
-    return verdicts
+    return [search.result() for search in searches]
 
 
 def _print(text: str) -> None:

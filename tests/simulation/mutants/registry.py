@@ -201,11 +201,11 @@ MUTANTS: dict[str, Mutant] = {
         _around(None, "P8", {Fault.SHORT_LOG, Fault.POWER_LOSS}, node.snapshot_not_synced),
         script=power_loss_after_a_snapshot,
     ),
-    "log cut before the snapshot": _around(
-        None,
-        "P8",
-        {Fault.LOST_STORE, Fault.SHORT_LOG, Fault.CRASH_AT_BOUNDARY},
-        node.log_cut_before_the_snapshot,
+    "log cut before the snapshot": replace(
+        _around(
+            None, "P8", {Fault.LOST_STORE, Fault.SHORT_LOG, Fault.CRASH_AT_BOUNDARY}, node.log_cut_before_the_snapshot
+        ),
+        script=power_loss_after_a_snapshot,
     ),
     "damage is a torn tail": _around(
         16, "P12", {Fault.DECAY, Fault.TRUNCATION, Fault.CRASH}, node.damage_is_a_torn_tail

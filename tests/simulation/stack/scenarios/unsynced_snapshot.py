@@ -1,4 +1,4 @@
-"""A scripted run in which a node loses power immediately after it has installed a snapshot."""
+"""A scripted run in which a node loses power as soon as a snapshot has replaced its log."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ async def _scenario(cluster: Cluster) -> None:
     others = [node.up.replicas.log for node in cluster.nodes if node is not lagging]
     await cluster.until(lambda: all(log.base(FIRST_GROUP) > slot for log in others), 30.0)
     lagging.start()
-    await cluster.until(lambda: lagging.serves and lagging.up.replicas.hosted[FIRST_GROUP].sink.installed > 0, 10.0)
+    await cluster.until(lambda: lagging.serves and lagging.up.replicas.log.base(FIRST_GROUP) > slot, 10.0)
     lagging.disk.lose_unsynced_flushes()
     lagging.kill(power_loss=True)
     lagging.start()
