@@ -74,7 +74,8 @@ def slow_forever() -> Patches:
     original = Endpoint.answered
 
     def answered(self: Endpoint, now: float, seconds: float) -> None:
-        slow = self.picks > WAKES_AFTER_READS / 7 and (self.latency(now) or 0.0) > 3 * seconds
-        original(self, now, self.latency(now) or seconds if slow else seconds)
+        if self.picks > WAKES_AFTER_READS / 7:
+            seconds = max(seconds, self.latency(self._seen_at) or 0.0)  # Even an expired average counts.
+        original(self, now, seconds)
 
     return [patch.object(Endpoint, "answered", answered)]
