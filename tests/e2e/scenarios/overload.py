@@ -102,7 +102,7 @@ async def _overload(
     figures = _figures(steady, over, bystander, after, control) | {"peak MiB": mib}
     problems = {
         "an election": await ballot() != first_ballot,
-        "calls failed for another reason than overload": any(load.failed for load in (steady, over, after)),
+        "calls failed for another reason than overload": any(load.failed for load in (steady, over, after, control)),
         "over the stated memory": max(mib) > NODE_MIB_MAX,
         "calls of another client failed": bool(bystander.refused or bystander.failed),
         "calls of another client are slow": _slowdown(bystander, steady) > SLOWDOWN_MAX,
