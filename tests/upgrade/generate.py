@@ -25,7 +25,7 @@ from tests.e2e.harness import Cluster, configured, data_replica, until
 from tests.e2e.member import Member
 from tests.e2e.tools.packages import build
 from tests.repo.sources import ROOT
-from tests.upgrade import administered, batched, releases, sharded, upgraded
+from tests.upgrade import administered, batched, releases, sharded, upgraded, zoned
 from tests.upgrade.api import Api
 from tests.upgrade.contents import Json, fill, normalized, seen, stage
 from tests.upgrade.sessions import commands
@@ -52,6 +52,7 @@ def main() -> None:
         archives += asyncio.run(_archive_administered(directory / "administered", prefix))
         archives += asyncio.run(_archive_upgraded(directory / "upgraded", directory / "installed"))
         archives += asyncio.run(_archive_batched(directory / "batched", directory / "installed"))
+        archives += asyncio.run(_archive_zoned(directory / "zoned", prefix))
         folder = releases.folder(releases.level_of(directory / "stopped-1" / "n1" / "data"))
         folder.mkdir()
         for file in (wheel, *archives):
@@ -201,6 +202,22 @@ async def _archive_batched(directory: Path, installed: Path) -> list[Path]:
         releases.pack(stopped, data, contents)
     releases.pack(backup, {"backup": directory / "backup"}, contents)
     return [killed, stopped, backup]
+
+
+async def _archive_zoned(directory: Path, prefix: tuple[str, ...]) -> list[Path]:
+    """Return the archives of a node with the contents of `zoned.py`: killed, and stopped."""
+    killed, stopped = map(directory.with_name, zoned.ARCHIVES)
+    with configured(directory, size=1, wrapper=lambda node: (*prefix, *zoned.ENVIRONMENT)) as cluster:
+        data = {member.name: member.node.directory / "data" for member in cluster}
+        async with _started(cluster) as client:
+            contents = await zoned.fill(cluster, client, prefix)
+            cluster.kill()
+        releases.pack(killed, data, contents)
+
+        async with _started(cluster):
+            assert set(cluster.terminate().values()) == {0}
+        releases.pack(stopped, data, contents)
+    return [killed, stopped]
 
 
 @asynccontextmanager
