@@ -108,7 +108,7 @@ class Level(IntEnum):
     """Events that name the keys and addresses of clients, which older nodes would not hide from monitors."""
 
     RELEASE_0_6 = 13
-    """The level that all features of release 0.6 share. Each feature adds its own name for it."""
+    """The level that all features of release 0.6 share."""
 
     PREFERRED_LEADERS = 13
     """Preferred zones for leaders. An older node would drop them from the node directory, and move leaders back."""
@@ -124,6 +124,9 @@ class Level(IntEnum):
 
     FRAGMENTS = 13
     """A node that supports this level reassembles frames from fragments, whatever the cluster's level is."""
+
+    RELEASE_0_7 = 14
+    """The level that all features of release 0.7 share. Each feature adds its own name for it."""
 
 
 SUPPORTED: Final = frozenset(Level)
