@@ -62,6 +62,7 @@ SAMPLES = {
 
 OUTCOME_UNKNOWN = {
     errors.cancelled,
+    errors.leader_replaced,
     errors.outcome_unknown,
     errors.disk_hangs,
     errors.split_interrupted,

@@ -126,3 +126,9 @@ def test_batched_acknowledgements_of_an_older_release_do_not_say_whether_it_is_s
     assert [ack.is_syncing for *_, ack in codec.decode_all(batch.SerializeToString())] == [False, True]
     batch.beats.ClearField("is_syncing")
     assert [ack.is_syncing for *_, ack in codec.decode_all(batch.SerializeToString())] == [None, None]
+
+
+def test_acknowledgements_report_orphans_alone_and_in_a_batch() -> None:
+    beats = [(group, m.HeartbeatAck(Ballot(1, 1, 6), 1, 1, last_orphan=slot)) for group, slot in ((1, 0), (2, 7))]
+    assert [(group, ack) for group, *_, ack in codec.decode_all(codec.encode_beats(5, 6, beats))] == beats
+    assert [codec.decode(codec.encode(group, 5, 6, ack))[-1].last_orphan for group, ack in beats] == [0, 7]

@@ -190,9 +190,9 @@ def test_a_leader_does_not_wait_for_a_slot_that_it_proposed_under_an_earlier_bal
 
     script.deposed()
     script.sent.clear()
-    script.lead()  # The others have accepted none of these entries, so the new ballot reuses their slots.
+    script.lead()  # The others have accepted none of these entries, so the new ballot fills their slots with no-ops.
     script.turn()
-    assert group.machine.applied_slot < abandoned_slot
+    assert group.machine.applied_slot >= abandoned_slot
     script.now += TTL_S + 0.1
     script.acknowledge()
     script.accept()

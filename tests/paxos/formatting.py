@@ -104,6 +104,8 @@ def _body(of: Message) -> str:
             return f": {slots(of.slots)}"
         case Nack():
             return f": promised {ballot(of.promised)}"
+        case HeartbeatAck() if of.last_orphan:
+            return f" nonce {of.nonce}, decided through {of.decided_through}, orphans through {of.last_orphan}"
         case Heartbeat() | HeartbeatAck():
             return f" nonce {of.nonce}, decided through {of.decided_through}"
         case Decided():

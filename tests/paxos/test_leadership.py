@@ -62,6 +62,28 @@ def test_slots_are_assigned_in_order_above_the_decided_prefix() -> None:
     assert lead.barrier == 6
 
 
+def test_a_new_leader_replaces_its_own_orphans_that_no_promise_has_reported() -> None:
+    orphans = tuple(Entry(slot, Ballot(1, 2, 1), b"old") for slot in (4, 5, 6))
+    acceptor = Acceptor(Durable(BALLOT, decided_through=3, entries=orphans))
+    lead, ready = Leadership(BALLOT, (2, 3), 2, CONFIG, acceptor, now=0.0), Ready()
+    lead.begin((), 0.0, ready)
+    assert ready.entries == [Entry(slot, BALLOT, b"") for slot in (4, 5, 6)]
+    assert lead.barrier == 6
+
+
+def test_the_slots_of_a_followers_orphans_are_filled_within_the_window() -> None:
+    leader = Leader()
+    ack = HeartbeatAck(BALLOT, leader.lead.nonce, BARRIER, last_orphan=4)
+    assert not leader.lead.receive_idle_ack(2, ack, 0.0)
+
+    for expected in ([2, 3], [4], []):
+        leader.lead.acknowledged(2, ack, 0.0, leader.ready)
+        assert leader.iterate().entries == [Entry(slot, BALLOT, b"") for slot in expected]
+        for replica in (1, 2):
+            leader.accepted(replica, *expected)
+    assert leader.lead.receive_idle_ack(2, ack, 0.0)
+
+
 def test_proposals_of_one_iteration_are_sent_together_and_once() -> None:
     leader = Leader()
     leader.propose(b"a", b"b")

@@ -97,12 +97,13 @@ def test_a_proposed_write_of_a_deposed_leader_waits_for_its_slot() -> None:
     assert not call.error.detail.surely_not_done
 
 
-def test_a_deposed_leader_keeps_no_write_that_has_timed_out() -> None:
+def test_a_replaced_leader_forgets_a_write_that_has_timed_out() -> None:
     script = leading()
     submitted(script, RecordedCall(put(), deadline=5.0))
     script.expire(5.0)
     assert list(script.group.proposer.writes.unapplied()), "a leader must know what its entries may change"
-    script.deposed()
+    script.led_by_2()
+    pass_timeouts(script, 2)
     assert not list(script.group.proposer.writes.unapplied())
 
 
@@ -144,44 +145,48 @@ def test_proposed_write_is_still_applied_after_its_timeout() -> None:
     assert script.group.machine.get(b"k") is not None
 
 
-def twice_proposed(script: Script) -> tuple[RecordedCall, RecordedCall, list[Entry]]:
-    """Make a leader propose two different entries for slot 3, and return the two calls and entries.
-
-    It proposes in the slots 2 and 3, is deposed, is elected again by replicas that saw neither entry, and then proposes
-    in slot 3 again.
-    """
-    submitted(script, RecordedCall(put(b"a")))
-    first = submitted(script, RecordedCall(put(b"b")))
+def test_a_leader_that_is_elected_again_decides_the_slots_of_its_earlier_writes() -> None:
+    script = leading()
+    earlier = [submitted(script, RecordedCall(put(key))) for key in (b"a", b"b", b"c")]
     script.deposed()
-    script.lead()
-    second = submitted(script, RecordedCall(put(b"c")))
-    entries = [entry for entry in script.proposed() if entry.slot == 3]
-    assert len(entries) == 2
-    return first, second, entries
+    script.lead()  # The promises of the other replicas report none of these entries.
+    assert script.rerouted == earlier
 
-
-def test_a_leader_that_proposes_for_a_slot_again_forgets_neither_write() -> None:
-    script = leading()
-    first, second, _ = twice_proposed(script)
+    later = submitted(script, RecordedCall(put(b"d")))
     script.accept()
-    assert second.reply.HasField("put")
-    assert first in script.rerouted
+    assert later.reply.HasField("put")
 
 
-def test_the_first_of_two_writes_for_a_slot_may_be_the_one_decided() -> None:
+def pass_timeouts(script: Script, election_timeouts: float) -> None:
+    script.now += election_timeouts * script.group.replica.config.election_timeout_s
+    script.turn()
+
+
+def test_a_former_leader_reports_an_unknown_outcome_if_its_successor_does_not_decide_the_slot() -> None:
     script = leading()
-    first, second, (early, _) = twice_proposed(script)
-    script.led_by_2(early.payload)
-    assert first.reply.HasField("put")
-    assert script.rerouted[-1] is second
+    lost, stranded = (submitted(script, RecordedCall(put(key), deadline=100.0)) for key in (b"a", b"b"))
+    script.led_by_2(b"")
+    assert script.rerouted == [lost]
+
+    pass_timeouts(script, 1.9)
+    assert not stranded.replies
+    pass_timeouts(script, 0.2)
+    assert not stranded.error.detail.surely_not_done
+    assert script.rerouted == [lost], "a third leader could still adopt the write"
+    assert not script.group.proposer.writes.has_proposals
 
 
-def test_both_writes_for_a_slot_expire() -> None:
+def test_a_former_leader_keeps_waiting_for_its_slot_while_the_shard_has_no_leader() -> None:
     script = leading()
-    first, second, _ = twice_proposed(script)
-    script.expire(1000.0)
-    for call in (first, second):
-        assert not call.error.detail.surely_not_done
+    call = submitted(script, RecordedCall(put(), deadline=100.0))
+    (_, entry) = script.proposed()
+    script.deposed()
+    for _ in range(10):
+        pass_timeouts(script, 1)
+    assert not call.replies
+
+    script.led_by_2(entry.payload)
+    assert call.reply.HasField("put")
 
 
 # Reads

@@ -167,8 +167,8 @@ def test_slot_decided_with_our_payload_returns_its_writes_as_applied() -> None:
     proposals = pending()
     call = RecordedCall(put())
     payload = proposed(proposals, 5, call)
-    assert proposals.settle(decided(5, payload)) == ([call], [])
-    assert proposals.settle(decided(5, payload)) == ((), [])
+    assert proposals.settle(decided(5, payload)) == ([call], ())
+    assert proposals.settle(decided(5, payload)) == ((), ())
     assert not call.replies, "the group sends the reply, with the machine's result"
 
 
@@ -187,14 +187,6 @@ def test_other_slots_do_not_settle_the_writes() -> None:
     assert proposals.settle(decided(5, payload)) == ([call], [])
 
 
-def test_of_two_entries_for_a_slot_either_may_be_decided() -> None:
-    for winner in (0, 1):
-        proposals = pending()
-        calls = [RecordedCall(put()), RecordedCall(put())]
-        batches = [proposed(proposals, 5, call) for call in calls]
-        assert proposals.settle(decided(5, batches[winner])) == ([calls[winner]], [calls[1 - winner]])
-
-
 def test_queued_write_times_out_as_definitely_not_applied() -> None:
     proposals = pending(clock=(clock := ManualClock(0.0)))
     call = RecordedCall(put(), deadline=10.0)
@@ -210,7 +202,7 @@ def test_a_proposed_write_expires_with_its_outcome_unknown() -> None:
     proposals = pending(clock=(clock := ManualClock(0.0)))
     first, second = RecordedCall(put(), deadline=10.0), RecordedCall(put(), deadline=10.0)
     proposed(proposals, 5, first)
-    proposed(proposals, 5, second)
+    proposed(proposals, 6, second)
     clock.run_timers(10.0)
     for call in (first, second):
         assert not call.error.detail.surely_not_done

@@ -214,6 +214,12 @@ def connection_lost(node: str, *, surely_not_done: bool) -> Reply:
     return Condition.LEADER_LOST.reply(message, surely_not_done=surely_not_done)
 
 
+def leader_replaced(shard: int) -> Reply:
+    """Build the error for a proposed write whose slot the next leader has not decided in time."""
+    message = f"the leader of shard {shard} was replaced during the write; whether the write took effect is unknown"
+    return Condition.LEADER_LOST.reply(message, surely_not_done=False)
+
+
 def outcome_unknown(shard: int) -> Reply:
     """Build the error for a write whose outcome is unknown because its proposer was rebuilt from a snapshot."""
     message = f"the replica of shard {shard} was rebuilt from a snapshot; whether the write took effect is unknown"

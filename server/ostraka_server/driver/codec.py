@@ -53,7 +53,9 @@ def encode_beats(sender: ReplicaId, receiver: ReplicaId, beats: Sequence[Beat]) 
     body.decided_through.extend(decided)
     body.behind_groups.extend([group for group, each in beats if isinstance(each, m.HeartbeatAck) and each.is_behind])
     if body.answers:
-        body.is_syncing.extend([isinstance(each, m.HeartbeatAck) and bool(each.is_syncing) for each in messages])
+        body.is_syncing.extend([bool(each.is_syncing) for each in messages])
+        if any(orphans := [each.last_orphan for each in messages]):
+            body.last_orphan.extend(orphans)
     elif any(unapplied := [each.unapplied for each in messages]):
         body.unapplied.extend(unapplied)
     return envelope.SerializeToString()
@@ -82,7 +84,8 @@ def _read_beats(envelope: wire.Message) -> Sequence[Addressed]:
     columns = (beats.group, beats.epoch, beats.round, beats.nonce, beats.decided_through)
     syncing: Sequence[bool | None] = beats.is_syncing or [None] * len(beats.group)
     backlogs = beats.unapplied or [0] * len(beats.group)
-    if len({len(syncing), len(backlogs), *map(len, columns)}) != 1:
+    orphans = beats.last_orphan or [0] * len(beats.group)
+    if len({len(syncing), len(backlogs), len(orphans), *map(len, columns)}) != 1:
         raise MalformedMessage("a batch of heartbeats has fields of different lengths")
 
     rows = zip(*columns, strict=True)
@@ -93,8 +96,8 @@ def _read_beats(envelope: wire.Message) -> Sequence[Addressed]:
         ]
     behind = frozenset(beats.behind_groups)
     acks = [
-        m.HeartbeatAck(Ballot(epoch, round, receiver), nonce, through, group in behind, is_syncing)
-        for (group, epoch, round, nonce, through), is_syncing in zip(rows, syncing, strict=True)
+        m.HeartbeatAck(Ballot(epoch, round, receiver), nonce, through, group in behind, is_syncing, last_orphan)
+        for (group, epoch, round, nonce, through), is_syncing, last_orphan in zip(rows, syncing, orphans, strict=True)
     ]
     return [(group, sender, receiver, ack) for group, ack in zip(beats.group, acks, strict=True)]
 
@@ -152,13 +155,14 @@ def _heartbeat(to: wire.Message, message: m.Heartbeat) -> None:
 def _heartbeat_ack(to: wire.Message, message: m.HeartbeatAck) -> None:
     to.heartbeat_ack.nonce, to.heartbeat_ack.decided_through = message.nonce, message.decided_through
     to.heartbeat_ack.is_behind = message.is_behind
+    to.heartbeat_ack.last_orphan = message.last_orphan
     if message.is_syncing is not None:
         to.heartbeat_ack.is_syncing = message.is_syncing
 
 
 def _read_heartbeat_ack(ballot: Ballot, ack: wire.HeartbeatAck) -> m.HeartbeatAck:
     is_syncing = ack.is_syncing if ack.HasField("is_syncing") else None
-    return m.HeartbeatAck(ballot, ack.nonce, ack.decided_through, ack.is_behind, is_syncing)
+    return m.HeartbeatAck(ballot, ack.nonce, ack.decided_through, ack.is_behind, is_syncing, ack.last_orphan)
 
 
 def _decided(to: wire.Message, message: m.Decided) -> None:

@@ -65,6 +65,8 @@ class Acceptor:
         self.promised_durably = durable.promised
         """The highest promise that the driver has reported as durable."""
         self.decided_through = durable.decided_through
+        self.decided_ballot = NO_BALLOT
+        """The ballot of the last decided entry. It is not known after a restart or a snapshot."""
         self.is_sealed = durable.is_sealed
         """Whether the decided prefix ends with the seal of the promise's epoch."""
         self._marked_through = durable.marked_through
@@ -152,6 +154,14 @@ class Acceptor:
         """Return the undecided accepted entries from slot `first` on, in slot order."""
         return tuple(self.accepted[slot] for slot in sorted(self.accepted) if slot >= first)
 
+    @property
+    def last_orphan(self) -> int:
+        """The highest undecided slot if its entry is older than the promise, and otherwise 0."""
+        if not self.accepted:
+            return 0
+        last = self.accepted[max(self.accepted)]
+        return last.slot if last.ballot < self.promised else 0
+
     def may_have_sealed(self, since_round: int) -> bool:
         """Return whether the promise's epoch may have ended with this replica's vote.
 
@@ -229,12 +239,14 @@ class Acceptor:
             self._accepted_bytes -= len(self.accepted.pop(slot).payload)
         self.faulty = {slot: each for slot, each in self.faulty.items() if slot > through}
         self.decided_through = through
+        self.decided_ballot = NO_BALLOT
 
     def _decide(self, entry: Entry, ready: Ready) -> None:
         assert entry.slot == self.decided_through + 1
         del self.accepted[entry.slot]
         self._accepted_bytes -= len(entry.payload)
         self.decided_through = entry.slot
+        self.decided_ballot = entry.ballot
         ready.decided.append(entry)
         if entry.payload.startswith(SEAL_TAG) and entry.ballot.epoch == self.promised.epoch:
             self.is_sealed = ends_epoch(entry)

@@ -10,6 +10,8 @@ Rule 6: Only a response to the latest heartbeat triggers an early heartbeat. Oth
 Rule 7: Nothing is proposed after a seal, whether it is new or adopted. A leader that has adopted one never serves.
 Rule 8: Learners receive the periodic heartbeats, and nothing else. Their responses never reach this module.
 Rule 9: Leadership is never handed to a follower that is behind, because the group would pause until it has caught up.
+Rule 10: No voter keeps an *orphan*, an entry of an older ballot above the leader's last slot. Its proposer may be
+waiting for the outcome, and a later leader would adopt it. Such slots get no-ops, even if no write needs them.
 """
 
 from __future__ import annotations
@@ -125,6 +127,9 @@ class Leadership:
             if self.is_sealing:
                 break
         else:
+            # This replica's own promise need not be among those that were adopted, so it can have orphans too.
+            for _ in range(self.next_slot, self._acceptor.last_orphan):
+                self.propose(NO_OP, now, ready)
             self.barrier = self.propose(NO_OP, now, ready)
         self._spare_reset_slot = self.next_slot
         self.send_heartbeats(now, ready)
@@ -172,6 +177,11 @@ class Leadership:
         if payload.startswith(SEAL_TAG) and ends_epoch(entry):
             self.is_sealing = True
         return entry.slot
+
+    def _fill_through(self, slot: int, now: float, ready: Ready) -> None:
+        """Propose no-ops through the slot of an orphan. If they do not fit now, the follower reports it again."""
+        while self.next_slot <= slot and self.has_room:
+            self.propose(NO_OP, now, ready)
 
     def flush(self, ready: Ready) -> None:
         """Send the new proposals, and start a round of heartbeats if reads are waiting for one."""
@@ -259,7 +269,8 @@ class Leadership:
 
     def receive_idle_ack(self, sender: ReplicaId, ack: HeartbeatAck, now: float) -> bool:
         """Process an idle leader's heartbeat acknowledgement. Return False if `acknowledged` must handle it instead."""
-        if ack.ballot != self.ballot or not self.is_idle or sender not in self.heard:
+        has_work = not self.is_idle or ack.last_orphan >= self.next_slot
+        if ack.ballot != self.ballot or has_work or sender not in self.heard:
             return self.receive_learner_ack(sender, ack, now)
         self._record_ack(sender, ack, now)
         return True
@@ -380,6 +391,9 @@ class Leadership:
         self._record_ack(replica, ack, now)
         self.reads.record_ack(replica, ack.nonce)
         self._confirm_reads(ready)
+        if ack.last_orphan:
+            self._fill_through(ack.last_orphan, now, ready)
+
         transfer = self.transfer
         if transfer is not None and transfer.target == replica and not self.pending:
             self._hand_over(transfer, ack, now, ready)

@@ -150,6 +150,14 @@ class Replica:
         return self._leader
 
     @property
+    def knows_successor(self) -> bool:
+        """For a replica that has stepped down, whether another one has led since.
+
+        Without a link to the successor, a replica sees only the entries that it fetches after a denied pre-vote.
+        """
+        return self._leader is not None or self.acceptor.decided_ballot.replica != self.id
+
+    @property
     def role(self) -> str:
         """The current role: "leader", "candidate", "follower" or "learner"."""
         return "leader" if self.leads else "candidate" if self._campaign else "follower" if self.is_voter else "learner"
@@ -224,7 +232,7 @@ class Replica:
             return None
         self._timer.hear_leader(now)
         self.lag.report(message.decided_through, now, message.unapplied)
-        return HeartbeatAck(message.ballot, message.nonce, message.decided_through, self.lag.is_behind)
+        return self._acknowledge(message, is_syncing=False)
 
     def receive_idle_ack(self, sender: ReplicaId, ack: HeartbeatAck, now: float) -> bool:
         """Process an acknowledgement that only shows liveness. Return False if `step` must handle it instead."""
@@ -479,11 +487,22 @@ class Replica:
         # The ack asserts only the promise. If that is durable, it overtakes the votes that wait for a sync.
         is_durable = self.acceptor.promised_durably == message.ballot
         is_syncing = is_durable and (self._is_syncing or bool(self._ready.after_sync))
-        ack = HeartbeatAck(message.ballot, message.nonce, self.decided_through, self.lag.is_behind, is_syncing)
+        ack = self._acknowledge(message, is_syncing=is_syncing)
         if is_durable:
             self._before_sync(sender, ack)
         else:
             self._after_sync(sender, ack)
+
+    def _acknowledge(self, heartbeat: Heartbeat, *, is_syncing: bool) -> HeartbeatAck:
+        acceptor = self.acceptor
+        return HeartbeatAck(
+            heartbeat.ballot,
+            heartbeat.nonce,
+            acceptor.decided_through,
+            self.lag.is_behind,
+            is_syncing,
+            acceptor.last_orphan,
+        )
 
     def _on_leader_contact(self, leader: ReplicaId, ballot: Ballot, now: float) -> None:
         assert leader != self.id, "a replica must not follow itself as the leader"

@@ -168,7 +168,12 @@ class Group:
         self._postponed = DeadlineQueue[None](clock)  # The reads that wait for a large delete.
         self._slow_reads = Duty("slow reads", lambda: bool(self._local or self._postponed))
         self.agenda = Agenda(
-            self.proposer.duty, self.read_index.duty, self._waits.expiry, self._waits.blocked, self._slow_reads
+            self.proposer.duty,
+            self.proposer.stranded,
+            self.read_index.duty,
+            self._waits.expiry,
+            self._waits.blocked,
+            self._slow_reads,
         )
 
         self._leadership: object = None  # The replica's leadership in the last step.
@@ -421,7 +426,7 @@ class Group:
             self.agenda.announce_all()
         self._has_postponed_leading = leadership is not None and self.applier.lags
         if leadership is None:
-            self._follow()
+            self._follow(now)
         elif self._has_postponed_leading:
             self._waits.lead_with_backlog(now)
         else:  # Entries decided in this step are applied during the sync.
@@ -448,9 +453,11 @@ class Group:
         if self.proposer.duty.is_announced:
             self.proposer.propose_writes(now, self._waits.stamp)
 
-    def _follow(self) -> None:
-        """Reroute the calls that need the leader."""
-        self.proposer.writes.forget_unawaited()
+    def _follow(self, now: float) -> None:
+        """Reroute the calls that need the leader. A proposed write stays, because a later leader may adopt it."""
+        if self.proposer.stranded.is_announced:
+            for call in self.proposer.take_stranded(now):
+                call.respond(errors.leader_replaced(self.shard))
         if self.proposer.duty.is_announced:
             self._reroute(self.proposer.writes.take_queued())
         if self._waits.expiry.is_announced or self._waits.blocked.is_announced:
@@ -591,7 +598,7 @@ class Group:
         self._waits.close()
         self._reroute([*self.proposer.writes.take_queued(), *self.read_index.pending.take_all()])
         self._reroute([*self._postponed.take(), *self._local.take_all()])
-        for call in self.proposer.writes.forget(inf):
+        for call in self.proposer.writes.forget():
             call.respond(unknown)
 
     def _reroute(self, calls: Iterable[Call]) -> None:

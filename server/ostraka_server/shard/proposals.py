@@ -4,18 +4,19 @@ Rule 1. A queued write has had no effect, so it may be sent to another node.
 Rule 2. The outcome of a proposed write is that of its slot. Every entry is unique, because it contains its proposer and
 a sequence number. The write is applied if the slot is decided with the same bytes, is definitely not applied if the
 slot is decided with other bytes, and is unknown until then.
-Rule 3. One replica may propose twice for the same slot. If it is elected again by a quorum that never saw its earlier
-proposal, it reuses the slot. A third leader may still find either entry and get it decided.
+Rule 3. A replica proposes writes for a slot only once. If it is elected again, its barrier is at or above the slots of
+its earlier proposals.
 Rule 4. Back-pressure comes before the log. While the replica is near its limit of unflushed changes, writes of data
 stay queued, and only those with `Priority.COORDINATION` are proposed. Renewals and reads thus never wait for a flush.
 The same applies while replication is congested, because nothing can overtake an entry, even if its calls time out.
 Rule 5. Large renewals take turns. Only `BULK_LEASES_MAX` of their leases are ahead of any other write, so a client that
 renews many leases cannot delay the renewal of another client's lock.
+Rule 6. A former leader waits for its slots only for a bounded time once it has a successor. The successor normally
+decides them. If it is of a release before 0.7 or has no link to this replica, their outcome is reported as unknown.
 """
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain
 from math import inf
@@ -64,6 +65,10 @@ SMALL_RENEWAL_MAX = 128
 BULK_LEASES_MAX = 16_384
 """No large renewal is admitted while the admitted ones have this many leases, which take about 100 ms to renew."""
 
+SUCCESSOR_TIMEOUTS = 2
+"""The election timeouts for which a former leader waits for its slots (rule 6). The successor needs two heartbeats and
+three round trips to decide and announce them."""
+
 _COMMAND_FRAME_BYTES = 6
 """The maximum overhead of one command in an entry."""
 
@@ -93,12 +98,17 @@ class PendingWrites:
         self._in_flight = DeadlineQueue[None](
             clock, lambda call: call.respond(errors.deadline(surely_not_done=False)), phase=Phase.CONSENSUS
         )
-        self._proposed: defaultdict[int, list[_Proposed]] = defaultdict(list)
+        self._proposed: dict[int, _Proposed] = {}
 
     @property
     def queued(self) -> int:
         """The number of writes that wait to be proposed."""
         return len(self._queued) + len(self._deferred) + len(self._bulk)
+
+    @property
+    def has_proposals(self) -> bool:
+        """Whether any entry was proposed and is not applied yet."""
+        return bool(self._proposed)
 
     @property
     def due(self) -> float:
@@ -157,13 +167,13 @@ class PendingWrites:
 
     def unapplied(self) -> Iterator[Call]:
         """Yield the writes that were proposed and are not applied yet, including those that have timed out."""
-        return (call for proposed in self._proposed.values() for each in proposed for call in each.calls)
+        return (call for proposed in self._proposed.values() for call in proposed.calls)
 
     def decided(self, through: int) -> Iterator[Call]:
-        """Yield the writes without a reply in the slots up to `through`, which this leader has decided (rule 3)."""
+        """Yield the writes without a reply in the slots up to `through`, which this leader has decided."""
         for slot, proposed in self._proposed.items():
             if slot <= through:
-                yield from (call for call in proposed[-1].calls if not call.is_done)
+                yield from (call for call in proposed.calls if not call.is_done)
 
     def next_batch_with(self, own: Sequence[Call], among: Sequence[Call]) -> list[Call]:
         """Like `next_batch`, but begin with the leader's `own` writes, which get no reply and are never sent again."""
@@ -220,39 +230,30 @@ class PendingWrites:
 
     def proposed(self, slot: int, payload: bytes, calls: Sequence[Call]) -> None:
         """Record that the entry with the writes from `next_batch` was proposed for `slot`."""
-        self._proposed[slot].append(_Proposed(payload, calls))
+        assert slot not in self._proposed, "a replica must not propose writes for one slot twice"
+        self._proposed[slot] = _Proposed(payload, calls)
 
-    def settle(self, entry: Entry) -> tuple[Sequence[Call], list[Call]]:
+    def settle(self, entry: Entry) -> tuple[Sequence[Call], Sequence[Call]]:
         """Return the writes in a decided entry, in its order, and the writes that lost their slot to that entry."""
-        carried: Sequence[Call] = ()
-        lost: list[Call] = []
-        for payload, calls in self._take_slot(entry.slot):
-            if payload == entry.payload:
-                carried = calls
-            else:
-                lost.extend(calls)
-        return carried, lost
+        if entry.slot not in self._proposed:
+            return (), ()
+        payload, calls = self._take_slot(entry.slot)
+        return (calls, ()) if payload == entry.payload else ((), calls)
 
-    def forget(self, through: float) -> list[Call]:
-        """Remove and return the writes proposed for slots up to `through`, which a snapshot has skipped."""
-        skipped = [slot for slot in self._proposed if slot <= through]
-        return [call for slot in skipped for _, calls in self._take_slot(slot) for call in calls]
-
-    def forget_unawaited(self) -> None:
-        """Drop a former leader's proposals once no call waits for them. An idle shard never decides their slots."""
-        if self._proposed and not self._in_flight:
-            self._proposed.clear()
+    def forget(self, through: float = inf, *, above: int = 0) -> list[Call]:
+        """Remove and return the writes proposed for these slots, whose outcome this replica will not learn."""
+        slots = [slot for slot in self._proposed if above < slot <= through]
+        return [call for slot in slots for call in self._take_slot(slot).calls]
 
     def take_queued(self) -> list[Call]:
         """Remove and return the writes that have not been proposed."""
         return [*self._deferred.take(), *self._queued.take(), *self._bulk.take()]
 
-    def _take_slot(self, slot: int) -> Sequence[_Proposed]:
-        proposed = self._proposed.pop(slot, ())
-        for _, calls in proposed:
-            for call in calls:
-                if call in self._in_flight:
-                    self._in_flight.remove(call)
+    def _take_slot(self, slot: int) -> _Proposed:
+        proposed = self._proposed.pop(slot)
+        for call in proposed.calls:
+            if call in self._in_flight:
+                self._in_flight.remove(call)
         return proposed
 
 
@@ -283,6 +284,9 @@ class Proposer:
         self._metering: Metering | None = None
         self.duty = Duty("writes", self._has_work, lambda: self.deadline)
         """Announced while `propose_writes` has work."""
+        self._abandon_at = inf
+        self.stranded = Duty("stranded writes", self._has_stranded_writes, self._abandon_deadline)
+        """Announced while a former leader waits for its slots. `take_stranded` ends the wait."""
 
     def _has_work(self) -> bool:
         return self.is_holding_back or self._metering is not None or self.writes.queued > 0
@@ -292,6 +296,23 @@ class Proposer:
         """The time at which `propose_writes` can propose the queued writes."""
         due = self.writes.due
         return max(due, self._not_before) if due < inf and self._replica.has_room and not self._applier.lags else inf
+
+    def _has_stranded_writes(self) -> bool:
+        return self.writes.has_proposals and not self._replica.leads
+
+    def _abandon_deadline(self) -> float:
+        return self._abandon_at if self._has_stranded_writes() else inf
+
+    def take_stranded(self, now: float) -> list[Call]:
+        """Remove and return the proposed writes for which a former leader has waited long enough (rule 6)."""
+        if now >= self._abandon_at:
+            self._abandon_at = inf
+            # A decided slot gets its result when it is applied, however long that takes, unless the state is lost.
+            return self.writes.forget(above=0 if self._applier.lost else self._replica.decided_through)
+
+        if self._abandon_at == inf and self._replica.knows_successor:
+            self._abandon_at = now + SUCCESSOR_TIMEOUTS * self._replica.config.election_timeout_s
+        return []
 
     def add(self, call: Call, *, lazily: bool = False) -> None:
         """Queue a write. With `lazily`, it waits up to `LAZY_S` for another write to share its entry."""
@@ -459,6 +480,7 @@ class Proposer:
         slot = self._replica.propose(payload, now)
         assert slot is not None, "the caller must check that the proposal window has room"
         self.writes.proposed(slot, payload, calls)
+        self._abandon_at = inf  # The wait for a successor begins again after this leadership.
         return slot
 
 

@@ -288,6 +288,8 @@ Global___Heartbeat: _TypeAlias = Heartbeat  # noqa: Y015
 class HeartbeatAck(_message.Message):
     """`is_behind` is a hint for leader transfers (paxos/lag.py). Releases before 0.5 neither send nor read it.
     `is_syncing` is a hint for retransmissions (paxos/follower.py). Releases before 0.6 neither send nor read it.
+    `last_orphan` is a hint for deciding the slots of earlier leaders (paxos/leadership.py). Releases before 0.7 neither
+    send nor read it.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -296,10 +298,12 @@ class HeartbeatAck(_message.Message):
     DECIDED_THROUGH_FIELD_NUMBER: _builtins.int
     IS_BEHIND_FIELD_NUMBER: _builtins.int
     IS_SYNCING_FIELD_NUMBER: _builtins.int
+    LAST_ORPHAN_FIELD_NUMBER: _builtins.int
     nonce: _builtins.int
     decided_through: _builtins.int
     is_behind: _builtins.bool
     is_syncing: _builtins.bool
+    last_orphan: _builtins.int
     def __init__(
         self,
         *,
@@ -307,10 +311,11 @@ class HeartbeatAck(_message.Message):
         decided_through: _builtins.int = ...,
         is_behind: _builtins.bool = ...,
         is_syncing: _builtins.bool | None = ...,
+        last_orphan: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_is_syncing", b"_is_syncing", "is_syncing", b"is_syncing"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_is_syncing", b"_is_syncing", "decided_through", b"decided_through", "is_behind", b"is_behind", "is_syncing", b"is_syncing", "nonce", b"nonce"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_is_syncing", b"_is_syncing", "decided_through", b"decided_through", "is_behind", b"is_behind", "is_syncing", b"is_syncing", "last_orphan", b"last_orphan", "nonce", b"nonce"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__is_syncing: _TypeAlias = _typing.Literal["is_syncing"]  # noqa: Y015
     _WhichOneofArgType__is_syncing: _TypeAlias = _typing.Literal["_is_syncing", b"_is_syncing"]  # noqa: Y015
@@ -642,6 +647,7 @@ class Beats(_message.Message):
     BEHIND_GROUPS_FIELD_NUMBER: _builtins.int
     IS_SYNCING_FIELD_NUMBER: _builtins.int
     UNAPPLIED_FIELD_NUMBER: _builtins.int
+    LAST_ORPHAN_FIELD_NUMBER: _builtins.int
     answers: _builtins.bool
     @_builtins.property
     def group(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
@@ -665,6 +671,10 @@ class Beats(_message.Message):
     def unapplied(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """For heartbeats, the value of each group. It is empty if all are 0."""
 
+    @_builtins.property
+    def last_orphan(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """For acknowledgements, the value of each group. It is empty if all are 0."""
+
     def __init__(
         self,
         *,
@@ -677,10 +687,11 @@ class Beats(_message.Message):
         behind_groups: _abc.Iterable[_builtins.int] | None = ...,
         is_syncing: _abc.Iterable[_builtins.bool] | None = ...,
         unapplied: _abc.Iterable[_builtins.int] | None = ...,
+        last_orphan: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answers", b"answers", "behind_groups", b"behind_groups", "decided_through", b"decided_through", "epoch", b"epoch", "group", b"group", "is_syncing", b"is_syncing", "nonce", b"nonce", "round", b"round", "unapplied", b"unapplied"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answers", b"answers", "behind_groups", b"behind_groups", "decided_through", b"decided_through", "epoch", b"epoch", "group", b"group", "is_syncing", b"is_syncing", "last_orphan", b"last_orphan", "nonce", b"nonce", "round", b"round", "unapplied", b"unapplied"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,0 +1,23 @@
+"""The calls that wait at a replaced leader end soon and truthfully, even if nobody else writes to the shard."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.simulation.stack.scenarios.quiet_shard import Api, Case, Outage, replace_the_leader
+
+pytestmark = pytest.mark.simulation
+
+CASES = [
+    *(Case(api, outage) for api in Api for outage in Outage),
+    *(Case(api, Outage.RESET, has_older_successor=True) for api in Api),
+]
+
+
+def name(case: Case) -> str:
+    return f"{case.api}-{case.outage}{'-older_successor' if case.has_older_successor else ''}"
+
+
+@pytest.mark.parametrize("case", CASES, ids=name)
+def test_writes_at_a_replaced_leader_end_soon(case: Case) -> None:
+    replace_the_leader(case, seed=0)
