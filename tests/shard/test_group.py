@@ -361,6 +361,7 @@ def test_listeners_are_notified_of_a_leader_and_of_its_barrier() -> None:
 def test_step_down_without_any_message_counts_as_a_change() -> None:
     script = leading()
     group = script.group
+    group.decline_leadership()  # It would otherwise request a pre-vote.
     script.now += 10 * group.replica.config.election_timeout_s
     ready = group.step(script.now)
     assert not ready

@@ -183,8 +183,8 @@ def test_other_slots_do_not_settle_the_writes() -> None:
     proposals = pending()
     call = RecordedCall(put())
     payload = proposed(proposals, 5, call)
-    assert proposals.settle(decided(4, payload)) == ((), [])
-    assert proposals.settle(decided(5, payload)) == ([call], [])
+    assert proposals.settle(decided(4, payload)) == ((), ())
+    assert proposals.settle(decided(5, payload)) == ([call], ())
 
 
 def test_queued_write_times_out_as_definitely_not_applied() -> None:

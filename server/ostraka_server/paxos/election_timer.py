@@ -5,8 +5,9 @@ These times affect only liveness. No read, lease or lock relies on them.
 Rule 1: A replica starts an election after a random time of one to two election timeouts without a leader.
 Rule 2: It vouches for a leader for one election timeout after each message from it.
 Rule 3: The voters of a new epoch start one after another, and repeat their pre-votes while the others are entering.
-Rule 4: A voter that has lost its own connections to the leader stops vouching for it. A *succession* then lasts for one
-election timeout, in which the remaining voters start one after another, in an order that all of them compute alike.
+Rule 4: A voter stops vouching if it has lost its own connections to the leader, or if the leader has stepped down and
+requests a pre-vote. A *succession* then lasts for one election timeout, in which the remaining voters start one after
+another, in an order that all of them compute alike.
 Rule 5: The voters notice such a loss at different times. A pre-vote that was denied since the leader's last message is
 therefore reconsidered when the succession begins, and no candidate has to repeat its request.
 Rule 6: In a succession, a voter that grants a pre-vote skips its own turn. A candidate grants one only to an earlier
@@ -72,7 +73,7 @@ class ElectionTimer:
 
     def allows(self, candidate: ReplicaId, request: PrePrepare, own: Campaign | None, now: float) -> bool:
         """Return whether a pre-vote may be granted now. `own` is this replica's election, unless it cannot win."""
-        if self._vouches(now):
+        if self.vouches(now):
             self._denied[candidate] = request, now
             return False
         if own is None or not self.is_in_succession(now):
@@ -80,7 +81,8 @@ class ElectionTimer:
         first = next((each for each in self._order if each in (candidate, own.ballot.replica)), None)
         return own.phase is Phase.PRE_VOTING and first == candidate
 
-    def _vouches(self, now: float) -> bool:
+    def vouches(self, now: float) -> bool:
+        """Return whether the leader has sent a message within the last election timeout."""
         return now - self._leader_heard_at < self._config.election_timeout_s
 
     # A new epoch
@@ -108,4 +110,4 @@ class ElectionTimer:
 
     def is_in_succession(self, now: float) -> bool:
         """Return whether the voters are replacing a leader to which they have lost their connections."""
-        return now < self._succession_until and not self._vouches(now)
+        return now < self._succession_until and not self.vouches(now)

@@ -218,6 +218,8 @@ class Replica:
             lead.tick(now, self._ready)
         else:
             self._step_down(now)
+            # The request follows any delayed heartbeats, and tells the followers that those are outdated.
+            self._start_pre_vote(now)
         if not self.acceptor.is_sealed and (source := self.catchup.due(now)) is not None:
             self._before_sync(source, Fetch(self.ballot, self.decided_through + 1))
 
@@ -598,8 +600,16 @@ class Replica:
         return is_deferred
 
     def _on_pre_prepare(self, sender: ReplicaId, message: PrePrepare, now: float) -> None:
+        is_new = message.ballot > self.ballot
+        if is_new and sender == self._leader and self._timer.vouches(now):
+            # The leader has stepped down. It may have lost its quorum, so the other voters try first.
+            self.suspect(sender, self.others, self.ballot.round, now)
+            if self._leader is None:
+                return self._before_sync(sender, PrePromise(message.ballot, False, self.ballot, self.decided_through))
+            self._timer.forget_leader()  # The other voters are no quorum without it.
+
         lag, lag_max = self.decided_through - message.decided_through, self.config.election_lag_entries
-        is_eligible = message.ballot > self.ballot and not self.leads and lag <= lag_max
+        is_eligible = is_new and not self.leads and lag <= lag_max
         granted = is_eligible and self._timer.allows(sender, message, self._campaign if -lag <= lag_max else None, now)
         if granted and self._timer.is_in_succession(now):
             self._campaign = None

@@ -248,3 +248,20 @@ def test_contended_cross_shard_transactions_pause_briefly_whichever_leader_is_ki
         await nothing_is_left(cluster)
 
     run(scenario)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_the_delayed_heartbeats_of_a_leader_that_has_stepped_down_do_not_postpone_the_election(seed: int) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        leader, followers = cluster.must_lead, cluster.followers
+        for follower in followers:  # Their own timeouts must not end during the outage.
+            follower.up.group.replica._timer._timeout_s = 1.39
+        await cluster.sleep(0.5)
+
+        cluster.cut_off([leader], 60.0)
+        await cluster.until(lambda: not leader.up.group.leads, 1.0)
+        cluster.wires.calm()
+        await cluster.until(lambda: cluster.leader is not None, 0.5)
+        assert cluster.leader in followers
+
+    run(scenario, seed=seed)
