@@ -14,6 +14,7 @@ from enum import Enum, StrEnum, auto
 from functools import partial
 
 from ostraka.errors import OstrakaError, OutcomeUnknown
+from ostraka.txn import Put
 from ostraka.v1.exchange_pb2 import Error
 from ostraka_server.wire import etcd_pb2 as etcd
 from tests.simulation.stack.helpers import etcd_rpcs, rpcs
@@ -26,12 +27,21 @@ ELECTION_TIMEOUT_S = PAXOS.election_timeout_ms / 1000
 SHORT_TIMEOUT_S = 0.3
 LONG_TIMEOUT_S = 15.0
 PATIENT_WRITERS = 3
+OTHER_SHARD = b"z/"
+
+DECIDED_TIMEOUTS_MAX = 3
+"""The election timeouts within which a call must end, once the shard has a leader and the outage is over."""
+UNDECIDED_TIMEOUTS_MAX = 6
+"""The same if the slots stay undecided. The former leader learns of its successor within two timeouts, from its next
+pre-vote. It then waits two more, and the SDK needs the rest for its retry."""
 
 
 class Api(StrEnum):
     SDK = auto()
     PROXIED_SDK = auto()
     """The SDK behind a proxy that sends every request to the former leader."""
+    TRANSACTION = auto()
+    """The SDK's cross-shard transactions. The former leader coordinates them, and has proposed their commits."""
     ETCD = auto()
 
 
@@ -50,14 +60,7 @@ class Outcome(Enum):
     UNKNOWN = auto()
 
 
-TIMEOUTS_MAX = {Outage.RESET: 3, Outage.PARTITION: 3, Outage.BROKEN_LINK: 6}
-"""The election timeouts within which a call must end, once the shard has a leader and the outage is over.
-
-Over a broken link, the former leader learns of its successor only from its next pre-vote, within two timeouts. It then
-waits two more, and the SDK needs the rest for its retry.
-"""
-
-Put = Callable[[bytes, float], Awaitable[Outcome]]
+Writer = Callable[[bytes, float], Awaitable[Outcome]]
 
 
 @dataclass(frozen=True)
@@ -87,11 +90,14 @@ async def _scenario(case: Case, cluster: Cluster) -> None:
     writers = [await _writer(cluster, case.api, former) for _ in timeouts]
     await cluster.until_caught_up()
 
-    ends_at = cluster.now + _begin_outage(cluster, case.outage, former)
-    puts = []
-    for number, (put, timeout) in enumerate(zip(writers, timeouts, strict=True)):
-        puts.append(asyncio.create_task(put(b"%d" % number, timeout)))
-        await cluster.sleep(0.02)  # Each write gets a slot of its own.
+    if case.api is Api.TRANSACTION:
+        # The other shard stages its parts first. The commits are proposed, but reach no follower.
+        _withhold_proposals(former, shard)
+        puts = await _start_writes(cluster, writers, timeouts)
+        ends_at = cluster.now + _begin_outage(cluster, case.outage, former)
+    else:
+        ends_at = cluster.now + _begin_outage(cluster, case.outage, former)
+        puts = await _start_writes(cluster, writers, timeouts)
 
     await must(cluster, "the shard has another leader", lambda: cluster.leader_of(shard) not in (None, former))
     successor = cluster.leader_of(shard)
@@ -101,9 +107,9 @@ async def _scenario(case: Case, cluster: Cluster) -> None:
     if case.outage is Outage.BROKEN_LINK:
         cluster.wires.isolate([former.number], [successor.number], 60.0)
 
-    timeouts_max = TIMEOUTS_MAX[case.outage if not case.has_older_successor else Outage.BROKEN_LINK]
-    within_s = max(0.0, ends_at - cluster.now) + timeouts_max * ELECTION_TIMEOUT_S
-    await must(cluster, "every put ends", lambda: all(put.done() for put in puts), within_s)
+    timeouts_max = DECIDED_TIMEOUTS_MAX if case.decides_slots else UNDECIDED_TIMEOUTS_MAX
+    due = max(ends_at, cluster.now) + timeouts_max * ELECTION_TIMEOUT_S
+    await must(cluster, "every put ends", lambda: all(put.done() for put in puts), due - cluster.now)
 
     outcomes = [put.result() for put in puts]
     # The SDK resolves an unknown outcome with a retry. A client of etcd cannot do that safely.
@@ -112,21 +118,26 @@ async def _scenario(case: Case, cluster: Cluster) -> None:
 
     stored = await _check_outcomes(reader, outcomes)
     if case.decides_slots:
+        await cluster.sleep(max(0.0, due - cluster.now))  # The SDK may have left the former leader during the outage.
         await _check_that_nothing_returns(cluster, reader, shard, former, stored)
 
 
-async def _writer(cluster: Cluster, api: Api, leader: Host) -> Put:
+async def _writer(cluster: Cluster, api: Api, leader: Host) -> Writer:
     """Return a function that sends a put to the leader. An SDK client has already registered its session."""
     if api is Api.ETCD:
         return partial(_put_with_etcd, leader)
-    client = cluster.client() if api is Api.SDK else cluster.client_through(leader)
-    await client.put(etcd_rpcs.PREFIX + b"warm", "")
-    return partial(_put_with_sdk, client)
+    client = cluster.client_through(leader) if api is Api.PROXIED_SDK else cluster.client()
+    put = partial(_put_with_sdk, client, api)
+    assert await put(b"warm", LONG_TIMEOUT_S) is Outcome.APPLIED
+    return put
 
 
-async def _put_with_sdk(client: SimulatedClient, key: bytes, timeout: float) -> Outcome:
+async def _put_with_sdk(client: SimulatedClient, api: Api, key: bytes, timeout: float) -> Outcome:
     try:
-        await client.put(etcd_rpcs.PREFIX + key, "", timeout=timeout)
+        if api is Api.TRANSACTION:
+            await client.txn([], then=[Put(etcd_rpcs.PREFIX + key, ""), Put(OTHER_SHARD + key, "")], timeout=timeout)
+        else:
+            await client.put(etcd_rpcs.PREFIX + key, "", timeout=timeout)
     except OutcomeUnknown:
         return Outcome.UNKNOWN
     except OstrakaError:
@@ -137,6 +148,18 @@ async def _put_with_sdk(client: SimulatedClient, key: bytes, timeout: float) -> 
 async def _put_with_etcd(host: Host, key: bytes, timeout: float) -> Outcome:
     response = await rpcs.call(host, "/etcdserverpb.KV/Put", etcd.PutRequest(key=key), etcd_rpcs.ANONYMOUS, timeout)
     return Outcome.UNKNOWN if isinstance(response, Error) else Outcome.APPLIED
+
+
+async def _start_writes(cluster: Cluster, writers: list[Writer], timeouts: list[float]) -> list[asyncio.Task[Outcome]]:
+    puts = []
+    for number, (put, timeout) in enumerate(zip(writers, timeouts, strict=True)):
+        puts.append(asyncio.create_task(put(b"%d" % number, timeout)))
+        await cluster.sleep(0.02)  # Each write gets a slot of its own.
+    return puts
+
+
+def _withhold_proposals(leader: Host, shard: int) -> None:
+    leader.up.replicas.groups[shard].replica.leadership._replicate = lambda *arguments: None
 
 
 def _begin_outage(cluster: Cluster, outage: Outage, leader: Host) -> float:

@@ -20,4 +20,11 @@ def name(case: Case) -> str:
 
 @pytest.mark.parametrize("case", CASES, ids=name)
 def test_writes_at_a_replaced_leader_end_soon(case: Case) -> None:
-    replace_the_leader(case, seed=0)
+    replace_the_leader(case, seed=1)
+
+
+@pytest.mark.deep
+@pytest.mark.parametrize("case", CASES, ids=name)
+def test_the_same_holds_for_other_numbers_of_writers_and_other_delays(case: Case) -> None:
+    for seed in (2, 3):
+        replace_the_leader(case, seed)
