@@ -19,7 +19,7 @@ from tests.machine.splitting import split_shard
 from tests.rigs.node.stepped import Cluster
 from tests.shard.script import new_group
 
-SPLIT_TIMEOUT_S = METHODS[SPLIT.path].timeout_s
+SPLIT_TIMEOUT_S = METHODS[SPLIT.path].default_timeout_s
 
 
 class SplitNode(ClusterNode):

@@ -77,7 +77,7 @@ class Dispatcher:
             raise TransportError(errors.invalid(f"the request is not a valid message for {path}").error) from None
         try:
             with acting_as(NODE):
-                response: Message = await self.call(path, request, min(timeout_s, method.timeout_s))
+                response: Message = await self.call(path, request, timeout_s)
         except RequestFailed as failed:
             raise TransportError(failed.reply.error) from None
         return response.SerializeToString()

@@ -45,8 +45,8 @@ class Method:
     """Who may call it on the client port. If it is None, the RPC is served only on the replica connections."""
     handler: Handler
     at: Route
-    timeout_s: float = TIMEOUT_S
-    """The longest time for which it runs, even if its caller would wait longer."""
+    default_timeout_s: float = TIMEOUT_S
+    """The timeout of a request that has no deadline. It does not limit a longer one."""
 
     @property
     def service(self) -> str:
@@ -76,12 +76,12 @@ def _quotas_leader(rpc: Rpc[Any]) -> int:
 
 
 def _row(
-    name: str, audience: Audience, handler: Handler, *, at: Route = _this_node, timeout_s: float = TIMEOUT_S
+    name: str, audience: Audience, handler: Handler, *, at: Route = _this_node, default_timeout_s: float = TIMEOUT_S
 ) -> Method:
     """Describe an RPC of `ostraka.v1`. The types of its messages are taken from its `.proto` declaration."""
     declared = descriptor_pool.Default().FindMethodByName(f"ostraka.v1.{name.replace('/', '.')}")
     types = GetMessageClass(declared.input_type), GetMessageClass(declared.output_type)
-    return Method(f"/ostraka.v1.{name}", *types, audience, handler, at, timeout_s)
+    return Method(f"/ostraka.v1.{name}", *types, audience, handler, at, default_timeout_s)
 
 
 _USERS, _MONITORS, _ADMINS = Audience.USERS, Audience.MONITORS, Audience.ADMINS
@@ -101,7 +101,7 @@ _ROWS: Final = (
         _ADMINS,
         lambda rpc: rpc.control.admin.transfer_leader(rpc.request, rpc.timeout_s),
         at=lambda rpc: rpc.control.admin.group_to_transfer(rpc.request),
-        timeout_s=TRANSFER_TIMEOUT_S,
+        default_timeout_s=TRANSFER_TIMEOUT_S,
     ),
     _row(
         "Cluster/Split",
@@ -143,19 +143,19 @@ _ROWS: Final = (
         "Check/HashRange",
         _BACKUPS,
         lambda rpc: rpc.running.checker.nodes.hash(rpc.request, rpc.timeout_s),
-        timeout_s=CHECK_TIMEOUT_S,
+        default_timeout_s=CHECK_TIMEOUT_S,
     ),
     _row(
         "Check/CompareRange",
         _ADMINS,
         lambda rpc: rpc.running.checker.compare(rpc.request, rpc.timeout_s),
-        timeout_s=CHECK_TIMEOUT_S,
+        default_timeout_s=CHECK_TIMEOUT_S,
     ),
     _row(
         "Check/ScrubReplica",
         _ADMINS,
         lambda rpc: rpc.running.checker.nodes.scrub(rpc.request, rpc.timeout_s),
-        timeout_s=CHECK_TIMEOUT_S,
+        default_timeout_s=CHECK_TIMEOUT_S,
     ),
     _row(
         "Backup/Describe",

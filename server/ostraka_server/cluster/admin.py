@@ -146,6 +146,6 @@ class Admin:
         goal = self._upgrade.goal
         if missing := self._upgrade.missing_without(request.without):
             raise RequestFailed(errors.upgrade_blocked(goal, missing))
-        if not await self._upgrade.finish(self._clock.now() + timeout_s, request.without):
+        if not await self._upgrade.finish(self._clock.now() + TIMEOUT_FRACTION * timeout_s, request.without):
             raise RequestFailed(errors.deadline(surely_not_done=False))
         return pb.FinishUpgradeResponse(feature_level=goal)

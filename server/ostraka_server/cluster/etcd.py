@@ -101,7 +101,7 @@ class EtcdAlarms:
         key = _alarm_key(request.member)
         command = Command(put=PutRequest(key=key)) if request.active else Command(delete=DeleteRequest(key=key))
         try:
-            await self._store.execute(command, self._clock.now() + timeout_s)
+            await self._store.execute(command, self._clock.now() + TIMEOUT_FRACTION * timeout_s)
         except RequestFailed:
             raise RequestFailed(errors.change_not_recorded(surely_not_done=False)) from None
         return SetAlarmResponse(slot=self._system.machine.applied_slot)

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Callable
 from typing import Any
 
 from google.protobuf.message import DecodeError
 
-from ostraka.clock import Clock
+from ostraka.clock import Clock, interruptible
 from ostraka.errors import Status, to_wire
 from ostraka.transport import SHARDS, Response, Transport, TransportError
 from ostraka.transport.identity import OneCluster
@@ -19,7 +21,10 @@ from ostraka_server.gateway.routing import SYSTEM_GROUP
 from ostraka_server.membership.roster import Roster
 
 CHECK_TIMEOUT_S = 1.0
-"""The timeout for checking the leader's cluster ID before a request is forwarded."""
+"""The timeout for checking that the leader responds, and that it belongs to this cluster."""
+
+WATCH_INTERVAL_S = 1.0
+"""How often a node that waits for the response to a forwarded request checks whether the leader has been replaced."""
 
 
 class Forwarder:
@@ -52,20 +57,48 @@ class Forwarder:
         forwarded.MergeFrom(request)
         deadline = self._clock.now() + timeout_s
         try:  # A harmless request first finds out whether the node is frozen, down or in another cluster.
-            checked = OneCluster(self._clients, self._local.groups[SYSTEM_GROUP].cluster)
-            await checked.unary(address, SHARDS.path, b"", min(CHECK_TIMEOUT_S, timeout_s / 2))
+            await self._check(address, min(CHECK_TIMEOUT_S, timeout_s / 2))
         except TransportError as failed:
             reply = errors.connection_lost(leader, surely_not_done=True)
             reply.error.message += f" ({failed.error.message})"
             raise RequestFailed(reply) from None
+
+        interrupt = interruptible()
+        watching = asyncio.create_task(self._watch(group, leader, address, interrupt.fire))
         try:
-            data = await self._clients.unary(address, path, forwarded.SerializeToString(), deadline - self._clock.now())
-            return response_type.FromString(data)
+            async with interrupt:
+                left_s = deadline - self._clock.now()
+                data = await self._clients.unary(address, path, forwarded.SerializeToString(), left_s)
+                return response_type.FromString(data)
         except TransportError as failed:
             raise RequestFailed(Reply(error=_forwarding_error(leader, failed.error))) from None
         except DecodeError:
             why = f"the response from {leader} is not a valid {response_type.DESCRIPTOR.name}"
             raise RequestFailed(Reply(error=to_wire(Status.INTERNAL, why))) from None
+        finally:
+            watching.cancel()
+        raise RequestFailed(errors.connection_lost(leader, surely_not_done=False))
+
+    async def _check(self, address: str, timeout_s: float) -> None:
+        """Raise TransportError unless a node of this cluster responds at an address."""
+        checked = OneCluster(self._clients, self._local.groups[SYSTEM_GROUP].cluster)
+        await checked.unary(address, SHARDS.path, b"", timeout_s)
+
+    async def _watch(self, group: int, leader: str, address: str, abandon: Callable[[], object]) -> None:
+        """Call `abandon` once another node leads the group, and the previous leader does not respond.
+
+        The connection to a frozen node stays open, so the request would otherwise wait for its whole timeout. A
+        previous leader that is running reports the outcome itself.
+        """
+        while True:
+            await self._clock.sleep(WATCH_INTERVAL_S)
+            if self._local.table.leader_of(group) in (leader, None):
+                continue
+            try:
+                await self._check(address, CHECK_TIMEOUT_S)
+            except TransportError:
+                abandon()
+                return
 
 
 def _forwarding_error(leader: str, error: Error) -> Error:

@@ -20,6 +20,7 @@ from ostraka.v1.common_pb2 import ErrorDetail, Reason
 from ostraka.v1.exchange_pb2 import Error
 from ostraka_server.admin.methods import TIMEOUT_S, TRANSFER_TIMEOUT_S
 from ostraka_server.api.v1.services import add_admin_services
+from ostraka_server.cluster.admin import TIMEOUT_FRACTION
 from ostraka_server.disk.directory.data_directory import cluster_id
 from ostraka_server.gateway.routing import Shard, ShardDescriptor
 from ostraka_server.levels import HIGHEST
@@ -109,7 +110,7 @@ def test_upgrade_is_finished_or_rejected_with_the_missing_conditions() -> None:
             code, message, detail = await error_of(stub.FinishUpgrade(pb.FinishUpgradeRequest()))
         assert (code, detail.reason) == (grpc.StatusCode.FAILED_PRECONDITION, Reason.NOT_UPGRADED)
         assert message == "the upgrade to the release of feature level 5 cannot be finished yet: n1 is old; n3 is down"
-        assert node.upgrade.deadlines == [node.clock.now() + TIMEOUT_S] * 2
+        assert node.upgrade.deadlines == [node.clock.now() + TIMEOUT_FRACTION * TIMEOUT_S] * 2
 
     asyncio.run(main())
 

@@ -22,7 +22,7 @@ from ostraka.v1.session_pb2_grpc import add_SessionServicer_to_server
 from ostraka.v1.watch_pb2_grpc import add_WatchServicer_to_server
 from ostraka_server.admin.dispatcher import Dispatcher
 from ostraka_server.admin.methods import METHODS, Method
-from ostraka_server.api.grpc.context import Context, abort, timeout_s
+from ostraka_server.api.grpc.context import Context, abort, seconds_left
 from ostraka_server.api.v1.command_services import (
     KvService,
     LeaseService,
@@ -95,8 +95,10 @@ def add_admin_services(admin: Dispatcher, server: grpc.aio.Server) -> None:
 
 
 async def _serve(admin: Dispatcher, method: Method, request: Message, context: Context) -> Any:
+    left_s = seconds_left(context)
+    timeout_s = method.default_timeout_s if left_s is None else left_s
     try:
-        return await admin.call(method.path, request, timeout_s(context, method.timeout_s))
+        return await admin.call(method.path, request, timeout_s)
     except RequestFailed as failed:
         error = failed.reply.error
     await abort(context, error)

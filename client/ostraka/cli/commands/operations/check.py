@@ -23,8 +23,6 @@ from ostraka.v1.check_pb2 import ComparedReplica
 if TYPE_CHECKING:
     from ostraka.aio import Client
 
-STATUS_TIMEOUT_S = 5.0
-
 SCRUB_SHARE = 0.9
 """The approximate share of its time that the check of a large shard spends on verifying the values."""
 
@@ -93,7 +91,7 @@ async def _run(client: Client, shard: int | None, *, read_values: bool) -> tuple
 
         checks = await check_shards(client, shard, progress, read_values=read_values)
     try:
-        return checks, (await survey(client, lambda: STATUS_TIMEOUT_S)).unfinished_restore()
+        return checks, (await survey(client, lambda: core_of(client).timeout)).unfinished_restore()
     except OstrakaError:  # The comparisons are valid without the nodes' status.
         return checks, ""
 
