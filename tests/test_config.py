@@ -228,6 +228,16 @@ def test_an_invalid_name_is_rejected(value: str) -> None:
     assert "is not a valid name" in config_error(None, None, **FLAGS | {"cluster": value})
 
 
+@pytest.mark.parametrize("value", ["", "3.6", "3.6.0.1", "v3.6.0", "3.6.0-rc.1", "3.06.0", "3.6.x", "3.-6.0"])
+def test_a_reported_version_must_be_three_numbers(value: str) -> None:
+    assert "is not a valid version" in config_error(None, None, **FLAGS | {"etcd.reported_version": value})
+
+
+def test_the_reported_version_can_be_set(file: Path) -> None:
+    config = Config.from_sources(extended(file, '[etcd]\nreported_version = "3.10.0"'), {}, {})
+    assert config.etcd.reported_version == "3.10.0"
+
+
 @pytest.mark.parametrize(
     ("flags", "message"),
     [

@@ -20,6 +20,7 @@
 - data_dir
 - endpoints
 - etcd_progress_notify_ms
+- etcd_reported_version
 - etcd_request_bytes_max
 - etcd_response_bytes_max
 - etcd_root_is_admin

@@ -73,6 +73,15 @@ def parse_zone(raw: object) -> str:
     return "" if raw == "" else parse_name(raw)
 
 
+def parse_version(raw: object) -> str:
+    # Clients parse it as a semantic version, which has no leading zeros, or convert each part to an integer.
+    version = raw.strip() if isinstance(raw, str) else ""
+    check_unquoted(version)
+    if not re.fullmatch(r"\.".join([r"(0|[1-9][0-9]{0,8})"] * 3), version):
+        raise ValueError(f"{raw!r} is not a valid version: use three numbers without leading zeros, such as 3.5.24")
+    return version
+
+
 def parse_directory(raw: object) -> Path:
     if not isinstance(raw, str) or not raw.strip():
         raise ValueError(f"expected the path of a directory, got {raw!r}")

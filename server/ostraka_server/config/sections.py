@@ -6,12 +6,15 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Literal
 
-from ostraka_server.config.parsers import parse_file, parse_keys, parse_name_patterns
+from ostraka_server.config.parsers import parse_file, parse_keys, parse_name_patterns, parse_version
 from ostraka_server.config.settings import About
 
 KiB = 1024
 MiB = 1024 * KiB
 WEEK_MS = 7 * 24 * 3600 * 1000
+
+ETCD_VERSION = "3.6.6"
+"""The release of etcd whose API is served. "The reported version" in api/etcd/DESIGN.md says what depends on it."""
 
 REPLICATION_FACTORS = (1, 3, 5, 7)
 """An even number of voters tolerates no more failures than the odd number below it."""
@@ -523,7 +526,7 @@ class Access:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Etcd:
-    """Limits and timing of etcd's v3 API. They apply only if `listen_etcd` or `listen_etcd_http` is set."""
+    """Settings of etcd's v3 API. They apply only if `listen_etcd` or `listen_etcd_http` is set."""
 
     request_bytes_max: Annotated[
         int,
@@ -553,3 +556,11 @@ class Etcd:
             "turn access control on. Set it only if the cluster serves nothing but etcd's clients."
         ),
     ] = False
+    reported_version: Annotated[
+        str,
+        About(
+            "Version of etcd that this node reports to etcd's clients, as three numbers. Set it if a client rejects "
+            "the default. It does not change which requests are served.",
+            parse=parse_version,
+        ),
+    ] = ETCD_VERSION

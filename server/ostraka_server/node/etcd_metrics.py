@@ -14,6 +14,7 @@ from prometheus_client.core import HistogramMetricFamily as H
 
 from ostraka_server.api.etcd.errors import EtcdError
 from ostraka_server.api.etcd.keyspace import Keyspace
+from ostraka_server.api.etcd.maintenance import quota_bytes
 from ostraka_server.api.grpc.interceptor import MethodStats
 from ostraka_server.hosting.hosted_group import HostedGroup
 from ostraka_server.hosting.replicas import Replicas
@@ -37,12 +38,6 @@ def has_leader(keyspace: Keyspace) -> bool:
         return keyspace.has_leader
     except EtcdError:
         return False
-
-
-def quota_bytes(replica: Replica) -> int:
-    """Return the size of the store at which the disk would reach its reserve, if nothing else were to grow."""
-    reserve = replica.of_node.reserve
-    return replica.hosted.store_bytes + max(0, reserve.free_bytes - reserve.needed_bytes)
 
 
 OF_KEYSPACE: tuple[Metric[Keyspace], ...] = (
@@ -70,7 +65,10 @@ OF_REPLICA: tuple[Metric[Replica], ...] = (
     ),
     Metric(G, "etcd_mvcc_db_total_size_in_bytes", "Size of the shard's store.", lambda r: r.hosted.store_bytes),
     Metric(
-        G, "etcd_server_quota_backend_bytes", "Size of the store plus the free space above the reserve.", quota_bytes
+        G,
+        "etcd_server_quota_backend_bytes",
+        "Size of the store plus the free space above the reserve.",
+        lambda r: quota_bytes(r.hosted.store_bytes, r.of_node.reserve),
     ),
 )
 

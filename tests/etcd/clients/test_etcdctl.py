@@ -83,6 +83,7 @@ def test_members_and_endpoints(etcdctl: Etcdctl, dev_etcd: DevCluster) -> None:
     statuses = [each["Status"] for each in etcdctl.json("endpoint", "status", "--cluster")]
     assert {status["header"]["member_id"] for status in statuses} == members.keys()
     assert [members[status["leader"]] for status in statuses] == [holder, holder]
+    assert {status["version"] for status in statuses} == {"3.6.6"}
     assert [each["health"] for each in etcdctl.json("endpoint", "health", "--cluster")] == [True, True]
     assert etcdctl.words("alarm", "list") == []
     assert etcdctl.run("defrag").returncode == 0

@@ -34,7 +34,14 @@ RENAMED = {
 OMITTED = {"LeaseGrantResponse.error"}
 """The fields that Ostraka never sets."""
 
-NEWER_THAN_THE_CLIENT = {"HashKVResponse.hash_revision"}
+NEWER_THAN_THE_CLIENT = {
+    "HashKVResponse.hash_revision",
+    "SnapshotResponse.version",
+    "StatusResponse.storageVersion",
+    "StatusResponse.dbSizeQuota",
+    "StatusResponse.downgradeInfo",
+}
+"""The fields that etcd 3.6 has added."""
 
 THEIRS = rpc_pb2.DESCRIPTOR.message_types_by_name
 OURS = etcd_pb2.DESCRIPTOR.message_types_by_name
@@ -62,6 +69,21 @@ def disagreements(theirs: Descriptor, ours: Descriptor, visited: set[Descriptor]
 @pytest.mark.parametrize("name", sorted({*RENAMED, *(set(THEIRS) & set(OURS))}))
 def test_the_fields_equal_those_of_the_client(name: str) -> None:
     assert list(disagreements(THEIRS[name], OURS[RENAMED.get(name, name)], set())) == []
+
+
+def test_the_newer_fields_have_the_numbers_and_types_of_etcd_3_6() -> None:
+    expected = {
+        "HashKVResponse.hash_revision": (4, FieldDescriptor.TYPE_INT64),
+        "SnapshotResponse.version": (4, FieldDescriptor.TYPE_STRING),
+        "StatusResponse.storageVersion": (11, FieldDescriptor.TYPE_STRING),
+        "StatusResponse.dbSizeQuota": (12, FieldDescriptor.TYPE_INT64),
+        "StatusResponse.downgradeInfo": (13, FieldDescriptor.TYPE_MESSAGE),
+        "DowngradeInfo.enabled": (1, FieldDescriptor.TYPE_BOOL),
+        "DowngradeInfo.targetVersion": (2, FieldDescriptor.TYPE_STRING),
+    }
+    ours = {f"{name}.{each.name}": (each.number, each.type) for name in OURS for each in OURS[name].fields}
+    assert expected.keys() >= NEWER_THAN_THE_CLIENT
+    assert {name: ours[name] for name in expected} == expected
 
 
 def test_every_message_of_the_data_services_is_compared() -> None:

@@ -119,6 +119,7 @@ def test_aetcd_and_the_json_api_get_a_backup_concurrently(source: Source) -> Non
     blobs = [b64decode(each["blob"]) for each in results]
     assert rows_of(b"".join(blobs)) == rows_of(file.getvalue()) == ROWS
     assert int(results[0]["remaining_bytes"]) == sum(map(len, blobs[1:-1]))
+    assert {each["version"] for each in results} == {"3.6.0"}
 
 
 def test_a_client_that_disappears_leaves_no_file_and_no_backup_time(source: Source) -> None:

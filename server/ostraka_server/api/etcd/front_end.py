@@ -53,10 +53,11 @@ class EtcdApi:
         admin: Dispatcher,
     ) -> None:
         self.keyspace = keyspace
+        self.version = config.etcd.reported_version
         self.members = Members(keyspace, status, board, has_tls=config.tls.cert is not None)
         self.alarms = AlarmService(keyspace, self.members, status, board, admin)
-        self.snapshots = SnapshotService(keyspace, status, admin, config.data_dir)
-        maintenance = MaintenanceService(keyspace, self.members, self.alarms, status, admin)
+        self.snapshots = SnapshotService(keyspace, status, admin, config.data_dir, self.version)
+        maintenance = MaintenanceService(keyspace, self.members, self.alarms, status, admin, self.version)
         auth, accounts = AuthService(guard, self.members), AccountService(keyspace, self.members, guard, admin)
         self.methods = [
             replace(method, run=self.alarms.needing_space(method.run)) if method.path in _STORE_DATA else method

@@ -20,28 +20,43 @@ from ostraka_server.api.etcd.members import Members
 from ostraka_server.api.etcd.serializable import catch_up
 from ostraka_server.calls.call import NODE, acting_as
 from ostraka_server.calls.errors import as_reply
+from ostraka_server.disk.directory.disk_reserve import DiskReserve
 from ostraka_server.status.node_status import NodeStatus
 from ostraka_server.wire import etcd_pb2 as etcd
 from ostraka_server.wire.membership_pb2 import Notice
 
-VERSION: Final = "3.5.24"
-"""The release of etcd whose API is served. "The reported version" in DESIGN.md says what depends on it."""
-
 REVISION_TIMEOUT_S: Final = 1.0
 """How long `Status` waits for another node's replica to report its revision."""
+
+
+def minor_release(version: str) -> str:
+    """Return a version without its patch number, such as 3.6.0. etcd's cluster and storage versions have this form."""
+    return f"{version.rpartition('.')[0]}.0"
+
+
+def quota_bytes(store_bytes: int, reserve: DiskReserve) -> int:
+    """Return the size of a local store at which the disk would reach its reserve, if nothing else were to grow."""
+    return store_bytes + max(0, reserve.free_bytes - reserve.needed_bytes)
 
 
 class MaintenanceService:
     """Implements `etcdserverpb.Maintenance`. Every method also works on a node without a replica of the shard."""
 
     def __init__(
-        self, keyspace: Keyspace, members: Members, alarms: AlarmService, status: NodeStatus, admin: Dispatcher
+        self,
+        keyspace: Keyspace,
+        members: Members,
+        alarms: AlarmService,
+        status: NodeStatus,
+        admin: Dispatcher,
+        version: str,
     ) -> None:
         self._keyspace = keyspace
         self._members = members
         self._alarms = alarms
         self._status = status
         self._admin = admin
+        self._version = version
         self._latest = etcd.ResponseHeader()
 
     async def status(self, request: etcd.Empty, rpc: Rpc) -> etcd.StatusResponse:
@@ -49,15 +64,26 @@ class MaintenanceService:
         header, shard = await self._header(rpc), self._keyspace.shard
         serving, replicas = self._status.serving(), self._members.replicas()
         leader = None if serving is None else serving.replicas.local.table.leader_of(shard)
-        replica = max(replicas.values(), key=lambda each: each.applied_slot, default=Notice())
+
         if serving is not None and (hosted := serving.replicas.hosted.get(shard)) and hosted.group.serves_reads:
             decided, applied = hosted.group.replica.decided_through, hosted.group.machine.applied_slot
             replica = Notice(decided_through=decided, applied_slot=applied, store_bytes=hosted.store_bytes)
+            quota = quota_bytes(replica.store_bytes, serving.replicas.reserve)
+        elif replicas:
+            node, replica = max(replicas.items(), key=lambda each: each[1].applied_slot)
+            quota = replica.store_bytes + self._members.free_bytes(node)
+        else:
+            replica = Notice()
+            quota = 0
+
         return etcd.StatusResponse(
             header=header,
-            version=VERSION,
+            version=self._version,
+            storageVersion=minor_release(self._version),
+            downgradeInfo=etcd.DowngradeInfo(enabled=False),
             dbSize=replica.store_bytes,
             dbSizeInUse=replica.store_bytes,
+            dbSizeQuota=quota,
             leader=member_id(leader) if leader else 0,
             raftIndex=replica.decided_through,
             raftAppliedIndex=replica.applied_slot,

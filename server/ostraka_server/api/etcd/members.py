@@ -62,6 +62,11 @@ class Members:
         notices = ((node.name, self._board.of_replica(node.id, shard)) for node in self.nodes)
         return {name: notice for name, notice in notices if notice is not None}
 
+    def free_bytes(self, name: str) -> int:
+        """Return the free disk space beyond its reserve that a node has last reported, or 0 if that is unknown."""
+        reports = (self._board.of_node(node.id) for node in self.nodes if node.name == name)
+        return next((each.free_bytes for each in reports if each is not None), 0)
+
     def header(self, known: etcd.ResponseHeader | None = None) -> etcd.ResponseHeader:
         """Return a header without sending a request. Its revision is that of `known`, or else 0.
 

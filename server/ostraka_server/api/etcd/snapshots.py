@@ -24,6 +24,7 @@ from ostraka.v1.backup_pb2 import HoldRequest
 from ostraka_server.admin.dispatcher import Dispatcher
 from ostraka_server.api.etcd.errors import EtcdError, from_reply
 from ostraka_server.api.etcd.keyspace import Keyspace, Rpc
+from ostraka_server.api.etcd.maintenance import minor_release
 from ostraka_server.calls.call import NODE, await_reply, current_caller
 from ostraka_server.commands.table import HOLD
 from ostraka_server.gateway.unary import timeout_ms
@@ -51,11 +52,12 @@ log = logging.getLogger("ostraka.etcd")
 class SnapshotService:
     """Implements `etcdserverpb.Maintenance/Snapshot`, between `open` and `close`."""
 
-    def __init__(self, keyspace: Keyspace, status: NodeStatus, admin: Dispatcher, data_dir: Path) -> None:
+    def __init__(self, keyspace: Keyspace, status: NodeStatus, admin: Dispatcher, data_dir: Path, version: str) -> None:
         self._keyspace = keyspace
         self._status = status
         self._admin = admin
         self._directory = data_dir / DIRECTORY
+        self._storage_version = minor_release(version)
         self._is_open = False
         self._turn = asyncio.Lock()
         self._background = Background()
@@ -80,7 +82,9 @@ class SnapshotService:
                     raise from_reply(rejection)
                 (body, sent), start = item, relay.REMAINING_BYTES
                 self._keyspace.gateway.observer.count(caller, b"", len(body))
-                yield etcd.SnapshotResponse(remaining_bytes=int.from_bytes(body[:start]), blob=body[start:])
+                yield etcd.SnapshotResponse(
+                    remaining_bytes=int.from_bytes(body[:start]), blob=body[start:], version=self._storage_version
+                )
                 sent.set()
             if item is not None:
                 raise item

@@ -19,7 +19,7 @@ from ostraka_server.api.etcd.keyspace import EtcdLimits, Keyspace, Rpc
 from ostraka_server.api.grpc.interceptor import RpcStats
 from ostraka_server.api.http.server import HttpServer
 from ostraka_server.api.http.shared_port import SharedHttpServer
-from ostraka_server.config import Address, Config, Limits
+from ostraka_server.config import Address, Config, Etcd, Limits
 from ostraka_server.membership.directory import Directory, NodeRecord
 from ostraka_server.membership.notices import NoticeBoard
 from ostraka_server.membership.roster import Roster
@@ -43,7 +43,9 @@ _CONFIG = Config(
 class JsonNode(GuardedNode):
     """Starts with access control off. The prefix is empty, so the users' grants apply to etcd's keys unchanged."""
 
-    def __init__(self, clock: Clock, limits: Limits | None = None, *, prefix: bytes | None = b"") -> None:
+    def __init__(
+        self, clock: Clock, limits: Limits | None = None, *, prefix: bytes | None = b"", settings: Etcd | None = None
+    ) -> None:
         super().__init__(clock)
         self.set_mode(ACCESS_OFF)
         self.stats = RpcStats()
@@ -58,7 +60,8 @@ class JsonNode(GuardedNode):
         )
         unused: Any = None
         admin = Dispatcher(Parts(status, self.gateway, unused, unused, unused, {}, clock, lambda: None))
-        self.api = EtcdApi(_CONFIG, keyspace, status=status, board=NoticeBoard(clock), guard=self.guard, admin=admin)
+        config = replace(_CONFIG, etcd=settings or Etcd())
+        self.api = EtcdApi(config, keyspace, status=status, board=NoticeBoard(clock), guard=self.guard, admin=admin)
         self.server = self._new_server()
 
     def connect(self, host: str = "127.0.0.1", **extra: object) -> Client:

@@ -15,7 +15,7 @@ from ostraka_server.access.permissions import METHODS, Audience
 from ostraka_server.api.etcd.http.gateway import PREFIXES
 from ostraka_server.api.etcd.keyspace import Rpc
 from ostraka_server.calls.call import NODE, current_caller
-from ostraka_server.config import Limits
+from ostraka_server.config import Etcd, Limits
 from ostraka_server.gateway.feeds.feed import LINGER_S
 from ostraka_server.wire import etcd_pb2 as etcd
 from tests.access.guarded_node import token_of
@@ -28,13 +28,27 @@ WATCH = {"create_request": KEY}
 PUT = "/etcdserverpb.KV/Put"
 
 
+@pytest.mark.parametrize(
+    ("settings", "version", "minor"),
+    [(Etcd(), "3.6.6", "3.6.0"), (Etcd(reported_version="3.5.24"), "3.5.24", "3.5.0")],
+)
+@virtual_time
+async def test_the_status_and_the_version_page_report_the_configured_version(
+    clock: VirtualClock, settings: Etcd, version: str, minor: str
+) -> None:
+    client = JsonNode(clock, settings=settings).connect()
+    assert (await client.get("/version")).json == {"etcdserver": version, "etcdcluster": minor, "storage": minor}
+    status = (await client.post("/v3/maintenance/status", {})).json
+    assert (status["version"], status["storageVersion"], status["downgradeInfo"]) == (version, minor, {})
+
+
 @virtual_time
 async def test_one_connection_serves_every_prefix_and_the_pages(clock: VirtualClock) -> None:
     client = JsonNode(clock).connect()
     assert (await client.post("/v3/kv/put", KEY | {"value": "dg=="})).status == 200
     for prefix in PREFIXES:
         assert (await client.post(f"{prefix}kv/range?x=1", KEY)).json["kvs"][0]["value"] == "dg=="
-    assert (await client.get("/version")).json == {"etcdserver": "3.5.24", "etcdcluster": "3.5.0"}
+    assert (await client.get("/version")).status == 200
     assert (await client.get("/health")).json == {"health": "true", "reason": ""}
     assert (await client.get("/v2/keys")).status == 404
     wrong = await client.get("/v3/kv/put")

@@ -14,7 +14,7 @@ from ostraka_server.access.guard import Guard
 from ostraka_server.api.etcd.errors import EtcdError, Known, from_reply
 from ostraka_server.api.etcd.front_end import EtcdApi
 from ostraka_server.api.etcd.keyspace import Rpc
-from ostraka_server.api.etcd.maintenance import VERSION
+from ostraka_server.api.etcd.maintenance import minor_release
 from ostraka_server.api.http.server import JSON, Page
 from ostraka_server.calls.call import NODE, acting_as
 from ostraka_server.calls.conditions import is_overloaded
@@ -37,7 +37,7 @@ class Probes:
         self._keyspace, self._alarms, self._guard = api.keyspace, api.alarms, guard
         self._reads: dict[bool, asyncio.Task[EtcdError | None]] = {}
         """The latest read, by whether it is serializable."""
-        self.pages: dict[str, Handler] = {"/version": _version, "/health": self._health}
+        self.pages: dict[str, Handler] = {"/version": partial(_version, api.version), "/health": self._health}
         self._add("/livez", {"serializable_read": self._local_read})
         self._add(
             "/readyz",
@@ -116,8 +116,9 @@ def json_page(status: HTTPStatus, document: object) -> Page:
     return Page(status, JSON, json.dumps(document, separators=(",", ":")).encode())
 
 
-async def _version(query: Query) -> Page:
-    return json_page(HTTPStatus.OK, {"etcdserver": VERSION, "etcdcluster": f"{VERSION.rpartition('.')[0]}.0"})
+async def _version(version: str, query: Query) -> Page:
+    minor = minor_release(version)
+    return json_page(HTTPStatus.OK, {"etcdserver": version, "etcdcluster": minor, "storage": minor})
 
 
 async def _no_problem() -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 import pytest
@@ -18,6 +19,7 @@ from tests.simulation.stack.simulator.host import Host
 
 pytestmark = pytest.mark.simulation
 
+GiB = 1 << 30
 FOUR_NODES: dict[str, Any] = {"size": 4, "placement": Placement(replicas=3), "etcd": True}
 PUT = etcd.PutRequest(key=b"k", value=b"v")
 
@@ -47,6 +49,26 @@ def test_a_node_reports_the_remedy_until_the_api_is_enabled() -> None:
         assert isinstance(await etcd_call(host, "KV/Put", PUT), etcd.PutResponse)
 
     run(scenario, size=1, etcd=True)
+
+
+def test_the_quota_is_the_size_at_which_the_described_replica_reaches_the_reserve() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        _, shard = await enable(cluster)
+        far = outsider(cluster, shard)
+        await etcd_call(far, "KV/Put", PUT)
+        for host in cluster.nodes:
+            reserve = host.up.replicas.reserve
+            reserve._free = partial(int, reserve.needed_bytes + host.number * GiB)
+        await cluster.sleep(3.0)
+
+        free_gib = {}
+        for host in cluster.nodes:
+            found = await status(host)
+            free_gib[host.number] = round((found.dbSizeQuota - found.dbSize) / GiB)
+        assert free_gib.pop(far.number) in free_gib.values()
+        assert free_gib == {host.number: host.number for host in cluster.voters(shard)}
+
+    run(scenario, **FOUR_NODES)
 
 
 @pytest.mark.deep
