@@ -33,6 +33,7 @@ from ostraka._calls.retry_queue import RetryQueue
 from ostraka._calls.scan import PAGE_KEYS
 from ostraka._calls.write_buffer import WriteBuffer
 from ostraka._client import enclosing
+from ostraka._client.cores import Cores
 from ostraka._client.read_set import Reader, ReadSet
 from ostraka._client.transactional import check_not_generator, is_interruption
 from ostraka._codec import Bytes, Duration, Fence, Leased, as_bytes, key_or_range, key_range, next_key
@@ -71,6 +72,8 @@ _NEVER_RETRIED: Final = (JobLost, Fenced, LockError, ServerFault)
 
 class _Store(Reader, Protocol):
     """The methods of `ostraka.aio.Client` that a transaction calls."""
+
+    _cores: Cores
 
     def _reservation(self, timeout: float | None) -> Reservation: ...
 
@@ -500,11 +503,15 @@ class Transaction:
         if error is reads.outage:
             reads.has_unconfirmed = False
 
+        return error is not self._outcome and await self._is_outdated()
+
+    async def _is_outdated(self) -> bool:
+        """Return whether the function will run again because of its reads so far. Raises as `_must_retry` does."""
         if self._outcome is None:
             return not await self.holds()
         if isinstance(self._outcome, bool):
             return not self._outcome
-        if error is self._outcome or not reads.has_unconfirmed:
+        if not self._reads.has_unconfirmed:
             return False
 
         # The function's own commit has failed without validating the reads, and may have been applied.
@@ -513,8 +520,9 @@ class Transaction:
                 return False
         raise self._outcome
 
-    async def _confirm_reads(self) -> None:
-        if self._reads.has_unconfirmed and not await self.holds():
+    async def _validate_reads(self) -> None:
+        """Validate the reads before a call that another run could not undo. Raises Aborted if they are outdated."""
+        if await self._client._cores.run_from_any_loop(self._is_outdated()):
             raise Aborted("a key that the transaction read has changed: let this error leave the transaction function")
 
     def _is_lone_unconfirmed_read(self) -> bool:

@@ -15,12 +15,12 @@ from typing import Any, Self
 from ostraka._blocking.generated.queue import JobMethods, QueueMethods
 from ostraka._blocking.locks import _block_exit, _Resource
 from ostraka._blocking.worker_threads import HandlerThreads
-from ostraka._client.enclosing import outside_transactions
+from ostraka._client.enclosing import outside_transactions, running_functions
 from ostraka._codec import Bytes, Duration, Fence, delay_of
 from ostraka.errors import ClientClosed
 from ostraka.recipes import queue as aio
 from ostraka.recipes.queue import puts as queue_puts
-from ostraka.recipes.queue.moves import Ending
+from ostraka.recipes.queue.moves import UNUSED, Ending
 from ostraka.recipes.queue.worker import SHUTDOWN_TIMEOUT_S, Handler, Settings, Worker, routes_of
 
 __all__ = ["Job", "Queue"]
@@ -49,6 +49,8 @@ class Job(JobMethods, _Resource[aio.Job]):
             error: The reason, which is stored as the job's last error. Available since 0.4.
 
         Raises:
+            Aborted: The enclosing transaction function has outdated reads. It runs again, and still holds the job.
+                The job also stays claimed if the validation of those reads raises another error.
             Retryable, OutcomeUnknown: The cluster was unavailable. The claim is no longer renewed, and expires.
             NotUpgraded: `delay` was passed, and a node runs a release before 0.4. The claim expires in this case too.
         """
@@ -86,7 +88,9 @@ class Job(JobMethods, _Resource[aio.Job]):
         try:
             self._portal.complete(self._inner._end(ending))
         except BaseException:
-            self._portal.start(self._inner._end(ending))  # A second release has no effect.
+            if not self._inner._is_kept():
+                # A second release has no effect. It cannot wait for a validation, because the function is ending.
+                self._portal.start(self._inner._release_unless_revoked(UNUSED if running_functions() else ending))
             raise
 
     @property
@@ -143,11 +147,18 @@ class Job(JobMethods, _Resource[aio.Job]):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        claim = self._inner._claim
         try:
-            if not self._inner._claim.is_finished:
+            if not claim.is_finished:
                 self._portal.run(self._inner._leave(error))
+                claim.renew_while_referenced()  # A transaction may still need the job.
         except BaseException as failure:
-            self._portal.start(self._inner._release(Ending.of(failure if error is None else error)))
+            if self._inner._is_kept():
+                claim.renew_while_referenced()
+            else:
+                # In a transaction function, the block's exception may follow from reads that were not validated.
+                reason = failure if error is None or running_functions() else error
+                self._portal.start(self._inner._release(Ending.of(reason)))
             if error is None or not isinstance(failure, ClientClosed):  # Closing the client has released the job.
                 raise
 

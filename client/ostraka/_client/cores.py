@@ -14,10 +14,10 @@ from __future__ import annotations
 
 import asyncio
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Coroutine, Iterator
 from concurrent.futures import Future
 from contextlib import suppress
-from typing import Final
+from typing import Any, Final, TypeVar
 
 from ostraka._calls.writer import CLOSE_TIMEOUT_S
 from ostraka._client import loops
@@ -27,6 +27,8 @@ from ostraka._shared.waiting import within
 
 OTHER_LOOP_WAIT_S: Final = 6 * CLOSE_TIMEOUT_S
 """The time for which `close` waits for the loops of other threads. One of them may be waiting for the caller."""
+
+Result = TypeVar("Result")
 
 _closing: Final = Background()
 
@@ -57,6 +59,13 @@ class Cores:
         if loop is None or self.is_pinned:
             return self.latest
         return self._core_of(loop) or self._bind(loop)
+
+    async def run_from_any_loop(self, call: Coroutine[Any, Any, Result]) -> Result:
+        """Await a call of this client. If the client is pinned to another event loop, the call runs there."""
+        loop = self.latest.caller.loop if self.is_pinned else None
+        if loop is None or loop is asyncio.get_running_loop():
+            return await call
+        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(call, loop))
 
     async def leave_loop(self) -> None:
         """Make the core of the running loop idle, because that loop is shutting down."""

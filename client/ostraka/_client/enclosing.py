@@ -18,9 +18,11 @@ class RunningAcks(Protocol[Job]):
     """The acknowledgements of an enclosing transaction. The queue's `Acks` implements and documents these members."""
 
     separate: dict[Job, TxnResult]
+    kept: set[Job]
 
     def accepts(self, job: Job) -> bool: ...
     def add(self, job: Job, operations: Sequence[Operation[Any]]) -> TxnResult: ...
+    def keep(self, job: Job) -> None: ...
     def note_separate(self, job: Job, result: TxnResult) -> None: ...
 
 
@@ -28,6 +30,7 @@ class Transaction(Protocol):
     """The state of `ostraka.transactions.Transaction` that this module reads."""
 
     _is_active: bool
+    _owns_reservation: bool
     _outcome: bool | Exception | None
 
     @property
@@ -35,7 +38,7 @@ class Transaction(Protocol):
     @property
     def _acks(self) -> RunningAcks[Any]: ...
 
-    async def _confirm_reads(self) -> None: ...
+    async def _validate_reads(self) -> None: ...
 
 
 _enclosing: Final = ContextVar[tuple["weakref.ref[Transaction]", ...]]("ostraka_transactions", default=())
@@ -59,14 +62,27 @@ def running_acks() -> list[RunningAcks[Any]]:
     return [each._acks for each in _active() if each._outcome is not True] if _enclosing.get() else []
 
 
-async def confirm_reads(client: object) -> None:
-    """Validate the unconfirmed reads of a client's enclosing transaction, before a call that a retry cannot repeat.
+def running_functions() -> list[Transaction]:
+    """Return the transaction of each enclosing function, of any client. Only its runs share a reservation."""
+    return [each for each in _active() if not each._owns_reservation]
+
+
+async def validate_reads(job: object) -> None:
+    """Validate the reads of each enclosing function, before a job is ended. If that raises, the run keeps the job.
 
     Raises Aborted if they are outdated. The transaction function then runs again.
     """
-    for each in _active():
-        if each._client is client and each._outcome is None:
-            await each._confirm_reads()
+    for each in running_functions():
+        try:
+            await each._validate_reads()
+        except Exception:
+            each._acks.keep(job)
+            raise
+
+
+def is_kept(job: object) -> bool:
+    """Return whether `validate_reads` has failed for a job in the current run of an enclosing function."""
+    return any(job in each._acks.kept for each in running_functions())
 
 
 @contextmanager

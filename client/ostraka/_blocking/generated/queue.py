@@ -37,6 +37,7 @@ class JobMethods(Wrapper[aio.Job]):
             The results of `operations`.
 
         Raises:
+            Aborted: The enclosing transaction function has outdated reads. It runs again, and still holds the job.
             JobLost: The claim has expired. The job was not acknowledged, and the operations were not executed.
             Retryable: The cluster was unavailable, and the job was not acknowledged.
             OutcomeUnknown: No response arrived in time. The job may have been acknowledged, with the operations.

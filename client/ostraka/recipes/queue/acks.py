@@ -1,4 +1,4 @@
-"""Acknowledges jobs in the commit of a `Transaction`. Invariants 14 to 17 of DESIGN.md apply."""
+"""Acknowledges jobs in the commit of a `Transaction`. Invariants 14 to 17 and 19 of DESIGN.md apply."""
 
 from __future__ import annotations
 
@@ -38,26 +38,37 @@ class Acks:
         """False once the commit has begun."""
         self.separate: dict[Job, TxnResult] = {}
         """The results of the calls of `Job.ack` that could not join this run or an earlier one."""
+        self.kept: set[Job] = set()
+        """The jobs that this run has tried to end, but could not because the validation of its reads has failed."""
         self._has_writes = False
         self._unreported: list[str] = []
         """The names of the jobs in `separate` for which no warning has been logged."""
         self._marked: dict[Job, None] = {}
         """The jobs whose `ack_was_tried` this run or an earlier one has set."""
         self._taken: dict[Job, asyncio.AbstractEventLoop] = {}
-        """The jobs in `jobs` that this run has taken itself, each with its event loop."""
+        """The jobs in `jobs` or `kept` that this run has taken itself, each with its event loop."""
 
     def add(self, job: Job, operations: Sequence[Operation[Any]] = ()) -> TxnResult:
         """Make the commit acknowledge a job, and return a placeholder for the result. Raises JobLost, RuntimeError."""
         self.jobs.setdefault(job, []).extend(operations)
         job._check_can_ack()  # This comes second, so that the commit fails too if the caller catches the error.
 
+        self._track(job)
+        return TxnResult(0, True, _NoResultsYet() if operations else (), tuple(operations))
+
+    def keep(self, job: Job) -> None:
+        """Leave a job to the next run. If there is none, it is treated like a job whose commit has failed."""
+        self.kept.add(job)
+        self._track(job)
+
+    def _track(self, job: Job) -> None:
+        """Apply invariants 15 and 17 to a job."""
         job._has_joined = True
         if (loop := job._taken_in.get(weakref.ref(self))) is not None:
             self._taken[job] = loop
         if not job._claim.ack_was_tried:
             self._marked[job] = None
             _mark(job)
-        return TxnResult(0, True, _NoResultsYet() if operations else (), tuple(operations))
 
     def accepts(self, job: Job) -> bool:
         """Return whether a call of `Job.ack` becomes part of the commit (invariant 16)."""
@@ -143,9 +154,12 @@ class Acks:
         if any(job.lost for job in self.jobs):  # The conflict may have been found without a commit.
             self._check_claims(await self._client.get_many(key + CLAIM for key in self.keys()))
 
-        for job in self._taken:
-            with suppress(OstrakaError):  # The claim then expires.
-                await job._release(UNUSED)
+        for job, loop in self._taken.items():
+            if loop is asyncio.get_running_loop():
+                with suppress(OstrakaError):  # The claim then expires.
+                    await job._release(UNUSED)
+            else:
+                _release_soon(job, loop, UNUSED)
 
     def continue_from(self, previous: Acks) -> None:
         """Take over from the run that has conflicted. This run decides again which jobs to acknowledge."""
@@ -162,8 +176,13 @@ class Acks:
 
         while self._taken:
             job, loop = self._taken.popitem()
-            with suppress(RuntimeError):  # The loop has been closed, so the claim expires.
-                loop.call_soon_threadsafe(job._claim.release, Ending.of(job._claim.ack_error))
+            _release_soon(job, loop, Ending.of(job._claim.ack_error))
+
+
+def _release_soon(job: Job, loop: asyncio.AbstractEventLoop, ending: Ending) -> None:
+    """Start to release a job on its event loop, from any thread."""
+    with suppress(RuntimeError):  # The loop has been closed, so the claim expires.
+        loop.call_soon_threadsafe(job._claim.release, ending)
 
 
 def _mark(job: Job) -> None:

@@ -98,9 +98,14 @@ class Claim:
                 leasing.begin(claim._mover.put_back(claim.job, CLOSED))
             report()
 
-        self.held.in_use = lambda: reference() is not None
+        self.renew_while_referenced()
         self.held.on_lost = on_lost
         self._keeper.keep(self.held)
+
+    def renew_while_referenced(self) -> None:
+        """Let the renewals end with the last reference to the claim, and not with a `with` block."""
+        reference = weakref.ref(self)
+        self.held.in_use = lambda: reference() is not None
 
     async def ack(
         self,

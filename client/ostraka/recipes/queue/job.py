@@ -8,7 +8,8 @@ from types import TracebackType
 from typing import Any, Self
 
 from ostraka._client.base import core_of
-from ostraka._client.enclosing import confirm_reads, running_acks
+from ostraka._client.enclosing import is_kept, running_acks, validate_reads
+from ostraka._client.transactional import is_interruption
 from ostraka._codec import Duration, delay_of
 from ostraka._leases.lease import logging_failure
 from ostraka._shared.background import shielded
@@ -115,6 +116,7 @@ class Job:
             The results of `operations`.
 
         Raises:
+            Aborted: The enclosing transaction function has outdated reads. It runs again, and still holds the job.
             JobLost: The claim has expired. The job was not acknowledged, and the operations were not executed.
             Retryable: The cluster was unavailable, and the job was not acknowledged.
             OutcomeUnknown: No response arrived in time. The job may have been acknowledged, with the operations.
@@ -130,8 +132,13 @@ class Job:
             if acks.accepts(self):
                 return acks.add(self, operations)
 
-        if running and operations:  # Another run of the function could not repeat this call.
-            await confirm_reads(self._claim._mover.client)
+        try:
+            await self._validate_reads()
+        except asyncio.CancelledError:
+            self._claim.ack_was_tried = True  # The job's block must not acknowledge it without the operations.
+            raise
+        self._check_not_revoked()  # The worker may have taken the job away during the validation.
+
         done = await self._claim.ack(operations, timeout)
         for acks in running:
             acks.note_separate(self, done)
@@ -148,6 +155,8 @@ class Job:
             error: The reason, which is stored as the job's last error. Available since 0.4.
 
         Raises:
+            Aborted: The enclosing transaction function has outdated reads. It runs again, and still holds the job.
+                The job also stays claimed if the validation of those reads raises another error.
             Retryable, OutcomeUnknown: The cluster was unavailable. The claim is no longer renewed, and expires.
             NotUpgraded: `delay` was passed, and a node runs a release before 0.4. The claim expires in this case too.
         """
@@ -206,10 +215,31 @@ class Job:
                 "for example with asyncio.run_coroutine_threadsafe"
             )
 
+    async def _validate_reads(self) -> None:
+        """Validate the reads of the enclosing transaction functions, before the program ends the job (invariant 19)."""
+        if not (self._claim.is_finished or self._claim.is_inherited):
+            await validate_reads(self)
+
+    def _is_kept(self) -> bool:
+        """Return whether a failed validation has left the job to the next run, so that no cleanup may release it."""
+        return not self._claim.is_finished and is_kept(self)
+
     async def _end(self, ending: Ending) -> None:
         """Release the job at the request of the program, unless the job was taken away from it."""
+        if self._revocation:
+            return
+
+        self._check_loop()
+        try:
+            await self._validate_reads()
+        except asyncio.CancelledError:
+            if not self._revocation:
+                self._claim.release(UNUSED)  # The release continues, but its reason has not been validated.
+            raise
+        await self._release_unless_revoked(ending)
+
+    async def _release_unless_revoked(self, ending: Ending) -> None:
         if not self._revocation:
-            self._check_loop()
             await self._release(ending)
 
     async def _release(self, ending: Ending = UNUSED) -> None:
@@ -227,10 +257,23 @@ class Job:
         joins_again = self._has_joined and any(acks.accepts(self) for acks in running_acks())
         if error is not None or (claim.ack_was_tried and not joins_again):
             with logging_failure(unless=False, what=claim.name):
-                await self._release(Ending.of(claim.ack_error if error is None else error))
+                await self._release_after_block(error)
             return
         try:
             await self.ack()
         except BaseException as failure:
-            claim.release(Ending.of(failure))
+            if not self._is_kept():
+                claim.release(Ending.of(failure))
             raise
+
+    async def _release_after_block(self, error: BaseException | None) -> None:
+        ending = Ending.of(self._claim.ack_error if error is None else error)
+        if error is not None and is_interruption(error):  # It does not follow from any read, and no run follows it.
+            await self._release(ending)
+            return
+
+        try:
+            await self._end(ending)
+        except Exception:
+            if not self._is_kept():  # Otherwise the end of the function repeats the validation, and reports its error.
+                raise
