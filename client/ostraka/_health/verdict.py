@@ -47,6 +47,9 @@ _NEEDS_MAJORITY = "Get a majority of the voters working, or run `ostraka recover
 _AWAIT_VERIFICATION = "Check again when the nodes have verified their data."
 _SEE_PLACEMENT = "`ostraka placement` shows the progress of the repair, or what blocks it."
 
+_REASONS_FOR_NOT_READY = frozenset(("verifying", "disk_hung"))
+"""The kinds of problem that keep a node from being ready. The node's own message then replaces the general one."""
+
 _REMEDIES = {
     "denied": "Use credentials that every node accepts.",
     "down": "Start it, or run `ostraka node replace` after a permanent loss.",
@@ -91,10 +94,9 @@ class Survey:
         leaders = self.leaders()
         shards = sorted(leaders.keys() - {SYSTEM_GROUP})
         leaderless = [shard for shard in shards if not leaders[shard]]
-        node_problems = list(self._node_problems())
         problems = [
             *self._reported(warning=False),
-            *node_problems,
+            *self._node_problems(),
             *self._voter_problems(),
             *self._divergence_problems(),
         ]
@@ -109,7 +111,8 @@ class Survey:
             if shards
             else "no shard is being served"
         )
-        node_summary = f"{len(self.nodes) - len(node_problems)} of {counted(len(self.nodes), 'node')} ready"
+        ready = sum(state == "ready" for _, state, _ in self._findings())
+        node_summary = f"{ready} of {counted(len(self.nodes), 'node')} ready"
         summary = f"{node_summary}{self._voter_summary()}, {shard_summary}"
         if restoring := self.unfinished_restore():
             problems.append(
@@ -186,7 +189,7 @@ class Survey:
             yield f"Under-replicated with {lack}: {groups_named(shards)}. {_SEE_PLACEMENT}"
 
     def _findings(self) -> Iterator[tuple[str, str, str]]:
-        """Yield each node's name and state, and a description of its problem, which is empty if it has none."""
+        """Yield each node's name and state, and a description of its problem, which is empty if none is needed."""
         copying = {name for name, node in by_name(self.report).items() if is_copying(node, self.report)}
         # If the node that listed the members is cut off, the ready nodes that it cannot reach are not at fault.
         lister = next((each.response for each in self.nodes if each.node == self.members.header.node), None)
@@ -200,6 +203,8 @@ class Survey:
                 yield node, "down", f"does not respond at {address}: {status.why.rstrip('.')}"
             elif self._is_wrong_node(entry):
                 yield node, "wrong node", f"is not at {address}: another node or another cluster responds there"
+            elif not status.ready and any(each.kind in _REASONS_FOR_NOT_READY for each in status.problems):
+                yield node, "not ready", ""
             elif not status.ready:
                 page = f"/readyz at {member.http_address}" if member.http_address else "its /readyz endpoint"
                 cause = ", because it is copying data" if node in copying else f"; {page} gives the reason"

@@ -71,6 +71,15 @@ def test_a_full_disk_makes_the_cluster_degraded_and_shows_in_the_table(ostraka, 
     assert b"n2    n2:1     disk full" in ostraka("status").out
 
 
+@pytest.mark.parametrize(("kind", "lines"), [("verifying", 1), ("disk_hung", 1), ("disk_full", 2)])
+def test_a_node_that_reports_why_it_is_not_ready_is_listed_once(ostraka, client, kind, lines):
+    client.statuses["n2:1"].ready = False
+    client.statuses["n2:1"].problems.add(kind=kind, message="n2 has a problem.")
+    summary, *problems = ostraka("health").out.decode().splitlines()
+    assert summary == "degraded: 2 of 3 nodes ready, 2 of 2 shards with a leader"
+    assert (problems[0], len(problems)) == ("  - n2 has a problem.", lines)
+
+
 FAULTS: list[tuple[Callable[[FakeClient], object], int, str]] = [
     (lambda c: c.statuses.pop("n3:1"), 7, "n3 does not respond at n3:1: connection refused"),
     (lambda c: setattr(c.statuses["n2:1"], "ready", False), 7, "n2 is not ready"),
