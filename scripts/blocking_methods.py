@@ -29,7 +29,10 @@ WAITS: Final = Body("return self._call(lambda inner: inner.{name}({arguments}))"
 SHORT: Final = Body("return self._call(lambda inner: inner.{name}({arguments}), is_short=True)")
 """Runs a coroutine that meets the conditions of `DirectCalls.step`, so that a lone call does its own I/O."""
 
-SHORT_IF_ATOMIC: Final = Body("return self._call(lambda inner: inner.{name}({arguments}), is_short=atomic)")
+SHORT_IF_ATOMIC: Final = Body("""
+    with nullcontext() if atomic else awaiting_partial_write():
+        return self._call(lambda inner: inner.{name}({arguments}), is_short=atomic)
+""")
 """Runs a call that is one request by default, and any number of requests with `atomic=False`."""
 
 CANCELS: Final = Body("self._call_soon(self._inner.{name})")
@@ -76,6 +79,7 @@ CONSTRUCTS: Final = Body("""
 """)
 
 IMPORTS: Final = """
+from contextlib import nullcontext
 from typing import TypeVar, cast
 
 from ostraka import aio, locks
@@ -83,6 +87,7 @@ from ostraka._blocking.locks import in_a_thread
 from ostraka._blocking.loop_thread import Portal
 from ostraka._blocking.node_changes import ChangeWaiter
 from ostraka._blocking.wrapping import Once, Wrapper
+from ostraka._calls.bulk import awaiting_partial_write
 """
 """The imports that the classes and bodies need. Each generated module keeps only those that it uses."""
 

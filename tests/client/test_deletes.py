@@ -5,7 +5,9 @@ import dataclasses
 import inspect
 import subprocess
 import sys
+import threading
 import warnings
+from contextlib import nullcontext
 from unittest.mock import patch
 
 import pytest
@@ -111,6 +113,62 @@ async def test_a_paged_delete_that_loses_its_lock_stops_and_tells_the_truth(cloc
         with patch.object(client, "_delete", side_effect=delete_page) as spy, pytest.raises(raised, match=message):
             await client.delete(prefix="", atomic=False, fence=lock.fence)
         assert len(await contents(client)) == 5 - 2 * pages
+
+
+@virtual_time
+async def test_a_cancelled_paged_delete_reports_its_count(clock, small_pages):
+    async def delete_page(*arguments):
+        if spy.call_count > 1:
+            deleting.cancel()
+        return await original(*arguments)
+
+    async with over_shards(clock) as client:
+        await client.put_many(dict.fromkeys("abcde", ""))
+        original = client._delete
+        with patch.object(client, "_delete", side_effect=delete_page) as spy:
+            deleting = asyncio.create_task(client.delete(prefix="", atomic=False))
+            with pytest.raises(asyncio.CancelledError) as raised:
+                await deleting
+        assert raised.value.__notes__ == ["delete has removed at least 2 of its keys."]
+
+
+@pytest.mark.parametrize(
+    ("kind", "source"), [(KeyboardInterrupt, "a signal"), (TimeoutError, "a signal"), (LookupError, "the call")]
+)
+def test_an_interrupted_paged_delete_reports_its_count_once(client, small_pages, kind, source):
+    has_second_page = threading.Event()
+
+    async def delete_page(*arguments):
+        if spy.call_count == 1:
+            return await original(*arguments)
+        if source == "the call":
+            raise kind
+        has_second_page.set()
+        return await asyncio.Event().wait()
+
+    def interrupt():
+        has_second_page.wait()
+        raise kind
+
+    original = client._inner._delete
+    interrupted = patch("ostraka._blocking.call.new_signal", return_value=(interrupt, lambda: None))
+    with (
+        patch.object(client._inner, "_delete", side_effect=delete_page) as spy,
+        nullcontext() if source == "the call" else interrupted,
+        pytest.raises(kind) as raised,
+    ):
+        client.delete(prefix="", atomic=False)
+    assert raised.value.__notes__ == ["delete has removed at least 2 of its keys."]
+
+
+def test_an_interrupted_delete_many_reports_its_count(client):
+    def keys():
+        yield "a"
+        raise KeyboardInterrupt
+
+    with patch.object(bulk, "WINDOW_KEYS", 1), pytest.raises(KeyboardInterrupt) as raised:
+        client.delete_many(keys())
+    assert raised.value.__notes__ == ["delete_many has deleted at least 1 of its keys."]
 
 
 @virtual_time

@@ -10,6 +10,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
 from types import TracebackType
 from typing import Any, Final, Generic, Self, TypeAlias, TypeVar, cast
 
@@ -153,6 +155,7 @@ class PartialWrite:
     """Counts the keys that a call has changed if it is not atomic.
 
     An error that leaves its `with` block is changed so that it never claims that nothing was written if something was.
+    Any other exception, including a cancellation or an interruption, gets a note with the count.
     """
 
     def __init__(self, progress: str) -> None:
@@ -165,18 +168,48 @@ class PartialWrite:
         """Count further keys that have been put or deleted."""
         self.changed += keys
 
+    def note_on(self, error: BaseException) -> None:
+        """Add the count to an exception, unless it is 0 or the exception already has it."""
+        note = f"{self._describe()}."
+        if self.changed and note not in getattr(error, "__notes__", ()):
+            error.add_note(note)
+
+    def _describe(self) -> str:
+        return f"{self._progress} at least {self.changed:,} of its keys"
+
     def __enter__(self) -> Self:
+        if (awaited := _awaited.get()) is not None:
+            awaited.append(self)
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        if not self.changed or not isinstance(error, Exception):
-            return
-        progress = f"{self._progress} at least {self.changed:,} of its keys"
-        if isinstance(error, OstrakaError):
-            raise _PartlyApplied(f"{progress}; then {error.what}: {error.why}") from error
-        error.add_note(f"{progress}.")
+        if self.changed and isinstance(error, OstrakaError):
+            raise _PartlyApplied(f"{self._describe()}; then {error.what}: {error.why}") from error
+        if error is not None:
+            self.note_on(error)
+
+
+_awaited: Final = ContextVar[list[PartialWrite] | None]("ostraka_partial_writes", default=None)
+"""Collects the partial writes of the blocking call whose task has copied this context."""
+
+
+@contextmanager
+def awaiting_partial_write() -> Iterator[None]:
+    """Add the count of a `PartialWrite` on the loop thread to an exception that interrupts the waiting thread."""
+    awaited: list[PartialWrite] = []
+    before = _awaited.set(awaited)
+    try:
+        yield
+    except OstrakaError:
+        raise  # Its message has the count.
+    except BaseException as error:
+        for each in awaited.copy():
+            each.note_on(error)
+        raise
+    finally:
+        _awaited.reset(before)
 
 
 class BulkWrite(PartialWrite, Generic[Entry]):

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
+import signal
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -85,6 +87,25 @@ def test_an_early_stop_reports_what_was_deleted(ostraka: Runner, client: Limited
     client.after_delete = lambda: client.failures.append(error)
     outcome = ostraka("del", "--prefix", "k/", "--paged")
     assert (outcome.code, outcome.out, len(client.rows)) == (code, b"", 14)
+    assert b"Stopped after deleting at least 8 keys" in outcome.err
+
+
+def test_a_real_interrupt_reports_what_was_deleted(ostraka: Runner, client: LimitedClient, monkeypatch) -> None:
+    async def delete_page(*arguments, **options):
+        if len(client.rows) < 22:
+            signal.raise_signal(signal.SIGINT)
+            await asyncio.Event().wait()
+        return await original(*arguments, **options)
+
+    fill(client, [1] * 20)
+    original = client.delete
+    monkeypatch.setattr(client, "delete", delete_page)
+    previous = signal.signal(signal.SIGINT, signal.default_int_handler)  # A background process ignores the signal.
+    try:
+        outcome = ostraka("del", "--prefix", "k/", "--paged")
+    finally:
+        signal.signal(signal.SIGINT, previous)
+    assert (outcome.code, len(client.rows)) == (130, 14)
     assert b"Stopped after deleting at least 8 keys" in outcome.err
 
 

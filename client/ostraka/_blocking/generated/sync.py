@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import nullcontext
 from datetime import datetime
 from typing import Any, Literal, cast, overload
 
@@ -20,6 +21,7 @@ from ostraka._blocking.rows import Rows
 from ostraka._blocking.transactions import Transaction
 from ostraka._blocking.watches import Cache, Watch
 from ostraka._blocking.wrapping import Wrapper
+from ostraka._calls.bulk import awaiting_partial_write
 from ostraka._calls.scan import PAGE_KEYS
 from ostraka._client.admin import Progress
 from ostraka._codec import SMALLEST_KEY, Bytes, Duration, Fence, Leased, SortBy
@@ -515,20 +517,21 @@ class ClientMethods(Wrapper[aio.Client]):
         Example:
             client.delete(prefix="logs/2025/", atomic=False)
         """
-        return self._call(
-            lambda inner: inner.delete(
-                key=key,
-                end=end,
-                prefix=prefix,
-                atomic=atomic,
-                prev=prev,
-                if_value=if_value,
-                if_revision=if_revision,
-                fence=fence,
-                timeout=timeout,
-            ),
-            is_short=atomic,
-        )
+        with nullcontext() if atomic else awaiting_partial_write():
+            return self._call(
+                lambda inner: inner.delete(
+                    key=key,
+                    end=end,
+                    prefix=prefix,
+                    atomic=atomic,
+                    prev=prev,
+                    if_value=if_value,
+                    if_revision=if_revision,
+                    fence=fence,
+                    timeout=timeout,
+                ),
+                is_short=atomic,
+            )
 
     def range(
         self,
