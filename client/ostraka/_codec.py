@@ -14,6 +14,8 @@ from functools import partial
 from operator import attrgetter, index
 from typing import Any, Final, Literal, Protocol, SupportsIndex, TypeAlias, cast, overload
 
+from ostraka._shared.byte_strings import Bytes as Bytes
+from ostraka._shared.byte_strings import as_bytes as as_bytes
 from ostraka._shared.unix_time import EPOCH, unix_ms_of
 from ostraka.clock import SystemWallClock
 from ostraka.errors import Status, from_wire, to_wire
@@ -40,8 +42,6 @@ END_OF_KEYS: Final = b"\0"
 COUNTER_LIMIT: Final = 1 << 63
 """The exclusive upper bound of a counter. Its negation is the lowest value."""
 
-Bytes: TypeAlias = bytes | str | bytearray | memoryview
-"""The type of a key or value argument. A str is encoded as UTF-8, and a buffer is copied."""
 Duration: TypeAlias = float | timedelta
 """The type of a duration argument. A number is in seconds."""
 
@@ -214,20 +214,6 @@ def ms_of(seconds: float) -> int:
 
 
 # -- keys and ranges
-
-
-def as_bytes(text: Bytes) -> bytes:
-    """Return a key or value as bytes, encoding str as UTF-8 and copying a buffer. Any other type raises TypeError."""
-    if type(text) is bytes:
-        return text
-    if isinstance(text, str):
-        return text.encode()
-    if isinstance(text, bytes | bytearray | memoryview):
-        return bytes(text)
-    raise TypeError(
-        f"keys and values must be bytes or str, not {type(text).__name__}; "
-        'to store objects as JSON, use a typed client, as in client.typed(dict).put("key", {"name": "Ada"})'
-    )
 
 
 def next_key(key: bytes) -> bytes:

@@ -10,6 +10,7 @@ from zlib import crc32
 
 from google.protobuf.message import DecodeError
 
+from ostraka._shared.byte_strings import Bytes, as_bytes
 from ostraka.v1.common_pb2 import Position as Wire
 
 __all__ = ["Position"]
@@ -44,7 +45,7 @@ class Position:
         self._wire = wire
 
     @classmethod
-    def at(cls, revision: int, start: bytes, end: bytes) -> Self:
+    def at(cls, revision: int, start: Bytes, end: Bytes) -> Self:
         """Return the position (one revision per shard) of a key range that was read from a single shard.
 
         Args:
@@ -52,7 +53,7 @@ class Position:
             start: The first key of the range.
             end: The exclusive end of the range, or b"" if the range is unbounded.
         """
-        return cls(Wire(parts=[Wire.Part(start=start, revision=revision)], end=end))
+        return cls(Wire(parts=[Wire.Part(start=as_bytes(start), revision=revision)], end=as_bytes(end)))
 
     @classmethod
     def parse(cls, text: str) -> Self:
@@ -106,18 +107,19 @@ class Position:
         """The revision of each shard, in key order."""
         return [part.revision for part in self._wire.parts]
 
-    def revision_of(self, key: bytes) -> int:
+    def revision_of(self, key: Bytes) -> int:
         """Return the revision at which the shard that contains `key` was read.
 
         Raises:
             ValueError: `key` is outside the range that this position (one revision per shard) covers.
         """
+        key = as_bytes(key)
         parts, end = self._wire.parts, self._wire.end
         if key < parts[0].start or (end and key >= end):
             raise ValueError(f"the position does not cover the key {key!r}: use a position whose range includes it")
         return parts[bisect_right(parts, key, key=lambda part: part.start) - 1].revision
 
-    def revision_of_range(self, start: bytes, end: bytes) -> int | None:
+    def revision_of_range(self, start: Bytes, end: Bytes) -> int | None:
         """Return the revision at which a key range was read, or None if the range spanned several shards.
 
         Args:
@@ -127,6 +129,8 @@ class Position:
         Raises:
             ValueError: Part of the range is outside the range that the position covers.
         """
+        start = as_bytes(start)
+        end = as_bytes(end)
         revision, own_end = self.revision_of(start), self._wire.end
         if own_end and not b"" < end <= own_end:
             raise ValueError(

@@ -13,6 +13,7 @@ from itertools import chain
 from pathlib import Path
 from typing import Any, BinaryIO, Final, Self
 
+from ostraka._codec import Bytes, as_bytes
 from ostraka._shared import row_hash
 from ostraka._shared.row_hash import RowFields
 from ostraka._shared.unix_time import timestamp
@@ -142,15 +143,17 @@ class BackupReader:
         with self.transaction() as connection, decoding(self.name):
             return self._read_cut(connection, number)
 
-    def rows(self, cut: Cut, start: bytes = b"", end: bytes = b"") -> Iterator[RowFields]:
+    def rows(self, cut: Cut, start: Bytes = b"", end: Bytes = b"") -> Iterator[RowFields]:
         """Yield the rows of `cut` in key order, from `start` to the exclusive `end`, which is unbounded if empty.
 
         The rows are not compared with the cut's hash. Call `verify` before you rely on them.
         """
         return chain.from_iterable(self.pages(cut, start, end))
 
-    def pages(self, cut: Cut, start: bytes = b"", end: bytes = b"") -> Iterator[list[RowFields]]:
+    def pages(self, cut: Cut, start: Bytes = b"", end: Bytes = b"") -> Iterator[list[RowFields]]:
         """Yield the same rows as `rows`, in pages of about 1 MiB at most."""
+        start = as_bytes(start)  # SQLite sorts all text before any key.
+        end = as_bytes(end)
         in_range = "key >= :start AND cut <= :cut" + " AND key < :end" * bool(end)
         select = (
             f"SELECT {schema.ROW_COLUMNS} FROM kv WHERE {in_range} UNION ALL "
@@ -164,8 +167,10 @@ class BackupReader:
                 start = page[-1][0] + b"\0"
             yield page
 
-    def latest_cut_with_keys(self, start: bytes, end: bytes = b"") -> Cut | None:
+    def latest_cut_with_keys(self, start: Bytes, end: Bytes = b"") -> Cut | None:
         """Return the latest cut that has a key in a range, which is given as for `rows`, or None if no cut has one."""
+        start = as_bytes(start)  # SQLite sorts all text before any key.
+        end = as_bytes(end)
         in_range = "key >= :start AND cut <= :cut" + " AND key < :end" * bool(end)
         select = (
             f"SELECT CASE WHEN EXISTS (SELECT 1 FROM kv WHERE {in_range}) THEN :cut "

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 from ostraka._client.base import core_of
 from ostraka._client.check import can_hash_by_checksums, hash_shards
-from ostraka._codec import prefix_end
+from ostraka._codec import Bytes, as_bytes, prefix_end
 from ostraka._shared import etcd_prefix, row_hash
 from ostraka._shared.unix_time import timestamp
 from ostraka.backup.model import Cut
@@ -68,7 +68,7 @@ async def restore(
     min_revision: int = 0,
     allow_stale: bool = False,
     split: bool = True,
-    split_at: Iterable[bytes] = (),
+    split_at: Iterable[Bytes] = (),
     shards: int | None = None,
     progress: Progress = lambda *_: nullcontext(lambda _: None),
     wall: WallClock | None = None,
@@ -142,11 +142,14 @@ class _Layout:
             raise ValueError(f"shards must be between 1 and {SHARDS_MAX}; got {self.shards}")
 
 
-def _checked_keys(split_at: Iterable[bytes]) -> list[bytes]:
+def _checked_keys(split_at: Iterable[Bytes]) -> list[bytes]:
+    if split_at and isinstance(split_at, Bytes):
+        raise ValueError(f"split_at must be a list of keys, not a single key; got {split_at!r}")
+
     keys = list(split_at)
-    if not all(keys) or {type(key) for key in keys} - {bytes}:
-        raise ValueError(f"split_at must contain only non-empty bytes; got {keys!r}")
-    return sorted(set(keys))
+    if not all(key and isinstance(key, Bytes) for key in keys):
+        raise ValueError(f"split_at must contain only non-empty bytes or strings; got {keys!r}")
+    return sorted(set(map(as_bytes, keys)))
 
 
 class _Restore:

@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from .calls import Outcome
 from .history import Kind, Operation
+from .text import encoded
 
 
 class LostWrite(NamedTuple):
@@ -36,7 +37,9 @@ class Gap(NamedTuple):
         return self.end - self.begin
 
 
-def lost_writes(operations: Iterable[Operation], final: Mapping[bytes, bytes | None]) -> list[LostWrite]:
+def lost_writes(
+    operations: Iterable[Operation], final: Mapping[bytes, bytes | None] | Mapping[str, bytes | str | None]
+) -> list[LostWrite]:
     """Find keys with an acknowledged write whose final value does not come from a write that could be the last.
 
     A write cannot be the last if an acknowledged write of the same key was called after it returned, or has a higher
@@ -53,9 +56,10 @@ def lost_writes(operations: Iterable[Operation], final: Mapping[bytes, bytes | N
     for operation in operations:
         if operation.kind is not Kind.GET and operation.outcome is not Outcome.FAILED:
             writes[operation.key].append(operation)
+    contents = {encoded(key): encoded(value) for key, value in final.items() if value is not None}
     lost = []
     for key, of_key in writes.items():
-        found = final.get(key)
+        found = contents.get(key)
         acknowledged = [write for write in of_key if write.outcome is Outcome.OK]
         if acknowledged and found not in _possible_last_values(of_key, acknowledged):
             lost.append(LostWrite(max(acknowledged, key=lambda write: (write.revision or 0, write.call)), found))

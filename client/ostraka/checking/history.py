@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 from enum import Enum
 
 from .calls import OpenCall, Outcome, Recorded, Stamps
+from .text import encoded
 
 
 class Kind(Enum):
@@ -67,7 +68,7 @@ class Call(OpenCall[Operation]):
         """The operation as recorded so far. Its outcome is UNKNOWN until `ok` or `failed` is called."""
         return self._record
 
-    def ok(self, *, value: bytes | None = None, revision: int | None = None, existed: bool | None = None) -> None:
+    def ok(self, *, value: bytes | str | None = None, revision: int | None = None, existed: bool | None = None) -> None:
         """Report that the operation succeeded, and record its result.
 
         Args:
@@ -88,7 +89,7 @@ class Call(OpenCall[Operation]):
                 self._record,
                 returned=self._now(),
                 outcome=Outcome.OK,
-                value=value,
+                value=None if value is None else encoded(value),
                 revision=revision,
                 existed=existed,
             )
@@ -101,7 +102,7 @@ class History:
     Any number of tasks on one event loop may share a history. It is not thread-safe.
 
     `get`, `put` and `delete` each return a `Call`. Their `process` argument numbers the logical caller, which must have
-    at most one operation in flight.
+    at most one operation in flight. Text in a key or value is encoded as UTF-8.
 
     Example:
         history = History(clock.now)
@@ -115,18 +116,18 @@ class History:
         self._stamp = Stamps(now)
         self._calls: list[Call] = []
 
-    def get(self, process: int, key: bytes) -> Call:
+    def get(self, process: int, key: bytes | str) -> Call:
         """Start recording a get of `key`. Finish with `ok(value=..., revision=...)`, or `ok()` if the key is absent."""
         return self._begin(process, Kind.GET, key, None)
 
-    def put(self, process: int, key: bytes, value: bytes) -> Call:
+    def put(self, process: int, key: bytes | str, value: bytes | str) -> Call:
         """Start recording a put of `value` to `key`. Finish with `ok(revision=...)`.
 
         Unique values make the linearizability check faster and let it detect more violations.
         """
-        return self._begin(process, Kind.PUT, key, value)
+        return self._begin(process, Kind.PUT, key, encoded(value))
 
-    def delete(self, process: int, key: bytes) -> Call:
+    def delete(self, process: int, key: bytes | str) -> Call:
         """Start recording a delete of `key`. Finish with `ok(existed=..., revision=...)`."""
         return self._begin(process, Kind.DELETE, key, None)
 
@@ -134,8 +135,8 @@ class History:
         """Return all operations so far, in call order. Operations that are still in flight have an unknown outcome."""
         return [call.operation for call in self._calls]
 
-    def _begin(self, process: int, kind: Kind, key: bytes, value: bytes | None) -> Call:
-        begun = Operation(process, self._stamp(), None, Outcome.UNKNOWN, kind, key, value)
+    def _begin(self, process: int, kind: Kind, key: bytes | str, value: bytes | None) -> Call:
+        begun = Operation(process, self._stamp(), None, Outcome.UNKNOWN, kind, encoded(key), value)
         call = Call(begun, self._stamp)
         self._calls.append(call)
         return call

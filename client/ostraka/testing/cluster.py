@@ -103,7 +103,7 @@ class Cluster:
         *,
         replicas: int | None = None,
         zones: int | None = None,
-        split_at: Iterable[str] = (),
+        split_at: Iterable[bytes | str] = (),
         etcd: bool = False,
         settings: Mapping[str, str | int | bool] | None = None,
         timeout: float = 60.0,
@@ -114,7 +114,7 @@ class Cluster:
             nodes: The number of nodes, from 1 to 9. One node starts fastest, and three tolerate one fault.
             replicas: The number of nodes that store each shard: 1, 3, 5 or 7. By default, every node does.
             zones: The number of zones, named z1, z2, ..., to which the nodes are assigned in turn.
-            split_at: The keys at which further shards start.
+            split_at: The keys at which further shards start. Bytes must be valid UTF-8.
             etcd: Whether each node also serves etcd's API, at its `etcd_address` and `etcd_http_address`. The keys of
                 that API are stored under the prefix "etcd/".
             settings: Settings for every node, such as {"limits.value_bytes_max": "1KiB"}.
@@ -565,11 +565,16 @@ def unavailable() -> str | None:
     return unable_to_run_nodes() if sys.platform == "win32" else missing(["server"])
 
 
-def _split_keys(split_at: Iterable[str], *, etcd: bool) -> list[str]:
+def _split_keys(split_at: Iterable[bytes | str], *, etcd: bool) -> list[str]:
     """Return the validated keys at which shards start."""
-    keys = [split_at] if isinstance(split_at, str) else list(split_at)
-    if not all(key and isinstance(key, str) for key in keys):
-        raise ValueError(f"split_at must contain only non-empty strings; got {keys!r}")
+    given = [split_at] if isinstance(split_at, bytes | str) else list(split_at)
+    if not all(key and isinstance(key, bytes | str) for key in given):
+        raise ValueError(f"split_at must contain only non-empty strings or bytes; got {given!r}")
+
+    try:
+        keys = [as_bytes(key).decode() for key in given]  # The nodes read them from a TOML file.
+    except UnicodeError:
+        raise ValueError(f"split_at must be valid UTF-8; got {given!r}: call client.split() for other keys") from None
     if etcd and any(is_inside(key.encode(), DEFAULT_PREFIX) for key in keys):
         raise ValueError(f"split_at must not divide etcd's keys, which begin with 'etcd/'; got {keys!r}")
     return keys

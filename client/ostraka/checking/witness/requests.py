@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal, TypeAlias
 
+from ..text import encoded
+
 Field: TypeAlias = Literal["value", "version", "create_revision", "mod_revision"]
 Operator: TypeAlias = Literal["==", "!=", ">", "<"]
 
@@ -118,6 +120,6 @@ Request: TypeAlias = Get | Range | Count | Put | Delete | Txn
 Answer: TypeAlias = Row | tuple[Row, ...] | int | Changed | Done | None
 
 
-def just_after(key: bytes) -> bytes:
+def just_after(key: bytes | str) -> bytes:
     """Return the smallest key that is greater than `key`."""
-    return key + b"\0"
+    return encoded(key) + b"\0"

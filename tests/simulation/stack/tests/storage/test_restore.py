@@ -360,7 +360,7 @@ def test_an_unsuitable_backup_changes_nothing(file: Path, tmp_path: Path) -> Non
     [
         ({"shards": 1}, [b""]),
         ({"shards": 4}, [b"", b"a21", b"n01", b"n21"]),
-        ({"split_at": [b"o", b"b", b"o"]}, [b"", b"b", b"o"]),
+        ({"split_at": [b"o", "b", "o"]}, [b"", b"b", b"o"]),
     ],
 )
 def test_a_restore_can_choose_new_boundaries(file: Path, options: dict[str, Any], starts: list[bytes]) -> None:
@@ -379,6 +379,7 @@ def test_impossible_boundaries_change_nothing(tmp_path: Path) -> None:
         ({"split_at": [b"z" * 5000]}, RestoreRejected, "key_bytes_max"),
         ({"split_at": [b"z%03d" % number for number in range(126)]}, RestoreRejected, "would have 129 shards"),
         ({"split_at": [b""]}, ValueError, "non-empty bytes"),
+        ({"split_at": "users/"}, ValueError, "not a single key"),
         ({"shards": 0}, ValueError, "between 1 and 128"),
         ({"shards": 2, "split": False}, ValueError, "at most one of"),
     ]
