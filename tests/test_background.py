@@ -97,10 +97,10 @@ def test_a_backups_failed_read_ahead_is_not_logged(monkeypatch: pytest.MonkeyPat
         return RangeResponse(kvs=[{"key": b"a"}], more=True)
 
     monkeypatch.setattr(pages, "_read_rows", read)
-    monkeypatch.setattr(pages, "_check_cluster", lambda header, cut: None)
+    monkeypatch.setattr(pages, "check_cluster", lambda header, source: None)
     monkeypatch.setattr(pages, "_pacer", lambda job: Pacer(BootClock(), lambda key: next_turn()))
     job: Any = SimpleNamespace(retry=lambda step: step(), observer=SimpleNamespace(advance=lambda rows: None))
-    cut: Any = SimpleNamespace(position=Position.at(1, b"\0", b""))
+    cut: Any = SimpleNamespace(position=Position.at(1, b"\0", b""), source=None)
     assert asyncio.run(logged_when_cancelled(lambda: pages.copy_rows(job, cut, lambda rows: None))) == []
     assert failed == {b"a\0"}
 

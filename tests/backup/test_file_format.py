@@ -143,7 +143,7 @@ def test_a_lease_that_was_not_listed_expires_soon_and_ends_with_its_keys(path):
     append(path, [delete(b"a")])
     with BackupReader(path) as backup:
         assert sorted(backup.leases(backup.cut(1))) == [Lease(1, 10_000, 10_000), Lease(2, 90_000, 70_000)]
-        assert list(backup.leases(backup.cut(2))) == [Lease(2, 10_000, 10_000)]
+        assert list(backup.leases(backup.cut(2))) == [Lease(2, 90_000, 10_000)]
         assert backup.find_leases(backup.cut(1), [0, 2]) == {2: Lease(2, 90_000, 70_000)}
 
 

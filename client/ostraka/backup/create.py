@@ -33,6 +33,7 @@ from ostraka.backup.model import Shard
 from ostraka.backup.pages import copy_rows
 from ostraka.backup.reader import BackupReader
 from ostraka.backup.source import Source, describe_node, node_leases, node_rows
+from ostraka.backup.unlisted import estimate_expiries
 from ostraka.backup.writer import BackupWriter
 from ostraka.errors import Compacted, OstrakaError
 
@@ -89,6 +90,7 @@ async def create_backup(
                 error.add_note("the backup's cut was compacted before it was read completely; create the backup again")
                 raise
             source = taken.source
+            estimated = await estimate_expiries(job, writer, source, taken.taken_at, time_ms=source.time_ms)
             commit = partial(
                 writer.commit,
                 time_ms=source.time_ms,
@@ -101,7 +103,8 @@ async def create_backup(
             )
             cut = await job.access_file(commit)
             cuts.release_before(taken)
-    return await record(client, Result(cut, source)) if should_record else Result(cut, source)
+    result = Result(cut, source, estimated=estimated)
+    return await record(client, result) if should_record else result
 
 
 async def _copy(job: Job, cut: TakenCut, writer: BackupWriter, confirmer: FirstCutConfirmer | None) -> None:
@@ -160,6 +163,7 @@ async def create_stale_backup(
         async for page in node_rows(client, endpoint, source):
             writer.add_rows(page)
             job.observer.advance(len(page))
+        estimated = await estimate_expiries(job, writer, source, taken_at, time_ms=source.time_ms, is_stale=True)
         commit = partial(
             writer.commit,
             time_ms=source.time_ms,
@@ -171,7 +175,7 @@ async def create_stale_backup(
             verify=job.verifier(_UNVERIFIED) if should_verify else None,
             before_replacing=check,
         )
-        return Result(await job.access_file(commit), source)
+        return Result(await job.access_file(commit), source, estimated=estimated)
 
 
 async def _first_responding(client: Client, endpoints: Sequence[str]) -> tuple[str, Source]:

@@ -6,8 +6,8 @@ import asyncio
 import os
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, nullcontext, suppress
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, Protocol, TypeVar
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeVar
 
 from ostraka._client.base import core_of
 from ostraka._client.core import Core
@@ -23,7 +23,7 @@ from ostraka.errors import OstrakaError, Retryable
 if TYPE_CHECKING:
     from ostraka.aio import Client
 
-__all__ = ["BackupRejected", "Observer", "Result"]
+__all__ = ["BackupRejected", "EstimatedExpiries", "Observer", "Result"]
 
 T = TypeVar("T")
 
@@ -36,6 +36,21 @@ class BackupRejected(Exception):
     """The backup file does not fit the cluster. The file is unchanged, and retrying will not help."""
 
 
+class EstimatedExpiries(NamedTuple):
+    """The numbers of keys whose expiry at a cut is not known, because their leases ended before they were listed.
+
+    Each key gets at least the time that is named below, and at least the time that the previous cut has recorded.
+    Since 0.7.
+    """
+
+    current: int = 0
+    """The keys that were written again with a TTL or a lease. They get that expiry."""
+    longest: int = 0
+    """The keys that have become permanent, or that a stale backup could not look up. They get 366 days."""
+    deleted: int = 0
+    """The keys that have expired or were deleted. They get 10 seconds."""
+
+
 @dataclass(frozen=True, slots=True)
 class Result:
     """A cut that is durable in the backup file."""
@@ -44,6 +59,8 @@ class Result:
     source: Source
     is_recorded: bool = False
     """Whether the cluster has recorded the cut's time for its last-backup metric."""
+    estimated: EstimatedExpiries = EstimatedExpiries()  # noqa: RUF009
+    """The keys for which the cut has an estimate instead of their expiry. Since 0.7."""
 
 
 def _ignore(*report: object) -> None:
@@ -148,5 +165,5 @@ async def record(client: Client, result: Result) -> Result:
     if result.cut.consistent:
         with suppress(OstrakaError):
             await record_backup(client, result.cut.time_ms)
-            return Result(result.cut, result.source, is_recorded=True)
+            return replace(result, is_recorded=True)
     return result

@@ -11,7 +11,9 @@ from collections.abc import Iterable
 from typing import Final
 
 UNLISTED_TTL_MS: Final = 10_000
-"""The TTL of a lease that had keys at the cut, but ended before the leases were listed."""
+"""The least remaining time of a lease that had keys at the cut, but ended before the leases were listed."""
+UNLISTED_PAGE_KEYS: Final = 256
+"""The number of keys of such leases whose expiry is read concurrently."""
 DEADLINE_TOLERANCE_MS: Final = 2_000
 """The amount by which a deadline may seem to move, because the leases are not listed at the instant of the cut."""
 RENEWAL_AGE_MAX_MS: Final = 60_000
@@ -25,10 +27,11 @@ _WAS_JUST_RENEWED: Final = (
 
 
 def prepare(connection: sqlite3.Connection) -> None:
-    """Create the temporary table in which the leases of a cut are collected."""
+    """Create the temporary tables for the leases of a cut, and for the keys whose leases were not listed."""
     connection.execute(
         "CREATE TEMP TABLE listed (lease TEXT PRIMARY KEY, ttl_ms, remaining_ms, of_key, owner) WITHOUT ROWID"
     )
+    connection.execute("CREATE TEMP TABLE unlisted (key BLOB PRIMARY KEY, lease TEXT) WITHOUT ROWID")
 
 
 def stage(connection: sqlite3.Connection, leases: Iterable[tuple[int, int, int, bool, str]]) -> None:
@@ -44,17 +47,28 @@ def stage(connection: sqlite3.Connection, leases: Iterable[tuple[int, int, int, 
     )
 
 
-def stage_unlisted(connection: sqlite3.Connection, new_rows: str) -> None:
-    """Collect the leases that rows of `kv` have but that were not listed, so that those keys still expire.
+def stage_unlisted(connection: sqlite3.Connection, rows: str, time_ms: int) -> None:
+    """Collect the rows of a cut whose leases were not listed, and those leases, so that the keys still expire.
 
-    Such a lease belongs either to the previous cut or to a row in the table `new_rows`.
+    The query `rows` selects the `key` and the `lease` of at least those rows. Each lease gets the time that the
+    previous cut predicts for it, and at least UNLISTED_TTL_MS. `stage` can extend it afterwards.
     """
-    for candidates in (f"{new_rows} AS c WHERE c.lease IS NOT NULL", "lease_versions AS c WHERE until_cut IS NULL"):
-        connection.execute(
-            f"""INSERT OR IGNORE INTO listed SELECT c.lease, {UNLISTED_TTL_MS}, {UNLISTED_TTL_MS}, 0, ''
-            FROM {candidates}
-            AND c.lease NOT IN (SELECT lease FROM listed) AND EXISTS (SELECT 1 FROM kv WHERE kv.lease = c.lease)"""
-        )
+    connection.execute(
+        f"INSERT INTO unlisted SELECT key, lease FROM ({rows}) WHERE lease NOT IN (SELECT lease FROM listed)"
+    )
+    connection.execute(
+        """INSERT OR IGNORE INTO listed SELECT
+            unlisted.lease, coalesce(old.ttl_ms, :least), max(coalesce(old.expires_ms - :now, old.ttl_ms, 0), :least),
+            coalesce(old.of_key, 0), coalesce(old.owner, '')
+        FROM unlisted LEFT JOIN lease_versions AS old ON old.until_cut IS NULL AND old.lease = unlisted.lease""",
+        {"least": UNLISTED_TTL_MS, "now": time_ms},
+    )
+
+
+def unlisted_page(connection: sqlite3.Connection, after: bytes) -> list[tuple[bytes, int]]:
+    """Return the next keys that `stage_unlisted` has collected, in key order and with their leases."""
+    select = "SELECT key, lease FROM unlisted WHERE key > ? ORDER BY key LIMIT ?"
+    return [(key, int(lease)) for key, lease in connection.execute(select, (after, UNLISTED_PAGE_KEYS))]
 
 
 def record(connection: sqlite3.Connection, cut: int, time_ms: int) -> None:

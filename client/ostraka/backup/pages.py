@@ -22,6 +22,7 @@ from ostraka._shared.pacing import Pacer, growing
 from ostraka._shared.row_hash import RowFields
 from ostraka.backup.cuts import NewBackupNeeded, TakenCut
 from ostraka.backup.job import Job
+from ostraka.backup.source import Source
 from ostraka.clock import next_turn
 from ostraka.errors import ServerFault
 from ostraka.position import Position
@@ -75,7 +76,7 @@ async def copy_rows(
             pending: asyncio.Task[RangeResponse] | None = request(start, end, revision)
             while pending is not None:
                 page, pending = await pending, None
-                _check_cluster(page.header, cut)
+                check_cluster(page.header, cut.source)
                 if page.more:
                     pending = request(next_key(page.kvs[-1].key), end, revision)
                     for _ in range(TURNS_TO_SEND):  # The node reads the next page while this one is written.
@@ -103,7 +104,7 @@ async def copy_changes(job: Job, previous: Position, cut: TakenCut, add: Callabl
 
     async def copy_page(request: ChangesRequest) -> None:
         page = await job.retry(partial(_read_changes, job, request))
-        _check_cluster(page.header, cut)
+        check_cluster(page.header, cut.source)
         if page.end:  # The shard has split, and the page covers only its lower half.
             requests.append(_split_off(request, page.end))
         add(events := list(map(_event, page.events)))
@@ -168,6 +169,7 @@ def _event(wire: watch_pb2.Event) -> Event:
     return Event("put", kv.key, kv.value, kv.mod_revision, kv.create_revision, kv.version, kv.lease)
 
 
-def _check_cluster(header: ResponseHeader, cut: TakenCut) -> None:
-    if f"{header.cluster:016x}" != cut.source.cluster_id:
+def check_cluster(header: ResponseHeader, source: Source) -> None:
+    """Raise NewBackupNeeded unless a response comes from the cluster that is being backed up."""
+    if f"{header.cluster:016x}" != source.cluster_id:
         raise NewBackupNeeded("another cluster has replaced the one that was being backed up")

@@ -23,6 +23,7 @@ from ostraka.backup.job import Job, Observer, Result, RunBlocking, in_thread, re
 from ostraka.backup.model import Cut
 from ostraka.backup.pages import copy_changes
 from ostraka.backup.reader import BackupReader
+from ostraka.backup.unlisted import estimate_expiries
 from ostraka.backup.writer import CutWriter
 from ostraka.clock import SystemWallClock, WallClock
 from ostraka.errors import Compacted
@@ -178,9 +179,10 @@ async def _append_cut(
                 f"{timestamp(previous.time_ms)} ({error.why}). The existing cuts remain usable. To prevent "
                 "gaps, use `ostraka backup update --follow`, or raise history.age_ms and history.revisions"
             ) from error
+        estimated = await estimate_expiries(job, writer, taken.source, taken.taken_at, time_ms=time_ms)
         confirm = await confirmer(job, taken) if should_confirm else None
         cut = await job.access_file(
             lambda: writer.commit(time_ms=time_ms, shards=taken.shards, settings=taken.source.settings, confirm=confirm)
         )
     cuts.release_before(taken)
-    return await record(job.client, Result(cut, taken.source))
+    return await record(job.client, Result(cut, taken.source, estimated=estimated))

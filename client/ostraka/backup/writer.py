@@ -31,6 +31,13 @@ from ostraka.values import Event
 MODE: Final = 0o600
 ROWS_PER_STATEMENT: Final = 100  # Old versions of SQLite allow 999 parameters.
 
+_LEASED_ROWS: Final = "SELECT key, lease FROM kv WHERE lease IS NOT NULL"
+_LEASED_ROWS_OF_UPDATE: Final = """SELECT key, lease FROM staged WHERE lease IS NOT NULL
+    UNION ALL SELECT kv.key, kv.lease FROM lease_versions AS old CROSS JOIN kv ON kv.lease = old.lease
+    WHERE old.until_cut IS NULL AND old.lease NOT IN (SELECT lease FROM listed)
+    AND kv.key NOT IN (SELECT key FROM staged)"""
+"""The rows of a new cut whose leases may be unlisted. The join starts from the leases, so it visits no other keys."""
+
 Confirm = Callable[[int], Confirmation]
 """Compares the row hash of a cut with the replicas. It may raise an error, which prevents the commit."""
 
@@ -85,6 +92,11 @@ class _Writer:
         """Add some of the cut's leases, as `Lease` tuples. If an id repeats, the longest remaining time is kept."""
         with self._adding():
             lease_versions.stage(self._connection, leases)
+
+    def unlisted_keys(self, after: bytes) -> list[tuple[bytes, int]]:
+        """Return a page of the keys that `find_unlisted` has found, in key order and with the ids of their leases."""
+        with self._lock, explained(self._name, "write"):
+            return lease_versions.unlisted_page(self._connection, after)
 
     @contextmanager
     def _adding(self) -> Iterator[None]:
@@ -216,6 +228,11 @@ class BackupWriter(_Writer):
             except sqlite3.IntegrityError as error:
                 raise ValueError("a key was added to the backup twice") from error
 
+    def find_unlisted(self, time_ms: int) -> None:
+        """Find the keys whose leases were not added, after all rows were. `add_leases` can then extend those leases."""
+        with self._adding():
+            lease_versions.stage_unlisted(self._connection, _LEASED_ROWS, time_ms)
+
     def commit(
         self,
         *,
@@ -240,7 +257,7 @@ class BackupWriter(_Writer):
             with self._adding():
                 meta = meta or {}
                 self._connection.executemany("INSERT INTO meta VALUES (?, ?)", sorted(meta.items()))
-                lease_versions.stage_unlisted(self._connection, "kv")
+                lease_versions.stage_unlisted(self._connection, _LEASED_ROWS, time_ms)
                 cut = self._record(
                     None,
                     schema.meta_checksum(meta),
@@ -344,6 +361,12 @@ class CutWriter(_Writer):
             deletes = [(event.key,) for event in last if event.kind == "delete"]
             self._connection.executemany("REPLACE INTO staged (key) VALUES (?)", deletes)
 
+    def find_unlisted(self, time_ms: int) -> None:
+        """Do the same as `BackupWriter.find_unlisted`, without changing the file. It raises like `commit`."""
+        self._check_complete()
+        with self._lock, explained(self._name, "write"), self._exclusive_transaction():
+            lease_versions.stage_unlisted(self._connection, _LEASED_ROWS_OF_UPDATE, time_ms)
+
     def commit(
         self,
         *,
@@ -363,6 +386,7 @@ class CutWriter(_Writer):
         self._check_complete()
         with self._lock, explained(self._name, "write"), self._exclusive_transaction():
             self._connection.execute(schema.CREATE_CONFIRMATIONS.format(database="backup"))
+            lease_versions.stage_unlisted(self._connection, _LEASED_ROWS_OF_UPDATE, time_ms)
             rows, changes = self._apply_staged(self.previous.number + 1)
             return self._record(
                 self.previous,
@@ -424,7 +448,6 @@ class CutWriter(_Writer):
         execute(f"INSERT INTO history SELECT {STORED_COLUMNS}, ? FROM {replaced}", (number,))
         execute(f"DELETE FROM {replaced}")
         execute(f"INSERT INTO kv SELECT {ROW_COLUMNS}, key_is_text, value_is_text, ? FROM {puts}", (number,))
-        lease_versions.stage_unlisted(self._connection, "staged")
         return rows, execute("SELECT count(*) FROM staged").fetchone()[0]
 
 

@@ -130,6 +130,17 @@ def test_create_and_update_print_a_summary_and_record_their_cuts(backup, cluster
     assert cuts_of("shop.db") == 3
 
 
+def test_a_warning_counts_the_keys_whose_expiry_is_estimated(backup, monkeypatch) -> None:
+    async def estimate(*arguments, **options) -> job.EstimatedExpiries:
+        return job.EstimatedExpiries(current=2, deleted=1)
+
+    for command in ("create", "update"):
+        monkeypatch.setattr(f"ostraka.backup.{command}.estimate_expiries", estimate)
+        outcome = backup(f"{command} shop.db")
+        assert outcome.code == Exit.OK
+        assert b"the new expiry for 2 keys" in outcome.err and b"at least 10 s for 1 key" in outcome.err
+
+
 def test_a_terminal_gets_a_progress_bar(backup, monkeypatch) -> None:
     monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
     assert b"1,100 keys" in backup("create shop.db").err

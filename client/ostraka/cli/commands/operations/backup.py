@@ -46,7 +46,7 @@ from ostraka.errors import OstrakaError
 
 if TYPE_CHECKING:
     from ostraka.aio import Client
-    from ostraka.backup.job import Observer, Result
+    from ostraka.backup.job import EstimatedExpiries, Observer, Result
 
 T = TypeVar("T")
 
@@ -475,6 +475,7 @@ def _report(session: Session, file: Path, result: Result, text: str) -> None:
     """Print a completed cut and its warnings. If the backup went to a stream, nothing goes to standard output."""
     cut = result.cut
     warn_if_stale(cut)
+    _warn_about_estimates(result.estimated)
     if cut.consistent and not result.is_recorded:
         warn("the cut is complete, but the cluster's last-backup metric could not be updated")
     if (ahead_ms := cut.time_ms - SystemWallClock().unix_ms()) > CLOCK_TOLERANCE_MS:
@@ -487,6 +488,20 @@ def _report(session: Session, file: Path, result: Result, text: str) -> None:
     else:
         session.print(document, line)
         sys.stdout.flush()
+
+
+def _warn_about_estimates(estimated: EstimatedExpiries) -> None:
+    substitutes = (
+        (estimated.current, "the new expiry for {} written again with a TTL or a lease"),
+        (estimated.longest, "366 days for {} that may now be permanent"),
+        (estimated.deleted, "at least 10 s for {} now expired or deleted"),
+    )
+    recorded = [text.format(counted(keys, "key")) for keys, text in substitutes if keys]
+    if recorded:
+        warn(
+            "some keys changed just after the cut, so their expiry at the cut is not known. The backup records "
+            f"{', and '.join(recorded)}; see `ostraka docs backup`"
+        )
 
 
 def _warn_about_clocks(offset_ms: int, direction: str) -> None:

@@ -15,10 +15,10 @@ from unittest.mock import patch
 
 import pytest
 
-from ostraka.backup import database, pages, source
+from ostraka.backup import database, lease_versions, pages, source
 from ostraka.backup.cuts import NewBackupNeeded, copy_leases
 from ostraka.backup.errors import BackupBusy, BackupDamaged, NoSuchCut
-from ostraka.backup.job import BackupRejected, Observer, Result
+from ostraka.backup.job import BackupRejected, EstimatedExpiries, Observer, Result
 from ostraka.backup.model import Cut
 from ostraka.backup.reader import BackupReader
 from ostraka.backup.restore import restore
@@ -576,6 +576,125 @@ def test_leases_have_the_remaining_time_of_the_cut_or_10_seconds(path: Path, mon
         assert found == {b"ending": 10, b"lasting": 80, b"permanent": None}
 
     run(scenario, size=1)
+
+
+DAY_S = 86_400
+
+
+@pytest.mark.parametrize("kind", ["create", "stale", "update", "follow"])
+def test_no_key_that_still_exists_gets_a_shorter_expiry(path: Path, monkeypatch, kind: str) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        client = cluster.client()
+        if kind in ("update", "follow"):
+            await create(client, path)
+
+        for key in ("deleted", "expire", "moved", "permanent", "recreated", "rewritten", "split", "untouched"):
+            await client.put(key, "", ttl=30 * DAY_S)
+        shared = client.lease(ttl=30 * DAY_S)
+        successor = client.lease(ttl=40 * DAY_S)
+        await shared.grant()
+        await successor.grant()
+        for key in ("shared/1", "shared/2", "shared/3"):
+            await client.put(key, "", lease=shared)
+
+        async def change_the_keys() -> None:
+            await client.delete("deleted")
+            await client.expire("expire", 31 * DAY_S)
+            await client.put("moved", "", lease=successor)
+            await client.put("permanent", "")
+            await client.delete("recreated")
+            await client.put("recreated", "", ttl=32 * DAY_S)
+            await client.put("rewritten", "", ttl=33 * DAY_S)
+            await client.put("shared/1", "", ttl=34 * DAY_S)
+            await client.put("shared/2", "", lease=successor)
+            await shared.revoke()
+            if kind != "stale":  # A split makes a stale backup fail.
+                await client.split("sp")
+            await client.put("split", "", ttl=35 * DAY_S)
+
+        def listing_late(list_leases: Callable[..., Any]) -> Callable[..., Any]:
+            async def listing(*arguments: Any) -> Any:
+                await change_the_keys()
+                async for page in list_leases(*arguments):
+                    yield page
+                await client.put("rewritten", "", ttl=33 * DAY_S)  # Its new lease is not listed either.
+
+            return listing
+
+        monkeypatch.setattr(source, "leases", listing_late(source.leases))
+        monkeypatch.setattr("ostraka.backup.create.node_leases", listing_late(source.node_leases))
+        if kind == "follow":
+            follower = Follower(cluster, client, path, interval=3600)
+            await follower.add_cuts(1)
+            await follower.stop()
+            (result,) = follower.results
+        elif kind == "stale":
+            result = await create_stale(client, [cluster.nodes[0].address], path)
+        else:
+            result = await (update if kind == "update" else create)(client, path)
+
+        days = {key.decode(): round(left_s / DAY_S) for key, left_s in seconds_left(path).items()}
+        assert days == {
+            **{"deleted": 0, "expire": 31, "moved": 40, "permanent": 366, "recreated": 32, "rewritten": 33},
+            **{"shared/1": 40, "shared/2": 40, "shared/3": 40, "split": 35, "untouched": 30},
+        }
+        assert result.estimated == EstimatedExpiries(current=7, longest=1, deleted=2)
+
+    run(scenario, size=1)
+
+
+def seconds_left(path: Path) -> dict[bytes, float]:
+    """Return the remaining time of each key of the latest cut that has a lease."""
+    with BackupReader(path) as backup:
+        verify(backup)
+        remaining_ms = {lease.id: lease.remaining_ms for lease in backup.leases(backup.latest)}
+        return {row[0]: remaining_ms[row[5]] / 1000 for row in backup.rows(backup.latest) if row[5]}
+
+
+def test_an_update_keeps_the_recorded_expiry_of_a_key_that_changes_after_its_cut(path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(lease_versions, "UNLISTED_PAGE_KEYS", 2)
+
+    async def scenario(cluster: Cluster) -> None:
+        client = cluster.client()
+        list_leases = source.leases
+        await client.put_many(dict.fromkeys(("deleted", "longer", "shorter"), ""), ttl=1000)
+        await create(client, path)
+        await cluster.sleep(20.0)
+
+        async def list_late(client: SimulatedClient) -> Any:
+            await client.delete("deleted")
+            await client.put("longer", "", ttl=2000)
+            await client.put("shorter", "", ttl=100)
+            await cluster.sleep(8.0)
+            async for page in list_leases(client):
+                yield page
+
+        monkeypatch.setattr(source, "leases", list_late)
+        await update(client, path)
+        assert seconds_left(path) == pytest.approx({b"deleted": 980, b"longer": 2000, b"shorter": 980}, abs=2)
+
+    run(scenario, size=1)
+
+
+def test_a_stale_backup_records_the_longest_ttl_if_the_quorum_is_lost_meanwhile(path: Path, monkeypatch) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        client = cluster.client(timeout=2)
+        await client.put("session", "", ttl=DAY_S)
+        await cluster.sleep(1.0)
+
+        async def list_without_a_quorum(*arguments: Any) -> Any:
+            await client.put("session", "", ttl=DAY_S)
+            await cluster.sleep(1.0)
+            for host in cluster.nodes[1:]:
+                host.kill()
+            async for page in source.node_leases(*arguments):
+                yield page
+
+        monkeypatch.setattr("ostraka.backup.create.node_leases", list_without_a_quorum)
+        result = await create_stale(client, [cluster.nodes[0].address], path)
+        assert (seconds_left(path), result.estimated) == ({b"session": 366 * DAY_S}, EstimatedExpiries(longest=1))
+
+    run(scenario)
 
 
 @pytest.mark.deep
