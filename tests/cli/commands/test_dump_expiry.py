@@ -173,7 +173,7 @@ def test_a_key_that_ends_during_the_dump_does_not_become_permanent(
     shell("put kept v --ttl 5s")
     with monkeypatch.context() as patch:
         patch.setattr(Client, "ttl", late_ttl)
-        shell(f"dump --keep-ttl {file}")
+        assert b"1 key expired or disappeared during the dump" in shell(f"dump --keep-ttl {file}").err
 
     assert shell(f"load {file}").out.startswith(b"2 records")
     assert shell.runner.run(expiries(shell.client)) == {b"gone": pytest.approx(0.1, abs=0.1), b"kept": math.inf}

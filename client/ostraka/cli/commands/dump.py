@@ -85,7 +85,7 @@ def dump(session: Session, file: Path, prefix: str | None, keep_ttl: bool, at: d
 
     key_prefix = optional_bytes(prefix)
 
-    async def dumping(client: Client, out: BinaryIO) -> tuple[int, int, int | None]:
+    async def dumping(client: Client, out: BinaryIO) -> tuple[int, int, int, int | None]:
         past = None if at is None else await client.position(at=at)
 
         # Counting the keys takes time and is needed only for the progress bar.
@@ -97,6 +97,7 @@ def dump(session: Session, file: Path, prefix: str | None, keep_ttl: bool, at: d
 
         records = 0
         expiring = 0
+        ended = 0
         with progress("dump", total, "records") as advance:
             async with held_cut(client, past, required=False) as hold:
                 scan = client.range(prefix=key_prefix, revision=hold.cut if past is None else past)
@@ -108,11 +109,12 @@ def dump(session: Session, file: Path, prefix: str | None, keep_ttl: bool, at: d
 
                     records += len(page)
                     expiring += len(leased)
+                    ended += sum(ttl_ms == 0 for ttl_ms in ttls.values())
                     advance(len(page))
-        return records, expiring, await token_floor.of_cluster(client, key_prefix)
+        return records, expiring, ended, await token_floor.of_cluster(client, key_prefix)
 
     with opened(file) as out:
-        records, expiring, floor = session.run(lambda client: dumping(client, out))
+        records, expiring, ended, floor = session.run(lambda client: dumping(client, out))
         # The floor is replaced before the dump. After a crash in between, it is higher than necessary, which is safe.
         is_stored = floor is not None and not is_stream(file) and _store_floor(floor, token_floor.file_of(file))
     if floor is None:
@@ -122,6 +124,8 @@ def dump(session: Session, file: Path, prefix: str | None, keep_ttl: bool, at: d
     if expiring and not keep_ttl:
         remedy = "dump with --keep-ttl" if at is None else "load a backup instead"
         warn(f"{counted(expiring, 'key')} with a TTL or a lease will never expire once loaded; to avoid that, {remedy}")
+    if ended:
+        warn(f"{counted(ended, 'key')} expired or disappeared during the dump, and will expire immediately once loaded")
     click.echo(counted(records, "record"), err=True)
 
 
