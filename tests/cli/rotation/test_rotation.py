@@ -1,6 +1,6 @@
 """Retention keeps the backups that are needed, whichever step fails or is repeated.
 
-A function stands in for rclone. tests/deploy runs deploy/backup.sh with the real programs.
+A function stands in for rclone. test_rclone.py and tests/deploy use the real program.
 """
 
 from __future__ import annotations
@@ -69,6 +69,10 @@ class Site:
             shutil.copyfile(source, target)
         return ""
 
+    def rclone_log(self, *arguments: str, defaults: object) -> str:
+        self.rclone(*arguments)
+        return "INFO  : not-uploaded.db: Copied (new)"
+
     def rotation(self, keep: int = 3, remote_keep: int | None = 3) -> Rotation:
         remote = Remote(str(self.bucket), self.local, remote_keep)
         return Rotation(Directory(self.local, keep), remote, DAY, self.lines.append)
@@ -118,6 +122,7 @@ def contents(tmp_path_factory: pytest.TempPathFactory) -> dict[str, bytes]:
 def site(tmp_path: Path, contents: dict[str, bytes], monkeypatch: pytest.MonkeyPatch) -> Site:
     site = Site(tmp_path, contents)
     monkeypatch.setattr(locations, "rclone", site.rclone)
+    monkeypatch.setattr(locations, "rclone_log", site.rclone_log)
     monkeypatch.setattr(os, "fsync", lambda descriptor: None)
     return site
 
@@ -244,7 +249,11 @@ def run_with_fault(site: Site, day: float, step: int, fault: type[BaseException]
         return call
 
     with pytest.MonkeyPatch.context() as patch, suppress(OSError, Killed):
-        operations = {os: "replace fsync unlink listdir", locations: "rclone read_origin", run: "read_origin"}
+        operations = {
+            os: "replace fsync unlink listdir",
+            locations: "rclone rclone_log read_origin",
+            run: "read_origin",
+        }
         for module, names in operations.items():
             for name in names.split():
                 patch.setattr(module, name, faulty(getattr(module, name)))

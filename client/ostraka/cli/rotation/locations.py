@@ -5,9 +5,12 @@ from __future__ import annotations
 import os
 import subprocess
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from pathlib import Path
-from typing import Final
+from typing import IO, Final
+
+import click
 
 from ostraka._shared.atomic_file import replacing
 from ostraka.backup.errors import BackupDamaged, NotABackup
@@ -16,6 +19,19 @@ from ostraka.cli.rotation.retention import Backup, backups_among
 
 INCOMPLETE: Final = ".incomplete"
 """The subdirectory for the temporary files of a run."""
+
+_COPIED: Final = "Copied ("
+"""The text that rclone logs after the remote has accepted a file. The exit code is also 0 after a dry run."""
+
+_LOG_VARIABLES: Final = (
+    "RCLONE_LOG_FILE",
+    "RCLONE_LOG_LEVEL",
+    "RCLONE_LOG_SYSTEMD",
+    "RCLONE_PROGRESS",
+    "RCLONE_QUIET",
+    "RCLONE_SYSLOG",
+)
+"""The settings that would hide or redirect that message."""
 
 
 def read_origin(file: Path) -> str | None:
@@ -41,14 +57,53 @@ def rename_durably(source: Path, target: Path) -> None:
 
 def rclone(*arguments: str) -> str:
     """Run rclone and return its output. Its messages go to standard error. Raises OSError."""
+    with _running(arguments, os.environ, stderr=None) as output:
+        return os.fsdecode(output.read())
+
+
+def rclone_log(*arguments: str, defaults: Mapping[str, str]) -> str:
+    """Run rclone and return its log, which is also copied to standard error. Raises OSError.
+
+    The log names each file that was transferred. `defaults` are variables that the environment can override.
+    """
+    variables = {"RCLONE_STATS": "0", **defaults, **os.environ}
+    for name in _LOG_VARIABLES:
+        variables.pop(name, None)
+    if variables.get("RCLONE_VERBOSE", "0") in ("", "0"):
+        variables["RCLONE_VERBOSE"] = "2" if os.environ.get("RCLONE_LOG_LEVEL", "").upper() == "DEBUG" else "1"
+
+    lines = []
+    with _running(arguments, variables, stderr=subprocess.STDOUT) as output:
+        for line in output:
+            lines.append(line.decode(errors="replace"))
+            click.echo(lines[-1], err=True, nl=False)
+    return "".join(lines)
+
+
+@contextmanager
+def _running(arguments: Sequence[str], variables: Mapping[str, str], *, stderr: int | None) -> Iterator[IO[bytes]]:
+    """Start rclone and yield its output. Raises OSError if it cannot be started, or if it fails."""
     try:
-        # The remote may be a mounted directory, where only the owner may read a backup.
-        done = subprocess.run(["rclone", *arguments], stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, umask=0o077)
+        process = subprocess.Popen(
+            ["rclone", *arguments],
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=stderr,
+            env=variables,
+            umask=0o077,  # The remote may be a mounted directory, where only the owner may read a backup.
+        )
     except FileNotFoundError as error:
         raise OSError("rclone is not installed, or is not on the PATH") from error
-    if done.returncode != 0:
-        raise OSError(f"`rclone {arguments[0]}` exited with code {done.returncode}")
-    return os.fsdecode(done.stdout)
+
+    with process:
+        assert process.stdout is not None
+        try:
+            yield process.stdout
+        except BaseException:
+            process.kill()
+            raise
+    if process.returncode != 0:
+        raise OSError(f"`rclone {arguments[0]}` exited with code {process.returncode}")
 
 
 class LineFile:
@@ -152,7 +207,13 @@ class Remote(Location):
         return f"{self.address}{separator}{backup.name}"
 
     def add(self, file: Path, backup: Backup) -> None:
-        rclone("copyto", "--", str(file), self.path(backup))
+        # By default, rclone reads the object before and after the upload. Without retention, the credentials may
+        # allow nothing but uploads. S3 still verifies the checksum that is sent with the data.
+        defaults = {"RCLONE_S3_NO_HEAD": "true"} if self.keep is None else {}
+        log = rclone_log("copyto", "--no-check-dest", "--", str(file), self.path(backup), defaults=defaults)
+        if _COPIED not in log:
+            raise OSError("rclone has not reported a copy, for example because RCLONE_DRY_RUN is set")
+
         self.order.prepend(backup.name)  # A failed upload can leave a partial file, which must not be recorded.
 
     def candidates(self, new: Backup) -> list[Backup]:
