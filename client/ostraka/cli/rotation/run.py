@@ -102,8 +102,8 @@ class Rotation:
         dated = by_date(location.candidates(new), new)
         if new not in dated:
             raise OSError(f"{location.path(new)} is missing from the listing of its directory")
-        created = by_creation(dated, location.order.read())
-        location.order.write(each.name for each in created)
+        recorded = location.order.read()
+        created = by_creation(dated, recorded)
 
         kept = retained(dated, location.keep, self._period) | retained(created, location.keep, self._period)
         if any(each.time > new.time for each in kept):
@@ -112,13 +112,19 @@ class Rotation:
         # Every decision precedes the first deletion, because it may have to open other expired files.
         expired = [each for each in reversed(created) if each not in kept]
         deletable = [each for each in expired if self._may_delete(location, each, (dated, created))]
+        deleted = set()
         for backup in deletable:
             try:
                 location.delete(backup)
             except OSError as error:
                 yield error
             else:
+                deleted.add(backup.name)
                 self._report(f"Deleted {location.path(backup)}")
+
+        # The names that are not candidates stay recorded. They may belong to a cluster that uses this directory again.
+        names = dict.fromkeys([*recorded, *(each.name for each in created)])
+        location.order.write(name for name in names if name not in deleted)
 
     def _may_delete(self, location: Location, backup: Backup, orders: Sequence[Sequence[Backup]]) -> bool:
         """Return whether an expired backup can be deleted, and report the reason if not."""
