@@ -1,21 +1,24 @@
 """Offers a cluster many times its capacity. It must serve another client quickly, and then recover fully.
 
 All phases are in one run, so that their figures are comparable on a busy machine. The phases are a probe of the
-cluster's capacity, a load of SUSTAINABLE times that capacity, an overload of TIMES that load, and the sustainable load
-again.
+cluster's capacity, a load of SUSTAINABLE times that capacity, an overload of TIMES that load, and two comparisons with
+a control cluster that was not overloaded. An earlier phase cannot serve as the control, because the median latencies of
+two consecutive phases can differ fivefold even without an overload.
 
-In the last phase, a control cluster that was not overloaded takes half of the load, and the two are compared. The
-median latencies of two consecutive phases can differ fivefold even without an overload. A new cluster is faster until
-it begins to flush and compact, so both have a warm-up and a short history.
+First, the clusters share the sustainable load, which compares their latencies. Then both are saturated for as long as
+the overload has lasted, which compares their capacities. A new cluster is faster until it begins to flush and compact,
+so both have a warm-up and a short history.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
 
 from ostraka.aio import Client
+from tests.e2e.checkers.capacity import compare_capacities
 from tests.e2e.harness import Cluster, data_replica, running
 from tests.e2e.member import Member
 from tests.e2e.workloads.flood import Offer, Outcome, flood
@@ -40,7 +43,7 @@ BYSTANDER = Offer(50, 128, frame_calls=1, streams=1)
 
 SLOWDOWN_MAX = 5.0
 RECOVERED_MIN, RECOVERED_MAX = 0.95, 2.0
-"""The minimum rate and the maximum latency after the overload, relative to those of the control cluster.
+"""The minimum rate and the maximum latency at the shared load, relative to those of the control cluster.
 
 They allow for the machine's noise, but not for any lasting effect of the overload.
 """
@@ -74,9 +77,12 @@ async def _overload(
 ) -> dict[str, object]:
     leader = await cluster.leader(client)
 
-    async def offer(rate: float, seconds: float, to: Member = leader) -> Outcome:
+    def load_at(rate: float) -> Offer:
         frame_calls = max(1, min(FRAME_BYTES // value_bytes, round(rate / 200)))
-        return await flood(to.endpoint, Offer(rate, value_bytes, frame_calls), seconds)
+        return Offer(rate, value_bytes, frame_calls)
+
+    async def offer(rate: float, seconds: float, to: Member = leader) -> Outcome:
+        return await flood(to.endpoint, load_at(rate), seconds)
 
     async def offer_to_both(rate: float, seconds: float) -> tuple[Outcome, Outcome]:
         return await asyncio.gather(offer(rate / 2, seconds), offer(rate / 2, seconds, control_leader))
@@ -98,16 +104,24 @@ async def _overload(
 
     await offer_to_both(rate, RECOVERY_SECONDS)
     after, control = await offer_to_both(rate, steady_seconds)
+    capacities = await compare_capacities(leader.endpoint, control_leader.endpoint, load_at(probe_rate), seconds)
 
-    figures = _figures(steady, over, bystander, after, control) | {"peak MiB": mib}
+    failed = sum((load.failed for load in (steady, over, bystander, after, control, *capacities)), start=Counter[str]())
+    figures = _figures(steady, over, bystander, after, control) | {
+        "saturated/s": round(capacities.tested.done_per_s),
+        "saturated control/s": round(capacities.control.done_per_s),
+        "peak MiB": mib,
+        "failed": failed.most_common(3),
+    }
     problems = {
         "an election": await ballot() != first_ballot,
-        "calls failed for another reason than overload": any(load.failed for load in (steady, over, after, control)),
+        "calls failed for another reason than overload": bool(failed),
         "over the stated memory": max(mib) > NODE_MIB_MAX,
         "calls of another client failed": bool(bystander.refused or bystander.failed),
         "calls of another client are slow": _slowdown(bystander, steady) > SLOWDOWN_MAX,
         "lower throughput after the overload": after.done_per_s < RECOVERED_MIN * control.done_per_s,
         "higher latency after the overload": _slowdown(after, control) > RECOVERED_MAX,
+        "lower capacity after the overload": capacities.shows_loss,
     }
     assert not any(problems.values()), f"{[name for name, found in problems.items() if found]}: {figures}"
     return figures
@@ -133,5 +147,4 @@ def _figures(steady: Outcome, over: Outcome, bystander: Outcome, after: Outcome,
         **{name: round(rate) for name, rate in rates.items()},
         **{f"{name} p50/p99 ms": f"{x.milliseconds(0.5):.0f}/{x.milliseconds(0.99):.0f}" for name, x in loads.items()},
         "stalls of the load itself ms": [round(1000 * load.stall_s) for load in loads.values()],
-        "failed": sum((load.failed for load in loads.values()), start=type(over.failed)()).most_common(3),
     }

@@ -30,6 +30,9 @@ FRAMES = 64
 A frame is reused only after its response has arrived, and the stream is held back until then.
 """
 
+SATURATING_FRAMES = 2
+"""The number of frames in flight on each stream of `saturate`. They fill a node's pipeline, but not its queues."""
+
 OPTIONS = (("grpc.use_local_subchannel_pool", 1), ("grpc.max_send_message_length", -1))
 
 
@@ -82,6 +85,21 @@ async def flood(endpoint: str, offer: Offer, seconds: float) -> Outcome:
     return outcome
 
 
+async def saturate(endpoint: str, offer: Offer, seconds: float) -> Outcome:
+    """Keep a node busy for `seconds` without overloading it, by sending a new frame for each response.
+
+    The offer's rate is ignored. The outcome's duration includes the wait for the last responses.
+    """
+    outcome = Outcome()
+    async with grpc.aio.insecure_channel(endpoint, options=OPTIONS) as channel:
+        streams = [_Stream(channel, offer, number, outcome) for number in range(offer.streams)]
+        await channel.channel_ready()
+        begin = perf_counter()
+        await asyncio.gather(*(stream.saturate(begin + seconds) for stream in streams))
+        outcome.seconds = perf_counter() - begin
+    return outcome
+
+
 async def burst(endpoint: str, offer: Offer, commands: int) -> Outcome:
     """Send `commands` commands of the offer's size in a single frame, and wait for their responses.
 
@@ -119,6 +137,15 @@ class _Stream:
             await self._send_on_schedule(begin, seconds)
             await self._await_responses()
 
+    async def saturate(self, end: float) -> None:
+        async with self._reading():
+            while perf_counter() < end:
+                frame = min(set(range(SATURATING_FRAMES)) - self._pending)
+                self._outcome.offered += self._offer.frame_calls
+                await self._send(frame, due=perf_counter())
+                await self._await_responses(pending_max=SATURATING_FRAMES - 1)
+            await self._await_responses()
+
     async def burst(self, commands: int) -> None:
         assert commands <= FRAMES
         self._outcome.offered += commands * self._offer.frame_calls
@@ -151,14 +178,17 @@ class _Stream:
             if -wait > self._offer.frame_interval_s or sent % FRAMES in self._pending:
                 self._outcome.held_back += self._offer.frame_calls
                 continue
-            self._due[sent % FRAMES] = due
-            self._pending.add(sent % FRAMES)
-            await self._call.write(self._frames[sent % FRAMES])
+            await self._send(sent % FRAMES, due)
             sent += 1
 
-    async def _await_responses(self) -> None:
+    async def _send(self, frame: int, due: float) -> None:
+        self._due[frame] = due
+        self._pending.add(frame)
+        await self._call.write(self._frames[frame])
+
+    async def _await_responses(self, pending_max: int = 0) -> None:
         async with asyncio.timeout(RESPONSES_SECONDS_MAX):
-            while self._pending:
+            while len(self._pending) > pending_max:
                 self._responded.clear()
                 await self._responded.wait()
 
