@@ -16,6 +16,7 @@ from hypothesis import settings
 from tests import tiers
 from tests.e2e import member
 from tests.processes import kill_descendants, ticks_since_boot
+from tests.tier_times import TierTimes
 
 HYPOTHESIS_EXAMPLES = 100
 TIMEOUT_REPEAT_SECONDS = 10.0
@@ -40,6 +41,8 @@ def pytest_configure(config: pytest.Config) -> None:
     """Select the tier before any test module is imported, because decorators compute sizes from it."""
     name = config.getoption("tier")
     tiers.selected = tiers.Tier(name) if name else None
+    if tiers.selected is not None:
+        config.pluginmanager.register(TierTimes(tiers.selected))
 
     examples = tiers.scaled(HYPOTHESIS_EXAMPLES)
     settings.register_profile("repeatable", derandomize=True, deadline=None, database=None, max_examples=examples)

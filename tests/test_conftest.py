@@ -107,7 +107,7 @@ def test_property(number): print("<example>")
 """
 
 
-@pytest.mark.deep
+@pytest.mark.scaled
 @pytest.mark.parametrize(
     ("tier", "expected"),
     [
@@ -119,6 +119,51 @@ def test_property(number): print("<example>")
 def test_one_tier_runs_each_test_at_its_full_size(tier: str, expected: dict[str, int], tmp_path: Path) -> None:
     output = _pytest(EVERY_KIND, tmp_path, f"--tier={tier}", "--capture=no", "--disable-warnings")
     assert Counter(re.findall(r"<(\w+)>", output)) == expected
+
+
+TIMED = """
+import pytest
+
+def test_slow(): pass
+
+@pytest.mark.parametrize("case", range(3))
+def test_slow_in_total(case): pass
+
+def test_within_the_limit(): pass
+
+@pytest.mark.broad
+def test_slow_but_broad(): pass
+
+@pytest.mark.deep
+def test_fast(): pass
+
+@pytest.mark.deep
+def test_slow_and_deep(): pass
+
+@pytest.mark.parametrize("case", [1, pytest.param(2, marks=pytest.mark.deep)])
+def test_fast_with_a_deep_case(case): pass
+"""
+FIXED_DURATIONS = """
+import pytest
+
+SECONDS = {"test_slow": 9, "test_slow_in_total": 1, "test_within_the_limit": 0.9}
+SECONDS |= {"test_slow_but_broad": 9, "test_slow_and_deep": 9}
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item):
+    report = yield
+    report.duration = SECONDS.get(item.originalname, 0) if report.when == "call" else 0
+    return report
+"""
+
+
+@pytest.mark.deep
+@pytest.mark.parametrize(("tier", "listed"), [("quick", ["slow", "slow_in_total"]), ("deep", ["fast"])])
+def test_a_tier_lists_its_misplaced_tests_without_failing(tier: str, listed: list[str], tmp_path: Path) -> None:
+    (tmp_path / "conftest.py").write_text(FIXED_DURATIONS)
+    output = _pytest(TIMED, tmp_path, f"--tier={tier}", "--disable-warnings", "--numprocesses=1")
+    assert re.findall(r"^[\d.]+s \S*::test_(\w+)$", output, re.MULTILINE) == listed
+    assert "failed" not in output
 
 
 HANGS = """
