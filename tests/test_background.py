@@ -61,7 +61,6 @@ async def logged_when_cancelled(work: Work) -> list[str]:
     return logged
 
 
-@pytest.mark.deep
 @pytest.mark.parametrize("work", [fail, fail_in_cleanup])
 def test_work_under_a_deadline_is_not_logged(work: Work) -> None:
     clock = BootClock()
@@ -72,7 +71,6 @@ def test_work_under_a_deadline_is_not_logged(work: Work) -> None:
     assert asyncio.run(logged_when_cancelled(wait)) == []
 
 
-@pytest.mark.deep
 def test_a_shielded_task_continues_and_is_not_logged() -> None:
     cancelled: list[bool] = []
 

@@ -159,7 +159,7 @@ def test_every_command_has_a_row():
     assert TABLE.keys() == COMMANDS.keys()
 
 
-@pytest.mark.deep
+@pytest.mark.scaled
 @pytest.mark.parametrize("limiter", [sdk_connection, full_stream, unread_stream, full_node, pacer, rate_limit, leader])
 @virtual_time
 async def test_a_full_limiter_passes_exactly_the_commands_of_the_table(clock, limiter):

@@ -87,7 +87,6 @@ def test_a_user_who_knows_the_id_of_another_lease_can_neither_use_it_nor_list_it
     run(scenario)
 
 
-@pytest.mark.deep
 def test_concurrent_unary_requests_of_two_users_keep_their_own_permissions() -> None:
     async def scenario(cluster: Cluster) -> None:
         await two_tenants(cluster)

@@ -114,6 +114,7 @@ def test_every_method_has_a_probe() -> None:
     assert {each.path for each in PROBES} | {AUTHENTICATE} == set(filter(is_etcd, METHODS))
 
 
+@pytest.mark.broad
 def test_each_request_needs_credentials_and_exactly_its_permissions() -> None:
     async def scenario(cluster: Cluster) -> None:
         _, shard = await enable(cluster)
@@ -173,6 +174,7 @@ def test_a_client_logs_in_with_its_name_and_token_which_is_never_logged(caplog: 
     assert token not in logged and token_of("stranger") not in logged
 
 
+@pytest.mark.broad
 def test_a_rate_limit_applies_to_commands_and_to_other_methods() -> None:
     async def scenario(cluster: Cluster) -> None:
         await enable(cluster)

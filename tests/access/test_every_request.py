@@ -209,6 +209,7 @@ def check(probes: Iterable[Probe], *, size: int, allowed: Callable[[Probe], bool
     run(scenario, size=size)
 
 
+@pytest.mark.broad
 def test_each_request_needs_exactly_its_permissions_at_a_follower(guarded: list[str]) -> None:
     check(cases.probes(guarded), size=3, allowed=lambda probe: True, valid=True)
 
@@ -224,6 +225,7 @@ def test_no_other_option_changes_the_permissions(guarded: list[str]) -> None:
     check(cases.option_probes(guarded), size=1, allowed=lambda probe: probe.needs != cases.ADMIN, valid=False)
 
 
+@pytest.mark.broad
 def test_every_request_needs_valid_credentials(guarded: list[str]) -> None:
     strangers = {
         "without credentials": Credentials(),
@@ -243,6 +245,7 @@ def test_every_request_needs_valid_credentials(guarded: list[str]) -> None:
     run(scenario, size=1)
 
 
+@pytest.mark.broad
 def test_a_real_grpc_server_denies_every_rpc_to_strangers_and_to_users_without_roles(
     guarded: list[str], tmp_path: Path, engine: str
 ) -> None:
@@ -272,6 +275,7 @@ def test_a_real_grpc_server_denies_every_rpc_to_strangers_and_to_users_without_r
     asyncio.run(scenario())
 
 
+@pytest.mark.broad
 @pytest.mark.parametrize("mode", access.AccessMode.keys())
 def test_no_client_can_send_a_step_of_two_phase_commit(mode: str) -> None:
     fields = {"attempt": {"group": 1, "round": 1, "replica": 1, "number": 1, "anchor": b"a"}}

@@ -44,7 +44,6 @@ class Node:
         return asyncio.create_task(self.passwords.log_in(password, stored))
 
 
-@pytest.mark.deep
 def test_a_stored_password_keeps_its_token() -> None:
     """Data directories and backups hold such hashes, so neither the function nor its parameters may change."""
 
@@ -84,7 +83,6 @@ async def test_only_a_hash_of_level_12_has_the_higher_cost_but_every_failed_logi
         assert node.passes == passes
 
 
-@pytest.mark.deep
 @virtual_time
 async def test_many_logins_of_one_user_cost_one_hash(clock: VirtualClock) -> None:
     node, stored = Node(clock), await Node(clock).passwords.hash("secret", HIGHEST)
@@ -109,7 +107,6 @@ async def test_a_wrong_password_takes_a_hash_even_if_it_is_cancelled_or_has_no_u
     assert await node.start("guess", None) is None and clock.now() - started_at == pytest.approx(2 * HASH_S)
 
 
-@pytest.mark.deep
 @virtual_time
 async def test_a_flood_of_logins_is_bounded_and_delays_another_user_by_one_hash(clock: VirtualClock) -> None:
     node, stored = Node(clock), await Node(clock).passwords.hash("secret", HIGHEST)

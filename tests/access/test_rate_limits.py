@@ -23,7 +23,6 @@ def admitted(node: GuardedNode, command: Command, attempts: int, user: str = "a"
     return sum(node.reason(node.caller(user), command) != OVERLOADED for _ in range(attempts))
 
 
-@pytest.mark.deep
 @virtual_time
 async def test_a_user_gets_its_rate_and_one_burst_while_others_are_unaffected(clock: VirtualClock) -> None:
     node, count = GuardedNode(clock), 0

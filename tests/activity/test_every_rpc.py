@@ -35,7 +35,7 @@ from tests.simulation.stack.simulator.cluster import ACCESS, Cluster, run
 from tests.simulation.stack.simulator.host import Host
 from tests.simulation.stack.simulator.streams import Credentials
 
-pytestmark = [pytest.mark.simulation, pytest.mark.deep]
+pytestmark = pytest.mark.simulation
 
 VALUE = bytes(2000)
 FRAMING_BYTES = 100
@@ -171,6 +171,7 @@ async def audited_rows(host: Host) -> list[Any]:
     return list(reply.range.kvs)
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("size", [1, 3])
 def test_every_rpc_is_attributed(size: int, caplog: pytest.LogCaptureFixture) -> None:
     async def scenario(cluster: Cluster) -> None:

@@ -167,7 +167,6 @@ def test_a_new_backup_is_not_affected_by_the_files_of_a_killed_process(after_kil
     assert verified_cuts(after_kill) == [[row(b"b")]]
 
 
-@pytest.mark.deep
 def test_of_two_concurrent_backups_the_last_one_remains(path):
     with BackupWriter(path) as slow:
         slow.add_rows([row(b"slow")])

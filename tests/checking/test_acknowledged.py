@@ -42,6 +42,7 @@ def test_a_key_missing_from_the_final_content_was_absent() -> None:
     ]
 
 
+@pytest.mark.deep
 def test_a_final_read_that_is_linearizable_is_never_a_loss() -> None:
     rng = random.Random(3)
     kept = 0

@@ -16,7 +16,6 @@ def corpus() -> list[Specimen]:
     return [*classic(), *judged(100)]
 
 
-@pytest.mark.deep
 def test_checkers_give_the_expected_verdicts_on_the_corpus() -> None:
     assert [each.name for each in corpus() if not each.has_expected_verdict] == []
 
@@ -27,6 +26,7 @@ def test_good_histories_raise_no_alarm(specimens: list[Specimen]) -> None:
     assert [each.name for each in specimens if not each.has_expected_verdict] == []
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: f"{mutant.module.split('.', 2)[2]}: {mutant.name}")
 def test_mutant_is_killed(mutant: Mutant) -> None:
     with mutant.alive():

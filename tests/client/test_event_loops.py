@@ -81,7 +81,6 @@ each_runner = pytest.mark.parametrize("run", [asyncio.run, uvloop.run, run_on_a_
 # -- successive loops
 
 
-@pytest.mark.deep
 @each_runner
 def test_successive_loops_share_one_session_and_leave_nothing_behind(cluster, client, open_sockets, caplog, run):
     loops = weakref.WeakSet()
@@ -229,7 +228,6 @@ def test_reading_the_cache_of_an_ended_loop_logs_one_warning(client, caplog):
 # -- loops in several threads
 
 
-@pytest.mark.deep
 def test_loops_in_several_threads_use_no_more_sessions_than_there_are_threads(cluster, client, open_sockets):
     together = threading.Barrier(4, timeout=WAIT_S)
 
@@ -304,7 +302,6 @@ def test_a_visit_gives_every_loop_another_core_until_it_ends(cluster, client, op
     assert open_sockets() == 0
 
 
-@pytest.mark.deep
 @needs_fork
 def test_a_forked_process_reloads_a_cache_by_awaiting_it():
     program = """
@@ -327,7 +324,6 @@ with asyncio.Runner() as parent:
     assert printed(program) == ["parent", "child"]
 
 
-@pytest.mark.deep
 @needs_fork
 def test_a_forked_process_does_not_continue_the_session_of_an_ended_loop():
     program = """

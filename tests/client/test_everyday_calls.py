@@ -100,7 +100,6 @@ async def test_a_conditional_delete_deletes_only_if_its_condition_holds(clock):
         assert await client.delete("k")
 
 
-@pytest.mark.deep
 @virtual_time
 async def test_a_lost_response_does_not_claim_that_a_conditional_write_was_applied(clock):
     async with over_shards(clock) as client:

@@ -188,6 +188,7 @@ def calls(monkeypatch):
     return calls
 
 
+@pytest.mark.broad
 @pytest.mark.parametrize(("kind", "name"), list(methods()))
 def test_a_wrapper_offers_and_forwards_every_option(kind, name, calls):
     label = f"{kind.__name__}.{name}"

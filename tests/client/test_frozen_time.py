@@ -33,6 +33,7 @@ def test_the_blocking_client_renews_a_lock_that_it_acquired_before_the_freeze(fr
         cluster.locks.until(lambda: cluster.locks.renewals > renewals + 1)
 
 
+@pytest.mark.scaled
 def test_timeouts_and_renewals_of_the_asyncio_client_continue(freeze):
     async def main():
         async with aio.Client("a1:1", _transport=FakeCluster()) as client, client.watch("key") as watch:

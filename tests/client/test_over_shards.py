@@ -27,7 +27,6 @@ from tests.shard.calls import whole_range
 from tests.simulation.stack.simulator.cluster import run
 
 
-@pytest.mark.deep
 def test_no_shard_begins_with_a_key_over_key_bytes_max():
     async def scenario(cluster):
         with pytest.raises(TooLarge):
@@ -141,7 +140,6 @@ async def test_compaction_rejects_a_position_that_covers_only_some_keys(clock):
         assert (await here.client.get("a", revision=old)).value == b"1"
 
 
-@pytest.mark.deep
 @virtual_time
 async def test_keys_are_sorted_by_version_however_large_their_values(clock):
     async with holding(clock) as here:

@@ -154,7 +154,6 @@ async def assert_is_healthy(cluster: Faulty, client: Client) -> None:
     assert (len(readers), writers) == (len(cluster.nodes), [cluster.leader])
 
 
-@pytest.mark.deep
 @pytest.mark.parametrize("fault", FAULTS)
 @virtual_time
 async def test_calls_watches_caches_and_locks_survive_each_repetition(clock: VirtualClock, fault: Fault) -> None:

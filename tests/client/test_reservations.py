@@ -72,7 +72,7 @@ def expired(cluster):
     return sum(group.stats.contention.expired for group in cluster.node.groups.values())
 
 
-@pytest.mark.deep
+@pytest.mark.scaled
 @in_one_and_two_shards
 @pytest.mark.parametrize(("for_update", "runs_max"), [(False, 2), (True, 1)])
 @virtual_time
@@ -89,7 +89,6 @@ async def test_callers_of_the_same_keys_take_turns(clock, cuts, for_update, runs
         assert next(each.conflicts for each in contended if each.key == b"a") >= 98
 
 
-@pytest.mark.deep
 @in_one_and_two_shards
 @virtual_time
 async def test_opposite_orders_do_not_deadlock(clock, cuts):
@@ -102,7 +101,6 @@ async def test_opposite_orders_do_not_deadlock(clock, cuts):
         assert clock.now() - began < 0.5 and not expired(cluster)
 
 
-@pytest.mark.deep
 @in_one_and_two_shards
 @pytest.mark.parametrize("reads_range", [False, True])
 @virtual_time
@@ -232,7 +230,6 @@ async def test_a_batch_continues_without_the_commits_that_meet_a_reservation(clo
         assert shard.stats.proposals - proposals == 3
 
 
-@pytest.mark.deep
 @in_one_and_two_shards
 @virtual_time
 async def test_a_frozen_client_delays_the_others_once_and_its_commits_stay_correct(clock, cuts):
@@ -353,7 +350,6 @@ async def test_a_commit_in_doubt_is_applied_once_although_its_keys_are_reserved_
         assert await contents(one) == {b"a": b"1", b"z": b"1"}
 
 
-@pytest.mark.deep
 @virtual_time
 async def test_waiters_continue_after_a_split(clock):
     async with clients(clock) as (cluster, one, other):
@@ -402,7 +398,6 @@ async def test_get_many_sees_the_writes_of_its_transaction_and_is_validated(cloc
         assert not await tx.commit()
 
 
-@pytest.mark.deep
 @virtual_time
 async def test_a_cluster_without_reservations_runs_the_same_programs(clock):
     async with clients(clock, (b"m",), level=Level.RELEASE_0_4) as (_, one, other):
@@ -411,7 +406,6 @@ async def test_a_cluster_without_reservations_runs_the_same_programs(clock):
         assert await contents(one) == {b"a": b"10", b"z": b"10"}
 
 
-@pytest.mark.deep
 @in_one_and_two_shards
 @virtual_time
 async def test_waiting_transactions_set_no_timers_of_their_own(clock, cuts):
@@ -458,7 +452,6 @@ async def test_keys_that_a_reservation_already_holds_are_not_counted_again(clock
         assert sizes == sizes[:1] * 4
 
 
-@pytest.mark.deep
 @virtual_time
 async def test_a_wait_may_last_longer_than_the_longest_timeout_of_the_nodes(clock):
     async with clients(clock) as (cluster, one, other):
@@ -471,7 +464,6 @@ async def test_a_wait_may_last_longer_than_the_longest_timeout_of_the_nodes(cloc
         assert (await one.get("a")).value == b"2"
 
 
-@pytest.mark.deep
 @virtual_time
 async def test_a_commit_that_was_resent_without_its_reservation_releases_it(clock):
     async with clients(clock) as (cluster, one, other):

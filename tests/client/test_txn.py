@@ -72,6 +72,7 @@ def client(shard: Shard) -> Iterator[Client]:
         yield client
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize(
     ("compares", "holds"),
     [

@@ -173,6 +173,7 @@ async def test_key_that_has_moved_to_another_shard_is_rejected_as_wrong_shard(cl
     assert (await splitting.rejected(2, b"a"))[0] == Reason.WRONG_SHARD
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("count", [2, 3, 10, 11, 19, 20, 21, 30, 31, 99, 100])
 def test_split_without_a_key_chooses_one_near_the_middle(count: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("ostraka_server.cluster.middle_key.COUNT_STEP_ROWS", 10)
@@ -331,7 +332,7 @@ async def test_a_shard_that_has_grown_is_split_in_the_middle(clock: VirtualClock
     assert splitting.splitter.waits_for(1) == ""
 
 
-@pytest.mark.deep
+@pytest.mark.scaled
 @pytest.mark.parametrize("command", [put, get])
 def test_a_busy_shard_is_split_where_its_requests_divide(command: Callable[[bytes], Command]) -> None:
     @virtual_time

@@ -257,6 +257,7 @@ def test_spans_name_each_key_with_its_access(command, expected):
     assert described(command) == expected
 
 
+@pytest.mark.deep
 def test_the_shortcuts_agree_with_the_spans():
     generator, checked = Generator(Random(1)), set()
     for path in paths(Command.DESCRIPTOR):

@@ -150,6 +150,7 @@ def exposed_metrics():
     return metrics.described(exposed())
 
 
+@pytest.mark.broad
 def test_the_metrics(record, exposed_metrics):
     compare(load(record / "metrics.json"), exposed_metrics)
 

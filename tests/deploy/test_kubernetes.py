@@ -41,7 +41,6 @@ def test_a_manifest_is_valid(manifest: kubernetes.Manifest) -> None:
     kubernetes_validate.validate(manifest, kubernetes_validate.latest_version(), strict=True)
 
 
-@pytest.mark.deep
 def test_the_manifests_keep_the_objects_and_the_identities_of_release_0_4() -> None:
     old = list(yaml.safe_load_all(kubernetes.RELEASE_0_4.read_text()))
     new = kubernetes.manifests()

@@ -79,7 +79,6 @@ class FakeStatefulSet(StatefulSet):
         return {"metadata": metadata, "status": {} if pod.state == "pending" else {"conditions": [ready]}}
 
 
-@pytest.mark.deep
 def test_the_controller_starts_all_pods_together_and_never_deletes_one() -> None:
     spec = kubernetes.named("StatefulSet", "ostraka")["spec"]
     assert (spec["podManagementPolicy"], spec["updateStrategy"]["type"]) == ("Parallel", "OnDelete")

@@ -173,7 +173,6 @@ async def test_messages_that_arrive_during_a_sync_share_the_next_sync(clock: Vir
     await rig.stop()
 
 
-@pytest.mark.deep
 @virtual_time
 async def test_leader_sends_heartbeats_during_a_slow_sync_but_stops_during_a_hung_one(clock: VirtualClock) -> None:
     rig = DriverRig(clock)

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import pytest
-
 from ostraka_server.driver import codec
 from ostraka_server.paxos import messages as m
 from tests.driver.idle_groups import GROUPS, IdleGroups, heartbeat
@@ -61,7 +59,6 @@ async def test_heartbeats_of_unknown_groups_are_rejected_and_the_others_accepted
     await idle.rig.stop()
 
 
-@pytest.mark.deep
 @virtual_time
 async def test_idle_leaders_batch_their_heartbeats_and_stay_in_office(clock):
     idle = IdleGroups(clock)

@@ -21,6 +21,7 @@ SIGNIFICANT_CASES_MIN = 60
 """With fewer cases than this, a decoder's rejection rate does not show whether the cases reach deep into it."""
 
 
+@pytest.mark.deep
 @pytest.mark.scaled
 @pytest.mark.fuzz
 def test_a_short_campaign_breaks_no_decoder() -> None:

@@ -54,6 +54,7 @@ def _ignore_window(http: Http2, stream: Stream, data: bytes) -> None:
     http._emit(frames.frame(frames.DATA, 0, stream.id, bytes(data[: frames.DEFAULT_FRAME_BYTES])))
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize(
     ("owner", "name", "bug", "failure"),
     [

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import pytest
-
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import BY_VALUE, RangeRequest
 from ostraka.v1.lock_pb2 import AcquireRequest, LocksRequest, WaitRequest
@@ -63,7 +61,6 @@ def test_serializable_read_is_not_served_by_the_former_owner_of_the_key():
     assert (script.rerouted, call.replies) == ([call], [])
 
 
-@pytest.mark.deep
 def test_lock_waiters_move_with_their_lock():
     script = leading(acquire(b"door", 1), acquire(b"door", 2), acquire(b"wall", 3), acquire(b"wall", 4))
     own, theirs = (

@@ -123,7 +123,6 @@ async def test_outdated_notices_neither_reopen_a_deleted_replica_nor_delete_a_vo
         assert former.stores == [1]
 
 
-@pytest.mark.deep
 @virtual_time
 async def test_a_replica_that_is_being_deleted_is_not_made_a_voter(clock):
     async with started(clock) as nodes:
@@ -212,7 +211,6 @@ async def test_a_child_that_cannot_be_copied_is_deleted_once_it_has_moved_away(c
         await nodes.until(lambda: has_caught_up(nodes, full, [1]) and not full.replicas.lacks_space())
 
 
-@pytest.mark.deep
 @virtual_time
 async def test_a_parent_moves_after_its_child_has_left_all_of_its_voters(clock):
     async with started(clock, founders=1) as nodes:

@@ -62,7 +62,6 @@ def test_a_group_moves_to_any_voters_and_is_without_a_leader_only_briefly(founde
     virtual_time(scenario)()
 
 
-@pytest.mark.deep
 @virtual_time
 async def test_a_leader_that_is_removed_first_transfers_to_a_voter_that_stays(clock):
     async with started(clock) as nodes:
@@ -73,7 +72,6 @@ async def test_a_leader_that_is_removed_first_transfers_to_a_voter_that_stays(cl
         assert target in staying
 
 
-@pytest.mark.deep
 @virtual_time
 async def test_a_node_that_lost_its_disk_is_replaced_under_its_name(clock):
     async with started(clock) as nodes:

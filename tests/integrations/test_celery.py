@@ -83,7 +83,6 @@ def fail(error, *, after=lambda write: None):
     return function
 
 
-@pytest.mark.deep
 def test_only_the_active_process_sends_and_its_successor_catches_up_once(site):
     active, standby = site.started(), site.started()
     assert site.tick(standby, minutes=31) == []
@@ -95,7 +94,6 @@ def test_only_the_active_process_sends_and_its_successor_catches_up_once(site):
     assert site.client.get(RECORD).json()["count"] == 2
 
 
-@pytest.mark.deep
 @pytest.mark.parametrize("is_recorded", [False, True])
 def test_a_process_that_pauses_at_its_write_does_not_cause_a_second_send(site, is_recorded):
     active, standby = site.started(), site.started()
@@ -110,6 +108,7 @@ def test_a_process_that_pauses_at_its_write_does_not_cause_a_second_send(site, i
     assert site.tick(active, hours=1) == ["report"]
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("is_applied", [False, True])
 @pytest.mark.parametrize("fails_over", [False, True])
 def test_a_write_with_an_unknown_outcome_leads_to_exactly_one_send(site, is_applied, fails_over):
@@ -134,7 +133,6 @@ def test_a_failed_write_is_logged_once_and_retried_after_a_pause(site, caplog, e
     assert site.tick(active) == ["report"]
 
 
-@pytest.mark.deep
 def test_a_process_without_a_broker_records_nothing_and_hands_over(site, monkeypatch, caplog):
     active, standby = site.started(broker_url="memory://user:secret@"), site.started()
     with monkeypatch.context() as patch:
@@ -191,7 +189,6 @@ def test_a_daily_entry_runs_once_when_daylight_saving_time_changes(site, start, 
     assert [task for _ in range(24) for task in site.tick(active, minutes=30)] == list(entries)
 
 
-@pytest.mark.deep
 def test_a_rolling_deployment_keeps_the_last_run_of_an_unchanged_entry(site):
     old, new = site.started({"kept": 120, "removed": 60}), site.started({"kept": 120, "added": 60})
     assert site.tick(old, minutes=1) == ["removed"]

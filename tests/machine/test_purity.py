@@ -3,6 +3,8 @@ from __future__ import annotations
 import subprocess
 import sys
 
+import pytest
+
 PROGRAM = """
 import sys
 import ostraka_server.machine
@@ -10,6 +12,7 @@ print(*sorted({"grpc", "asyncio", "sqlite3"} & set(sys.modules)))
 """
 
 
+@pytest.mark.broad
 def test_machine_imports_neither_grpc_nor_asyncio_nor_sqlite() -> None:
     run = [sys.executable, "-c", PROGRAM]
     found = subprocess.run(run, env={"PYTHONPATH": ":".join(sys.path)}, check=True, capture_output=True, text=True)

@@ -240,7 +240,7 @@ def is_decided_by(limit, seed):
     return records_of(base) != records
 
 
-@pytest.mark.deep
+@pytest.mark.scaled
 @pytest.mark.parametrize("limit", constants.LIMITS)
 def test_the_random_commands_reach_every_limit(limit):
     assert any(is_decided_by(limit, seed) for seed in range(40))

@@ -126,6 +126,7 @@ def test_a_resolved_part_has_the_effect_of_the_same_transaction_in_one_shard() -
         assert not shard.machine.staging.claims, roles
 
 
+@pytest.mark.deep
 def test_a_claim_that_is_weakened_by_a_later_role_is_detected() -> None:
     with MUTANTS["last role wins"].alive():
         assert next(wrong_claims(restart=False), None) is not None

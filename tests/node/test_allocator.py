@@ -9,7 +9,7 @@ import sys
 
 import pytest
 
-pytestmark = [pytest.mark.deep, pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="only glibc is tuned")]
+pytestmark = pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="only glibc is tuned")
 
 _PROGRAM = """
 from resource import RUSAGE_SELF, getrusage

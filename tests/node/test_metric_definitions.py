@@ -246,6 +246,7 @@ def test_names_are_unique_and_help_is_a_sentence() -> None:
     assert [declared.name for declared in DECLARED if not re.fullmatch(r"[A-Z0-9].+\.", declared.help)] == []
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("declared", DECLARED, ids=lambda declared: declared.name)
 def test_names_follow_the_conventions(declared: Metric[object]) -> None:
     assert re.fullmatch(r"(ostraka|grpc)_[a-z_]+", declared.name)
@@ -253,7 +254,6 @@ def test_names_follow_the_conventions(declared: Metric[object]) -> None:
     assert all(re.fullmatch(r"[a-z_]+", label) for label in declared.labels)
 
 
-@pytest.mark.deep
 def test_a_queue_has_a_series_for_each_state() -> None:
     assert [line for line in exposed().splitlines() if line.startswith("ostraka_queue_")] == [
         'ostraka_queue_jobs{queue="mail",state="ready"} 1.0',

@@ -11,6 +11,7 @@ from tests.paxos.script import Block, Script, parse, render
 TRANSCRIPTS = sorted((Path(__file__).parent / "transcripts").glob("*.txt"))
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("path", TRANSCRIPTS, ids=lambda path: path.stem)
 def test_replicas_behave_as_in_the_transcript(path: Path, request: pytest.FixtureRequest) -> None:
     text = path.read_text()

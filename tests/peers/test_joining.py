@@ -192,6 +192,7 @@ async def test_all_addresses_change_and_each_node_knows_only_one(cluster: Cluste
     await cluster.until(lambda: are_linked(*hosts), 3.0)
 
 
+@pytest.mark.deep
 @scenario
 async def test_nodes_that_swap_addresses_find_each_other(cluster: Cluster) -> None:
     one, two, three = cluster.nodes

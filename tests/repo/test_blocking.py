@@ -14,6 +14,7 @@ EXPORTED = (getattr(ostraka, name) for name in ostraka.__all__)
 BLOCKING = [each for each in EXPORTED if getattr(each, "__module__", "").startswith(("ostraka.sync", "ostraka._block"))]
 
 
+@pytest.mark.broad
 def test_the_generated_methods_and_docstrings_are_up_to_date():
     stale = [sources.name(path) for path, text in blocking.generated().items() if path.read_text() != text]
     assert stale == [], "run `python -m scripts.blocking`"

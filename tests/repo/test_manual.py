@@ -42,7 +42,6 @@ def test_the_wheel_has_the_same_pages_as_a_checkout(shipped: Manual) -> None:
     assert shipped.pages.keys() == Manual().pages.keys() >= {"limits", "deploy", "changelog"}
 
 
-@pytest.mark.deep
 def test_every_page_and_section_that_a_message_names_is_in_the_wheel(shipped: Manual) -> None:
     monitoring = [*sources.ROOT.glob("deploy/prometheus/*.yml"), *sources.ROOT.glob("deploy/grafana/*.json")]
     sources.check_each([*sources.python_files(*sources.SHIPPED), *monitoring], partial(broken_references, shipped))

@@ -42,6 +42,7 @@ def test_a_star_import_provides_every_public_name_of_every_release(name, public)
     assert expected - NEVER_EXPORTED.get(name, set()) <= set(module.__all__) <= set(dir(module))
 
 
+@pytest.mark.broad
 @pytest.mark.parametrize("part", OUTSIDE_THE_CORE)
 def test_a_package_uses_only_its_own_private_attributes(part):
     root = sources.ROOT / "client" / "ostraka" / part

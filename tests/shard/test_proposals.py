@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from math import inf
 
-import pytest
-
 from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.kv_pb2 import DeleteRequest, Operation, TxnRequest
@@ -146,7 +144,6 @@ def test_many_tiny_commands_do_not_make_an_entry_longer_than_its_bound() -> None
     assert 500 < len(payloads_for([put(b"k", b"")] * 500, window_bytes=1000)[0]) <= 1050
 
 
-@pytest.mark.deep
 def test_entry_is_limited_in_its_number_of_commands() -> None:
     proposals = pending()
     for _ in range(ENTRY_COMMANDS_MAX + 1):

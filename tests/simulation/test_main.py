@@ -26,11 +26,13 @@ def failing_seed() -> int:
     return seed
 
 
+@pytest.mark.deep
 def test_a_run_without_failure(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--seed", "0"]) == 0
     assert capsys.readouterr().out.startswith(f"seed 0: {SUBJECT.run(SUBJECT.draw(0)).digest}, ")
 
 
+@pytest.mark.deep
 def test_trace_prints_every_event(capsys: pytest.CaptureFixture[str]) -> None:
     main(["--seed", "0", "--trace"])
     assert capsys.readouterr().out.count("\n") > SUBJECT.run(SUBJECT.draw(0)).events > 100

@@ -138,6 +138,7 @@ def reissued_ca(certs: Path, from_day: int, to_day: int) -> bytes:
     return builder.sign(ca.key, hashes.SHA256()).public_bytes(Encoding.PEM)
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("order", [1, -1])
 @pytest.mark.parametrize("days", [(-9, -1), (1, 9)], ids=["expired", "not yet valid"])
 @both_engines
@@ -240,7 +241,6 @@ def test_the_cas_bundled_with_grpc_are_found_and_read_correctly() -> None:
     assert [(ca.not_before, ca.not_after) for ca in certificates(pem)] == expected
 
 
-@pytest.mark.deep
 def test_a_damaged_certificate_is_skipped_without_affecting_the_next(certs: Path) -> None:
     pem = (certs / "ca.crt").read_text()
     der, intact = ssl.PEM_cert_to_DER_cert(pem), certificates(pem.encode())

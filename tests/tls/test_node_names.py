@@ -69,6 +69,7 @@ def test_http_ports_accept_only_clients_and_nodes(
         handshake(server, client_contexts(organization.client("mail")).get())
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize(
     ("clients", "name", "status"),
     [

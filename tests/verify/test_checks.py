@@ -138,7 +138,6 @@ def saved(rounds):
     return [line for part in [*[ROUND] * rounds, Circumstances(2)] for line in dump(part)]
 
 
-@pytest.mark.deep
 def test_a_guarantee_passes_only_with_enough_evidence():
     findings = check_saved(saved(checks.EVIDENCE_MIN - 1))
     assert [name for name in GUARANTEES if findings.result(name) != "passed"] == ["transactions", "locks"]

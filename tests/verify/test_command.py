@@ -98,7 +98,6 @@ def test_an_error_that_retrying_cannot_cure_ends_the_run_and_is_named(shell, mon
     assert shell.clock.now() - began < 3
 
 
-@pytest.mark.deep
 def test_an_interrupted_run_that_cannot_read_back_reports_its_violation_and_the_time_of_the_signal(shell, monkeypatch):
     async def run_with_signal(self, work):
         loop = asyncio.get_running_loop()

@@ -82,7 +82,6 @@ async def test_a_put_can_keep_the_value_or_the_lease(clock: VirtualClock) -> Non
         assert (after.value, after.lease, after.version) == (*expected, before.version + 1)
 
 
-@pytest.mark.deep
 @virtual_time
 async def test_compares_treat_numbers_as_signed(clock: VirtualClock) -> None:
     services = Services(clock)

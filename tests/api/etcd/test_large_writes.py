@@ -105,7 +105,6 @@ async def with_5_mib(clock: VirtualClock, node: GuardedNode | None = None, **lim
     return services
 
 
-@pytest.mark.deep
 @virtual_time
 async def test_a_delete_returns_5_mib_of_previous_values(clock: VirtualClock) -> None:
     services = await with_5_mib(clock)

@@ -46,7 +46,6 @@ async def test_only_a_grant_of_a_generated_id_is_repeated_after_an_unknown_outco
     assert (await error_of(services.grant(lease=7))).code == Status.UNAVAILABLE
 
 
-@pytest.mark.deep
 @virtual_time
 async def test_all_keys_of_a_lease_are_listed_and_revoked(clock: VirtualClock) -> None:
     services, keys = Services(clock), [b"%03d" % number * 1000 for number in range(400)]

@@ -43,7 +43,6 @@ class Reads:
         return asyncio.create_task(self._services.kv.range(etcd.RangeRequest(**ALL, **fields), rpc))
 
 
-@pytest.mark.deep
 @virtual_time
 async def test_huge_reads_take_turns_while_ordinary_ones_continue(clock: VirtualClock) -> None:
     services = await filled(clock, memory_bytes=3 * RESPONSE_BYTES)
@@ -81,6 +80,7 @@ async def test_a_response_that_could_never_fit_fails(clock: VirtualClock, option
     assert is_unused(services.keyspace)
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("pages", range(2, 8))
 @virtual_time
 async def test_a_cancelled_read_returns_its_memory(clock: VirtualClock, pages: int) -> None:

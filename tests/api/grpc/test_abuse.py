@@ -247,6 +247,7 @@ async def test_floods_on_many_connections_share_one_limit(clock: VirtualClock) -
     await port.close()
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("attack", FATAL)
 @virtual_time
 async def test_an_attack_closes_only_its_own_connection(clock: VirtualClock, attack: str) -> None:
@@ -308,7 +309,6 @@ async def test_requests_that_wait_to_be_inflated_hold_only_their_compressed_byte
     await port.close()
 
 
-@pytest.mark.deep
 @virtual_time
 async def test_a_client_that_never_reads_is_no_longer_served_and_then_disconnected(clock: VirtualClock) -> None:
     port = MemoryPort(clock)
@@ -326,7 +326,6 @@ async def test_a_client_that_never_reads_is_no_longer_served_and_then_disconnect
     await port.close()
 
 
-@pytest.mark.deep
 @pytest.mark.parametrize("window", [0, h2.NUMBER_MAX])
 @virtual_time
 async def test_large_responses_that_are_not_read_are_bounded_and_arrive_later(clock: VirtualClock, window: int) -> None:
@@ -395,7 +394,6 @@ async def test_another_client_is_served_during_and_after_abuse(abuse: str) -> No
         assert (await other.call(UNARY, b"later")).messages == [b"later"]
 
 
-@pytest.mark.deep
 @both_engines
 @on_new_loop
 async def test_a_client_that_never_reads_does_not_block_another_one() -> None:

@@ -53,6 +53,7 @@ def end_tls(address: Address, context: ssl.SSLContext, who: str) -> None:
         assert secured.unwrap().recv(1) == b""
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("version", VERSIONS)
 @pytest.mark.parametrize("who", ["client", "server"])
 @on_new_loop

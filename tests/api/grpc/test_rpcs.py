@@ -263,7 +263,6 @@ async def test_the_size_limit_applies_to_the_inflated_request(encoding: str, lim
         assert echo.requests == [bytes(limit)]
 
 
-@pytest.mark.deep
 @on_new_loop
 async def test_the_builtin_engine_stops_inflating_soon_after_the_limit() -> None:
     """grpcio inflates the whole message before it compares the size."""

@@ -80,6 +80,7 @@ async def handshakes(echo: Echo, context: ssl.SSLContext, count: int) -> AsyncIt
 # ALPN and versions
 
 
+@pytest.mark.scaled
 @both_engines
 @pytest.mark.parametrize("version", VERSIONS, ids=lambda version: version.name)
 @pytest.mark.parametrize("offered", [("h2",), ("http/1.1", "h2")], ids=",".join)
@@ -134,7 +135,6 @@ async def test_only_a_valid_client_certificate_is_accepted(
     assert len(logged) == (3 if engine == "builtin" else 0), "grpcio does not report failed handshakes"
 
 
-@pytest.mark.deep
 @both_engines
 @on_new_loop
 async def test_each_connection_has_the_names_of_its_own_certificate(organization: Organization) -> None:
@@ -194,7 +194,6 @@ async def test_unfinished_handshakes_do_not_keep_other_clients_waiting(organizat
             await each.complete()
 
 
-@pytest.mark.deep
 @both_engines
 @on_new_loop
 async def test_unfinished_handshakes_count_toward_the_limit_on_connections(organization: Organization) -> None:

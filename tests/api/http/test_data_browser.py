@@ -200,7 +200,6 @@ async def test_a_poll_notices_every_change_of_its_key_and_no_other(clock):
     assert await has_changed(written)
 
 
-@pytest.mark.deep
 @virtual_time
 async def test_the_longest_binary_keys_and_the_largest_value_work(clock, monkeypatch):
     monkeypatch.setattr(folders, "PAGE_ENTRIES", 1)

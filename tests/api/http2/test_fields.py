@@ -68,6 +68,7 @@ def test_an_entry_beyond_the_first_126_is_found():
     assert decoder.decode(block) == headers
 
 
+@pytest.mark.deep
 def test_a_corrupt_block_has_the_same_result_as_in_the_library():
     random, rejected = Random(2), 0
     for _ in range(600):

@@ -246,7 +246,6 @@ def test_request_is_not_forwarded_to_another_cluster() -> None:
     asyncio.run(main())
 
 
-@pytest.mark.deep
 def test_leaders_error_reaches_the_caller_unchanged() -> None:
     async def main() -> None:
         node = Node(elected("n1"), "n2")

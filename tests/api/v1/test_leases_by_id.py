@@ -17,7 +17,6 @@ from tests.api.v1.command_calls import Aborted, Context
 from tests.api.v1.lease_services import KEYS, TTL_MS, failure, on_a_node
 
 
-@pytest.mark.deep
 @on_a_node
 async def test_keys_in_all_shards_live_across_a_split_and_one_revoke_deletes_them(node):
     lease = await node.grant(*KEYS)
@@ -106,6 +105,7 @@ async def test_a_lease_that_has_ended_where_it_was_granted_is_not_revived(node, 
     assert node.keys() == []
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("crashes", [False, True])
 @pytest.mark.parametrize("turns", range(0, 40, 2))
 @on_a_node

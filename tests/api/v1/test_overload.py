@@ -85,7 +85,6 @@ async def test_a_full_node_admits_renewals_and_still_rejects_the_rest_of_their_f
     await late.stop()
 
 
-@pytest.mark.deep
 @virtual_time
 async def test_renewals_have_a_limit_of_their_own_and_displace_no_other_call(clock: VirtualClock) -> None:
     rig = with_leases(clock)

@@ -62,6 +62,7 @@ def _end(end: bytes | None) -> bytes:
     return b"\0" if end is None else end
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("seed", range(10))
 def test_model_and_machine_return_the_same_results(seed: int) -> None:
     rng = random.Random(seed)

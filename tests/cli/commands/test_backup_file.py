@@ -125,6 +125,7 @@ def test_query_runs_any_statement_that_reads(ostraka, path, statement, output):
     assert (result.code, result.out) == (Exit.OK, output)
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize(
     ("statement", "message"),
     [
@@ -177,7 +178,6 @@ def test_load_copies_one_prefix_of_the_selected_cut(shell, path, monkeypatch):
     assert stored(shell) == {"orders/1": "new", "orders/2": "007", "orders/3": "kept"}
 
 
-@pytest.mark.deep
 def test_a_loaded_key_expires_after_the_time_that_its_lease_had_left(shell, path):
     leases = [Lease(7, 60_000, 5000), Lease(8, 60_000, 5000, of_key=True), Lease(9, 60_000, 0)]
     create(path, [row(b"o1"), row(b"o2", lease=7), row(b"o3", lease=8), row(b"o4", lease=9)], leases)
@@ -186,7 +186,6 @@ def test_a_loaded_key_expires_after_the_time_that_its_lease_had_left(shell, path
     assert remaining == pytest.approx([math.inf, 5, 5, 0], abs=0.5)
 
 
-@pytest.mark.deep
 def test_a_loaded_key_joins_its_lease_if_that_still_exists(shell, path):
     lease = int(shell("lease grant 60").out)
     create(path, [row(b"owner", lease=lease)], [Lease(lease, 60_000, 1000)])
@@ -196,6 +195,7 @@ def test_a_loaded_key_joins_its_lease_if_that_still_exists(shell, path):
     assert stored(shell) == {}
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize(
     ("cluster", "options", "floors"),
     [
@@ -237,6 +237,7 @@ def test_info_does_not_suggest_that_the_data_is_intact(ostraka, path):
     assert json.loads(ostraka("backup", "info", "shop.db", "--json").out)["verified"] is False
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize(
     ("options", "remedy"),
     [
@@ -257,6 +258,7 @@ def test_load_reports_the_cut_in_json(shell, path):
     assert json.loads(shell("load shop.db --prefix orders/ --cut 2 --json").out)["cut"] == 2
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize(
     ("data", "options", "code", "message"),
     [

@@ -102,7 +102,6 @@ def test_an_installation_without_the_manual_says_so(tmp_path: Path) -> None:
         Manual(tmp_path)
 
 
-@pytest.mark.deep
 def test_the_api_reference_describes_every_object() -> None:
     text = "".join(page.text() for name, page in Manual().pages.items() if name.startswith("api-"))
     assert [path for path, _ in directives() if not re.search(rf"(?m)^### {path}\n\n[^#\n]", text)] == []
@@ -126,7 +125,6 @@ def test_the_api_reference_shows_signatures_and_docstrings(ostraka: Runner, refe
     assert expected in ostraka("docs", reference).out.decode()
 
 
-@pytest.mark.deep
 def test_a_missing_extra_hides_only_its_own_objects(ostraka: Runner, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delattr("ostraka.integrations.celery", raising=False)
     monkeypatch.setitem(sys.modules, "ostraka.integrations.celery", None)

@@ -94,6 +94,7 @@ FAULTS: list[tuple[Callable[[FakeClient], object], int, str]] = [
 ]
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(("fault", "code", "problem"), FAULTS, ids=[problem for *_, problem in FAULTS])
 def test_each_fault_changes_the_verdict(ostraka: Runner, client: FakeClient, fault, code: int, problem: str) -> None:
     fault(client)
@@ -255,7 +256,6 @@ def test_three_nodes_are_not_healthy_until_all_of_them_vote(ostraka: Runner, rep
     )
 
 
-@pytest.mark.deep
 def test_a_replacement_is_not_advised_without_a_quorum(ostraka: Runner, client: FakeClient) -> None:
     del client.statuses["n3:1"]
     assert b"`ostraka node replace`" in ostraka("health").out
@@ -265,7 +265,6 @@ def test_a_replacement_is_not_advised_without_a_quorum(ostraka: Runner, client: 
     assert b"Start it." in out and b"`ostraka recover`" in out
 
 
-@pytest.mark.deep
 def test_a_recovery_is_not_advised_while_a_node_verifies_its_data(ostraka: Runner, client: FakeClient) -> None:
     forget_leader(client, 1)
     client.statuses["n3:1"].problems.add(kind="verifying", message="n3 is verifying its data.")

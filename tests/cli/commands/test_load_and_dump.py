@@ -135,7 +135,6 @@ def test_a_put_is_retried_with_backoff_up_to_the_limit_of_attempts() -> None:
     assert clock.slept == sorted(clock.slept) and len(clock.slept) == ATTEMPTS - 1
 
 
-@pytest.mark.deep
 def test_repeated_puts_are_counted_and_progress_ends_at_the_size_of_the_file() -> None:
     client, clock, done = FakeClient(), SkippingClock(), [0]
     client.failures = [NoLeader("election"), OutcomeUnknown("stream broke")]
@@ -215,7 +214,6 @@ def test_a_value_above_the_limit_of_bytes_in_flight_is_still_loaded(client: Fake
     assert loaded.records == 3
 
 
-@pytest.mark.deep
 def test_load_accepts_the_output_of_range_and_the_exports_of_other_stores(
     ostraka: Runner, client: FakeClient, tmp_path: Path
 ) -> None:

@@ -43,7 +43,6 @@ def test_list_counts_the_jobs_of_each_queue(shell, mail):
     assert counts == {"name": "mail/out", "ready": 1, "running": 1, "delayed": 1, "failed": 1}
 
 
-@pytest.mark.deep
 def test_jobs_are_listed_and_shown_safely(shell, mail):
     assert shell("queue put mail/out again --dedup-key k").out == b"4\n"
     assert states(shell) == {1: "failed", 2: "running", 3: "ready", 4: "delayed"}

@@ -38,6 +38,7 @@ def test_an_invalid_or_future_time_is_a_usage_error(filled: Runner, client: Fake
     assert client.calls == []
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize(
     ("options", "given"),
     [

@@ -95,7 +95,6 @@ def test_the_selected_changes_are_printed(watch, arguments, expected) -> None:
     assert (outcome.code, outcome.out.splitlines()) == (Exit.OK, expected)
 
 
-@pytest.mark.deep
 def test_an_event_is_one_line_whatever_its_bytes_are(watch) -> None:
     async def put(client, cluster) -> None:
         await client.put(b"k\t\xff", b"\0\n\x1b")
@@ -141,7 +140,6 @@ def test_until_ends_the_watch_even_before_its_limit(watch) -> None:
     assert (outcome.code, outcome.out.splitlines()) == (Exit.OK, CHANGES[1:3])
 
 
-@pytest.mark.deep
 def test_a_wait_that_times_out_exits_with_3_and_a_current_position(watch) -> None:
     outcome = watch("other", "--limit", "1", "--idle", "5", during=changes)
     assert (outcome.code, outcome.out) == (Exit.UNAVAILABLE, b"")

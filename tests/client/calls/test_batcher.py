@@ -307,7 +307,6 @@ async def test_a_write_that_waited_for_another_still_ends_in_time(clock: Virtual
         await asyncio.wait([other])
 
 
-@pytest.mark.deep
 @virtual_time
 async def test_calls_leave_no_reference_cycles(clock: VirtualClock) -> None:
     cluster = FakeCluster(1)

@@ -5,8 +5,6 @@ from __future__ import annotations
 import gc
 import weakref
 
-import pytest
-
 from ostraka._calls.discovery import REFRESH_INTERVAL_S
 from ostraka.aio import Client
 from ostraka.v1.cluster_pb2 import Member, Shard
@@ -144,7 +142,6 @@ async def test_each_shard_is_read_from_its_own_voters(clock: VirtualClock) -> No
     assert {node for key, node in picks if key == b"z"} == {"n2", "n3", "n4"}
 
 
-@pytest.mark.deep
 @virtual_time
 async def test_the_periodic_refresh_ends_with_the_client(clock: VirtualClock) -> None:
     cluster = FakeCluster()

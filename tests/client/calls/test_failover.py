@@ -26,6 +26,7 @@ CALLS: dict[str, Callable[[Client], Awaitable[object]]] = {
 }
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("election_s", [0.1, 1.3, 4.0])
 @pytest.mark.parametrize("kind", CALLS)
 def test_calls_complete_within_two_seconds_of_the_election(kind: str, election_s: float) -> None:
@@ -150,7 +151,6 @@ def test_a_slow_leader_gets_each_write_once(is_direct: bool) -> None:
     check()
 
 
-@pytest.mark.deep
 @virtual_time
 async def test_the_number_of_queries_does_not_depend_on_the_number_of_overdue_calls(clock: VirtualClock) -> None:
     cluster = Faulty(clock)

@@ -26,7 +26,6 @@ async def filled(cluster: NodeTransport, clock: VirtualClock, *cuts: bytes) -> C
     return client
 
 
-@pytest.mark.deep
 @pytest.mark.parametrize("descending", [False, True])
 def test_a_scan_of_three_shards_stays_consistent_across_splits(descending: bool) -> None:
     @virtual_time

@@ -60,7 +60,6 @@ async def test_an_increment_conflicts_only_if_the_transaction_reads_the_key(cloc
         assert (await client.get("a")).value == b"21"
 
 
-@pytest.mark.deep
 @virtual_time
 async def test_the_client_and_the_nodes_agree_on_what_a_counter_is(clock):
     async def attempt(call):

@@ -110,7 +110,6 @@ async def after_turns(turns, function, *arguments, **options):
     return await function(*arguments, **options)
 
 
-@pytest.mark.deep
 @virtual_time
 async def test_no_concurrent_put_succeeds_with_a_revoked_lease(clock):
     async with holding(clock) as here:
@@ -137,7 +136,6 @@ async def test_keys_expire_together_even_if_one_was_attached_late(clock):
         assert await here.keys() == []
 
 
-@pytest.mark.deep
 @virtual_time
 async def test_a_lease_can_be_entered_again_and_is_not_lost_in_between(clock):
     async with holding(clock) as here:

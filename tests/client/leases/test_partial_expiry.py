@@ -67,6 +67,7 @@ async def test_a_put_does_not_replace_an_expired_copy(node):
     assert (await failure(node.put, b"z", lease)).detail.reason == NO_SUCH_LEASE
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("survivors", [[b"u"], [b"z"], [b"u", b"z"], [b"a", b"u"], [b"a", b"z"]])
 @pytest.mark.parametrize("origin", [b"a", b"u"])
 @on_a_node

@@ -219,7 +219,6 @@ def test_a_lease_is_renewed_while_its_thread_is_busy(client, node, is_calling, m
     leases.until(lambda: leases.renewals >= target)
 
 
-@pytest.mark.deep
 def test_values_of_one_mebibyte(client, cluster):
     for number in range(6):  # Together they exceed the share of the flow-control window after which it is replenished.
         value = bytes([number]) * 2**20
@@ -457,6 +456,7 @@ def test_an_exception_at_any_step_leaves_the_client_usable(client, cluster, node
     gc.collect()  # Otherwise a later test would get the warnings of the interrupted calls.
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("call", CALLS.values(), ids=CALLS)
 def test_a_handler_can_call_the_client_during_a_direct_call(client, cluster, call, monkeypatch):
     monkeypatch.setattr(loan, "RECALL_S", 0.0)

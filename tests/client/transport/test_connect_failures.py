@@ -23,6 +23,7 @@ def certs(tmp_path):
     return create_certs(tmp_path / "certs", "n1")
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("order", [1, -1])
 @pytest.mark.parametrize(
     ("node_has_tls", "client_has_tls", "expected"),

@@ -62,7 +62,6 @@ async def test_while_a_frame_is_being_sent_the_next_one_grows(clock: VirtualCloc
     await connection.close()
 
 
-@pytest.mark.deep
 @virtual_time
 async def test_a_frame_is_bounded_in_calls_and_bytes(clock: VirtualClock) -> None:
     node, connection = connect(clock)

@@ -231,7 +231,6 @@ def test_a_certificate_without_the_ip_address_is_explained(tmp_path):
     asyncio.run(main())
 
 
-@pytest.mark.deep
 def test_reconnecting_moves_to_the_next_ip_address_and_lets_streams_continue(monkeypatch):
     async def main():
         NameServer(monkeypatch, "127.0.0.35", "127.0.0.36")

@@ -98,7 +98,6 @@ async def test_a_stored_none_differs_from_a_missing_key(client, users):
     assert await done(numbers.put("none", 1, if_value=None))
 
 
-@pytest.mark.deep
 @with_both_clients
 async def test_bulk_calls(client, users):
     names = [f"{letter}{number}" for letter in "az" for number in range(70)]
@@ -125,7 +124,6 @@ async def test_a_bulk_delete_that_fails_halfway_does_not_claim_that_nothing_chan
         await done(users.delete_many(names()))
 
 
-@pytest.mark.deep
 @with_both_clients
 async def test_ranges_stay_within_the_prefix(client, users):
     await done(client.put_many({"users": "before", "users0": "after"}))

@@ -13,7 +13,6 @@ from tests.client.watches.watching import DENIAL, HANG_S, OUTAGE, set_behavior, 
 from tests.rigs.transport.cluster import FakeCluster
 
 
-@pytest.mark.deep
 @with_client
 async def test_a_subscription_keeps_trying_although_it_has_recipients(cluster, client, clock) -> None:
     await client.put("a", "")

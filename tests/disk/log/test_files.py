@@ -58,7 +58,6 @@ def test_existing_or_missing_file_name_is_an_error(directory: Directory) -> None
             call("missing")
 
 
-@pytest.mark.deep
 def test_log_works_on_both_kinds_of_directory(directory: Directory) -> None:
     log = AcceptorLog.open(directory, OWNER, SMALL)
     for slot in range(1, 50):

@@ -233,6 +233,7 @@ def test_missing_or_resurrected_rows_are_detected_at_the_next_start(store: Store
         opened(store._writer.serialize())
 
 
+@pytest.mark.deep
 def test_no_flipped_byte_of_a_wal_mixes_two_checkpoints(tmp_path: Path) -> None:
     """A WAL that ends early can hide newer pages that are already in the database file."""
     path, random, history = tmp_path / "s.db", Random(4), histories(4)
@@ -263,7 +264,6 @@ def test_no_flipped_byte_of_a_wal_mixes_two_checkpoints(tmp_path: Path) -> None:
     store.close()
 
 
-@pytest.mark.deep
 def test_the_snapshot_of_a_damaged_store_fails_its_verification(tmp_path: Path) -> None:
     factory = FileFactory(tmp_path / "s.db")
     store = Store.open(factory, OWNER)

@@ -27,6 +27,7 @@ def overwrite(store: Store, keys: list[bytes]) -> None:
     store.write(Delta(rows, past, {}, MachineState(2, 3, bytes(16), Level.INDEXED_STORE)))
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("descending", [False, True])
 @pytest.mark.parametrize("tables", [queries.INDEXED, queries.CONVERTING])
 def test_a_scan_only_searches_its_tables_and_runs_no_subquery(tables, descending):
@@ -36,6 +37,7 @@ def test_a_scan_only_searches_its_tables_and_runs_no_subquery(tables, descending
     assert plan == {"MERGE", "LEFT", "RIGHT", "SEARCH"}
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize(("keys", "kib"), [(2000, 2000), (10 << 20, 10 << 10), (1 << 30, store_module.CACHE_KIB_MAX)])
 def test_the_page_cache_of_a_scan_grows_with_the_number_of_keys(keys, kib):
     with closing(filled(MemoryFactory())) as store:

@@ -152,6 +152,7 @@ def test_a_new_store_has_the_indexed_layout_after_its_first_flush(model):
     assert table_rows(model.store, "kv") == 0 < min(table_rows(model.store, each) for each in ("recent", "settled"))
 
 
+@pytest.mark.scaled
 def test_a_sweep_after_a_full_compaction_leaves_only_the_current_values(model):
     assert table_rows(model.store, "held") > 0
     clean_up(model.store, model.history.revision)
@@ -227,6 +228,7 @@ def test_damage_that_could_hide_a_row_is_found_before_a_large_store_is_used(mode
         Store.open(edited(model, statement), OWNER)
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize(
     "statement",
     [

@@ -124,6 +124,7 @@ def test_scan_can_omit_values(store: Store) -> None:
         assert [*chain(*rows)] == [row(b"a", b"")]
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("number", [ROWS_MAX - 1, ROWS_MAX, ROWS_MAX + 1])
 def test_flushes_larger_than_a_statement(store: Store, number: int) -> None:
     rows = [row(b"%d" % each) for each in range(number)]

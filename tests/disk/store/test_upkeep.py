@@ -43,6 +43,7 @@ def test_a_conversion_that_finds_the_disk_full_changes_nothing_and_can_be_repeat
         assert store.count(b"", None)[0] == 2000
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize(("key", "garbage_share"), [(b"\0", -1), (b"\xff", 1)], ids=["compacted", "foreign"])
 def test_a_sweep_does_not_mistake_a_row_with_a_corrupted_key_for_garbage(monkeypatch, key, garbage_share):
     monkeypatch.setattr(sweeping, "GARBAGE_SHARE", garbage_share)

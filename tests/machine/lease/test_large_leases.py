@@ -72,7 +72,6 @@ def test_the_permission_check_finds_a_denied_key_at_every_position():
         assert need == Need(WRITE, denied, denied + b"\0")
 
 
-@pytest.mark.deep
 def test_a_page_of_keys_visits_no_other_keys(monkeypatch):
     monkeypatch.setattr(lease_responses, "KEY_PAGE_KEYS", 2)
     machine, reply = Shard(GRANT).machine, Reply()

@@ -216,7 +216,6 @@ def ending_with_a_delete(level):
     return replica
 
 
-@pytest.mark.deep
 @pytest.mark.parametrize("is_flushed_first", [False, True])
 def test_the_deletes_of_the_compaction_revision_survive_reclaiming_and_a_restart(is_flushed_first):
     replica = ending_with_a_delete(Level.WATCHES)
@@ -378,7 +377,6 @@ def test_a_page_of_a_large_delete_reads_only_its_own_keys(work, monkeypatch):
     assert len(statements) <= 100, "the values of the deleted keys are not needed"
 
 
-@pytest.mark.deep
 def test_a_page_of_hot_keys_reads_several_blocks_per_query(monkeypatch):
     allow_by_key(monkeypatch, 50)
     replica, statements = large_replica(), []

@@ -216,7 +216,6 @@ def test_scan_holds_no_more_rows_than_it_will_return() -> None:
     assert 0 < len(list(scan._page)) <= 1000 // 100
 
 
-@pytest.mark.deep
 def test_counting_is_incremental_and_exact_across_flushed_and_unflushed_rows() -> None:
     machine, base = empty(), DictBase()
     machine = type(machine)(base, base.state)

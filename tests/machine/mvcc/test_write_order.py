@@ -97,7 +97,6 @@ def test_the_order_outlasts_flushes_restarts_and_compactions(seed, monkeypatch):
         assert replayed(replica, after, start, end, **options) == expected
 
 
-@pytest.mark.deep
 def test_a_narrow_watch_skips_the_orders_between_its_revisions(monkeypatch):
     replica, reads = large_replica(), []
     swap = txn(then=[put(b"b"), put(b"a")])

@@ -40,6 +40,7 @@ def test_space_is_returned_after_a_delete_and_a_compaction(tmp_path):
     check()
 
 
+@pytest.mark.deep
 def test_both_shards_return_the_space_of_the_other_half_after_a_split(tmp_path):
     @virtual_time
     async def check(clock):

@@ -26,6 +26,7 @@ def targets(patcher: Any) -> list[object]:
     return [table[key] for key in patcher.values]
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("name", MUTANTS)
 def test_a_seeded_bug_replaces_existing_code_and_restores_it(name: str) -> None:
     mutant = MUTANTS[name]
@@ -38,6 +39,7 @@ def test_a_seeded_bug_replaces_existing_code_and_restores_it(name: str) -> None:
     assert mutant.faults <= TIERS[mutant.tier].faults
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("name", MUTANTS)
 def test_a_seeded_bug_accepts_the_arguments_of_the_function_that_it_replaces(name: str) -> None:
     for patcher in MUTANTS[name].patches():

@@ -110,7 +110,6 @@ def test_documents_are_found_wherever_the_body_is_divided() -> None:
     assert split(escapes := b'{"a": "%b"}' % (rb"\"" * 1000)) == [escapes]
 
 
-@pytest.mark.deep
 def test_size_nesting_and_elements_are_limited_before_a_document_is_complete() -> None:
     assert len(split(b'{"a":1}{"a":1}', bytes_max=7)) == 2
     for body in b'{"a":12}', b'{"a":"123', b" " * 8:

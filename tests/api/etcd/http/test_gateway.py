@@ -219,7 +219,6 @@ def _guarded(clock: VirtualClock) -> JsonNode:
     return node
 
 
-@pytest.mark.deep
 @virtual_time
 async def test_every_method_except_the_public_ones_rejects_a_caller_without_credentials(clock: VirtualClock) -> None:
     node = _guarded(clock)

@@ -65,6 +65,7 @@ async def exchange(address: Address, data: bytes, tls: ssl.SSLContext | None = N
     return b""
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("offered", [(), ("http/1.1",), ("h2",), ("http/1.1", "h2")], ids=",".join)
 @on_new_loop
 async def test_http_2_is_preferred_and_serves_both_json_and_grpc(
@@ -145,7 +146,6 @@ async def test_a_probe_may_close_its_sending_side_before_the_read_has_finished()
         assert b'"health":"true"' in await client.reader.read()
 
 
-@pytest.mark.deep
 @on_new_loop
 async def test_stopping_ends_the_watches_of_both_versions(organization: Organization) -> None:
     context, body = context_of(organization, protocols=()), b'{"create_request":{"key":"YQ=="}}'

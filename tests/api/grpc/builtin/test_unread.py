@@ -107,7 +107,6 @@ async def test_u2_unread_streams_delay_no_other_on_their_connection(clock: Virtu
     await port.close()
 
 
-@pytest.mark.deep
 @virtual_time
 async def test_u2_streams_that_wait_for_their_turn_share_the_progress_of_the_connection(clock: VirtualClock) -> None:
     port = MemoryPort(clock, Limits(unsent_bytes_max=LARGE_BYTES))
@@ -192,7 +191,6 @@ async def test_u4_the_largest_stalled_holders_pay(clock: VirtualClock, caplog: p
     await port.close()
 
 
-@pytest.mark.deep
 @pytest.mark.parametrize(("body", "executions"), [(READ, 76), (WRITE, 40)])
 @virtual_time
 async def test_u5_a_burst_arrives_whole_and_only_reads_are_repeated(

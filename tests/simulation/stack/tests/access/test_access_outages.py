@@ -159,6 +159,7 @@ def test_a_restored_backup_enforces_the_same_permissions(tmp_path: Path, access:
     run(restore_it, seed=1, access=access)
 
 
+@pytest.mark.deep
 def test_the_admin_token_backs_up_and_recovers_a_node_that_has_lost_its_majority(
     tmp_path: Path, access: Access
 ) -> None:

@@ -128,6 +128,7 @@ def test_a_voter_counts_despite_an_unchosen_seal_from_an_earlier_leader() -> Non
     run_with(3, scenario)
 
 
+@pytest.mark.deep
 def test_a_node_without_a_majority_reports_the_remedy_to_etcd_clients_and_in_its_readiness() -> None:
     async def scenario(cluster: Cluster) -> None:
         await enable(cluster)

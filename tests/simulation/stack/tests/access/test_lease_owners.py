@@ -172,6 +172,7 @@ def test_only_the_client_that_granted_a_lease_revokes_it_before_it_has_an_owner(
     run(scenario)
 
 
+@pytest.mark.deep
 def test_mode_audit_logs_the_use_of_another_users_lease_and_allows_it():
     async def scenario(cluster):
         ann, bob, _ = await start(cluster, "audit")

@@ -24,6 +24,7 @@ pytestmark = pytest.mark.simulation
 TTL = 2.0
 
 
+@pytest.mark.deep
 def test_a_revocation_ends_the_locks_and_leases_that_it_concerns_and_no_others():
     async def scenario(cluster):
         ann, _, root = await users(cluster)
@@ -79,6 +80,7 @@ def test_an_owner_without_the_permission_can_neither_extend_a_lease_nor_delete_i
     run(scenario, size=1)
 
 
+@pytest.mark.deep
 def test_a_leader_whose_policy_is_behind_renews_a_lock_that_the_newer_version_may_allow():
     async def scenario(cluster):
         ann, _, root = await users(cluster)
@@ -91,6 +93,7 @@ def test_a_leader_whose_policy_is_behind_renews_a_lock_that_the_newer_version_ma
     run(scenario, size=1)
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("mode", ["audit", "on"])
 def test_a_reader_does_not_become_the_owner_of_a_lease(mode):
     async def scenario(cluster):

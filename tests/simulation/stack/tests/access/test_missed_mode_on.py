@@ -84,6 +84,7 @@ def test_a_node_that_was_down_checks_permissions_until_it_has_contact(mode: str)
     run(scenario, etcd=True)
 
 
+@pytest.mark.deep
 def test_a_node_that_is_cut_off_ends_anonymous_watches_after_the_limit_and_serves_again_with_contact() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.client().put("a", "1")

@@ -12,6 +12,7 @@ from tests.simulation.stack.simulator.cluster import run
 pytestmark = pytest.mark.simulation
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize(("denied", "others"), [("a", 1), ("z", 1), ("z", SEARCHED_MAX)])
 def test_a_renewal_of_several_leases_reports_no_time_for_one_that_a_shard_denies(denied, others):
     async def scenario(cluster):

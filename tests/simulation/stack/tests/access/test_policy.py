@@ -173,6 +173,7 @@ def test_the_service_describes_the_policy_and_explains_requests() -> None:
     run(scenario)
 
 
+@pytest.mark.deep
 def test_access_control_is_turned_on_only_by_an_admin_and_only_if_no_node_is_exposed() -> None:
     async def scenario(cluster: Cluster) -> None:
         root, exposed = cluster.client(token=ROOT).access, system_follower(cluster).up
@@ -280,6 +281,7 @@ def test_an_isolated_node_rejects_clients_only_in_mode_on(mode: str) -> None:
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_node_that_was_down_while_access_control_was_turned_on_serves_no_client_unchecked() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.client().put("a", "secret")
@@ -317,6 +319,7 @@ def test_a_damaged_node_never_falls_back_to_mode_off(fault: str) -> None:
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_new_node_knows_the_mode_as_soon_as_it_is_admitted() -> None:
     async def scenario(cluster: Cluster) -> None:
         root, host = await turn_on(cluster), cluster.join()

@@ -85,6 +85,7 @@ def test_a_queue_needs_no_permission_to_lock(monkeypatch):
     run(scenario, size=1)
 
 
+@pytest.mark.deep
 def test_only_the_denied_member_of_a_batch_fails():
     async def scenario(cluster: Cluster) -> None:
         shop = cluster.client(token=(await secure(cluster))[1])
@@ -174,6 +175,7 @@ def test_a_loss_of_access_ends_watches_caches_lock_waits_and_renewals(error):
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_user_without_read_can_write_after_an_abandoned_write_of_another_session():
     async def scenario(cluster: Cluster) -> None:
         admin, token = await secure(cluster, "write")

@@ -32,6 +32,7 @@ def test_a_transfer_to_a_node_that_is_down_definitely_fails(is_forwarded):
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_transfer_that_may_still_succeed_has_an_unknown_outcome():
     async def scenario(cluster: Cluster) -> None:
         target = cluster.followers[0]
@@ -63,6 +64,7 @@ def _replica_on(cluster: Cluster, node: str) -> int:
     return next(replica for replica, name in cluster.must_lead.up.group.voters.items() if name == node)
 
 
+@pytest.mark.deep
 def test_a_split_is_not_mistaken_for_an_earlier_one_that_timed_out():
     async def scenario(cluster: Cluster) -> None:
         client, leader = cluster.client(), cluster.must_lead

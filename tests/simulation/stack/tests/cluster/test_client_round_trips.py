@@ -17,8 +17,6 @@ from tests.simulation.stack.helpers.handshakes import new_client
 from tests.simulation.stack.simulator.cluster import Cluster, Scenario, run
 from tests.simulation.stack.simulator.sites import Distance
 
-pytestmark = pytest.mark.deep
-
 REGIONS_S = 0.12
 LOCAL_WORK = 0.45
 """The part of a round trip that disks, timers and the network within a site may add to a whole number."""
@@ -67,6 +65,7 @@ async def gets(cluster: Cluster, client: Client, count: int, pause_s: float = 0.
     return mean(counts)
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("older_releases", [False, True])
 def test_connect_put_and_close(older_releases: bool) -> None:
     """The session and the put are one write each. Only an older node makes the client wait for a third, the close."""
@@ -187,6 +186,7 @@ def test_a_worker_needs_one_round_trip_for_each_job() -> None:
     run_apart(scenario, 0.08)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("round_trip_s", [0.002, 0.04, 0.12])
 def test_the_weighted_gets_of_a_lone_caller(round_trip_s: float) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -198,6 +198,7 @@ def test_the_weighted_gets_of_a_lone_caller(round_trip_s: float) -> None:
     run_apart(scenario, round_trip_s)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("round_trip_s", [0.002, 0.12])
 def test_the_weighted_gets_of_many_callers(round_trip_s: float) -> None:
     """Overlapping gets also wait for the confirmation that is in flight, so the yardstick is the nearest node."""
@@ -215,6 +216,7 @@ def test_the_weighted_gets_of_many_callers(round_trip_s: float) -> None:
     run_apart(scenario, round_trip_s)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("hedge", [False, True])
 def test_distance_causes_no_ejections_and_few_hedged_reads(hedge: bool) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -228,6 +230,7 @@ def test_distance_causes_no_ejections_and_few_hedged_reads(hedge: bool) -> None:
     run_apart(scenario)
 
 
+@pytest.mark.deep
 def test_weighted_gets_leave_a_near_node_that_stops_responding() -> None:
     async def scenario(cluster: Cluster) -> None:
         near = cluster.followers[0]

@@ -35,6 +35,7 @@ def test_put_get_range_and_delete() -> None:
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_range_of_many_pages_is_read_to_its_end() -> None:
     async def scenario(cluster: Cluster) -> None:
         async with cluster.client() as client:
@@ -93,6 +94,7 @@ def test_serializable_reads_need_no_majority() -> None:
     run(scenario)
 
 
+@pytest.mark.deep
 def test_invalid_requests_are_rejected_with_the_reason() -> None:
     async def scenario(cluster: Cluster) -> None:
         async with cluster.client() as client:
@@ -191,6 +193,7 @@ def test_a_slow_store_applies_backpressure_and_backlogs_stay_bounded() -> None:
     run(scenario, store=Store(flush_interval_ms=100, unflushed_entries_max=unflushed_max))
 
 
+@pytest.mark.deep
 def test_calls_beyond_the_in_flight_limit_are_rejected_as_overloaded() -> None:
     async def scenario(cluster: Cluster) -> None:
         leader = cluster.must_lead

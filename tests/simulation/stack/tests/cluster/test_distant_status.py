@@ -11,7 +11,7 @@ from ostraka_server.status.overview import Overview
 from tests.simulation.stack.simulator.cluster import DEFAULTS, run
 from tests.simulation.stack.simulator.sites import MBIT, Distance
 
-pytestmark = [pytest.mark.simulation, pytest.mark.deep]
+pytestmark = pytest.mark.simulation
 
 FAR = Distance(0.12, 100 * MBIT)
 ROUND_TRIP_MS = pytest.approx(120, abs=5)
@@ -21,6 +21,7 @@ async def until_ready(cluster):
     await cluster.until(lambda: all(host.serves and host.up.node.status.ready for host in cluster.nodes), 10.0)
 
 
+@pytest.mark.deep
 def test_a_distant_cluster_stays_healthy_and_ready_under_writes():
     async def scenario(cluster):
         await until_ready(cluster)

@@ -78,6 +78,7 @@ def now_ms(cluster: Cluster) -> int:
     return cluster.nodes[0].wall.unix_ms()
 
 
+@pytest.mark.deep
 def test_a_crash_of_the_system_leader_is_recorded_once_and_an_idle_cluster_writes_nothing() -> None:
     async def scenario(cluster: Cluster) -> None:
         reader, victim = await started(cluster), system_leader(cluster)
@@ -335,6 +336,7 @@ def test_a_shutdown_of_the_system_leader_is_not_reported_as_a_failure() -> None:
     recovery.run(scenario)
 
 
+@pytest.mark.deep
 def test_a_split_in_the_first_seconds_of_a_cluster_is_recorded() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.sleep(0.5)

@@ -94,6 +94,7 @@ def test_calls_pause_briefly_when_the_leader_is_killed(operation: str, route: st
     run(scenario, size=size, placement=Placement(replicas=size))
 
 
+@pytest.mark.deep
 def test_a_node_without_a_replica_finds_the_new_leader_as_quickly() -> None:
     async def scenario(cluster: Cluster) -> None:
         cluster.wires.lines.conditions = NEARBY
@@ -107,6 +108,7 @@ def test_a_node_without_a_replica_finds_the_new_leader_as_quickly() -> None:
     run(scenario, size=4, placement=Placement(replicas=3))
 
 
+@pytest.mark.deep
 def test_a_node_that_has_just_restarted_helps_to_replace_the_leader() -> None:
     async def scenario(cluster: Cluster) -> None:
         cluster.wires.lines.conditions = NEARBY
@@ -123,6 +125,7 @@ def test_a_node_that_has_just_restarted_helps_to_replace_the_leader() -> None:
     run(scenario)
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("has_resets", [False, True])
 def test_a_leader_whose_machine_disappears_is_replaced_too(has_resets: bool) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -139,6 +142,7 @@ def test_a_leader_whose_machine_disappears_is_replaced_too(has_resets: bool) -> 
     run(scenario)
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("older", [0, 1])
 def test_a_voter_of_an_older_release_delays_the_election_until_its_timeout(older: int) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -198,6 +202,7 @@ def test_connections_that_end_do_not_depose_a_healthy_leader(event: str, network
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_leader_that_only_refuses_new_connections_is_not_suspected() -> None:
     async def scenario(cluster: Cluster) -> None:
         await all_groups_are_led(cluster)

@@ -192,6 +192,7 @@ def test_a_disk_failure_stops_its_node_and_loses_no_data() -> None:
     run(scenario, seed=12)
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("is_disk_failure", [False, True])
 def test_a_node_that_fails_while_it_stops_exits_immediately(is_disk_failure):
     async def scenario(cluster):
@@ -213,6 +214,7 @@ def test_a_node_that_fails_while_it_stops_exits_immediately(is_disk_failure):
     run(scenario, seed=12)
 
 
+@pytest.mark.deep
 def test_cancelled_calls_leave_no_state_behind() -> None:
     async def scenario(cluster: Cluster) -> None:
         for node in cluster.nodes:
@@ -261,6 +263,7 @@ async def _random_fault(cluster: Cluster, random: Random) -> None:
             each.start()
 
 
+@pytest.mark.deep
 def test_a_cancelled_connection_attempt_leaves_no_stream_behind() -> None:
     """This matches gRPC, which cancels the call in that case."""
 

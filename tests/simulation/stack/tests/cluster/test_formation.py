@@ -77,6 +77,7 @@ def test_a_waiting_node_periodically_logs_the_missing_nodes(caplog: pytest.LogCa
     from_the_start(scenario)
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("step", [1, 2, 5, 8])
 def test_a_disk_failure_during_formation_stops_its_node(step: int) -> None:
     """The node does not retry, because a disk's contents are unknown after an error."""

@@ -16,7 +16,7 @@ from tests.simulation.stack.simulator.cluster import DEFAULTS, LIMITS, run
 from tests.simulation.stack.simulator.sites import MBIT, Distance
 from tests.simulation.stack.simulator.streams import Credentials
 
-pytestmark = [pytest.mark.simulation, pytest.mark.deep]
+pytestmark = pytest.mark.simulation
 
 FAR = Distance(0.12)
 FAR_AND_SLOW = Distance(0.12, 100 * MBIT)
@@ -75,6 +75,7 @@ def rpc_put(leader, path, port):
     return put
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(("callers", "size"), [(3000, 128), (100, 50_000)])
 def test_a_steady_load_needs_one_round_trip_for_each_call(callers, size):
     async def scenario(cluster):
@@ -87,6 +88,7 @@ def test_a_steady_load_needs_one_round_trip_for_each_call(callers, size):
     run(scenario, distance=FAR, **DEFAULTS)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("connect", [by_sdk, by_forwarding, by_unary_rpcs, by_etcd])
 def test_a_writer_that_saturates_the_link_is_not_rejected_and_delays_others_briefly(connect):
     async def scenario(cluster):
@@ -114,6 +116,7 @@ def test_a_client_that_saturates_its_own_link_keeps_its_lease():
     run(scenario, size=1, distance=FAR_AND_SLOW, **DEFAULTS)
 
 
+@pytest.mark.deep
 def test_a_call_that_waits_too_long_is_definitely_not_applied(monkeypatch):
     async def scenario(cluster):
         client = await connected(cluster, cluster.client(timeout=20))

@@ -18,6 +18,7 @@ The limit is 10 % above what the nodes need today.
 WINDOW_S = 20.0
 
 
+@pytest.mark.deep
 def test_an_idle_cluster_wakes_up_rarely():
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client()

@@ -9,7 +9,7 @@ from ostraka_server.config import Store
 from ostraka_server.shard.status import why_not_ready
 from tests.simulation.stack.simulator.cluster import run
 
-pytestmark = [pytest.mark.simulation, pytest.mark.deep]
+pytestmark = pytest.mark.simulation
 
 STORE = Store(flush_interval_ms=100, unflushed_entries_max=10)
 
@@ -25,6 +25,7 @@ async def leave_behind(cluster, node):
     return client
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("which", [0, 1])
 @pytest.mark.parametrize("fault", ["kill", "freeze"])
 def test_the_current_replica_replaces_a_failed_leader(which, fault):
@@ -52,6 +53,7 @@ def test_a_lagging_replica_leads_if_no_other_can():
     run(scenario, store=STORE)
 
 
+@pytest.mark.deep
 def test_a_lagging_replica_gets_no_leadership_and_no_reads_and_is_not_ready():
     async def scenario(cluster):
         leader, lagging = cluster.must_lead, cluster.followers[0]
@@ -74,6 +76,7 @@ def test_a_lagging_replica_gets_no_leadership_and_no_reads_and_is_not_ready():
     run(scenario, store=STORE)
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("which", [0, 1])
 def test_a_stopping_leader_hands_over_to_the_current_replica(which):
     async def scenario(cluster):

@@ -145,6 +145,7 @@ def test_a_drained_node_that_is_given_a_shard_gets_its_share_again():
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_status_from_another_cluster_is_not_used(monkeypatch):
     async def foreign(*_):
         return StatusResponse(header={"cluster": 7}).SerializeToString()

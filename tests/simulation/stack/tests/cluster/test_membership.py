@@ -209,6 +209,7 @@ def test_the_upgrade_is_finished_without_a_dead_node_which_is_then_replaced() ->
     from_older_releases(scenario)
 
 
+@pytest.mark.deep
 def test_a_leader_is_replaced_even_if_its_leadership_transfer_is_lost() -> None:
     async def scenario(cluster: Cluster) -> None:
         client, old = await ready(cluster), cluster.must_lead
@@ -347,6 +348,7 @@ def test_of_two_concurrent_replacements_one_is_rejected() -> None:
     run(scenario)
 
 
+@pytest.mark.deep
 def test_an_interrupted_replacement_is_resumed_by_repeating_it_even_after_its_end() -> None:
     async def scenario(cluster: Cluster) -> None:
         client, old = await ready(cluster), cluster.nodes[0]

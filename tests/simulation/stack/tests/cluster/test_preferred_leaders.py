@@ -15,7 +15,7 @@ from tests.simulation.stack.scenarios import recovery
 from tests.simulation.stack.simulator.cluster import Cluster, run
 from tests.simulation.stack.simulator.sites import Distance
 
-pytestmark = [pytest.mark.simulation, pytest.mark.deep]
+pytestmark = pytest.mark.simulation
 
 STABLE_S = 6.0
 COOLDOWN_S = 5.0
@@ -53,6 +53,7 @@ async def assert_no_election(cluster, seconds):
     assert ballots(cluster) == before
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("keys", ["", "bcd"], ids=["one shard", "four shards"])
 def test_leaders_follow_each_change_of_the_preference_between_regions(keys):
     async def scenario(cluster: Cluster) -> None:
@@ -128,6 +129,7 @@ def test_a_recent_transfer_to_the_first_zone_does_not_delay_the_fallback_to_the_
     run(scenario, zones=3)
 
 
+@pytest.mark.deep
 def test_leaders_use_the_second_zone_during_an_outage_and_then_return(short_cooldown):
     async def scenario(cluster: Cluster) -> None:
         client = await sharded(cluster, "bcd")
@@ -149,6 +151,7 @@ def test_leaders_use_the_second_zone_during_an_outage_and_then_return(short_cool
     run(scenario, zones=3, placement=QUICK)
 
 
+@pytest.mark.deep
 def test_leaders_do_not_return_over_a_link_that_keeps_failing_briefly(short_cooldown):
     async def scenario(cluster: Cluster) -> None:
         client = await sharded(cluster)
@@ -164,6 +167,7 @@ def test_leaders_do_not_return_over_a_link_that_keeps_failing_briefly(short_cool
     run(scenario, zones=3, placement=QUICK)
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("keys", ["", "b"], ids=["one shard", "two shards"])
 def test_a_manual_transfer_overrides_the_preference_for_the_cooldown(short_cooldown, keys):
     async def scenario(cluster: Cluster) -> None:
@@ -179,6 +183,7 @@ def test_a_manual_transfer_overrides_the_preference_for_the_cooldown(short_coold
     run(scenario, zones=3)
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("obstacle", ["is drained", "is full", "too slow"])
 def test_the_state_of_a_node_overrides_the_preference(obstacle):
     async def scenario(cluster: Cluster) -> None:
@@ -220,6 +225,7 @@ def test_a_preference_waits_for_the_end_of_a_pause_and_survives_a_restart():
     run(scenario, zones=3, placement=QUICK)
 
 
+@pytest.mark.deep
 def test_a_zone_without_a_replica_or_without_a_node_is_skipped():
     async def scenario(cluster: Cluster) -> None:
         client = await sharded(cluster)

@@ -84,6 +84,7 @@ def test_a_restarted_node_is_ready_only_when_the_next_one_can_be_stopped(directi
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_node_that_receives_but_cannot_send_is_the_only_unready_one():
     async def scenario(cluster: Cluster) -> None:
         await all_ready(cluster)

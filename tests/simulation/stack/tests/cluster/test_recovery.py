@@ -72,6 +72,7 @@ def test_the_survivor_keeps_its_accepted_writes_and_the_cluster_grows_again() ->
     run(scenario)
 
 
+@pytest.mark.deep
 def test_lost_nodes_that_return_are_rejected_even_after_the_survivor_has_restarted() -> None:
     async def scenario(cluster: Cluster) -> None:
         client, (survivor, *lost) = cluster.client(timeout=20), cluster.nodes
@@ -89,6 +90,7 @@ def test_lost_nodes_that_return_are_rejected_even_after_the_survivor_has_restart
     run(scenario)
 
 
+@pytest.mark.deep
 def test_positions_in_the_lost_history_are_rejected_and_earlier_ones_continue() -> None:
     async def scenario(cluster: Cluster) -> None:
         client, lost = cluster.client(timeout=20), [cluster.must_lead, *cluster.followers]
@@ -151,6 +153,7 @@ def test_a_client_that_knows_lost_splits_continues_and_their_numbers_are_not_reu
     run(scenario)
 
 
+@pytest.mark.deep
 def test_requests_that_could_do_harm_are_rejected() -> None:
     async def scenario(cluster: Cluster) -> None:
         client, (survivor, first, second) = cluster.client(), cluster.nodes
@@ -266,6 +269,7 @@ def test_a_child_that_is_created_again_keeps_the_entries_of_a_survivor_without_a
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_survivor_without_any_store_keeps_its_log_and_can_restart() -> None:
     async def scenario(cluster: Cluster) -> None:
         client, (survivor, *lost) = cluster.client(timeout=20), cluster.nodes
@@ -288,6 +292,7 @@ def test_a_survivor_without_any_store_keeps_its_log_and_can_restart() -> None:
     run(scenario, log=replace(LOG, retain_entries=5), store=Store(flush_interval_ms=100))
 
 
+@pytest.mark.deep
 def test_a_node_that_only_the_lost_nodes_have_admitted_is_rejected() -> None:
     async def scenario(cluster: Cluster) -> None:
         survivor, *lost = cluster.nodes

@@ -14,7 +14,7 @@ from tests.simulation.stack.helpers.placement import outsiders, request_voters, 
 from tests.simulation.stack.simulator.cluster import Cluster, run
 from tests.simulation.stack.simulator.sites import Distance
 
-pytestmark = [pytest.mark.simulation, pytest.mark.deep]
+pytestmark = pytest.mark.simulation
 
 WATCHED_S = 4.0
 """Shorter than the time for which a stopping node waits for its requests."""
@@ -86,6 +86,7 @@ HAND_OVER = (drain, fill_disk, stop, move_replica, outvote)
 OTHERS = (balance, prefer, slow_down, transfer_manually, transfer_like_an_older_release, crash)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("cause", [*HAND_OVER, *OTHERS])
 def test_a_stopping_node_receives_no_leadership(cause):
     async def scenario(cluster: Cluster) -> None:
@@ -109,6 +110,7 @@ def test_a_stopping_node_receives_no_leadership(cause):
     run(scenario, size=4 if cause is move_replica else 3, zones=3 * (cause is prefer), placement=Placement(replicas=3))
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("is_drained", [False, True])
 def test_a_stopping_leader_hands_all_shards_to_the_next_usable_zone_concurrently(is_drained):
     async def scenario(cluster: Cluster) -> None:

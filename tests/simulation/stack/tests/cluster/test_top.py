@@ -71,7 +71,6 @@ def test_top_covers_all_nodes_and_both_apis_and_only_an_admin_sees_other_users()
     run(scenario, etcd=True)
 
 
-@pytest.mark.deep
 def test_large_deletes_and_throttled_users_are_events_whose_details_only_admins_see() -> None:
     async def scenario(cluster: Cluster) -> None:
         admin, _ = await enable(cluster)
@@ -97,7 +96,6 @@ def test_large_deletes_and_throttled_users_are_events_whose_details_only_admins_
     run(scenario, etcd=True)
 
 
-@pytest.mark.deep
 def test_a_write_is_audited_once_and_without_its_value(caplog: pytest.LogCaptureFixture) -> None:
     async def scenario(cluster: Cluster) -> None:
         await enable(cluster)
@@ -115,7 +113,6 @@ def test_a_write_is_audited_once_and_without_its_value(caplog: pytest.LogCapture
     assert "hidden" not in str(lines(caplog, "write"))
 
 
-@pytest.mark.deep
 def test_delete_many_is_an_event_with_the_time_of_its_first_request() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client()

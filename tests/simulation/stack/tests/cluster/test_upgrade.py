@@ -25,6 +25,7 @@ def test_a_new_cluster_begins_with_the_highest_level() -> None:
     run(scenario)
 
 
+@pytest.mark.deep
 def test_nodes_can_be_upgraded_and_rolled_back_until_the_upgrade_is_finished() -> None:
     async def scenario(cluster: Cluster) -> None:
         client, (one, two, three) = cluster.client(), cluster.nodes
@@ -74,6 +75,7 @@ def test_a_node_that_was_rolled_back_while_the_upgrade_finished_is_rejected_by_i
     from_older_releases(scenario)
 
 
+@pytest.mark.deep
 def test_a_node_that_learns_of_an_unsupported_level_stops_with_the_reason() -> None:
     async def scenario(cluster: Cluster) -> None:
         newer, old = cluster.nodes[:2]

@@ -25,6 +25,7 @@ async def warnings(cluster):
     return verdict.warnings
 
 
+@pytest.mark.deep
 def test_a_wrong_clock_is_reported_until_it_is_corrected(caplog):
     async def scenario(cluster):
         assert await warnings(cluster) == []
@@ -49,6 +50,7 @@ def test_a_majority_in_one_of_several_zones_is_reported_once(zones, is_reported)
     run(scenario, zones=zones)
 
 
+@pytest.mark.deep
 def test_a_limit_is_reported_for_a_minute_after_its_last_rejection():
     async def scenario(cluster):
         client = cluster.client(timeout=1.0)
@@ -65,7 +67,6 @@ def test_a_limit_is_reported_for_a_minute_after_its_last_rejection():
     run(scenario, size=1, limits=replace(LIMITS, watches_max=1))
 
 
-@pytest.mark.deep
 def test_an_upgrade_is_reported_until_it_is_finished():
     async def scenario(cluster):
         assert await warnings(cluster) == []

@@ -14,6 +14,7 @@ from tests.simulation.stack.simulator.cluster import Cluster, run
 pytestmark = pytest.mark.simulation
 
 
+@pytest.mark.deep
 def test_a_cache_has_a_cross_shard_transaction_after_sync() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client()
@@ -83,6 +84,7 @@ def test_concurrent_syncs_see_their_own_writes_during_splits(seed: int) -> None:
     run(scenario, seed=seed)
 
 
+@pytest.mark.deep
 def test_a_cache_is_stale_during_an_outage_and_reloads_after_a_compaction(caplog) -> None:
     async def scenario(cluster: Cluster) -> None:
         client, writer = cluster.client(timeout=2), cluster.client()

@@ -9,7 +9,7 @@ from ostraka_server.shard.status import why_not_ready
 from tests.simulation.stack.simulator.cluster import run
 from tests.simulation.stack.simulator.slow_entries import slow_down
 
-pytestmark = [pytest.mark.simulation, pytest.mark.deep]
+pytestmark = pytest.mark.simulation
 
 TTL_MS = 5000
 LOCK, GRANTED, OF_KEY, ABSENT, WAITER = range(7, 12)

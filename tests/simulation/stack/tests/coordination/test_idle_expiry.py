@@ -28,7 +28,7 @@ def test_leases_expire_on_time(change):
     assert run_with(change).counts[expiry.EXPIRED] == 2
 
 
-@pytest.mark.deep
+@pytest.mark.scaled
 @pytest.mark.parametrize("change", [expiry.transfer, expiry.election])
 def test_the_check_detects_a_leader_that_does_not_start_its_lease_clock(change):
     with MUTANTS["lease clock not started"].alive(), pytest.raises(Violation) as raised:

@@ -11,6 +11,7 @@ from tests.simulation.stack.workloads.leases import LeaseById
 pytestmark = pytest.mark.simulation
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("has_bug", [False, True])
 def test_a_late_renewal_returns_the_missing_keys_only_if_it_wrongly_succeeds(has_bug, monkeypatch):
     async def scenario(cluster):

@@ -33,6 +33,7 @@ def test_a_semaphore_lists_its_holders_and_waiters_in_order(is_split):
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_read_write_lock_lists_both_sides():
     async def scenario(cluster):
         client = cluster.client()
@@ -49,6 +50,7 @@ def test_a_read_write_lock_lists_both_sides():
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_reader_becomes_another_reader_only_if_it_cannot_wait_forever():
     async def scenario(cluster):
         client = cluster.client()

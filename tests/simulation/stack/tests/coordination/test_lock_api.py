@@ -12,6 +12,7 @@ pytestmark = pytest.mark.simulation
 TTL = 2.0
 
 
+@pytest.mark.deep
 def test_a_lock_behaves_like_that_of_redis_py():
     async def scenario(cluster):
         one, other = cluster.client(), cluster.client()
@@ -50,6 +51,7 @@ def test_a_lock_behaves_like_that_of_redis_py():
     run(scenario)
 
 
+@pytest.mark.deep
 def test_an_unrenewed_lock_expires_and_passes_to_the_next_waiter():
     async def scenario(cluster):
         one, other = cluster.client(), cluster.client()
@@ -73,6 +75,7 @@ def test_an_unrenewed_lock_expires_and_passes_to_the_next_waiter():
     run(scenario)
 
 
+@pytest.mark.deep
 def test_each_task_that_shares_a_lock_is_a_separate_owner():
     async def scenario(cluster):
         client, inside = cluster.client(), []
@@ -93,6 +96,7 @@ def test_each_task_that_shares_a_lock_is_a_separate_owner():
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_task_may_use_the_lock_of_its_parent_or_of_a_finished_task():
     async def scenario(cluster):
         client, other = cluster.client(), cluster.client()
@@ -114,6 +118,7 @@ def test_a_task_may_use_the_lock_of_its_parent_or_of_a_finished_task():
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_renewal_does_not_shorten_an_extended_lock():
     async def scenario(cluster):
         lock = cluster.client().lock("door", timeout=TTL)
@@ -125,6 +130,7 @@ def test_a_renewal_does_not_shorten_an_extended_lock():
     run(scenario)
 
 
+@pytest.mark.deep
 def test_keys_are_deleted_with_their_lease_unless_a_plain_put_has_detached_them():
     async def scenario(cluster):
         client = cluster.client()

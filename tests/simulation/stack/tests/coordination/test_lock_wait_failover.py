@@ -11,6 +11,7 @@ from tests.simulation.stack.simulator.cluster import Cluster, run
 pytestmark = pytest.mark.simulation
 
 
+@pytest.mark.deep
 def test_the_waiter_keeps_its_place_in_the_queue() -> None:
     async def scenario(cluster: Cluster) -> None:
         served, others = [], [node.address for node in cluster.followers]

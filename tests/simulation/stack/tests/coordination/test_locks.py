@@ -40,6 +40,7 @@ def test_a_closing_client_leaves_the_queues_before_it_releases_its_locks():
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_lock_that_is_granted_to_a_dead_waiter_is_soon_free():
     async def scenario(cluster):
         holder, dead, last = (cluster.client().lock("door", timeout=60) for _ in range(3))
@@ -57,6 +58,7 @@ def test_a_lock_that_is_granted_to_a_dead_waiter_is_soon_free():
     run(scenario)
 
 
+@pytest.mark.deep
 def test_waiters_are_served_in_order_through_three_leader_kills():
     async def scenario(cluster):
         holder = cluster.client().lock("door", timeout=10)
@@ -114,6 +116,7 @@ def test_a_cancelled_or_killed_waiter_is_removed_from_the_queue(how):
     run(scenario)
 
 
+@pytest.mark.deep
 def test_fenced_writes_fail_after_the_holder_was_paused_beyond_its_ttl():
     async def scenario(cluster):
         client, lost_locks = cluster.client(), []
@@ -278,6 +281,7 @@ def test_leases_and_locks_survive_a_restart_of_all_nodes(monkeypatch):
     run(scenario, store=Store(flush_interval_ms=200))
 
 
+@pytest.mark.deep
 def test_a_lock_that_was_reported_lost_cannot_be_extended():
     async def scenario(cluster):
         lost = []

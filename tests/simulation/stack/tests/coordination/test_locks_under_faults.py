@@ -56,6 +56,7 @@ async def many_locks(client, count, **options):
     return locks
 
 
+@pytest.mark.deep
 def test_one_renewal_reports_all_lost_locks():
     async def scenario(cluster):
         other, lost = cluster.client(), []
@@ -121,6 +122,7 @@ async def cancel_once_applied(cluster, call):
     assert task.cancel()
 
 
+@pytest.mark.deep
 def test_a_lock_is_renewed_in_time_after_a_cancelled_call_has_shortened_it():
     async def scenario(cluster):
         lock = cluster.client().lock("door", timeout=60)
@@ -133,6 +135,7 @@ def test_a_lock_is_renewed_in_time_after_a_cancelled_call_has_shortened_it():
     run(scenario)
 
 
+@pytest.mark.deep
 def test_an_unrenewed_lock_is_not_considered_held_after_a_cancelled_call_has_shortened_it():
     async def scenario(cluster):
         lock = cluster.client().lock("door", timeout=3, renew=False)
@@ -190,6 +193,7 @@ def test_a_renewal_that_overtakes_a_shortening_is_not_trusted_beyond_the_shorter
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_ttl_that_is_rejected_as_too_short_does_not_lose_the_lock():
     async def scenario(cluster):
         lock = cluster.client().lock("door")
@@ -386,6 +390,7 @@ def test_concurrent_puts_copy_their_lease_to_each_shard_once(by_id):
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_put_copies_its_lease_itself_if_the_put_that_it_waited_for_is_cancelled():
     async def scenario(cluster):
         client = cluster.client()

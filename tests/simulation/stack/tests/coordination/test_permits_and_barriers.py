@@ -35,6 +35,7 @@ def test_a_semaphore_admits_in_order_through_a_split_a_compaction_and_a_leader_c
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_waiter_does_not_poll():
     async def scenario(cluster):
         await cluster.client().semaphore("s", 1, timeout=600).acquire()
@@ -47,6 +48,7 @@ def test_a_waiter_does_not_poll():
     run(scenario)
 
 
+@pytest.mark.deep
 def test_names_and_kinds_are_independent_and_limits_must_agree():
     async def scenario(cluster):
         client = cluster.client()
@@ -84,6 +86,7 @@ def test_an_owner_takes_several_permits_but_never_waits_for_itself():
     run(scenario)
 
 
+@pytest.mark.deep
 def test_readers_share_and_wait_behind_a_waiting_writer():
     async def scenario(cluster):
         locks = [cluster.client().rwlock("l", thread_local=False) for _ in range(5)]
@@ -97,6 +100,7 @@ def test_readers_share_and_wait_behind_a_waiting_writer():
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_waiter_that_loses_its_lease_joins_again_and_a_holder_reports_the_loss():
     async def scenario(cluster):
         client, lost = cluster.client(), []
@@ -165,6 +169,7 @@ def test_a_barrier_opens_in_rounds_and_counts_neither_dead_nor_departed_parties(
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_party_that_is_paused_beyond_its_ttl_still_learns_that_it_has_passed():
     async def scenario(cluster):
         slow = cluster.client()
@@ -202,6 +207,7 @@ def test_a_party_that_waits_again_after_an_outage_is_not_counted_twice(is_cancel
     run(scenario)
 
 
+@pytest.mark.deep
 def test_cancel_ends_the_waits_for_a_job_but_not_later_ones():
     async def scenario(cluster):
         queue = cluster.client().queue("q")
@@ -233,6 +239,7 @@ def test_the_largest_barrier_opens():
     run(scenario)
 
 
+@pytest.mark.deep
 def test_an_election_is_a_fence_and_its_waits_can_time_out_or_be_cancelled():
     async def scenario(cluster):
         client, second = cluster.client(), timedelta(seconds=1)

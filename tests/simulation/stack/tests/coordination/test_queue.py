@@ -27,6 +27,7 @@ async def filled(cluster, count, **options):
     return client, queue
 
 
+@pytest.mark.deep
 def test_jobs_are_delivered_in_order_and_leave_only_the_counter():
     async def scenario(cluster):
         client, queue = await filled(cluster, 12)
@@ -38,6 +39,7 @@ def test_jobs_are_delivered_in_order_and_leave_only_the_counter():
     run(scenario)
 
 
+@pytest.mark.deep
 def test_names_that_are_prefixes_of_each_other_are_separate_queues():
     async def scenario(cluster):
         client, names = cluster.client(), ["a", "ab", "a/", "a/jobs", "a/jobs/", "a%2F", "a\0"]
@@ -75,6 +77,7 @@ def test_an_exception_returns_the_job_to_its_place():
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_waiting_take_does_not_poll_and_ends_at_its_timeout(claimed_by):
     async def scenario(cluster):
         _, queue = await filled(cluster, 0)
@@ -95,6 +98,7 @@ def test_a_waiting_take_does_not_poll_and_ends_at_its_timeout(claimed_by):
     run(scenario)
 
 
+@pytest.mark.deep
 def test_waiting_callers_get_jobs_in_the_order_of_their_calls():
     async def scenario(cluster):
         _, queue = await filled(cluster, 0)
@@ -122,6 +126,7 @@ def test_a_running_job_is_kept_through_a_change_of_leader():
     run(scenario)
 
 
+@pytest.mark.deep
 def test_the_job_of_an_isolated_worker_is_redelivered_and_its_late_ack_is_rejected():
     async def scenario(cluster):
         client, queue = await filled(cluster, 1)
@@ -163,6 +168,7 @@ def test_a_block_whose_ack_failed_does_not_acknowledge_without_the_operations():
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_dropped_job_is_redelivered():
     async def scenario(cluster):
         _, queue = await filled(cluster, 1)
@@ -188,6 +194,7 @@ def test_a_cancelled_take_holds_no_job(after_ms):
     run(scenario)
 
 
+@pytest.mark.deep
 def test_closing_the_client_releases_its_jobs_and_ends_its_waits():
     async def scenario(cluster):
         client, queue = await filled(cluster, 1)
@@ -231,6 +238,7 @@ def test_a_claim_with_an_unknown_outcome_is_withdrawn():
     run(scenario)
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("is_applied", [False, True])
 def test_a_repeated_ack_never_denies_an_earlier_one(is_applied):
     async def scenario(cluster):

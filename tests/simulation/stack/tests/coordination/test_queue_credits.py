@@ -57,6 +57,7 @@ def frequent_freezes(monkeypatch):
     monkeypatch.setattr(credits, "FREEZE_SHARE", 0.3)
 
 
+@pytest.mark.deep
 def test_each_job_is_credited_once():
     run(scenario)
 

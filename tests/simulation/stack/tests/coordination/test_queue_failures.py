@@ -334,6 +334,7 @@ def test_good_jobs_take_effect_once_despite_a_poison_job_an_outage_and_crashes()
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_role_with_only_the_name_of_the_queue_can_use_every_feature():
     async def scenario(cluster):
         shop = cluster.client(token=(await secure(cluster))[1])

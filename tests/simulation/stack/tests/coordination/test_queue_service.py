@@ -352,7 +352,6 @@ def test_a_lost_response_costs_no_attempt(method):
     run(scenario, size=1)
 
 
-@pytest.mark.deep
 @pytest.mark.parametrize("is_split", [False, True])
 def test_a_take_does_not_read_past_the_running_jobs_but_finds_one_that_returns(is_split):
     async def scenario(cluster):
@@ -647,7 +646,6 @@ def counts_of(cluster):
     return [counts for host in cluster.alive if (counts := host.up.node.serving.census.counts)]
 
 
-@pytest.mark.deep
 def test_one_node_counts_the_jobs_of_a_queue_in_each_state():
     async def scenario(cluster):
         client, queue, _ = await prepared(cluster, "failed", "running")

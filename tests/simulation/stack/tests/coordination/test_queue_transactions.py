@@ -346,7 +346,6 @@ def test_a_job_that_cannot_be_acknowledged_prevents_the_writes(in_shop):
         assert await shop.state() == [0, "ready"]
 
 
-@pytest.mark.deep
 def test_the_user_of_the_transaction_needs_the_permissions_for_the_queue():
     async def scenario(cluster):
         admin, token = await secure(cluster, "read,write")
@@ -366,7 +365,7 @@ def test_the_user_of_the_transaction_needs_the_permissions_for_the_queue():
     run(scenario, size=1)
 
 
-@pytest.mark.deep
+@pytest.mark.scaled
 @pytest.mark.parametrize("descending", [False, True])
 def test_transactions_that_compete_for_one_end_of_a_range_take_turns(descending):
     async def scenario(cluster):

@@ -59,6 +59,7 @@ def test_slow_renewals_leave_capacity_for_other_calls():
     run(scenario)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("fault", ["frozen", "cut off"])
 def test_a_short_lease_survives_a_leader_that_hangs_just_before_its_renewal(fault):
     async def scenario(cluster):

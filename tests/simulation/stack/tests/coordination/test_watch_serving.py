@@ -86,6 +86,7 @@ def test_a_watcher_on_any_follower_sees_a_put_within_50_ms(size: int) -> None:
     run(scenario, size=size)
 
 
+@pytest.mark.deep
 def test_an_idle_request_reports_progress_after_30_s_and_an_unwatched_shard_drops_its_buffer() -> None:
     async def scenario(cluster: Cluster) -> None:
         client, (host,) = cluster.client(), cluster.nodes
@@ -167,6 +168,7 @@ def test_a_forwarded_request_that_has_waited_for_a_while_follows_a_new_leader_wi
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_node_that_has_lost_its_link_to_the_leader_sends_requests_through_a_relay() -> None:
     async def scenario(cluster: Cluster) -> None:
         leader, (host, relay) = cluster.must_lead, cluster.followers
@@ -184,6 +186,7 @@ def test_a_node_that_has_lost_its_link_to_the_leader_sends_requests_through_a_re
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_consumer_that_stops_leaves_no_request_and_no_memory_on_the_node() -> None:
     async def scenario(cluster: Cluster) -> None:
         client, (host,) = cluster.client(), cluster.nodes
@@ -228,6 +231,7 @@ def test_watches_do_not_count_toward_the_calls_of_a_stream() -> None:
     run(scenario, size=1, limits=replace(LIMITS, calls_per_stream_max=2))
 
 
+@pytest.mark.deep
 def test_watches_are_rejected_until_the_cluster_has_been_upgraded() -> None:
     async def scenario(cluster: Cluster) -> None:
         for host in cluster.nodes[:2]:
@@ -240,6 +244,7 @@ def test_watches_are_rejected_until_the_cluster_has_been_upgraded() -> None:
     from_older_releases(scenario)
 
 
+@pytest.mark.deep
 def test_a_node_that_shuts_down_ends_its_requests_and_streams_immediately() -> None:
     async def scenario(cluster: Cluster) -> None:
         host = cluster.must_lead
@@ -329,6 +334,7 @@ def test_a_stream_continues_through_elections(is_outsider: bool) -> None:
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_stream_on_a_node_that_is_cut_off_ends_and_resumes_on_another_node() -> None:
     async def scenario(cluster: Cluster) -> None:
         client, host = cluster.client(cluster.must_lead.address), cluster.followers[0]
@@ -374,6 +380,7 @@ def test_a_cancelled_stream_leaves_no_request(is_reading: bool) -> None:
     run(scenario, size=1)
 
 
+@pytest.mark.deep
 def test_a_stream_that_is_not_read_fetches_one_batch_ahead_and_ends_once_its_position_is_lost(monkeypatch) -> None:
     monkeypatch.setattr("ostraka_server.gateway.feeds.inbox.HELD_BYTES_MAX", 0)
 

@@ -46,6 +46,7 @@ def test_a_watch_delivers_the_initial_state_and_then_the_changes() -> None:
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_watch_continues_through_leader_crashes_and_a_split() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client(timeout=10)
@@ -163,6 +164,7 @@ def test_the_position_passes_a_revision_only_with_its_last_event() -> None:
     run(scenario, size=1)
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("is_replayed", [False, True])
 def test_events_have_versions_previous_values_and_leases_and_can_be_filtered(is_replayed: bool) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -259,6 +261,7 @@ def test_a_watch_leaves_a_node_that_gets_no_more_changes(fault: str, is_leader: 
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_long_outage_is_logged_once_and_leaves_no_gap(caplog) -> None:
     async def scenario(cluster: Cluster) -> None:
         client, writer = cluster.client(timeout=1), cluster.client()
@@ -276,6 +279,7 @@ def test_a_long_outage_is_logged_once_and_leaves_no_gap(caplog) -> None:
     assert len(messages(caplog, "the watch of all keys has resumed")) == 1
 
 
+@pytest.mark.deep
 def test_a_slow_consumer_gets_its_queued_events_and_then_compacted() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client()

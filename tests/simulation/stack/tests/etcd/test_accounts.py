@@ -48,7 +48,7 @@ from tests.simulation.stack.simulator.cluster import Cluster, run
 from tests.simulation.stack.simulator.host import Host
 from tests.simulation.stack.simulator.streams import Credentials
 
-pytestmark = [pytest.mark.simulation, pytest.mark.deep]
+pytestmark = pytest.mark.simulation
 
 ADA, PUT, EMPTY = as_user("ada"), etcd.PutRequest(key=b"app/1"), etcd.Empty()
 
@@ -172,6 +172,7 @@ def test_no_user_is_told_that_a_live_lease_has_expired() -> None:
     run(scenario, size=1, etcd=True)
 
 
+@pytest.mark.deep
 def test_a_login_works_on_every_node_until_the_password_changes_or_the_user_is_deleted() -> None:
     async def scenario(cluster: Cluster) -> None:
         host, root = await secured(cluster)
@@ -202,6 +203,7 @@ def test_a_login_works_on_every_node_until_the_password_changes_or_the_user_is_d
     run(scenario, etcd=True)
 
 
+@pytest.mark.deep
 def test_root_maintains_the_prefix_and_nothing_else() -> None:
     async def scenario(cluster: Cluster) -> None:
         host, root = await secured(cluster)
@@ -226,6 +228,7 @@ def test_root_maintains_the_prefix_and_nothing_else() -> None:
     run(scenario, size=1, etcd=True)
 
 
+@pytest.mark.deep
 def test_native_users_and_roles_are_out_of_reach_even_if_they_are_called_root() -> None:
     async def scenario(cluster: Cluster) -> None:
         await enable(cluster)
@@ -254,6 +257,7 @@ def test_native_users_and_roles_are_out_of_reach_even_if_they_are_called_root() 
     run(scenario, size=1, etcd=True)
 
 
+@pytest.mark.deep
 def test_an_admin_can_remove_accounts_but_cannot_widen_them() -> None:
     async def scenario(cluster: Cluster) -> None:
         host, root = await secured(cluster)
@@ -280,6 +284,7 @@ def test_an_admin_can_remove_accounts_but_cannot_widen_them() -> None:
     run(scenario, size=1, etcd=True)
 
 
+@pytest.mark.deep
 def test_a_certificate_with_the_name_of_a_user_identifies_it() -> None:
     async def scenario(cluster: Cluster) -> None:
         host, root = await secured(cluster)
@@ -294,6 +299,7 @@ def test_a_certificate_with_the_name_of_a_user_identifies_it() -> None:
     run(scenario, size=1, etcd=True)
 
 
+@pytest.mark.deep
 def test_only_an_admin_changes_the_mode() -> None:
     async def scenario(cluster: Cluster) -> None:
         host, root = await secured(cluster)
@@ -310,6 +316,7 @@ def test_only_an_admin_changes_the_mode() -> None:
     run(scenario, size=1, etcd=True)
 
 
+@pytest.mark.deep
 def test_an_admin_can_log_in_to_enable_access_control() -> None:
     async def scenario(cluster: Cluster) -> None:
         host, _ = await secured(cluster)
@@ -323,6 +330,7 @@ def test_an_admin_can_log_in_to_enable_access_control() -> None:
     run(scenario, size=1, etcd=True)
 
 
+@pytest.mark.deep
 def test_with_root_as_an_admin_a_script_runs_unchanged_unless_it_locks_the_operators_out() -> None:
     async def scenario(cluster: Cluster) -> None:
         await enable(cluster)
@@ -345,6 +353,7 @@ def test_with_root_as_an_admin_a_script_runs_unchanged_unless_it_locks_the_opera
     run(scenario, size=1, etcd=True)
 
 
+@pytest.mark.deep
 def test_passwords_and_their_hashes_are_never_shown(caplog: pytest.LogCaptureFixture) -> None:
     async def scenario(cluster: Cluster) -> None:
         host, root = await secured(cluster)
@@ -368,6 +377,7 @@ def test_passwords_and_their_hashes_are_never_shown(caplog: pytest.LogCaptureFix
         run(scenario, size=1, etcd=True)
 
 
+@pytest.mark.deep
 def test_accounts_leave_space_for_admins(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(cluster: Cluster) -> None:
         host, root = await secured(cluster)
@@ -379,6 +389,7 @@ def test_accounts_leave_space_for_admins(monkeypatch: pytest.MonkeyPatch) -> Non
     run(scenario, size=1, etcd=True)
 
 
+@pytest.mark.deep
 def test_a_backup_has_the_accounts_and_restoring_them_needs_their_level(tmp_path: Path) -> None:
     async def back_up(cluster: Cluster) -> None:
         await secured(cluster)
@@ -400,6 +411,7 @@ def test_a_backup_has_the_accounts_and_restoring_them_needs_their_level(tmp_path
     run(restore, size=1, etcd=True)
 
 
+@pytest.mark.deep
 def test_no_account_is_stored_before_the_upgrade_is_finished(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(cluster: Cluster) -> None:
         await enable(cluster)

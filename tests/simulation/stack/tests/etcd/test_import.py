@@ -113,6 +113,7 @@ async def interrupt(cluster: Cluster, etcd: FakeEtcd, steps: int = 3) -> None:
         await import_from(cluster, etcd)
 
 
+@pytest.mark.deep
 def test_keys_and_leases_are_kept_and_the_application_can_renew_them(etcd: FakeEtcd) -> None:
     async def scenario(cluster: Cluster) -> None:
         await enabled(cluster)
@@ -201,6 +202,7 @@ def test_an_import_continues_through_failures_of_both_clusters(etcd: FakeEtcd) -
     run(scenario, etcd=True)
 
 
+@pytest.mark.deep
 def test_a_write_to_etcd_fails_the_import_but_an_expiry_does_not(etcd: FakeEtcd) -> None:
     async def scenario(cluster: Cluster) -> None:
         client = await enabled(cluster)
@@ -223,6 +225,7 @@ def test_a_write_to_etcd_fails_the_import_but_an_expiry_does_not(etcd: FakeEtcd)
     run(scenario, size=1, etcd=True)
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("own_revision", [0, 5_000_000])
 def test_watches_from_before_the_import_get_a_compaction_error(etcd: FakeEtcd, own_revision: int) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -293,6 +296,7 @@ def test_a_restore_during_an_unfinished_import_names_the_remedy(etcd: FakeEtcd, 
     run(scenario, size=1, etcd=True)
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("step", ["restore_reset", "restore_import", "restore_finish"])
 def test_a_stalled_import_cannot_disturb_a_later_one(etcd: FakeEtcd, step: str) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -307,6 +311,7 @@ def test_a_stalled_import_cannot_disturb_a_later_one(etcd: FakeEtcd, step: str) 
         run(scenario, size=1, etcd=True)
 
 
+@pytest.mark.deep
 def test_a_copy_that_differs_is_not_served(etcd: FakeEtcd) -> None:
     async def scenario(cluster: Cluster) -> None:
         client = await enabled(cluster)
@@ -325,6 +330,7 @@ def test_a_copy_that_differs_is_not_served(etcd: FakeEtcd) -> None:
         run(scenario, size=1, etcd=True)
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize(("key", "size"), [(b"long" * 1024, 0), (b"large", (3 << 19) + 1)], ids=["key", "value"])
 def test_a_key_that_cannot_be_stored_is_named(etcd: FakeEtcd, key: bytes, size: int) -> None:
     async def scenario(cluster: Cluster) -> None:

@@ -59,6 +59,7 @@ def test_waiters_acquire_in_order_through_a_leader_kill_and_a_compaction():
     run(scenario, size=4, placement=Placement(replicas=3))
 
 
+@pytest.mark.deep
 def test_a_waiter_that_has_lost_its_key_does_not_acquire_or_let_its_successor_acquire():
     async def scenario(cluster: Cluster) -> None:
         port = await start(cluster)

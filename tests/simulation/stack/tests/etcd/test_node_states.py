@@ -167,6 +167,7 @@ def test_a_node_that_has_missed_the_prefix_does_not_claim_that_the_api_is_disabl
     run(scenario, etcd=True)
 
 
+@pytest.mark.deep
 def test_a_keep_alive_stream_reports_no_leader_only_after_an_election_would_have_ended() -> None:
     async def scenario(cluster: Cluster) -> None:
         _, shard = await enable(cluster)

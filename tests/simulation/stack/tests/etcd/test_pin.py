@@ -77,6 +77,7 @@ def test_no_split_divides_the_prefix_and_the_splitter_logs_that_once(caplog: pyt
     assert 1 <= sum("pinned" in str(vars(record)) for record in caplog.records) <= 3
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize(("prefix", "expected"), [(b"", [b""]), (b"\0", [b"", b"\1"]), (b"\xff", [b"", b"\xff"])])
 def test_a_prefix_at_an_end_of_the_key_space(prefix: bytes, expected: list[bytes]) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -120,6 +121,7 @@ def test_either_enabling_or_a_concurrent_split_succeeds(step: str) -> None:
     run(scenario)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("after_s", [0.01, 0.05])
 def test_enabling_continues_after_the_system_leader_is_killed(after_s: float) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -210,6 +212,7 @@ def test_a_lease_without_keys_is_restored_where_clients_of_both_apis_find_it(tmp
     run(scenario, size=1)
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize(
     ("saved", "enabled", "split", "rejection"),
     [

@@ -35,6 +35,7 @@ async def put(client: SimulatedClient, key: str, value: str = "", **options) -> 
     return (await client.put(f"e/{key}", value, **options)).revision
 
 
+@pytest.mark.deep
 def test_ids_rejections_and_cancellation(monkeypatch):
     monkeypatch.setattr(watch, "WATCHES_PER_STREAM_MAX", 3)
 
@@ -65,6 +66,7 @@ def test_ids_rejections_and_cancellation(monkeypatch):
     run(scenario)
 
 
+@pytest.mark.deep
 def test_events_have_leases_and_previous_values_and_respect_filters():
     async def scenario(cluster: Cluster) -> None:
         client, stream = await start(cluster)
@@ -88,6 +90,7 @@ def test_events_have_leases_and_previous_values_and_respect_filters():
     run(scenario)
 
 
+@pytest.mark.deep
 def test_start_revisions():
     async def scenario(cluster: Cluster) -> None:
         client, stream = await start(cluster)
@@ -210,6 +213,7 @@ def test_events_and_progress_are_exact_through_leader_kills_moves_and_compaction
     run(scenario, size=4, placement=Placement(replicas=3))
 
 
+@pytest.mark.deep
 def test_compaction_to_the_current_revision_cancels_no_watch_that_is_caught_up():
     async def scenario(cluster: Cluster) -> None:
         client, stream = await start(cluster)
@@ -226,6 +230,7 @@ def test_compaction_to_the_current_revision_cancels_no_watch_that_is_caught_up()
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_watch_that_starts_now_survives_a_compaction_before_its_first_request(monkeypatch):
     async def scenario(cluster: Cluster) -> None:
         client, stream = await start(cluster)
@@ -249,6 +254,7 @@ def test_a_watch_that_starts_now_survives_a_compaction_before_its_first_request(
     run(scenario)
 
 
+@pytest.mark.deep
 def test_no_watch_passes_the_revision_of_a_progress_request_that_waits_for_another(monkeypatch):
     async def scenario(cluster: Cluster) -> None:
         client, stream = await start(cluster)

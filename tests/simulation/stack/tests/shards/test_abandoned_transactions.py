@@ -137,6 +137,7 @@ def test_claims_are_released_whenever_a_request_ends_in_a_healthy_cluster(name: 
     run(scenario)
 
 
+@pytest.mark.deep
 def test_claims_are_released_when_a_forwarded_request_is_cancelled() -> None:
     async def scenario(cluster: Cluster) -> None:
         client, withholder = await prepared(cluster), Withholder(cluster)

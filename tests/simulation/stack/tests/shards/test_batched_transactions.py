@@ -72,6 +72,7 @@ def test_the_commits_of_transaction_functions_are_batched(sent):
     run(scenario)
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize(
     ("then", "error"),
     [
@@ -138,6 +139,7 @@ def test_cross_shard_fenced_and_leased_transactions_are_sent_alone(sent):
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_batch_that_a_split_has_divided_is_applied_once(sent):
     async def scenario(cluster):
         client = await connected(cluster)

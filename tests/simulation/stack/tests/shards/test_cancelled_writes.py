@@ -74,6 +74,7 @@ def test_a_late_write_is_ignored_behind_an_earlier_write_that_does_not_block_oth
     run(scenario)
 
 
+@pytest.mark.deep
 def test_late_writes_are_ignored_if_they_were_cancelled_before_and_after_a_split(monkeypatch) -> None:
     async def scenario(cluster: Cluster) -> None:
         client, delays = cluster.client(), Delays(monkeypatch)

@@ -65,7 +65,6 @@ def test_transactions_share_a_batch_if_they_span_the_same_shards_and_set_no_expi
     run(scenario)
 
 
-@pytest.mark.deep
 def test_a_skipped_member_is_sent_again_and_a_false_compare_is_final(sent):
     async def scenario(cluster):
         client = await connected(cluster)
@@ -91,7 +90,7 @@ def test_a_cluster_below_the_feature_level_gets_no_batches(sent):
         run(scenario)
 
 
-@pytest.mark.deep
+@pytest.mark.scaled
 @pytest.mark.parametrize("full", ["b/", "y/"], ids=["anchor", "participant"])
 def test_a_quota_rejects_only_the_members_that_exceed_it(sent, full):
     async def scenario(cluster):

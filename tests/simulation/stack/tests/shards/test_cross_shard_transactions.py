@@ -16,6 +16,7 @@ from tests.simulation.stack.simulator.cluster import Cluster, run
 pytestmark = pytest.mark.simulation
 
 
+@pytest.mark.deep
 def test_every_operation_is_applied_in_its_shard() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = await three_shards(cluster)
@@ -132,6 +133,7 @@ def test_an_invalid_transaction_is_rejected_with_its_reason_and_claims_nothing()
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_transaction_has_no_effect_if_one_of_its_shards_is_unavailable() -> None:
     """The third shard has no leader. The parts that the others have staged stay invisible, and are removed."""
 

@@ -23,7 +23,7 @@ from tests.simulation.stack.helpers.membership import ready
 from tests.simulation.stack.simulator.cluster import run
 from tests.simulation.stack.simulator.sites import Distance
 
-pytestmark = [pytest.mark.simulation, pytest.mark.deep]
+pytestmark = pytest.mark.simulation
 
 FAR = Distance(0.12)
 KEYS = 8
@@ -123,6 +123,7 @@ def test_the_initial_state_of_a_watch():
     run(scenario, distance=FAR)
 
 
+@pytest.mark.deep
 def test_a_backup(tmp_path):
     async def scenario(cluster):
         client = await filled(cluster)
@@ -133,6 +134,7 @@ def test_a_backup(tmp_path):
     assert values_of_cuts(tmp_path / "backup.db") == [ITEMS]
 
 
+@pytest.mark.deep
 def test_an_update_of_a_backup(tmp_path):
     changes = dict.fromkeys(Random(0).sample(list(ITEMS), 2 * BATCHES), bytes(12_000))
 
@@ -147,6 +149,7 @@ def test_an_update_of_a_backup(tmp_path):
     assert values_of_cuts(tmp_path / "backup.db") == [ITEMS, ITEMS | changes]
 
 
+@pytest.mark.deep
 def test_a_restore(tmp_path):
     async def scenario(cluster):
         client = await ready(cluster)

@@ -117,6 +117,7 @@ async def overlap(cluster, command, step):
     return first
 
 
+@pytest.mark.broad
 @pytest.mark.parametrize("size", quick_and_deep([1], [3]))
 @pytest.mark.parametrize("step", quick_and_deep([None], ["stage", "commit"]))
 def test_a_write_that_overlaps_its_retry_is_applied_once(step, size):

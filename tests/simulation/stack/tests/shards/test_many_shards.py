@@ -130,6 +130,7 @@ def test_the_status_reports_a_tiny_threshold_and_why_a_shard_is_not_split(monkey
     run(scenario, size=1)
 
 
+@pytest.mark.deep
 def test_revisions_can_be_compared_only_if_they_belong_to_one_shards_history() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client()
@@ -171,6 +172,7 @@ def test_a_partial_compaction_has_an_unknown_outcome() -> None:
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_compaction_does_not_use_a_layout_that_lacks_shards_of_its_position() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client()

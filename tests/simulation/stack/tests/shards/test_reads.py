@@ -30,6 +30,7 @@ class Requester:
         return replies[0]
 
 
+@pytest.mark.deep
 def test_a_partitioned_follower_serves_reads_within_their_staleness_bound_and_reports_the_staleness() -> None:
     async def scenario(cluster: Cluster) -> None:
         client, away = cluster.client(), cluster.followers[0]
@@ -62,6 +63,7 @@ def test_a_partitioned_follower_serves_reads_within_their_staleness_bound_and_re
     run(scenario, seed=11)
 
 
+@pytest.mark.deep
 def test_a_bounded_read_at_a_partitioned_node_is_served_by_another() -> None:
     async def scenario(cluster: Cluster) -> None:
         client, away = cluster.client(), cluster.followers[0]
@@ -94,6 +96,7 @@ def test_a_client_reads_its_own_write_through_every_node() -> None:
     run(scenario, seed=12)
 
 
+@pytest.mark.deep
 def test_a_leader_that_is_unaware_of_being_deposed_rejects_bounded_reads() -> None:
     async def scenario(cluster: Cluster) -> None:
         others, deposed = [node.address for node in cluster.followers], cluster.must_lead

@@ -76,7 +76,7 @@ async def writes_the_other(tx):
     tx.put("z", "0")
 
 
-@pytest.mark.deep
+@pytest.mark.scaled
 @pytest.mark.parametrize("function", [reserves_both, reserves_in_turn, reads_the_other, writes_the_other])
 def test_transactions_that_need_a_shard_that_is_down_do_not_keep_healthy_keys_reserved(function):
     async def scenario(cluster):
@@ -150,7 +150,6 @@ def test_requests_for_a_shard_whose_nodes_have_crashed_do_not_keep_healthy_keys_
     run(scenario, size=5, placement=Placement(replicas=3))
 
 
-@pytest.mark.deep
 def test_with_slow_links_callers_take_turns_and_an_aborted_one_names_its_key():
     async def scenario(cluster):
         client, other = await two_shards(cluster), cluster.client()
@@ -172,7 +171,6 @@ def test_with_slow_links_callers_take_turns_and_an_aborted_one_names_its_key():
     run(scenario)
 
 
-@pytest.mark.deep
 def test_forwarded_requests_wait_at_the_leader_and_continue_at_the_next_one():
     async def scenario(cluster):
         await cluster.client().put("a", "0")
@@ -259,7 +257,6 @@ def test_a_cancelled_request_releases_the_shards_that_it_has_reserved():
     run(scenario)
 
 
-@pytest.mark.deep
 def test_a_user_who_may_only_read_a_key_retries_without_delaying_its_writers(monkeypatch):
     async def scenario(cluster):
         grants = [
@@ -297,7 +294,6 @@ def test_a_user_who_may_only_read_a_key_retries_without_delaying_its_writers(mon
     run(scenario)
 
 
-@pytest.mark.deep
 def test_only_an_admin_sees_the_contended_keys():
     async def scenario(cluster):
         await turn_on(cluster, *new_user("monitor", [AccessGrant(permission=MONITOR)]))

@@ -61,6 +61,7 @@ def test_a_node_that_reaches_no_leader_is_ejected():
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_node_that_cannot_reach_one_leader_is_avoided_for_that_shard():
     async def scenario(cluster):
         await three_shards(cluster)

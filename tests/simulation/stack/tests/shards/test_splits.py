@@ -16,6 +16,7 @@ from tests.simulation.stack.simulator.cluster import LIMITS, Cluster, KiB, run
 pytestmark = pytest.mark.simulation
 
 
+@pytest.mark.deep
 def test_both_shards_serve_after_a_split() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client()

@@ -22,7 +22,7 @@ from tests.simulation.stack.injectors.leaderless import without_a_leader
 from tests.simulation.stack.injectors.messages import Withholder
 from tests.simulation.stack.simulator.cluster import PAXOS, Cluster, run
 
-pytestmark = [pytest.mark.simulation, pytest.mark.deep]
+pytestmark = pytest.mark.simulation
 
 KEYS = "a", "i", "z"
 """One key in each shard. The first is the anchor."""
@@ -104,6 +104,7 @@ async def slow_puts(cluster: Cluster, client, key: str, other, request) -> list[
     return [each for each in durations if each > UNHINDERED_S]
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("name", REQUESTS)
 def test_no_put_waits_while_a_shard_is_known_to_be_down(name: str) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -116,6 +117,7 @@ def test_no_put_waits_while_a_shard_is_known_to_be_down(name: str) -> None:
     run(scenario)
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize(("name", "down", "key"), [*((name, "z", "i") for name in STAGING), ("write", "i", "z")])
 def test_puts_wait_once_and_briefly_when_a_shard_has_just_failed(name: str, down: str, key: str) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -128,6 +130,7 @@ def test_puts_wait_once_and_briefly_when_a_shard_has_just_failed(name: str, down
     run(scenario)
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize(("failure", "detected_s"), [("killed", 0.0), ("cut off", EXPIRY_S + 0.5)])
 def test_a_coordinator_without_a_replica_of_the_failed_shard_releases_its_claims(failure: str, detected_s: float):
     async def scenario(cluster: Cluster) -> None:
@@ -191,6 +194,7 @@ def test_a_slow_stage_is_not_abandoned_if_its_leader_is_reached_through_a_relay(
     run(scenario)
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("name", ["position", "read"])
 @pytest.mark.parametrize("coordinator", ["killed", "alive"])
 def test_a_read_releases_its_claims_if_its_anchor_fails(name: str, coordinator: str) -> None:

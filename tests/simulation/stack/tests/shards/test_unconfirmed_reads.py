@@ -41,7 +41,6 @@ def test_a_function_sees_the_value_of_a_replaced_leader_but_does_not_return_it()
 
 
 @pytest.mark.parametrize("option", ["revision", "min_revision"])
-@pytest.mark.deep
 def test_a_replaced_leader_does_not_deny_a_revision_that_it_has_missed(option):
     async def scenario(cluster):
         client, revision = await client_of_a_replaced_leader(cluster)
@@ -51,7 +50,6 @@ def test_a_replaced_leader_does_not_deny_a_revision_that_it_has_missed(option):
     run(scenario)
 
 
-@pytest.mark.deep
 def test_a_follower_passes_an_unconfirmed_read_to_the_leader():
     async def scenario(cluster):
         await cluster.client().put("a", "")

@@ -91,6 +91,7 @@ def test_the_invariants_hold_across_a_split(by_id, ending):
     assert hold_across_a_split(by_id=by_id).counts[ending] == 1
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("bug", BUGS)
 def test_a_seeded_bug_breaks_its_invariant(bug):
     with BUGS[bug], pytest.raises(Violation) as violation:
@@ -108,12 +109,11 @@ def hold_while_busy():
     return run(scenario)
 
 
-@pytest.mark.deep
 def test_a_busy_holder_keeps_its_leases():
     assert hold_while_busy().counts["busy holder"] == 1
 
 
-@pytest.mark.deep
+@pytest.mark.scaled
 @pytest.mark.parametrize("bug", [name for name, mutant in MUTANTS.items() if mutant.invariants == {"L6"}])
 def test_a_busy_holder_detects_a_seeded_bug(bug):
     with MUTANTS[bug].alive(), pytest.raises(Violation) as violation:

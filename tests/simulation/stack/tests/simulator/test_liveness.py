@@ -118,6 +118,7 @@ def test_a_transaction_across_a_broken_link_is_judged_and_stalls_without_relayin
         transact_with_link_down(links)
 
 
+@pytest.mark.deep
 def test_a_shard_that_elects_no_leader_is_reported():
     async def scenario(cluster):
         check = Liveness(cluster, cluster._timeline)

@@ -41,6 +41,7 @@ def test_a_node_that_restarts_may_catch_up_in_its_next_process() -> None:
     run(scenario)
 
 
+@pytest.mark.deep
 def test_no_leader_is_required_while_a_dead_leaders_heartbeats_still_arrive() -> None:
     async def scenario(cluster: Cluster) -> None:
         scene: Any = SimpleNamespace(start=lambda host: None)

@@ -254,6 +254,7 @@ def test_a_backup_completes_and_follows_without_a_gap_if_the_history_is_short(pa
     back_up_with_short_history(path, monkeypatch)
 
 
+@pytest.mark.deep
 def test_the_same_backup_fails_and_leaves_no_file_if_the_leader_ignores_holds(path: Path, monkeypatch) -> None:
     monkeypatch.setattr(Holds, "oldest", lambda self: None)
     with pytest.raises(Compacted) as raised:
@@ -300,6 +301,7 @@ def test_a_follower_waits_for_a_cluster_that_is_down_for_minutes(path: Path) -> 
     run(scenario, size=1)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("outage_s", [30.0, 100.0])
 def test_a_backup_that_has_started_retries_for_a_minute(path: Path, monkeypatch, outage_s: float) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -323,6 +325,7 @@ def test_a_backup_that_has_started_retries_for_a_minute(path: Path, monkeypatch,
     run(scenario, size=1)
 
 
+@pytest.mark.deep
 def test_a_follower_verifies_its_file_again_after_an_interval(path: Path, monkeypatch) -> None:
     monkeypatch.setattr("ostraka.backup.update.VERIFY_INTERVAL_S", 10.0)
 
@@ -340,6 +343,7 @@ def test_a_follower_verifies_its_file_again_after_an_interval(path: Path, monkey
     run(scenario, size=1)
 
 
+@pytest.mark.deep
 def test_a_follower_waits_for_a_query_and_continues_in_a_replaced_file(path: Path, monkeypatch) -> None:
     monkeypatch.setattr(database, "LOCK_WAIT_S", 0.0)
 
@@ -410,6 +414,7 @@ def test_a_backup_is_complete_even_if_the_cluster_cannot_record_it(path: Path) -
 # The cluster's identity
 
 
+@pytest.mark.deep
 def test_a_cluster_that_was_restored_from_the_file_neither_updates_nor_replaces_it(path: Path) -> None:
     async def original(cluster: Cluster) -> None:
         await cluster.client().put("key", "value")
@@ -432,6 +437,7 @@ def test_a_cluster_that_was_restored_from_the_file_neither_updates_nor_replaces_
     run(restored, size=1, seed=2)
 
 
+@pytest.mark.deep
 def test_a_recovery_ends_the_backup_even_if_it_has_kept_the_latest_cut(path: Path) -> None:
     async def scenario(cluster: Cluster) -> None:
         client, (_, *lost) = cluster.client(timeout=20), cluster.nodes
@@ -451,6 +457,7 @@ def test_a_recovery_ends_the_backup_even_if_it_has_kept_the_latest_cut(path: Pat
     recovery.run(scenario)
 
 
+@pytest.mark.deep
 def test_a_backup_from_before_a_recovery_is_not_replaced(path: Path) -> None:
     async def scenario(cluster: Cluster) -> None:
         client, (survivor, *lost) = cluster.client(timeout=20), cluster.nodes
@@ -467,6 +474,7 @@ def test_a_backup_from_before_a_recovery_is_not_replaced(path: Path) -> None:
     recovery.run(scenario)
 
 
+@pytest.mark.deep
 def test_a_stale_backup_of_another_node_is_not_replaced(path: Path) -> None:
     async def scenario(cluster: Cluster) -> None:
         client, (first, second, _) = cluster.client(), cluster.nodes
@@ -524,6 +532,7 @@ def test_a_cluster_below_level_10_is_referred_to_dump_and_upgrade(path: Path) ->
     from_older_releases(scenario)
 
 
+@pytest.mark.deep
 def test_a_stale_backup_needs_no_quorum_and_does_not_count_as_a_backup(path: Path) -> None:
     async def scenario(cluster: Cluster) -> None:
         client, (*lost, survivor), stale = cluster.client(), cluster.nodes, path.with_name("stale.db")

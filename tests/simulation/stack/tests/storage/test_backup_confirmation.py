@@ -48,6 +48,7 @@ def test_each_cut_records_its_confirmation_even_in_a_file_of_release_0_3(tmp_pat
         confirmations(path)
 
 
+@pytest.mark.deep
 def test_the_rows_of_a_diverged_replica_are_not_saved(tmp_path: Path) -> None:
     path = tmp_path / "backup.db"
 

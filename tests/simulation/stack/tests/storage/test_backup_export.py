@@ -109,7 +109,6 @@ def test_writes_deletes_and_flushes_during_an_export_need_no_read_in_key_order(b
     assert back_up(change, seed) == []
 
 
-@pytest.mark.deep
 def test_a_split_during_an_export_loses_no_row(back_up):
     splits = [KEYS[15]]
 
@@ -121,7 +120,6 @@ def test_a_split_during_an_export_loses_no_row(back_up):
     assert set(back_up(split)) > set(KEYS[15:]), "the range that spans the split is incomplete too"
 
 
-@pytest.mark.deep
 def test_an_export_continues_after_a_restart_of_its_replica(back_up):
     followers = []
 
@@ -157,13 +155,11 @@ def test_only_a_range_with_a_wrong_row_is_read_again(back_up, monkeypatch):
     assert back_up() == KEYS[10:20]
 
 
-@pytest.mark.deep
 def test_ranges_that_are_too_large_are_read_in_key_order(back_up, monkeypatch):
     monkeypatch.setattr(export, "RANGE_BYTES_MAX", 13_000)
     assert 0 < len(back_up()) < len(KEYS)
 
 
-@pytest.mark.deep
 def test_a_backup_needs_no_temporary_files(back_up, monkeypatch):
     def fail(**options):
         raise OSError(errno.EMFILE, "Too many open files")

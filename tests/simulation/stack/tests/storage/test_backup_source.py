@@ -135,6 +135,7 @@ def test_a_new_leader_waits_for_a_client_that_is_briefly_unreachable() -> None:
     run(scenario, history=SHORT)
 
 
+@pytest.mark.deep
 def test_a_cut_is_held_before_it_is_taken(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(cluster: Cluster) -> None:
         client, writer = cluster.client(), cluster.client()
@@ -214,6 +215,7 @@ def test_the_listing_has_every_lease_although_the_shard_is_split_between_its_pag
     run(scenario, size=1)
 
 
+@pytest.mark.deep
 def test_every_node_describes_the_cluster_with_its_settings_and_token_parameters(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -238,6 +240,7 @@ def test_every_node_describes_the_cluster_with_its_settings_and_token_parameters
     run(scenario)
 
 
+@pytest.mark.deep
 def test_the_time_of_the_last_backup_is_the_same_on_all_nodes_and_survives_a_restart() -> None:
     async def scenario(cluster: Cluster) -> None:
         def reported() -> list[float | None]:
@@ -260,6 +263,7 @@ def test_the_time_of_the_last_backup_is_the_same_on_all_nodes_and_survives_a_res
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_restarted_node_without_a_quorum_returns_its_local_data(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(backups, "PAGE_ROWS", 30)
 

@@ -87,6 +87,7 @@ def start_writes(cluster: Cluster, *, pause_s: float = 0.02) -> asyncio.Task[Non
     return asyncio.create_task(write(cluster.client()))
 
 
+@pytest.mark.deep
 def test_the_hashes_of_all_shards_add_up_to_the_hash_of_the_rows_that_a_client_reads(monkeypatch):
     monkeypatch.setattr(hashing, "KEYS_MAX", 7)
 
@@ -173,6 +174,7 @@ def test_a_node_that_ignores_the_kind_of_hash_is_unchecked_instead_of_outvoted(m
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_cluster_below_the_feature_level_rejects_a_check_and_runs_none():
     async def scenario(cluster: Cluster) -> None:
         with pytest.raises(NotUpgraded):
@@ -218,6 +220,7 @@ def test_a_check_names_the_replica_and_the_range_even_in_the_system_group():
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_leader_whose_digest_is_outvoted_hands_over_and_is_repaired():
     async def scenario(cluster: Cluster) -> None:
         diverged = cluster.must_lead
@@ -247,6 +250,7 @@ def test_two_different_corruptions_only_alert(second_key, finding):
     assert not run(scenario).counts["snapshot installed"]
 
 
+@pytest.mark.deep
 def test_a_repair_first_looks_for_other_corruptions_that_it_would_copy():
     async def scenario(cluster: Cluster) -> None:
         leader, diverged = cluster.must_lead, cluster.followers[0]
@@ -398,6 +402,7 @@ def test_a_copy_of_a_replica_that_has_diverged_does_not_become_a_voter(monkeypat
     run(scenario, ALERT_ONLY, size=4)
 
 
+@pytest.mark.deep
 def test_a_check_is_incomplete_while_a_voter_is_down():
     async def scenario(cluster: Cluster) -> None:
         down = cluster.followers[0]

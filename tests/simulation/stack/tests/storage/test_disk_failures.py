@@ -63,6 +63,7 @@ def test_locks_leases_deletes_and_compaction_work_down_to_the_last_part_of_the_r
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_full_cluster_can_drain_a_queue_and_hand_over_a_lock():
     async def scenario(cluster):
         client = cluster.client(timeout=2.0)
@@ -79,6 +80,7 @@ def test_a_full_cluster_can_drain_a_queue_and_hand_over_a_lock():
     run(scenario)
 
 
+@pytest.mark.deep
 def test_rejected_writes_do_not_fail_the_deletes_in_their_batch():
     async def scenario(cluster):
         client = cluster.client(timeout=2.0)
@@ -97,6 +99,7 @@ def test_rejected_writes_do_not_fail_the_deletes_in_their_batch():
     run(scenario)
 
 
+@pytest.mark.deep
 def test_one_full_disk_does_not_stop_writes_but_a_majority_does():
     async def scenario(cluster):
         client, first = cluster.client(timeout=3.0), cluster.must_lead
@@ -118,6 +121,7 @@ def test_one_full_disk_does_not_stop_writes_but_a_majority_does():
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_full_voter_counts_if_the_majority_needs_it():
     async def scenario(cluster):
         full, down = cluster.followers
@@ -130,6 +134,7 @@ def test_a_full_voter_counts_if_the_majority_needs_it():
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_cross_shard_transaction_stores_nothing_in_a_full_shard():
     async def scenario(cluster):
         client = cluster.client(timeout=2.0)
@@ -149,6 +154,7 @@ def test_a_cross_shard_transaction_stores_nothing_in_a_full_shard():
     run(scenario)
 
 
+@pytest.mark.deep
 def test_the_reserve_and_its_floor_grow_by_the_space_that_merges_need():
     async def scenario(cluster):
         replicas = cluster.must_lead.up.replicas
@@ -190,7 +196,6 @@ def test_a_compaction_frees_the_values_of_the_last_delete_only_on_a_full_disk(la
     run(scenario, store=Store(flush_interval_ms=200))
 
 
-@pytest.mark.deep
 def test_a_disk_that_stays_full_reclaims_the_log_that_a_stopped_replica_needs():
     async def scenario(cluster):
         client, log = cluster.client(), cluster.must_lead.up.replicas.log
@@ -246,6 +251,7 @@ def test_a_leader_with_a_hung_disk_sends_its_clients_to_the_new_leader_and_retur
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_follower_with_a_hung_disk_forwards_reads():
     async def scenario(cluster):
         hung = cluster.followers[0]
@@ -259,6 +265,7 @@ def test_a_follower_with_a_hung_disk_forwards_reads():
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_cluster_whose_majority_hangs_is_unavailable():
     async def scenario(cluster):
         for host in cluster.must_lead, cluster.followers[0]:
@@ -298,6 +305,7 @@ def test_a_leader_whose_store_hangs_steps_down_once_it_cannot_apply_entries():
     run(scenario, store=Store(flush_interval_ms=200, unflushed_entries_max=20))
 
 
+@pytest.mark.deep
 def test_a_long_job_of_the_store_counts_as_a_hung_disk_only_once_it_stops_advancing():
     async def scenario(cluster):
         host = cluster.must_lead

@@ -13,7 +13,7 @@ from tests.simulation.stack.helpers.backups import create
 from tests.simulation.stack.helpers.consistency_checks import ALERT_ONLY, KEYS, check, corrupt, findings, run
 from tests.simulation.stack.simulator.cluster import Cluster
 
-pytestmark = [pytest.mark.simulation, pytest.mark.deep]
+pytestmark = pytest.mark.simulation
 
 DAMAGED_VALUE = ["version SET value = x'00'"]
 DAMAGED_ID = [f"{tier} SET id = id + 1" for tier in ("recent", "settled")]

@@ -20,7 +20,7 @@ from tests.simulation.network import Conditions
 from tests.simulation.stack.simulator.cluster import KiB, run
 from tests.simulation.stack.simulator.disk import PLENTY
 
-pytestmark = [pytest.mark.simulation, pytest.mark.deep]
+pytestmark = pytest.mark.simulation
 
 
 def make_large(cluster, copy_s):
@@ -48,6 +48,7 @@ async def repeating(cluster, action, interval_s):
     task.cancel()
 
 
+@pytest.mark.deep
 def test_a_split_under_heavy_writes_slows_the_writes_but_no_renewal_and_no_read(monkeypatch):
     async def scenario(cluster):
         writer, other, lost = cluster.client(timeout=60), cluster.client(timeout=60), []
@@ -271,6 +272,7 @@ def test_a_follower_that_cannot_copy_a_new_shard_continues_and_recovers_when_it_
     run(scenario, store=Store(flush_interval_ms=500))
 
 
+@pytest.mark.deep
 def test_a_replica_that_is_slower_than_the_load_is_reported(monkeypatch):
     async def scenario(cluster):
         client, slow = cluster.client(), cluster.followers[0]
@@ -287,6 +289,7 @@ def test_a_replica_that_is_slower_than_the_load_is_reported(monkeypatch):
     run(scenario, store=Store(flush_interval_ms=100, unflushed_entries_max=10))
 
 
+@pytest.mark.deep
 def test_a_returning_replica_needs_one_snapshot_although_its_catch_up_outlasts_the_log(monkeypatch):
     async def scenario(cluster):
         client, away, leader = cluster.client(), cluster.followers[0], cluster.must_lead

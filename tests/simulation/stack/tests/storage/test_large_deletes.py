@@ -151,7 +151,6 @@ def test_a_renewal_does_not_overtake_the_end_of_its_lease_behind_a_delete(monkey
     run(scenario)
 
 
-@pytest.mark.deep
 def test_the_claim_of_a_job_and_a_lock_that_is_renewed_with_it_survive_a_long_delete(monkeypatch) -> None:
     async def scenario(cluster: Cluster) -> None:
         client, lost = cluster.client(timeout=20), []
@@ -256,6 +255,7 @@ def test_a_second_large_delete_waits_for_the_flush_of_the_first_without_delaying
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_follower_with_a_slow_store_holds_one_large_delete_at_a_time() -> None:
     async def scenario(cluster: Cluster) -> None:
         client, slow = cluster.client(timeout=20), cluster.followers[0]

@@ -17,7 +17,7 @@ from tests.simulation.stack.helpers.placement import outsiders, sharded
 from tests.simulation.stack.scenarios.scale_out import THREE
 from tests.simulation.stack.simulator.cluster import LIMITS, LOG, run
 
-pytestmark = [pytest.mark.simulation, pytest.mark.deep]
+pytestmark = pytest.mark.simulation
 
 VALUE = bytes(15 * KiB)
 WRITE_INTERVAL_S = 0.2
@@ -68,6 +68,7 @@ async def discard_events(cluster, client):
     return [each for each in await client.events() if each.kind == "history_discarded"]
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("small", ["all", "leader", "follower"])
 def test_an_overwritten_value_fills_no_disk_and_costs_only_its_own_shard_history(small):
     async def scenario(cluster):
@@ -96,6 +97,7 @@ def test_an_overwritten_value_fills_no_disk_and_costs_only_its_own_shard_history
     run(scenario, **SETTINGS)
 
 
+@pytest.mark.deep
 def test_a_cluster_at_the_first_feature_level_discards_history_too():
     async def scenario(cluster):
         client = cluster.client(timeout=2.0)
@@ -107,6 +109,7 @@ def test_a_cluster_at_the_first_feature_level_discards_history_too():
     run(scenario, older_releases=True, **SETTINGS)
 
 
+@pytest.mark.deep
 def test_the_history_that_a_backup_holds_goes_last():
     async def scenario(cluster):
         client = cluster.client(timeout=5.0)
@@ -165,6 +168,7 @@ def test_history_from_before_a_restart_is_discarded_and_its_space_is_returned():
     run(scenario, size=1, **SETTINGS)
 
 
+@pytest.mark.deep
 def test_deleting_keys_ends_a_full_disk_without_a_compaction():
     async def scenario(cluster):
         client = cluster.client(timeout=2.0)
@@ -186,6 +190,7 @@ def test_deleting_keys_ends_a_full_disk_without_a_compaction():
     run(scenario, **SETTINGS)
 
 
+@pytest.mark.deep
 def test_the_request_of_a_node_that_does_not_vote_in_a_shard_is_ignored():
     async def scenario(cluster):
         client = await sharded(cluster, paused=True)
@@ -216,6 +221,7 @@ def test_history_can_be_kept_at_the_price_of_rejected_writes():
     run(scenario, size=1, history=History(discard_if_disk_low=False), **SETTINGS)
 
 
+@pytest.mark.deep
 def test_the_size_limit_bounds_the_history_but_respects_a_hold():
     limit = 300 * KiB
 
@@ -234,6 +240,7 @@ def test_the_size_limit_bounds_the_history_but_respects_a_hold():
     run(scenario, history=History(retain_bytes=limit), **SETTINGS)
 
 
+@pytest.mark.deep
 def test_a_low_disk_truncates_only_the_log_that_every_replica_has():
     async def scenario(cluster):
         client = cluster.client()
@@ -365,6 +372,7 @@ WORK = {
 }
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("can_help", [True, False])
 @pytest.mark.parametrize("name", WORK)
 def test_a_part_of_the_history_yields_if_and_only_if_the_work_can_then_proceed(name, can_help):
@@ -386,6 +394,7 @@ def act_as_release_0_5(host):
     host.up.replicas.disk.recovery.copies.check = lambda supply: ()
 
 
+@pytest.mark.deep
 def test_no_history_yields_if_that_of_the_outdated_store_would_still_keep_out_the_snapshot():
     async def scenario(cluster):
         await populate(cluster, history_kib=600)
@@ -398,6 +407,7 @@ def test_no_history_yields_if_that_of_the_outdated_store_would_still_keep_out_th
     run(scenario, **SMALL)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("can_help", [True, False])
 def test_history_yields_in_advance_to_the_snapshot_of_a_shard_that_exceeds_the_headroom(can_help):
     async def scenario(cluster):
@@ -417,6 +427,7 @@ def test_history_yields_in_advance_to_the_snapshot_of_a_shard_that_exceeds_the_h
     run(scenario, **SMALL)
 
 
+@pytest.mark.deep
 def test_history_that_is_still_being_measured_is_not_mistaken_for_data_that_needs_room(monkeypatch):
     async def scenario(cluster):
         await populate(cluster, history_kib=600)
@@ -435,6 +446,7 @@ def test_history_that_is_still_being_measured_is_not_mistaken_for_data_that_need
     run(scenario, **(SMALL | {"log": LOG}))
 
 
+@pytest.mark.deep
 def test_health_names_the_history_that_keeps_out_a_snapshot_and_a_compaction_ends_that():
     async def scenario(cluster):
         away = await return_late(cluster, 900 * KiB, history_kib=1500)
@@ -447,6 +459,7 @@ def test_health_names_the_history_that_keeps_out_a_snapshot_and_a_compaction_end
     run(scenario, history=History(discard_if_disk_low=False), **SMALL)
 
 
+@pytest.mark.deep
 def test_no_history_yields_to_a_snapshot_that_an_older_leader_would_not_renew():
     async def scenario(cluster):
         act_as_release_0_5(cluster.must_lead)
@@ -456,6 +469,7 @@ def test_no_history_yields_to_a_snapshot_that_an_older_leader_would_not_renew():
     run(scenario, **SMALL)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("has_room", [True, False])
 def test_history_yields_to_a_split_only_if_an_older_voter_has_room_already(has_room):
     async def scenario(cluster):

@@ -16,6 +16,7 @@ from tests.simulation.stack.simulator.host import Host
 pytestmark = pytest.mark.simulation
 
 
+@pytest.mark.deep
 def test_log_writes_during_startup_do_not_disguise_an_old_copy_at_this_or_the_next_start() -> None:
     async def scenario(cluster: Cluster) -> None:
         client, node = cluster.client(), cluster.nodes[1]
@@ -95,6 +96,7 @@ def test_the_evidence_survives_when_the_other_nodes_crash_one_after_another(size
     run(scenario, size=size)
 
 
+@pytest.mark.deep
 def test_a_follower_detects_the_old_copy_of_another_follower() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.sleep(2.0)
@@ -109,6 +111,7 @@ def test_a_follower_detects_the_old_copy_of_another_follower() -> None:
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_new_node_detects_the_old_copy_of_a_node_that_it_has_never_met() -> None:
     async def scenario(cluster: Cluster) -> None:
         node = cluster.followers[0]

@@ -79,6 +79,7 @@ def test_a_quota_contains_a_runaway_writer_while_another_application_keeps_worki
     run(scenario)
 
 
+@pytest.mark.deep
 def test_only_writes_that_add_data_to_the_prefix_are_rejected() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client()
@@ -156,6 +157,7 @@ def test_an_sdk_that_lacks_the_reason_reports_a_permanent_error(monkeypatch: pyt
     run(scenario, size=1)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("split_at", ["z", "_recipes/queue/q/jobs0"])
 def test_a_queue_above_its_quota_can_be_drained(split_at: str) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -181,6 +183,7 @@ def test_a_queue_above_its_quota_can_be_drained(split_at: str) -> None:
     run(scenario, size=1)
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("prefix", ["shop/", "Shop/"])  # These sort on both sides of the keys of queues.
 def test_a_quota_includes_the_queues_whose_names_have_its_prefix(prefix: str) -> None:
     async def scenario(cluster: Cluster) -> None:

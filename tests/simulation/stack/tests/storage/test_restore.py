@@ -166,6 +166,7 @@ def test_a_resumed_restore_does_not_import_into_an_opened_shard_again(file: Path
         run(scenario, size=1)
 
 
+@pytest.mark.deep
 def test_an_earlier_restore_of_the_first_shard_does_not_open_the_others() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client(timeout=2)
@@ -300,6 +301,7 @@ def test_of_two_concurrent_restores_exactly_one_happens(file: Path, tmp_path: Pa
     run(scenario, size=1)
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("lost_by", ["reader", "importer"])
 def test_a_cluster_whose_rows_differ_from_the_cut_stays_closed(file: Path, lost_by: str) -> None:
     batches = restore_import._batches
@@ -319,6 +321,7 @@ def test_a_cluster_whose_rows_differ_from_the_cut_stays_closed(file: Path, lost_
     run(scenario, size=1)
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize(("cut_ms", "own_ms"), [(BEGIN_MS + 10**10, BEGIN_MS), (BEGIN_MS - 10**7, 0)])
 def test_a_wrong_clock_neither_prevents_a_restore_nor_repeats_revisions(
     tmp_path: Path, cut_ms: int, own_ms: int

@@ -14,6 +14,7 @@ from tests.simulation.stack.simulator.cluster import Cluster, run
 pytestmark = pytest.mark.simulation
 
 
+@pytest.mark.deep
 def test_a_sync_that_takes_longer_than_an_election_timeout_does_not_depose_the_leader() -> None:
     async def scenario(cluster: Cluster) -> None:
         leader = cluster.must_lead

@@ -63,6 +63,7 @@ def test_a_replica_that_was_down_catches_up_by_snapshot_under_load(seed: int) ->
     run(scenario, seed=seed, store=FLUSHING, log=SHORT)
 
 
+@pytest.mark.deep
 def test_a_snapshot_contains_exactly_the_uncompacted_history() -> None:
     """The compaction also happens while the replica is down."""
 
