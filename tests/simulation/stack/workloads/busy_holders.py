@@ -3,6 +3,7 @@
 import asyncio
 from contextlib import suppress
 from itertools import count
+from math import inf
 
 from ostraka.errors import OstrakaError
 from ostraka.v1.exchange_pb2 import Command
@@ -23,8 +24,11 @@ class BusyHolders:
         self._on_lost = on_lost
         self._numbers = count()
         self._free_at = 0.0
-        self.was_interrupted = False
-        """Whether a split, an upgrade or a new leader has waited for a delete. Renewals cannot overtake those."""
+        self.interrupted_until = -inf
+        """The end of the last delete for which a split, an upgrade or a new leader has waited.
+
+        Renewals cannot overtake those.
+        """
 
     async def run(self, client, key, puts, random):
         """Hold a lock and a lease next to `key`, during a delete and a flood of `puts`."""
@@ -48,20 +52,20 @@ class BusyHolders:
                 random.choice((lock.reacquire, lambda: lock.extend(0.1)))(),
                 *(client.put(prefix + "flood", "", ttl=1) for _ in range(puts)),
             ]
-            await _failures(*requests, self._keep_renewing(client, lease))
+            await _failures(*requests, self._keep_renewing(client, lease, began))
             await client.process.clock.sleep(RENEWAL_INTERVAL_S)  # A loss is reported when the lock is next due.
             if lost:
-                self._on_lost(f"{prefix}lock")
+                self._on_lost(f"{prefix}lock", began)
             self._cluster.trace.count("busy holder")
         await _failures(lock.release(), ending.revoke(), lease.revoke())
 
-    async def _keep_renewing(self, client, lease):
+    async def _keep_renewing(self, client, lease, began):
         end = self._cluster.now + DELETE_S
         while self._cluster.now < end:
             with suppress(OstrakaError):
                 await lease.renew()
             if lease.lost:
-                return self._on_lost(f"{lease}, which a busy holder renews explicitly,")
+                return self._on_lost(f"{lease}, which a busy holder renews explicitly,", began)
             await client.process.clock.sleep(RENEWAL_INTERVAL_S)
 
     def _slow_down(self, marker):
@@ -75,8 +79,8 @@ class BusyHolders:
         def sample():
             for group in [each for each in groups if each.applier.is_within_entry]:
                 is_changing = group.proposer.own_change_slot > group.machine.applied_slot
-                if not self.was_interrupted and (is_changing or group.replica.ballot != ballots[group]):
-                    self.was_interrupted = True
+                if self.interrupted_until < end and (is_changing or group.replica.ballot != ballots[group]):
+                    self.interrupted_until = end
                     cluster.trace.count("large delete interrupted")
             if cluster.now < end:
                 cluster.after(0.1, sample)

@@ -3,7 +3,8 @@
 L4   A lease's keys exist while its holder considers it valid. This is not checked if the plan distorts clocks.
 L5   After a lease is revoked, its keys are deleted in all shards.
 L6   If the only faults are splits and overload, a client that keeps renewing loses no lease. Each overload comes with
-     a large delete, for which the holder's other requests wait (`busy_holders.py`).
+     a large delete, for which the holder's other requests wait (`busy_holders.py`). A loss is excused only if the
+     missing renewals were due while a node was stopped, or during a delete that they could not overtake.
 L7   After a successful `Revoke` without a key, no renewal succeeds.
 L8   If a late renewal by id succeeds, the keys that existed before an earlier successful renewal still exist.
 
@@ -32,6 +33,8 @@ ROUND_TRIPS_PER_STEP = 40
 """Between sites, a holder that does not renew during its requests needs this much more TTL for a put in a new shard."""
 STEPS = 2, 6, 20
 """The numbers of steps in a lease's lifetime."""
+SAMPLE_S = 0.05
+"""The interval at which the workload looks for stopped nodes."""
 
 
 class LeaseById:
@@ -42,6 +45,8 @@ class LeaseById:
         self._clock = client.process.clock
         self._id = 0
         self._valid_until = 0.0
+        self.renewed_at = 0.0
+        """When the grant was sent, or the last renewal that has extended the lease in time."""
         self._keys = []
         self._renewed_keys = []
 
@@ -56,6 +61,7 @@ class LeaseById:
         sent_at = self._clock.now()
         response = await self._call("Grant", lease_pb2.GrantRequest(ttl_ms=int(ttl_s * 1000)), lease_pb2.GrantResponse)
         self._id, self._valid_until = response.lease, sent_at + ttl_s * (1 - DRIFT)
+        self.renewed_at = sent_at
 
         # The grant may have waited for the first election. Only a renewal shows how much of the TTL is left.
         if self._clock.now() > sent_at + ttl_s / 4:
@@ -73,6 +79,8 @@ class LeaseById:
         response = await self._call("Renew", lease_pb2.RenewRequest(leases=[self._id]), lease_pb2.RenewResponse)
         if not self.lost:
             self._valid_until = sent_at + response.remaining_ms[0] / 1000 * (1 - DRIFT)
+        if not self.lost:
+            self.renewed_at = max(self.renewed_at, sent_at)
         if response.remaining_ms[0]:
             self._renewed_keys = keys
         return bool(response.remaining_ms[0])
@@ -109,7 +117,11 @@ class LeaseLoad(LockLoad):
     def __init__(self, plan, cluster):
         self._numbers = count()
         self._busy_holders = BusyHolders(cluster, self._on_lost)
+        self._must_keep_leases = plan.faults <= HARMLESS_FAULTS
+        self._outage_until = -inf
         super().__init__(plan, cluster)
+        if self._must_keep_leases:
+            self._sample_outage(was_out=False)
         random = plan.random("names")
         self._guarded = {self._new_key(random): self._new_key(random) for _ in range(3)}
 
@@ -139,14 +151,17 @@ class LeaseLoad(LockLoad):
     async def _hold(self, client, random):
         """Hold a lease through the SDK, from its grant to its end."""
         keys = []
-        async with client.lease(random.choice(TTLS_S), near=self._new_key(random)) as lease:
+        ttl_s = random.choice(TTLS_S)
+        renewed_since = self._cluster.now
+        async with client.lease(ttl_s, near=self._new_key(random)) as lease:
             for _ in range(random.choice(STEPS)):
                 if lease.lost or self._stopped:
                     break
+                renewed_since = max(renewed_since, self._cluster.now - ttl_s)
                 await self._step(client, lease, keys, random)
                 await client.process.clock.sleep(random.expovariate(2))
             if lease.lost:
-                self._on_lost(lease)
+                self._on_lost(lease, renewed_since)
         if lease.lost or not self._true_clocks:
             return  # A shard in which the lease has expired names no other shards. The lease expires in those too.
         for key in keys:
@@ -174,7 +189,7 @@ class LeaseLoad(LockLoad):
 
     async def _use_by_id(self, client, lease, keys, random):
         """Renew on a timer where L6 applies. Otherwise renew between the steps, which lets copies expire for L8."""
-        timer = client.process.start(lease.keep_renewing()) if self._must_keep_leases() and not lease.lost else None
+        timer = client.process.start(lease.keep_renewing()) if self._must_keep_leases and not lease.lost else None
         try:
             for _ in range(random.choice(STEPS)):
                 if lease.lost or self._stopped:
@@ -186,7 +201,7 @@ class LeaseLoad(LockLoad):
 
             # A response needs every shard, so it can be late. Only the cluster knows whether the lease exists.
             if timer is not None and lease.lost and not await lease.renew():
-                self._on_lost(lease)
+                self._on_lost(lease, lease.renewed_at)
         finally:
             if timer is not None:
                 timer.cancel()
@@ -196,15 +211,26 @@ class LeaseLoad(LockLoad):
         replicas = map(self._cluster.groups, self._cluster.group_numbers)
         return all(any(group.machine.level >= Level.RELEASE_0_4 for group in groups) for groups in replicas)
 
-    def _must_keep_leases(self):
-        """Return whether L6 applies. The injector of splits and the healing phase of a run can also stop a node."""
-        counts = self._cluster.trace.counts
-        has_lost_node = counts["stopped in a split"] or counts["healed with one node down"]
-        is_excused = self._busy_holders.was_interrupted or has_lost_node
-        return self._plan.faults <= HARMLESS_FAULTS and not is_excused
+    def _sample_outage(self, *, was_out):
+        """Record the period from the stop of a node until it is back and every shard has a leader.
 
-    def _on_lost(self, lease):
-        if self._must_keep_leases():
+        The injector of splits and the healing phase of a run stop nodes even if the plan has only harmless faults.
+        """
+        cluster = self._cluster
+        is_out = any(not host.serves or host.up.node._stop.is_set() for host in cluster.nodes)
+        if was_out and not is_out:
+            is_out = not all(map(cluster.leader_of, cluster.group_numbers))
+        if is_out:
+            self._outage_until = cluster.now + SAMPLE_S
+        cluster.after(SAMPLE_S, lambda: self._sample_outage(was_out=is_out))
+
+    def _on_lost(self, lease, renewed_since):
+        """Check L6 for a lease whose last successful renewal, or its grant, was sent at `renewed_since` or later."""
+        if not self._must_keep_leases:
+            return
+        if renewed_since <= max(self._outage_until, self._busy_holders.interrupted_until):
+            self._cluster.trace.count("lost lease excused")
+        else:
             self._violated("L6", f"{lease} was lost")
 
     async def _step(self, client, lease, keys, random):

@@ -14,6 +14,7 @@ from ostraka.v1.exchange_pb2 import Command
 from tests.simulation.mutants.registry import MUTANTS
 from tests.simulation.stack.simulator.cluster import run
 from tests.simulation.stack.tiers.stack import LeasesTier
+from tests.simulation.stack.workloads import leases
 from tests.simulation.stack.workloads.leases import LeaseLoad
 from tests.simulation.violation import Violation
 
@@ -97,6 +98,57 @@ def test_a_seeded_bug_breaks_its_invariant(bug):
     with BUGS[bug], pytest.raises(Violation) as violation:
         hold_across_a_split(by_id=bug.endswith("by id"))
     assert violation.value.invariant == bug.split()[0]
+
+
+async def interrupt_a_delete(cluster, load):
+    """Replace the leader during the large delete of a busy holder."""
+    client = cluster.client()
+    await client.put("key", "", ttl=1)
+    busy = client.process.start(load._busy_holders.run(client, "key", 5, Script()))
+    await cluster.until(lambda: cluster.must_lead.up.group.applier.is_within_entry, 2.0)
+    cluster.cut_off([cluster.must_lead], 2.5)
+    await busy
+    assert cluster.trace.counts["large delete interrupted"] == 1
+
+
+async def stop_two_nodes(cluster, load):
+    """Leave the cluster without a quorum for 3 s."""
+    stopped = cluster.nodes[:2]
+    for node in stopped:
+        node.kill()
+    await cluster.sleep(3.0)
+    for node in stopped:
+        node.start()
+    await cluster.until(lambda: all(map(cluster.leader_of, cluster.group_numbers)), 5.0)
+
+
+async def start_holding(cluster, load, ttl_s):
+    with patch.multiple(leases, TTLS_S=(ttl_s,), STEPS=(100,)):
+        client = cluster.client(timeout=30)
+        holding = client.process.start(load._hold(client, Script()))
+        await cluster.sleep(0.5)
+    return holding
+
+
+@pytest.mark.parametrize("episode", [interrupt_a_delete, stop_two_nodes])
+@pytest.mark.parametrize("has_survived", [False, True], ids=["later lease", "surviving lease"])
+def test_an_episode_excuses_only_the_loss_that_it_causes(episode, has_survived):
+    async def scenario(cluster):
+        load = IdleLoad(replace(LeasesTier().draw(0), clients=0, lasting=frozenset(), injections=()), cluster)
+        first = await start_holding(cluster, load, 10.0 if has_survived else 2.0)
+        await episode(cluster, load)
+        await cluster.sleep(4.0 if has_survived else 1.0)
+        assert has_survived or cluster.trace.counts["lost lease excused"]
+        assert first.done() != has_survived
+
+        with BUGS["L6"]:
+            ended_renewals.append(cluster.now)
+            await (first if has_survived else await start_holding(cluster, load, 2.0))
+
+    ended_renewals = []
+    with pytest.raises(Violation, match="was lost") as violation:
+        run(scenario)
+    assert violation.value.invariant == "L6" and ended_renewals
 
 
 def hold_while_busy():
