@@ -36,8 +36,8 @@ RESUME_S = 2.5
 """The time that the SDK may take to leave a failed node. The SDK's timers do not depend on the election timeout."""
 FURTHER_NODE_S = 1.0
 """Added for each further failed node, because the SDK may try one of them after the other."""
-ROUND_TRIPS = 20
-"""Added between sites. The first put with a lease in another shard takes ten steps, each of two round trips."""
+LEASED_PUT_ROUND_TRIPS = 20
+"""Added between sites for a put with a lease. The first one in another shard takes ten steps of two round trips."""
 SAMPLE_S = 0.04
 """The interval between two samples of the cluster's health. The shortest injected fault lasts 0.05 seconds."""
 BURSTS = frozenset({Fault.OVERLOAD, Fault.SLOW_READER})
@@ -65,6 +65,8 @@ class _Operation:
     deadline: float
     level: Level | None
     """The feature level that the operation needs, unless every release supports it."""
+    round_trips: int
+    """The number of round trips between sites that are added to its bound."""
 
 
 def _level_of(method: str, options: dict[str, Any]) -> Level | None:
@@ -140,7 +142,9 @@ class Liveness:
 
         async def timed(*arguments: Any, **options: Any) -> Any:
             now, seconds = self._cluster.now, client._core.seconds(options.get("timeout", timeout))
-            operation = _Operation(call.__qualname__, client, now, now + seconds, _level_of(method, options))
+            round_trips = LEASED_PUT_ROUND_TRIPS if method == "put" and options.get("lease") is not None else 0
+            level = _level_of(method, options)
+            operation = _Operation(call.__qualname__, client, now, now + seconds, level, round_trips)
             self._in_flight[operation] = None
             try:
                 result = await call(*arguments, **options)
@@ -172,7 +176,9 @@ class Liveness:
         start = max(operation.began, self._reachable_since.get(operation.client, inf))
         if operation.level is not None:
             start = max(start, self._level_since[operation.level])
-        return min(max(start, self._led_since), start + self._election_s) + self._operation_s
+        distance = self._cluster.sites.usual
+        travel_s = 0.0 if distance is None else operation.round_trips * distance.round_trip_s
+        return min(max(start, self._led_since), start + self._election_s) + self._operation_s + travel_s
 
     def _sample(self) -> None:
         self._timeline.after(SAMPLE_S, self._sample)
@@ -190,8 +196,6 @@ class Liveness:
             return
         failed = len(self._cluster.nodes) - len(majority.nodes)
         self._operation_s = RESUME_S + self._election_timeout_s + FURTHER_NODE_S * max(0, failed - 1)
-        if (distance := self._cluster.sites.usual) is not None:
-            self._operation_s += ROUND_TRIPS * distance.round_trip_s
         clients = [client for client in self._cluster.clients if self._health.reaches(client, majority)]
         self._reachable_since = {client: self._reachable_since.get(client, now) for client in clients}
         if self._health.has_leaders(majority):

@@ -18,6 +18,7 @@ from tests.simulation.stack.checkers.liveness import Liveness
 from tests.simulation.stack.helpers.upgrades import from_older_releases
 from tests.simulation.stack.injectors.outages import OutagePlan
 from tests.simulation.stack.simulator.cluster import run
+from tests.simulation.stack.simulator.sites import MBIT, Distance
 from tests.simulation.stack.tiers.stack import LeasesTier, LocksTier, ShardsTier, StackTier, TxnsTier
 from tests.simulation.violation import Violation
 
@@ -116,6 +117,34 @@ def test_a_transaction_across_a_broken_link_is_judged_and_stalls_without_relayin
         pytest.raises(Violation, match=r"\.txn of client 101 has waited"),
     ):
         transact_with_link_down(links)
+
+
+def put_slowly_across_sites(*, has_lease):
+    """Put a key with a delay that exceeds the usual bound by ten round trips."""
+    distance = Distance(0.12, 100 * MBIT)
+
+    async def scenario(cluster):
+        client = cluster.client(timeout=30)
+        lease = client.lease(60)
+        await lease.grant(renew=False)
+        put = client.put
+
+        async def slow_put(*arguments, **options):
+            await cluster.sleep(check._operation_s + 10 * distance.round_trip_s)
+            return await put(*arguments, **options)
+
+        client.put = slow_put
+        check = Liveness(cluster, cluster._timeline)
+        await client.put("key", "", lease=lease if has_lease else None)
+        check.check()
+
+    return run(scenario, size=1, distance=distance).counts
+
+
+def test_only_a_put_with_a_lease_may_take_more_round_trips_across_sites():
+    assert put_slowly_across_sites(has_lease=True)[liveness.JUDGED] == 1
+    with pytest.raises(Violation, match="put of client 101 has waited"):
+        put_slowly_across_sites(has_lease=False)
 
 
 @pytest.mark.deep
