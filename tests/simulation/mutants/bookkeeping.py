@@ -15,6 +15,9 @@ from ostraka.transport.connection import Connection
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka.values import KeyValue
 from ostraka_server.api.v1.exchange_service import _Stream
+from ostraka_server.calls.call import Call
+from ostraka_server.calls.unsent import Backlog
+from ostraka_server.gateway.pacing import Pacer
 from ostraka_server.machine.sessions import Sessions
 from ostraka_server.shard.reads.read_index import PendingReads
 from tests.simulation.mutants.mutant import Patches
@@ -60,6 +63,30 @@ def unread_stays_counted() -> Patches:
         original(self)
 
     return [patch.object(_Stream, "close", close)]
+
+
+def finished_calls_stay_paced() -> Patches:
+    """A call that succeeds leaves one byte in its pipeline's window, so eventually only one call runs at a time."""
+    original = Pacer.leave
+
+    def leave(self: Pacer, call: Call, *, has_succeeded: bool) -> None:
+        if has_succeeded and call in self._running:
+            pipeline, _ = self._running[call]
+            pipeline.running_cost += 1
+        original(self, call, has_succeeded=has_succeeded)
+
+    return [patch.object(Pacer, "leave", leave)]
+
+
+def sent_responses_stay_counted() -> Patches:
+    """One byte of each response stays counted as unsent, so the node eventually delays all large reads."""
+    original = Backlog.finish
+
+    def finish(self: Backlog) -> None:
+        self.unsent.size += self._sending_bytes > 0
+        original(self)
+
+    return [patch.object(Backlog, "finish", finish)]
 
 
 def truncated_gets_reported_missing() -> Patches:

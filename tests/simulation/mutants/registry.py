@@ -226,6 +226,8 @@ MUTANTS: dict[str, Mutant] = {
     "results stay counted": _around(None, "A1", {Fault.TINY_LIMITS}, bookkeeping.results_stay_counted),
     "sent calls stay counted": _around(None, "I1", set(), bookkeeping.sent_calls_stay_counted),
     "unread stays counted": _around(None, "I1", {Fault.SLOW_READER}, bookkeeping.unread_stays_counted),
+    "finished calls stay paced": _around(None, "I1", set(), bookkeeping.finished_calls_stay_paced),
+    "sent responses stay counted": _around(None, "I1", set(), bookkeeping.sent_responses_stay_counted),
     "truncated gets reported missing": _around(
         None, "P10", {Fault.TINY_LIMITS, Fault.OVERLOAD}, bookkeeping.truncated_gets_reported_missing
     ),

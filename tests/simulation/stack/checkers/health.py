@@ -17,17 +17,20 @@ from collections.abc import Hashable, Sequence, Set
 from dataclasses import dataclass, field
 from itertools import combinations, permutations
 from math import inf
+from typing import TYPE_CHECKING
 
 from ostraka_server.hosting.disk_monitor import CHECK_INTERVAL_S
 from ostraka_server.membership.directory import NodeId
 from tests.simulation.faults import Fault
 from tests.simulation.network import Conditions
 from tests.simulation.recorder import Link
-from tests.simulation.stack.simulator.cluster import Cluster, SimulatedClient
 from tests.simulation.stack.simulator.disk import PLENTY
 from tests.simulation.stack.simulator.host import Host
 from tests.simulation.stack.simulator.storage import WORK_S
 from tests.simulation.stack.simulator.tcp import RETRANSMISSION_S
+
+if TYPE_CHECKING:
+    from tests.simulation.stack.simulator.cluster import Cluster, SimulatedClient
 
 VISIBLE = frozenset({
     Fault.LOSS, Fault.FLICKER, Fault.DELAY, Fault.REORDER, Fault.DUPLICATE, Fault.REPLAY, Fault.PARTITION,

@@ -1,97 +1,284 @@
-"""I1: an idle cluster keeps no state from finished requests.
+"""I1: once its clients have finished, a cluster keeps no state from their requests.
 
-The checker inspects every field of the node and client classes that hold pending work, so new fields are covered
-automatically. `KEPT` lists the fields that may be non-empty.
+A counter that enforces a limit and does not return to zero eventually blocks all work, but far later than any test
+ends. This is the one place that checks all of them. The checker visits every object that a node or a client refers to,
+and inspects the classes in three tables. `test_idle.py` fails if the source has a counter that they omit.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Set, Sized
-from typing import Any
+import asyncio
+import gc
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping, Set, Sized
+from functools import cache, partial
+from types import MethodType
+from typing import TYPE_CHECKING, Any
+from weakref import WeakKeyDictionary
 
+from ostraka.transport.connection import Connection
+from ostraka_server.config import Limits
 from tests.audit import fields
-from tests.simulation.stack.simulator.cluster import Cluster
+from tests.simulation.stack.checkers.health import Health
+from tests.simulation.stack.simulator.host import Life
+from tests.simulation.violation import Violation
+
+if TYPE_CHECKING:
+    from tests.simulation.stack.simulator.cluster import Cluster
+
+IDLE_WITHIN_S = 10.0
+ABANDONED_CALL_S = Limits().timeout_ms_max / 1000
+"""The longest time for which a node keeps a call whose client is dead. The simulator does not cancel unary RPCs."""
+VISIT_INTERVAL_S = 0.5
+POLL_S = 0.01
 
 KEPT: Mapping[str, Set[str]] = {
     # on nodes
-    "admission.Admission": {"_decoded_rejections", "_interval_end"},
-    "pacing.Pacer": {"_node", "_wait_s", "_pipelines"},
-    "pacing._Turns": {"_served"},
-    "gateway.Gateway": {"_node", "backend", "watches_rejected"},
-    "shard_client.ShardClient": {"forwarded_calls", "_node", "_addresses", "_relayed", "_turn", "_disconnected"},
-    "rpc.RpcClient": {"_node", "_last_id"},
-    "rpc.RpcServer": {"_last_id"},
-    "legacy.LegacyAdapter": {"_levels", "_addresses", "_nonce"},
-    "exchange_service.ExchangeService": {"streams", "_open", "streams_rejected", "streams_cut", "replies_dropped"},
-    "proposals.PendingWrites": {"_entry_bytes_max", "_due"},
-    "deadlines.DeadlineQueue": {"_earliest", "_next_scan_from"},
-    "read_index.PendingReads": {"_next_number", "_fresh", "_number_for_watches"},
-    "index.RangeIndex": set(),
-    "local_reads.LocalReads": {"_step_rows"},
-    "lock_waits.LockWaits": set(),
-    "claim_waits.ClaimWaits": {"_checked_state", "_last_id", "_aborted"},
-    "staging.Staging": {"_ballot", "ended_reads"},
-    "coordinator.Coordinator": {"_attempts_started"},
-    "resolver.Resolver": set(),
-    "applier.Backlog": {"_last"},
-    "source.SnapshotSource": {"_used_at", "taken", "sent_bytes"},
-    "sink.SnapshotSink": {"installed", "refused", "received_bytes", "_too_large", "_owner", "_requests", "_unanswered"},
+    "gateway.admission.Admission": {"_decoded_rejections", "_interval_end"},
+    "gateway.pacing.Pacer": {"_node", "_wait_s", "_pipelines"},
+    "gateway.pacing._Turns": {"_served"},
+    "gateway.gateway.Gateway": {"_node", "backend", "watches_rejected", "serves_test_kit"},
+    "gateway.shard_client.ShardClient": {
+        "forwarded_calls",
+        "_node",
+        "_addresses",
+        "_turn",
+        "_disconnected",
+    },
+    "peers.rpc.RpcClient": {"_node", "_last_id"},
+    "peers.rpc.RpcServer": {"_last_id"},
+    "peers.legacy.LegacyAdapter": {"_levels", "_addresses", "_nonce"},
+    "api.v1.exchange_service.ExchangeService": {
+        "streams",
+        "_open",
+        "streams_rejected",
+        "streams_cut",
+        "replies_dropped",
+    },
+    "shard.proposals.PendingWrites": {"_entry_bytes_max", "_due"},
+    "calls.deadlines.DeadlineQueue": {"_earliest", "_next_scan_from"},
+    "shard.reads.read_index.PendingReads": {"_next_number", "_fresh", "_number_for_watches"},
+    "shard.watches.index.RangeIndex": set(),
+    "shard.reads.local_reads.LocalReads": {"_step_rows"},
+    "shard.waits.lock_waits.LockWaits": set(),
+    "shard.waits.claim_waits.ClaimWaits": {"_checked_state", "_last_id", "_aborted"},
+    "machine.txn.staging.Staging": {"_ballot", "ended_reads"},
+    "coordination.txn.coordinator.Coordinator": {"_attempts_started"},
+    "coordination.txn.resolver.Resolver": set(),
+    "shard.applier.Backlog": {"_last"},
+    "shard.snapshots.source.SnapshotSource": {"_used_at", "taken", "sent_bytes"},
+    "shard.snapshots.sink.SnapshotSink": {
+        "installed",
+        "refused",
+        "received_bytes",
+        "_too_large",
+        "_owner",
+        "_requests",
+        "_unanswered",
+    },
+    "gateway.admission.UrgentCalls": {"_kind"},
+    "calls.fair_queue.FairQueue": set(),
+    "calls.intake.Intake": {"_steps_max", "_steps_left"},
+    "shard.reservations.memory.ReservedMemory": set(),
+    "coordination.scatter.CallTasks": set(),
+    "peers.send_queue.Reassembler": set(),
     # in clients, and between nodes
-    "batcher.Batcher": set(),
-    "batcher._Queue": {"_lane_top"},
-    "writer.Sessions": {"_current", "_registrations"},
-    "writer.Writer": set(),
-    "writer.Session": {"client", "shard", "key", "_next", "_lowest", "_slot"},
-    "connection.Connection": {"address", "_expiry_at", "_retiring"},
-    "lease.Leasing": {"timeout", "holds", "name"},
+    "_calls.batcher.Batcher": set(),
+    "_calls.batcher._Queue": {"_lane_top"},
+    "_calls.writer.Sessions": {"_current", "_registrations", "_closed"},
+    "_calls.writer.Writer": set(),
+    "_calls.writer.Session": {"client", "shard", "key", "_next", "_lowest", "_slot"},
+    "transport.connection.Connection": {"address", "_expiry_at", "_retiring"},
+    "_leases.lease.Leasing": {"timeout", "holds", "name", "is_closed"},
 }
-"""The exempt fields by module and class: times, names, settings and monotonic counters."""
+"""The classes that hold only pending work, with their exempt fields: times, names, settings and monotonic counters.
+
+Every other number or collection must be empty, so a new field is checked automatically.
+"""
+
+COUNTED: Mapping[str, Set[str]] = {
+    # requests and responses on nodes
+    "api.grpc.interceptor.Interceptor": {"running"},
+    "api.v1.exchange_service._Stream": {
+        "_calls", "_watches", "_delayed", "_delayed_bytes", "_overtaking", "_overtaking_bytes", "_repeated",
+        "_repeated_bytes", "_replies", "_unsent_polls", "unsent_bytes",
+    },
+    "api.capacity.LongRpcs": {"_by_connection"},
+    "calls.unsent.UnsentResponses": {"size", "_sending", "_holding"},
+    "calls.unsent.Backlog": {"queued_bytes", "_sending_bytes"},
+    "api.etcd.large.memory._Pool": {"finished"},
+    "gateway.batcher._Queue": {"_waiting"},
+    "gateway.pacing._Pipeline": {"running", "running_cost"},
+    "access.rate_limits.Usage": {"watches"},
+    "access.guard.ClientCaller": {"_watches"},
+    "access.passwords.Passwords": {"_waiting"},
+    "gateway.leases.Leases": {"_copying"},
+    "queues.hosted.HostedQueue": {"_attempts"},
+    "queues.queues._Hosted": {"takes"},
+    # replicas
+    "shard.group.Group": {"_inbox", "_inbox_bytes", "_postponed"},
+    "paxos.leadership.Leadership": {"pending", "pending_bytes"},
+    "paxos.follower.Follower": {"in_flight", "_sizes", "_bytes"},
+    "paxos.reads.ReadRounds": {"_waiting"},
+    "shard.reads.read_index.IncomingRequests": {"_waiting", "_confirming"},
+    "shard.watches.watches.Watches": {"_reads", "_waiting"},
+    "shard.reservations.reservations.Reservations": {"_all", "_by_client", "_waiting", "_granted"},
+    "shard.reservations.queues.Queues": {"places", "_queues", "_with_ranges"},
+    "shard.budgets.ApplyBudget": {"_stopped"},
+    "shard.budgets.MemoryBudget": {"_large_deletes"},
+    "shard.snapshots.copy_queue.CopyQueue": {"_progressed_at"},
+    "shard.snapshots.window.ChunkWindow": {"_requesters"},
+    # disks and links
+    "runner.TimedRunner": {"_jobs"},
+    "disk.directory.disk_reserve.DiskReserve": {"_writing"},
+    "peers.send_queue.SendQueue": {"queued_bytes", "_lanes"},
+    # clients
+    "recipes.queue.dispatcher.Dispatcher": {"_combined_acks"},
+    "recipes.queue.single_puts._Counter": {"running_puts"},
+    "balancing.Endpoint": {"in_flight"},
+    "_calls.failover.Failover": {"_attempts"},
+    "_calls.hedging.HedgedReads": {"_in_flight"},
+    "_calls.caller.Caller": {"_pauses"},
+}  # fmt: skip
+"""The other classes that count pending work, with the fields that must be empty."""
+
+RECOMPUTED: Mapping[str, Mapping[str, Callable[[Any], int]]] = {
+    "api.v1.exchange_service.ExchangeService": {"streams": lambda service: len(service._open)},
+    "api.etcd.large.memory._Pool": {"free": lambda pool: pool.capacity},
+    "queues.hosted.RecentTakes": {"_size": lambda takes: sum(len(jobs) or 1 for jobs in takes._jobs.values())},
+    "shard.watches.buffer.ChangeBuffers": {"_size_bytes": lambda all_: sum(each.size_bytes for each in all_._buffers)},
+    "shard.watches.buffer.ChangeBuffer": {"size_bytes": lambda one: sum(each.size_bytes for each in one._segments)},
+}
+"""The counters that are not zero when idle, with functions that return their correct values."""
+
+INSPECTED = frozenset({*KEPT, *COUNTED, *RECOMPUTED})
+
+_UNVISITED = ("ostraka_server.config", "ostraka_server.machine", "ostraka_server.disk.store", "ostraka_server.metrics")
+"""These packages have many objects and no pending work, except `Staging`. A1 checks the counters of stored data."""
 
 
-SHALLOW = {"exchange_service.ExchangeService", "source.SnapshotSource", "sink.SnapshotSink"}
-"""Classes whose references are not followed, because those objects are inspected from other roots."""
+_CONTAINERS = dict, list, tuple, set, deque, partial, WeakKeyDictionary
+_PLAIN = frozenset({int, float, bool, str, bytes, type(None)})
+
+_CLEARED_LATER = frozenset({
+    "machine.txn.staging.Staging._changed",
+    "shard.snapshots.source.SnapshotSource._snapshot",
+    "shard.snapshots.source.SnapshotSource._is_verified",
+    "gateway.shard_client.ShardClient._routes",
+    "gateway.shard_client.ShardClient._is_check_scheduled",
+})  # fmt: skip
+"""A timer clears these fields after some seconds. They enforce no limit, so scripts do not spend time on them."""
 
 
-def left_over(cluster: Cluster) -> list[str]:
-    """Describe the leftover state by class and field."""
-    roots: list[Any] = [client for client in cluster.clients if client.process.alive]
-    inboxes = []
-    for host in [host for host in cluster.nodes if host.serves]:
-        node, groups, hosted = host.up.node, host.up.replicas.groups.values(), host.up.replicas.hosted.values()
-        roots += (node.gateway._admission, node.gateway, node.remote, *node.peers.incoming, node.services.exchange)
-        roots += (host.up.serving.transactions,)
-        roots += (each for one in hosted for each in (one.source, one.sink))
-        for group in groups:
-            roots += (
-                group.proposer.writes,
-                group.read_index.pending,
-                group._local,
-                group._waits._locks,
-            )
-            roots += (group._waits._claims, group.machine.staging)
-            roots += (group.applier._backlog, group.watches._waiting, group.watches._index)
-            inboxes += [f"group.Group._inbox = {group._inbox!r:.80}"] if group._inbox else []
-    return list(dict.fromkeys([*inboxes, *_leftovers(roots)]))
+async def check(cluster: Cluster, within_s: float = IDLE_WITHIN_S, ignored: Set[str] = frozenset()) -> None:
+    """Wait until no state is left over, and raise `Violation` if that takes too long. The load must have ended."""
+    if left := await _left_after(cluster, within_s, ignored):
+        raise Violation("I1", f"the cluster is idle, but this state is left over: {'; '.join(left)}")
 
 
-def _leftovers(objects: list[Any]) -> Iterator[str]:
+async def check_after_script(cluster: Cluster) -> None:
+    """End the work that a script has left running, and check I1. Nothing is checked while a fault is in effect."""
+    health = Health(cluster)
+    majority = health.majority()
+    if majority is None or len(majority.nodes) < len(cluster.nodes):
+        return
+
+    for task in sorted(asyncio.all_tasks() - {asyncio.current_task()}, key=hash):
+        if _belongs_to_script(task):
+            task.cancel()
+    if not await _left_after(cluster, VISIT_INTERVAL_S, _CLEARED_LATER):
+        return
+
+    # A client that still waits for an event, a lock or a job will never finish. Its nodes are checked without it.
+    for client in [each for each in cluster.clients if each.process.alive]:
+        connections = [each for each in _reachable([client._cores]) if isinstance(each, Connection)]
+        is_waiting = client.wire.unary_calls or any(each._unanswered for each in connections)
+        if is_waiting or not health.reaches(client, majority):
+            client.process.kill()
+            cluster.wires.break_connections(client.process)
+    await check(cluster, ABANDONED_CALL_S + IDLE_WITHIN_S, _CLEARED_LATER)
+
+
+async def _left_after(cluster: Cluster, seconds: float, ignored: Set[str]) -> list[str]:
+    """Wait until no state is left over, but for at most `seconds`, and describe what is left."""
+    end = cluster.now + seconds
+    while (busy := [each for each in objects_of(cluster) if leftovers(each, ignored)]) and cluster.now < end:
+        # Visiting all objects is slow, but only that reveals which of the busy ones have been discarded.
+        visit_at = cluster.now + VISIT_INTERVAL_S
+        while cluster.now < visit_at and any(leftovers(each, ignored) for each in busy):
+            await cluster.sleep(POLL_S)
+    return list(dict.fromkeys(leftover for each in busy for leftover in leftovers(each, ignored)))
+
+
+def _belongs_to_script(task: asyncio.Task[Any]) -> bool:
+    frame = getattr(task.get_coro(), "cr_frame", None)
+    module = "ostraka" if frame is None else frame.f_globals["__name__"]
+    return not module.startswith(("ostraka", "asyncio", "tests.simulation.stack.simulator"))
+
+
+def objects_of(cluster: Cluster) -> Iterator[object]:
+    """Yield the `Life` of each serving node, and the product's objects in those nodes and in all running clients."""
+    roots: list[Any] = [client._cores for client in cluster.clients if client.process.alive]
+    for life in [host.up for host in cluster.nodes if host.serves]:
+        yield life
+        roots += vars(life).values()
+        roots += (group.machine.staging for group in life.replicas.groups.values())
+    yield from _reachable(roots)
+
+
+def _reachable(unvisited: list[Any]) -> Iterator[object]:
     seen = set[int]()
-    while objects:
-        instance = objects.pop()
-        if id(instance) in seen:
+    while unvisited:
+        value = unvisited.pop()
+        kind = type(value)
+        if kind in _PLAIN or id(value) in seen:
             continue
-        seen.add(id(instance))
-        kind = f"{type(instance).__module__.rpartition('.')[2]}.{type(instance).__name__}"
-        for name in fields(instance):
-            value = getattr(instance, name, None)
-            if kind in KEPT and name not in KEPT[kind] and isinstance(value, int | float | Sized) and value:
-                yield f"{kind}.{name} = {value!r:.80}"
-            objects += _product_objects(value) if kind not in SHALLOW else ()
+        seen.add(id(value))
+        if _is_visited(kind):
+            yield value
+            unvisited += gc.get_referents(value)
+        elif kind is MethodType:
+            unvisited.append(value.__self__)
+        elif isinstance(value, _CONTAINERS):
+            unvisited += gc.get_referents(value)
 
 
-def _product_objects(value: Any) -> list[Any]:
-    """Return the product's objects in a field, which are inspected in turn."""
-    within = value.values() if isinstance(value, dict) else value if isinstance(value, list | tuple | set) else (value,)
+@cache
+def _is_visited(kind: type) -> bool:
+    module = kind.__module__
+    is_product = module.startswith("ostraka") and "_pb2" not in module
+    return is_product and (name_of(kind) in KEPT or not module.startswith(_UNVISITED))
+
+
+@cache
+def name_of(kind: type) -> str:
+    """Return the name of a class in the tables, which omits the top-level package."""
+    return f"{kind.__module__.partition('.')[2]}.{kind.__name__}"
+
+
+def _miscounted_streams(life: Life) -> list[str]:
+    """Compare the counters of long RPCs with the Exchange streams, which are the only ones that idle clients keep."""
+    streams = life.node.services.exchange.streams
+    long_rpcs = sum(each.long_rpcs._by_method.total() for each in (life._interceptor, life._etcd_interceptor))
+    of_users = [usage.streams for usage in life.node.guard._usage.values()]
+    if long_rpcs == streams and sum(of_users) <= streams and min(of_users, default=0) >= 0:
+        return []
+    return [f"{streams} streams are open, but LongRpcs counts {long_rpcs} and the users' Usage counts {of_users}"]
+
+
+def leftovers(instance: Any, ignored: Set[str] = frozenset()) -> list[str]:
+    if isinstance(instance, Life):
+        return _miscounted_streams(instance)
+    kind = name_of(type(instance))
+    if kind not in INSPECTED:
+        return []
+
+    names = set(fields(instance)) - KEPT[kind] if kind in KEPT else COUNTED.get(kind, ())
+    values = {name: getattr(instance, name, None) for name in sorted(names)}
+    for name, expected in RECOMPUTED.get(kind, {}).items():
+        values[f"the excess of {name}"] = getattr(instance, name) - expected(instance)
     return [
-        each for each in within if type(each).__module__.startswith("ostraka") and "_pb2" not in type(each).__module__
+        f"{kind}: {name} = {value!r:.80}"
+        for name, value in values.items()
+        if isinstance(value, int | float | Sized) and value and f"{kind}.{name}" not in ignored
     ]

@@ -65,6 +65,10 @@ class RecoveryWatch:
         records = (self.directory.node(voter) for voter in self._configurations[group].voters)
         return frozenset(record.id for record in records if record is not None)
 
+    @property
+    def needed_voters(self) -> set[frozenset[NodeId]]:
+        return {self.voters(group) for group in self._configurations}
+
     def groups_of(self, node: NodeId) -> list[int]:
         return [group for group in self._configurations if node in self.voters(group)]
 

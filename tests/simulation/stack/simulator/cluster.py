@@ -28,6 +28,7 @@ from ostraka_server.membership.directory import State
 from ostraka_server.shard.group import Group
 from tests.simulation.clock import Clock
 from tests.simulation.network import Conditions
+from tests.simulation.stack.checkers import idle
 from tests.simulation.stack.checkers.observer import Watch
 from tests.simulation.stack.simulator import loop
 from tests.simulation.stack.simulator.client_transports import OldSdkWire, ProxiedWire
@@ -104,6 +105,7 @@ def run(
         try:
             await cluster.until(lambda: cluster.leader is not None and all(cluster.serving), FORMED_WITHIN_S)
             await scenario(cluster)
+            await idle.check_after_script(cluster)
         finally:
             cluster.end()
 

@@ -92,6 +92,8 @@ class ClientWire:
         self._open: dict[Connection, None] = {}
         self.tried = Counter[str]()
         """The number of attempts to open a stream, by address."""
+        self.unary_calls = 0
+        """The number of unary RPCs that wait for their responses."""
         self.certificate: tuple[str, ...] = ()
         """The names in the client certificate that each RPC presents."""
 
@@ -116,9 +118,11 @@ class ClientWire:
         there.send(method, request, lambda data: context.arrive(method, data))
         late = to_wire(Status.DEADLINE_EXCEEDED, f"no answer within {timeout} s")
         timer = clock.call_at(clock.now() + timeout, lambda: resolve(outcome, late))
+        self.unary_calls += 1
         try:
             result = await outcome
         finally:
+            self.unary_calls -= 1
             timer.cancel()
         if isinstance(result, Error):
             raise TransportError(result)

@@ -29,6 +29,7 @@ from ostraka_server.shard.group import Group
 from tests.simulation.faults import Fault
 from tests.simulation.plan import Plan
 from tests.simulation.recorder import Recorder
+from tests.simulation.stack.checkers import idle
 from tests.simulation.stack.simulator import loop
 from tests.simulation.stack.simulator.cluster import DEFAULTS, Cluster, SimulatedClient, configs
 from tests.simulation.stack.simulator.process import adopt
@@ -143,6 +144,7 @@ class Run:
                         raise Violation("B1", f"{started} elections were started")
             if repeated:
                 raise Violation("B3", f"entries were received again: {dict(repeated)}")
+            await idle.check_after_script(self._cluster)
         finally:
             self._cluster.end()
 

@@ -24,6 +24,7 @@ from ostraka.errors import OstrakaError
 from tests.simulation.faults import Fault
 from tests.simulation.plan import draw_injections
 from tests.simulation.recorder import Recorder
+from tests.simulation.stack.checkers import idle
 from tests.simulation.stack.checkers.deadlines import ends_the_run
 from tests.simulation.stack.simulator import loop
 from tests.simulation.stack.simulator.cluster import LIMITS, LOG, PAXOS, STORE, Cluster, SimulatedClient, configs
@@ -102,6 +103,7 @@ class Run:
         try:
             await cluster.until(lambda: cluster.leader is not None and all(cluster.serving), 20.0)
             await self._run_phases()
+            await idle.check(cluster)
         finally:
             cluster.end()
 

@@ -50,7 +50,6 @@ COMMAND_WITHIN_S = 10.0
 CAUGHT_UP_WITHIN_S = 30.0
 DRAINED_WITHIN_S = 10.0
 UPGRADED_WITHIN_S = 15.0
-IDLE_WITHIN_S = 10.0
 CHANGED_WITHIN_S = 40.0
 STOPPED_WITHIN_S = 25.0
 BEHIND_WITHIN_S = 8.0
@@ -211,13 +210,8 @@ class Run:
         await self._must_become_idle()
 
     async def _must_become_idle(self) -> None:
-        cluster = self._cluster
         await self._must("every call has a response", DRAINED_WITHIN_S, self._is_drained)
-        end = cluster.now + IDLE_WITHIN_S
-        while left := idle.left_over(cluster):
-            if cluster.now > end:
-                raise Violation("I1", f"the cluster is idle, but this state is left over: {'; '.join(left)}")
-            await cluster.sleep(IDLE_WITHIN_S / 20)
+        await idle.check(self._cluster)
 
     def _hinder(self, scene: Scene) -> Host | None:
         """Keep one node down or very slow, if the others can make progress without it.

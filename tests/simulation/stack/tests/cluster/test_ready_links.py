@@ -89,11 +89,12 @@ def test_a_node_that_receives_but_cannot_send_is_the_only_unready_one():
     async def scenario(cluster: Cluster) -> None:
         await all_ready(cluster)
         leader, (mute, other) = cluster.must_lead, cluster.followers
-        block_connections(mute, leader)
-        block_connections(mute, other)
+        blocks = [block_connections(mute, leader), block_connections(mute, other)]
         await holds(cluster, {leader: True, other: True}, SETTLED_S)
         assert mute.up.group.leader_node == leader.name
         assert not is_ready(mute)
+        for blocked in blocks:
+            blocked.clear()
 
     run(scenario)
 
