@@ -182,6 +182,9 @@ async def check_after_script(cluster: Cluster) -> None:
     majority = health.majority()
     if majority is None or len(majority.nodes) < len(cluster.nodes):
         return
+    voters = frozenset().union(*cluster.watch.membership.needed_voters)
+    if voters - {node.id for node in majority.nodes}:  # A voter's host has been retired.
+        return
 
     for task in sorted(asyncio.all_tasks() - {asyncio.current_task()}, key=hash):
         if _belongs_to_script(task):

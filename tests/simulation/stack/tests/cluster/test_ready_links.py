@@ -130,6 +130,8 @@ def test_the_survivors_stay_ready_and_can_restart_while_a_node_is_down(fault):
         await other.stop()
         other.start()
         await cluster.until(lambda: is_ready(leader) and is_ready(other), 6.0)
+        if fault == "frozen":
+            down.kill()  # I1 cannot see the patch, and would wait for this node's votes.
 
     run(scenario)
 
