@@ -210,7 +210,8 @@ async def _left_after(cluster: Cluster, seconds: float, ignored: Set[str]) -> li
         visit_at = cluster.now + VISIT_INTERVAL_S
         while cluster.now < visit_at and any(leftovers(each, ignored) for each in busy):
             await cluster.sleep(POLL_S)
-    return list(dict.fromkeys(leftover for each in busy for leftover in leftovers(each, ignored)))
+    left = (item for each in busy for item in leftovers(each, ignored).items())
+    return list(dict.fromkeys(f"{name} = {value!r:.80}" for name, value in left))
 
 
 def _belongs_to_script(task: asyncio.Task[Any]) -> bool:
@@ -259,29 +260,31 @@ def name_of(kind: type) -> str:
     return f"{kind.__module__.partition('.')[2]}.{kind.__name__}"
 
 
-def _miscounted_streams(life: Life) -> list[str]:
+def _miscounted_streams(life: Life) -> dict[str, object]:
     """Compare the counters of long RPCs with the Exchange streams, which are the only ones that idle clients keep."""
     streams = life.node.services.exchange.streams
     long_rpcs = sum(each.long_rpcs._by_method.total() for each in (life._interceptor, life._etcd_interceptor))
     of_users = [usage.streams for usage in life.node.guard._usage.values()]
     if long_rpcs == streams and sum(of_users) <= streams and min(of_users, default=0) >= 0:
-        return []
-    return [f"{streams} streams are open, but LongRpcs counts {long_rpcs} and the users' Usage counts {of_users}"]
+        return {}
+    return {"open Exchange streams": streams, "LongRpcs counts": long_rpcs, "the users' Usage counts": of_users}
 
 
-def leftovers(instance: Any, ignored: Set[str] = frozenset()) -> list[str]:
+def leftovers(instance: Any, ignored: Set[str] = frozenset()) -> dict[str, object]:
+    """Return the values that an idle object must not have, by name. They can be too large to format repeatedly."""
     if isinstance(instance, Life):
         return _miscounted_streams(instance)
+
     kind = name_of(type(instance))
     if kind not in INSPECTED:
-        return []
+        return {}
 
     names = set(fields(instance)) - KEPT[kind] if kind in KEPT else COUNTED.get(kind, ())
     values = {name: getattr(instance, name, None) for name in sorted(names)}
     for name, expected in RECOMPUTED.get(kind, {}).items():
         values[f"the excess of {name}"] = getattr(instance, name) - expected(instance)
-    return [
-        f"{kind}: {name} = {value!r:.80}"
+    return {
+        f"{kind}: {name}": value
         for name, value in values.items()
         if isinstance(value, int | float | Sized) and value and f"{kind}.{name}" not in ignored
-    ]
+    }
