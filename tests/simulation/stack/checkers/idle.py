@@ -205,11 +205,14 @@ async def check_after_script(cluster: Cluster) -> None:
 async def _left_after(cluster: Cluster, seconds: float, ignored: Set[str]) -> list[str]:
     """Wait until no state is left over, but for at most `seconds`, and describe what is left."""
     end = cluster.now + seconds
+    interval_s = VISIT_INTERVAL_S
     while (busy := [each for each in objects_of(cluster) if leftovers(each, ignored)]) and cluster.now < end:
         # Visiting all objects is slow, but only that reveals which of the busy ones have been discarded.
-        visit_at = cluster.now + VISIT_INTERVAL_S
+        visit_at = min(cluster.now + interval_s, end)
         while cluster.now < visit_at and any(leftovers(each, ignored) for each in busy):
             await cluster.sleep(POLL_S)
+        if cluster.now >= visit_at:
+            interval_s *= 2
     left = (item for each in busy for item in leftovers(each, ignored).items())
     return list(dict.fromkeys(f"{name} = {value!r:.80}" for name, value in left))
 
