@@ -93,5 +93,6 @@ def test_a_backlog_for_one_shard_does_not_delay_another(trouble: str, value_byte
             replies = await asyncio.gather(*(submit(node, put(b"a")) for _ in range(100)))
             assert all(reply.HasField("put") for reply in replies) and cluster.now < began + 0.1
             await cluster.sleep(0.3)
+        cluster.nodes[1].kill()  # I1 cannot see the patches, and would wait for the backlog to expire.
 
     run(scenario)
