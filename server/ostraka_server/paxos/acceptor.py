@@ -65,8 +65,6 @@ class Acceptor:
         self.promised_durably = durable.promised
         """The highest promise that the driver has reported as durable."""
         self.decided_through = durable.decided_through
-        self.decided_ballot = NO_BALLOT
-        """The ballot of the last decided entry. It is not known after a restart or a snapshot."""
         self.is_sealed = durable.is_sealed
         """Whether the decided prefix ends with the seal of the promise's epoch."""
         self._marked_through = durable.marked_through
@@ -239,14 +237,12 @@ class Acceptor:
             self._accepted_bytes -= len(self.accepted.pop(slot).payload)
         self.faulty = {slot: each for slot, each in self.faulty.items() if slot > through}
         self.decided_through = through
-        self.decided_ballot = NO_BALLOT
 
     def _decide(self, entry: Entry, ready: Ready) -> None:
         assert entry.slot == self.decided_through + 1
         del self.accepted[entry.slot]
         self._accepted_bytes -= len(entry.payload)
         self.decided_through = entry.slot
-        self.decided_ballot = entry.ballot
         ready.decided.append(entry)
         if entry.payload.startswith(SEAL_TAG) and entry.ballot.epoch == self.promised.epoch:
             self.is_sealed = ends_epoch(entry)

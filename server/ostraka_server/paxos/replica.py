@@ -77,6 +77,8 @@ class Replica:
         self.leadership: Leadership | None = None
         """The leader's state, or None if this replica is not the leader."""
         self._leader: ReplicaId | None = None
+        self._led_through = 0
+        """The end of the decided prefix when this replica last stepped down."""
         self._timer = ElectionTimer(config, random, now)
         self._ready = Ready()
         self._is_syncing = False
@@ -155,7 +157,7 @@ class Replica:
 
         Without a link to the successor, a replica sees only the entries that it fetches after a denied pre-vote.
         """
-        return self._leader is not None or self.acceptor.decided_ballot.replica != self.id
+        return self._leader is not None or self.decided_through > self._led_through
 
     @property
     def role(self) -> str:
@@ -218,7 +220,7 @@ class Replica:
             lead.tick(now, self._ready)
         else:
             self._step_down(now)
-            # The request follows any delayed heartbeats, and tells the followers that those are outdated.
+            # The request follows any delayed heartbeats, and shows the followers that those are outdated.
             self._start_pre_vote(now)
         if not self.acceptor.is_sealed and (source := self.catchup.due(now)) is not None:
             self._before_sync(source, Fetch(self.ballot, self.decided_through + 1))
@@ -772,6 +774,7 @@ class Replica:
         assert self.leadership is not None
         self._ready.failed_reads.extend(self.leadership.reads.abandon())
         self.leadership = self._leader = None
+        self._led_through = self.decided_through
         self._timer.restart(now)
 
 
