@@ -12,19 +12,20 @@ CASES = [
     *(Case(api, outage) for api in Api for outage in Outage),
     *(Case(api, Outage.RESET, has_older_successor=True) for api in Api),
 ]
+QUICK_CASES = [Case(Api.TRANSACTION, Outage.RESET), Case(Api.ETCD, Outage.BROKEN_LINK)]
 
 
 def name(case: Case) -> str:
     return f"{case.api}-{case.outage}{'-older_successor' if case.has_older_successor else ''}"
 
 
-@pytest.mark.parametrize("case", CASES, ids=name)
+@pytest.mark.parametrize("case", QUICK_CASES, ids=name)
 def test_writes_at_a_replaced_leader_end_soon(case: Case) -> None:
     replace_the_leader(case, seed=1)
 
 
 @pytest.mark.deep
 @pytest.mark.parametrize("case", CASES, ids=name)
-def test_the_same_holds_for_other_numbers_of_writers_and_other_delays(case: Case) -> None:
-    for seed in (2, 3):
+def test_the_same_holds_for_every_api_and_outage(case: Case) -> None:
+    for seed in (1, 2, 3):
         replace_the_leader(case, seed)
