@@ -69,12 +69,20 @@ def machine_differences(machine: Machine) -> list[str]:
     return [*drifted, *(f"machine.leases: {lease} never expires" for _, lease in sorted(unplaced))]
 
 
+class UndetectedDamage(Exception):
+    """The reopened log has a damaged entry that the running log had not read."""
+
+
 def log_differences(log: AcceptorLog, acceptors: Mapping[int, Acceptor]) -> list[str]:
     """Close and reopen a log, and return the differences for it and for the acceptors whose state it stores."""
+    unreadable = {group: log.unreadable(group) for group in acceptors}
     log.close()
     rebuilt = AcceptorLog.open(log._directory, log._owner, log._config)
     found = [*differences(log._reader, rebuilt._reader, "log"), *differences(log._states, rebuilt._states, "log")]
     for group, acceptor in acceptors.items():
+        if rebuilt.unreadable(group) > unreadable[group]:
+            rebuilt.close()
+            raise UndetectedDamage(f"an entry of group {group} is damaged")
         held = rebuilt.recovered[group]
         faulty = tuple(Faulty(each.slot, each.ballot) for each in held.faulty)
         durable = Durable(held.promised, held.decided_through, tuple(held.entries), faulty)
