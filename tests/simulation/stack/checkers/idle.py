@@ -230,7 +230,21 @@ def objects_of(cluster: Cluster) -> Iterator[object]:
         yield life
         roots += vars(life).values()
         roots += (group.machine.staging for group in life.replicas.groups.values())
-    yield from _reachable(roots)
+    unanswered = _followers_that_are_down(cluster)
+    yield from (each for each in _reachable(roots) if id(each) not in unanswered)
+
+
+def _followers_that_are_down(cluster: Cluster) -> set[int]:
+    """Return the ids of the leaders' records of the voters that do not run. Entries to those stay in flight."""
+    serving = {host.name: host for host in cluster.nodes if host.serves}
+    groups = (group for host in serving.values() for group in host.up.replicas.groups.values())
+    return {
+        id(follower)
+        for group in groups
+        if group.replica.leadership is not None
+        for replica, follower in group.replica.leadership._followers.items()
+        if group.voters[replica] not in serving
+    }
 
 
 def _reachable(unvisited: list[Any]) -> Iterator[object]:

@@ -171,6 +171,7 @@ def test_a_loss_of_access_ends_watches_caches_lock_waits_and_renewals(error):
         with pytest.raises(error):
             cache.get("shop/secret")
         assert len(lost) == (error is Unauthenticated)  # Renewing one's own lease needs no permission.
+        await cache.close()  # It would keep trying to load its keys.
 
     run(scenario)
 
