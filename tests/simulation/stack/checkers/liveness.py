@@ -22,6 +22,7 @@ from typing import Any
 
 from ostraka.errors import OutcomeUnknown, Retryable
 from ostraka.txn import Increment
+from ostraka_server.gateway.routing import FIRST_GROUP
 from ostraka_server.levels import Level
 from tests.simulation.faults import Fault
 from tests.simulation.plan import Plan
@@ -38,6 +39,9 @@ FURTHER_NODE_S = 1.0
 """Added for each further failed node, because the SDK may try one of them after the other."""
 LEASED_PUT_ROUND_TRIPS = 20
 """Added between sites for a put with a lease. The first one in another shard takes ten steps of two round trips."""
+TRANSACTION_ROUND_TRIPS = 20
+"""Added between sites for a transaction once there are several shards. It waits for the claims of the cross-shard
+transactions on its keys, each of which holds them for several round trips."""
 SAMPLE_S = 0.04
 """The interval between two samples of the cluster's health. The shortest injected fault lasts 0.05 seconds."""
 BURSTS = frozenset({Fault.OVERLOAD, Fault.SLOW_READER})
@@ -142,7 +146,7 @@ class Liveness:
 
         async def timed(*arguments: Any, **options: Any) -> Any:
             now, seconds = self._cluster.now, client._core.seconds(options.get("timeout", timeout))
-            round_trips = LEASED_PUT_ROUND_TRIPS if method == "put" and options.get("lease") is not None else 0
+            round_trips = self._round_trips_of(method, options)
             level = _level_of(method, options)
             operation = _Operation(call.__qualname__, client, now, now + seconds, level, round_trips)
             self._in_flight[operation] = None
@@ -157,6 +161,13 @@ class Liveness:
             return result
 
         setattr(owner, method, timed)
+
+    def _round_trips_of(self, method: str, options: dict[str, Any]) -> int:
+        if method == "put" and options.get("lease") is not None:
+            return LEASED_PUT_ROUND_TRIPS
+        if method == "txn" and max(self._cluster.watch.groups) > FIRST_GROUP:
+            return TRANSACTION_ROUND_TRIPS
+        return 0
 
     def _count(self, operation: _Operation, *, is_answered: bool) -> None:
         count = self._cluster.trace.count
