@@ -208,7 +208,8 @@ def test_the_cost_of_a_cut_depends_neither_on_the_keys_nor_on_the_history(tmp_pa
             leases = [Lease(100 * cut + number + 2, 9000, 100) for number in range(50)]
             append(path, [put(b"%d" % number, lease=1) for number in range(50)], leases)
         with counted_steps(monkeypatch) as steps:
-            append(path, [put(b"%d" % number, lease=1) for number in range(50)])
+            # The lease is listed, because the expiry of each of its keys would otherwise have to be looked up.
+            append(path, [put(b"%d" % number, lease=1) for number in range(50)], [Lease(1, 9000, 100)])
         costs.append(len(steps))
     assert 0 < costs[1] <= 1.1 * costs[0]
 
