@@ -67,7 +67,7 @@ def compare(recorded: Offer, offered: Offer) -> None:
     assert not lines, "\n".join(["programs that rely on this break:", *lines])
 
 
-@pytest.mark.deep
+@pytest.mark.broad
 @pytest.mark.parametrize("record", quick_and_deep(RECORDS[-1:], RECORDS[:-1]), ids=lambda folder: folder.name)
 def test_the_sdk(record):
     recorded = load(record / "sdk.json")

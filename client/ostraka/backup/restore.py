@@ -68,7 +68,7 @@ async def restore(
     min_revision: int = 0,
     allow_stale: bool = False,
     split: bool = True,
-    split_at: Iterable[Bytes] = (),
+    split_at: Iterable[bytes] | Iterable[str] = (),
     shards: int | None = None,
     progress: Progress = lambda *_: nullcontext(lambda _: None),
     wall: WallClock | None = None,

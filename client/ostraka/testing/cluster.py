@@ -103,7 +103,7 @@ class Cluster:
         *,
         replicas: int | None = None,
         zones: int | None = None,
-        split_at: Iterable[bytes | str] = (),
+        split_at: Iterable[str] | Iterable[bytes] = (),
         etcd: bool = False,
         settings: Mapping[str, str | int | bool] | None = None,
         timeout: float = 60.0,
