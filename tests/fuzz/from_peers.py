@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import suppress
 from hashlib import sha256
 from random import Random
@@ -185,6 +186,9 @@ class _Transfer:
         self._wire.response = answer
         self._wire.calls.clear()
         request = cluster_pb2.TransferLeaderRequest(shard=1, node="n3")
+        asyncio.run(self._transfer(request))
+
+    async def _transfer(self, request: cluster_pb2.TransferLeaderRequest) -> None:
         call = self._admin.call(TRANSFER_LEADER.path, request, 5.0)
         with suppress(StopIteration):  # The call must complete without suspending.
             call.send(None)

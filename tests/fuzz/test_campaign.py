@@ -56,7 +56,7 @@ def _expect_none(tally: Tally) -> None:
         pytest.fail("\n".join(tally.failures.values()), pytrace=False)
 
 
-@pytest.mark.deep
+@pytest.mark.broad
 def test_no_unmodified_sample_causes_a_failure() -> None:
     with all_decoders() as decoders:
         for decoder in decoders:
