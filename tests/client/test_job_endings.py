@@ -131,6 +131,7 @@ def ending(request):
     return ENDINGS[request.param]
 
 
+@pytest.mark.broad
 @pytest.mark.parametrize(
     "case",
     ["plain", "typed", "another client", "taken inside", "in a block", "in a worker", "after a commit", "caught"],

@@ -140,6 +140,7 @@ def test_every_rpc_is_in_one_table() -> None:
     assert sorted(BY_NAME[name].path for name in (*WAITING, *PROMPT, *OTHERS)) == sorted(METHODS)
 
 
+@pytest.mark.broad
 @pytest.mark.parametrize("timeout_s", [SHORT_S, None, LONG_S, 1e12])
 @pytest.mark.parametrize("is_forwarded", [False, True])
 def test_every_handler_receives_the_timeout(timeout_s, is_forwarded, monkeypatch) -> None:
@@ -200,6 +201,7 @@ def test_a_waiting_rpc_with_a_long_timeout_outlasts_a_stall(is_forwarded) -> Non
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_long_timeout_does_not_delay_the_other_rpcs() -> None:
     async def scenario(cluster: Cluster) -> None:
         await stall(cluster)

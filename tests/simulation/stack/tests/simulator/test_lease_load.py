@@ -130,6 +130,7 @@ async def start_holding(cluster, load, ttl_s):
     return holding
 
 
+@pytest.mark.scaled
 @pytest.mark.parametrize("episode", [interrupt_a_delete, stop_two_nodes])
 @pytest.mark.parametrize("has_survived", [False, True], ids=["later lease", "surviving lease"])
 def test_an_episode_excuses_only_the_loss_that_it_causes(episode, has_survived):
