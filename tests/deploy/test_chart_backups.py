@@ -84,7 +84,7 @@ def test_a_backup_counts_once_it_is_uploaded_and_restores_a_lost_cluster(image: 
             wrong = replace(backup, environment={**backup.environment, "RCLONE_CONFIG_S3_SECRET_ACCESS_KEY": "wrong"})
             failed = wrong.run(*back_up)
             assert (failed.returncode, last_backup(node)) == (2, 0)
-            assert "Forbidden" in failed.stderr
+            assert "SignatureDoesNotMatch" in failed.stderr
             assert len(list(remote.iterdir())) == 2
 
             for name in OLD:
