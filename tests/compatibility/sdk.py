@@ -195,6 +195,8 @@ class _Sdk:
 
     def _function(self, path: str, function: Callable[..., object], method: bool = False) -> Things:
         """A function, or what a class takes to make one of it."""
+        if isinstance(function, types.GenericAlias):  # Newer versions of Python report a signature for it.
+            return
         try:
             signature, scope = inspect.signature(function), _scope(function)
         except ValueError:  # a class that is made as some builtin is
@@ -213,8 +215,8 @@ class _Sdk:
         for position, parameter in enumerate(parameters, 1):
             if not parameter.name.startswith("_"):
                 default = {} if parameter.default is parameter.empty else {"default": _plain(parameter.default)}
-                types = self._types(parameter.annotation, scope)
-                yield f"{path}({parameter.name})", {"given": _ways(parameter, position), "takes": types} | default
+                accepted = self._types(parameter.annotation, scope)
+                yield f"{path}({parameter.name})", {"given": _ways(parameter, position), "takes": accepted} | default
 
     def _types(self, annotation: object, scope: Mapping[str, object]) -> list[str]:
         return in_words(resolved(annotation, scope), lambda named: self._paths.get(id(named)))
