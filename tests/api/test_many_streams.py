@@ -14,8 +14,8 @@ import pytest
 from ostraka.clock import next_turn
 from ostraka.v1.watch_pb2 import WatchRequest
 from ostraka_server.api.v1.watch_service import WatchService
-from ostraka_server.calls.intake import Intake
 from ostraka_server.config import Limits
+from ostraka_server.flow.budget import IterationBudget
 from ostraka_server.node.garbage import INTERVAL_S, MANY_STREAMS, StreamAging
 from ostraka_server.status.problems import ProblemMonitor
 from tests.api.etcd.http.client import b64, chunk, request
@@ -79,7 +79,7 @@ async def test_streams_that_end_leave_no_reference_cycles(clock: VirtualClock, n
 @virtual_time
 async def test_one_change_reaches_many_watches_over_several_iterations(clock: VirtualClock) -> None:
     node, iteration, responses = JsonNode(clock), 0, Counter[int]()
-    node.gateway.feeds.intake = Intake(4)
+    node.gateway.feeds.intake = IterationBudget(4)
     watches = [asyncio.create_task(follow(node, clock, lambda: responses.update([iteration]))) for _ in range(40)]
     await clock.sleep(1)
     responses.clear()

@@ -12,6 +12,7 @@ from typing import Final
 
 from ostraka._leases.protocol import FIRST_KEY
 from ostraka._shared import row_hash
+from ostraka._shared.batches import batches_by_size
 from ostraka._shared.row_hash import RowFields
 from ostraka.backup.model import TTL_MS_MAX, Cut, Lease
 from ostraka.backup.reader import BackupReader
@@ -71,7 +72,8 @@ async def import_rows(
         await importer.add_rows(rows)
         advance(len(rows))
 
-    await pacer.for_each((rows async for part in parts for rows in _batches(part, batch_bytes)), add, IN_FLIGHT_MAX)
+    batches = (rows async for part in parts for rows in batches_by_size(part, _row_bytes, batch_bytes))
+    await pacer.for_each(batches, add, IN_FLIGHT_MAX)
 
     # etcd's API looks for a lease only in the shard of its prefix, whereas the native API searches all shards.
     await importer.add_leases(etcd_prefix or FIRST_KEY, leases.without_keys(), batch_bytes)
@@ -168,14 +170,5 @@ def _restored(lease: bytes, ttl_ms: int, remaining_ms: int, of_key: int, owner: 
     )
 
 
-def _batches(rows: Iterable[RowFields], bytes_max: int) -> Iterator[list[RowFields]]:
-    batch, size = list[RowFields](), 0
-    for row in rows:
-        row_bytes = _ROW_BYTES + len(row[0]) + len(row[1]) + (_OWNER_BYTES if row[-1] else 0)
-        if batch and size + row_bytes > bytes_max:
-            yield batch
-            batch, size = [], 0
-        batch.append(row)
-        size += row_bytes
-    if batch:
-        yield batch
+def _row_bytes(row: RowFields) -> int:
+    return _ROW_BYTES + len(row[0]) + len(row[1]) + (_OWNER_BYTES if row[-1] else 0)

@@ -21,8 +21,8 @@ from ostraka._shared.priorities import PRIORITIES, Priority
 from ostraka.clock import Clock, Timer
 from ostraka.v1.exchange_pb2 import Error
 from ostraka_server.calls import errors
-from ostraka_server.calls.fair_queue import FairQueue
-from ostraka_server.calls.intake import Intake
+from ostraka_server.flow.budget import IterationBudget
+from ostraka_server.flow.fair_queue import FairQueue
 from ostraka_server.logging_setup import LogLimiter, fields
 
 WRITE_TIMEOUT_MS: Final = 300_000
@@ -241,7 +241,7 @@ class UnsentResponses:
         self._holding = Counter[str]()
         """The number of unary responses in the backlogs of each connection."""
         self._waiting = FairQueue[tuple[Backlog, int, asyncio.Future[None]]]()
-        self._endings = Intake()
+        self._endings = IterationBudget()
         self._log_limiter = LogLimiter(clock)
         self._timer: Timer | None = None
         self._check_at = inf

@@ -25,13 +25,13 @@ from ostraka_server.calls.call import NODE, Call, Caller, current_caller
 from ostraka_server.calls.change_responses import FEED
 from ostraka_server.calls.conditions import should_retry_separately
 from ostraka_server.calls.deadlines import DeadlineQueue
-from ostraka_server.calls.intake import Intake
 from ostraka_server.calls.phases import Phase
 from ostraka_server.calls.request_levels import has_unknown_fields
 from ostraka_server.commands.prefix_limits import validate
 from ostraka_server.commands.spec import CrossShard, Routing
 from ostraka_server.commands.table import AGE_LEASES, BATCH, CHANGES, CLOSE, OUTCOME, RANGE
 from ostraka_server.commands.validation import Limits
+from ostraka_server.flow.budget import IterationBudget
 from ostraka_server.gateway.admission import Admission, AdmissionLimits, CallCounter, Tally, UrgentCalls
 from ostraka_server.gateway.distances import RoundTripTo, network_time_s
 from ostraka_server.gateway.feeds.feed import Feeds
@@ -118,7 +118,7 @@ class Gateway:
         self.watches_rejected = 0
         self.random = random
         """The source of jitter for the retries of the gateway's users."""
-        self.stream_intake = Intake()
+        self.stream_intake = IterationBudget()
         """Paces the requests and replies of the streams that loop on this node, and the retries of waiting RPCs."""
         self.feeds = Feeds(self, clock)
         self._node = node

@@ -11,19 +11,18 @@ Rule 5. Urgent calls (`Priority.URGENT`) never enter the pacer.
 from __future__ import annotations
 
 import asyncio
-from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from heapq import heappop, heappush
-from itertools import count
-from math import exp, inf
+from math import inf
 
 from ostraka.clock import Clock
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
 from ostraka_server.calls.conditions import Condition
 from ostraka_server.calls.deadlines import DeadlineQueue
-from ostraka_server.calls.intake import STEPS_MAX
+from ostraka_server.flow.budget import COST_MAX
+from ostraka_server.flow.estimates import DecayingRate
+from ostraka_server.flow.fair_queue import FairQueue
 from ostraka_server.gateway.admission import SHARE, Admission
 
 OPERATION_BYTES = 1024
@@ -56,61 +55,11 @@ PIPELINES_MAX = 1024
 
 @dataclass(slots=True, eq=False)
 class _Backlog:
-    """The waiting calls of one connection in one pipeline."""
+    """The amount of the waiting calls of one connection in one pipeline."""
 
     peer: str
-    calls: OrderedDict[Call, None] = field(default_factory=OrderedDict)
     operations: int = 0
     size: int = 0
-
-
-class _Turns:
-    """Orders backlogs by when their first calls would finish if all of them were served at the same speed."""
-
-    def __init__(self) -> None:
-        self.backlogs: dict[str, _Backlog] = {}
-        """The backlogs by connection. One whose calls were cancelled stays until its turn."""
-        self.waiting = 0
-        self._heap: list[tuple[float, int, _Backlog]] = []
-        self._numbers = count()
-        self._served = 0.0
-        """The cost that a connection would have been served if it had always been waiting (the virtual time)."""
-
-    def add(self, peer: str, call: Call) -> _Backlog:
-        if (backlog := self.backlogs.get(peer)) is None:
-            backlog = self.backlogs[peer] = _Backlog(peer)
-            heappush(self._heap, (self._served + _cost_of(call), next(self._numbers), backlog))
-
-        backlog.calls[call] = None
-        backlog.operations += call.size
-        backlog.size += len(call.command)
-        self.waiting += 1
-        return backlog
-
-    def advance(self) -> Call:
-        """Return the call whose turn it is. There must be one, and the caller must then `remove` it."""
-        while not self._heap[0][2].calls:
-            del self.backlogs[heappop(self._heap)[2].peer]
-
-        finish, _, backlog = heappop(self._heap)
-        calls = iter(backlog.calls)
-        call = next(calls)
-        self._served = min(finish, self._served + _cost_of(call) / len(self.backlogs))
-
-        if (following := next(calls, None)) is None:
-            del self.backlogs[backlog.peer]
-        else:
-            heappush(self._heap, (finish + _cost_of(following), next(self._numbers), backlog))
-        return call
-
-    def remove(self, backlog: _Backlog, call: Call) -> None:
-        del backlog.calls[call]
-        backlog.operations -= call.size
-        backlog.size -= len(call.command)
-        self.waiting -= 1
-        if not self.waiting:
-            self.backlogs.clear()
-            self._heap.clear()
 
 
 @dataclass(slots=True, eq=False)
@@ -118,13 +67,15 @@ class _Pipeline:
     """The calls that take the same path, and therefore complete at a common rate."""
 
     shard: int
-    measured_at: float
-    turns: _Turns = field(default_factory=_Turns)
+    cost_rate: DecayingRate
+    """The cost of the calls that succeed, per second."""
+    queue: FairQueue[Call] = field(default_factory=FairQueue)
+    backlogs: dict[str, _Backlog] = field(default_factory=dict)
+    """The connections that have calls in the queue."""
     running: int = 0
     running_cost: int = 0
     completed_cost: int = 0
-    """The cost of the calls that have succeeded since `measured_at`."""
-    cost_per_s: float = 0.0
+    """The cost of the calls that have succeeded since `cost_rate` was updated."""
     round_trip_s: float = 0.0
     round_trip_until: float = -inf
     is_start_scheduled: bool = False
@@ -178,9 +129,9 @@ class Pacer:
         key = shard, call.is_read, call.forwarded, call.is_relayed
         if (pipeline := self._pipelines.get(key)) is None:
             self._forget_idle()
-            pipeline = self._pipelines[key] = _Pipeline(shard, self._clock.now())
+            pipeline = self._pipelines[key] = _Pipeline(shard, DecayingRate(AVERAGE_S, self._clock.now()))
 
-        if pipeline.turns.waiting or not self._has_space(pipeline):
+        if pipeline.backlogs or not self._has_space(pipeline):
             self._hold(pipeline, call)
             return False
         self._count_running(pipeline, call)
@@ -199,12 +150,12 @@ class Pacer:
             pipeline.completed_cost += cost
         if not pipeline.running:
             del self._busy[pipeline]
-        if pipeline.turns.waiting:
+        if pipeline.backlogs:
             self._schedule_start(pipeline)
 
     def _forget_idle(self) -> None:
         if len(self._pipelines) >= PIPELINES_MAX + 2 * len(self._busy):
-            self._pipelines = {key: each for key, each in self._pipelines.items() if each.running or each.turns.waiting}
+            self._pipelines = {key: each for key, each in self._pipelines.items() if each.running or each.backlogs}
 
     # The window
 
@@ -232,29 +183,32 @@ class Pacer:
             pipeline.round_trip_until = now + AVERAGE_S
         latency_s = ROUND_TRIPS * pipeline.round_trip_s + self._wait_s
 
-        if (elapsed_s := now - pipeline.measured_at) > 0:
-            kept = exp(-elapsed_s / max(AVERAGE_S, latency_s))
-            pipeline.cost_per_s = kept * pipeline.cost_per_s + (1 - kept) * pipeline.completed_cost / elapsed_s
-            pipeline.completed_cost = 0
-            pipeline.measured_at = now
-        return pipeline.cost_per_s * latency_s
+        pipeline.cost_rate.period_s = max(AVERAGE_S, latency_s)
+        pipeline.cost_rate.add_accrued(pipeline.completed_cost, now)
+        pipeline.completed_cost = 0
+        return pipeline.cost_rate.per_s * latency_s
 
     # Waiting
 
     def _hold(self, pipeline: _Pipeline, call: Call) -> None:
         peer = call.client.peer
-        backlog = pipeline.turns.backlogs.get(peer) or _Backlog(peer)
+        backlog = pipeline.backlogs.get(peer) or _Backlog(peer)
         free_calls, free_bytes = self._admission.free(pipeline.shard)
         if backlog.operations + call.size > SHARE * free_calls:
             return self._reject_excess(call, backlog, "calls_in_flight_max")
         if backlog.size + len(call.command) > SHARE * free_bytes:
             return self._reject_excess(call, backlog, "calls_in_flight_bytes_max")
 
+        backlog.operations += call.size
+        backlog.size += len(call.command)
+        pipeline.backlogs[peer] = backlog
+        pipeline.queue.add(peer, call, _cost_of(call))
+
         reserved_s = max(RESERVED_SHARE * (call.deadline - call.received_at), ROUND_TRIPS * pipeline.round_trip_s)
-        self._waiting.add(call, (pipeline, pipeline.turns.add(peer, call)), call.deadline - reserved_s)
+        self._waiting.add(call, (pipeline, backlog), call.deadline - reserved_s)
 
     def _reject_excess(self, call: Call, backlog: _Backlog, limit: str) -> None:
-        if backlog.peer and backlog.calls:
+        if backlog.peer and backlog.size:
             self.full_backlogs[backlog.peer] = backlog
         self._admission.count_decoded_rejection(self._clock.now())
         call.respond(errors.overloaded(f"node {self._node}'s share of {limit} for this connection"))
@@ -272,7 +226,11 @@ class Pacer:
 
     def _on_leave(self, call: Call, place: tuple[_Pipeline, _Backlog]) -> None:
         pipeline, backlog = place
-        pipeline.turns.remove(backlog, call)
+        backlog.operations -= call.size
+        backlog.size -= len(call.command)
+        pipeline.queue.discard(backlog.peer, call)
+        if backlog.peer not in pipeline.queue:
+            del pipeline.backlogs[backlog.peer]
         if self.full_backlogs.get(backlog.peer) is backlog:
             del self.full_backlogs[backlog.peer]
 
@@ -284,10 +242,10 @@ class Pacer:
 
     def _start_waiting(self, pipeline: _Pipeline) -> None:
         pipeline.is_start_scheduled = False
-        for _ in range(STEPS_MAX):
-            if not pipeline.turns.waiting or not self._has_space(pipeline):
+        for _ in range(COST_MAX):
+            if not pipeline.backlogs or not self._has_space(pipeline):
                 return
-            call = pipeline.turns.advance()
+            call = pipeline.queue.pop()
             self._waiting.drop(call)
             self._count_running(pipeline, call)
             self._start(call)

@@ -17,10 +17,11 @@ waiting for the outcome, and a later leader would adopt it. Such slots get no-op
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from math import inf
 
+from ostraka._shared.batches import batches_by_size
 from ostraka_server.epochs import SEAL_TAG, ends_epoch
 from ostraka_server.paxos.acceptor import Acceptor
 from ostraka_server.paxos.config import PaxosConfig
@@ -328,7 +329,8 @@ class Leadership:
     def _replicate(self, to: ReplicaId, entries: Sequence[Entry], ready: Ready) -> None:
         """Send as many of these entries as the follower has room for."""
         taken = self._followers[to].take(entries, self.nonce)
-        for batch in _batches(taken, self._config.accept_bytes) if len(taken) != 1 else (taken,):
+        batches = (taken,) if len(taken) == 1 else batches_by_size(taken, _payload_bytes, self._config.accept_bytes)
+        for batch in batches:
             ready.before_sync.append(Send(to, Accept(self.ballot, tuple(batch), self.decided_through)))
 
     def _retransmit(self, ready: Ready) -> None:
@@ -448,14 +450,5 @@ class Leadership:
         ready.before_sync.extend([Send(other, message) for other in self._others])
 
 
-def _batches(entries: Sequence[Entry], bytes_max: int) -> Iterator[Sequence[Entry]]:
-    """Divide entries into batches, each of which has at most `bytes_max` of payload or a single entry."""
-    first = size = 0
-    for index, entry in enumerate(entries):
-        if index > first and size + len(entry.payload) > bytes_max:
-            yield entries[first:index]
-            first = index
-            size = 0
-        size += len(entry.payload)
-    if entries:
-        yield entries[first:]
+def _payload_bytes(entry: Entry) -> int:
+    return len(entry.payload)

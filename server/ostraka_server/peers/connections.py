@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from math import inf
 
 from ostraka._shared.background import Background
+from ostraka._shared.batches import batches_by_size
 from ostraka.clock import Clock
 from ostraka_server.calls.call import Call
 from ostraka_server.config import Address
@@ -150,7 +151,7 @@ class Peers:
             self.frames_dropped += queue.drop_excess()
             messages = [message for message, lane in zip(messages, lanes, strict=True) if lane is None]
 
-        for batch in _batches(messages) if len(messages) > 1 else (messages,):
+        for batch in batches_by_size(messages, len, MESSAGES_BYTES_MAX) if len(messages) > 1 else (messages,):
             if batch and not link.write(encode(Frame(messages=batch, sequence=self.handler.sequence(node)))):
                 self.frames_dropped += 1
         return queue.lanes
@@ -195,14 +196,3 @@ class Peers:
 
     def _from(self, node: str) -> Iterator[Incoming]:
         return (each for each in self.incoming if each.peer is not None and each.peer.name == node)
-
-
-def _batches(messages: Sequence[bytes]) -> Iterator[Sequence[bytes]]:
-    """Divide messages into frames, preserving their order."""
-    first = size = 0
-    for end, message in enumerate(messages):
-        if end > first and size + len(message) > MESSAGES_BYTES_MAX:
-            yield messages[first:end]
-            first, size = end, 0
-        size += len(message)
-    yield messages[first:]

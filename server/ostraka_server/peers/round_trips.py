@@ -18,6 +18,7 @@ from collections import deque
 from typing import NamedTuple
 
 from ostraka.clock import Clock, WallClock
+from ostraka_server.flow.estimates import WindowedExtreme
 from ostraka_server.membership.directory import NodeRecord
 from ostraka_server.wire.replica_pb2 import Report
 
@@ -29,11 +30,6 @@ SAMPLE_S_MIN, SAMPLE_S_MAX = -0.002, 5.0
 
 STAMPS_MAX = 128
 """The number of its own stamps that a node recognizes."""
-
-
-class _Sample(NamedTuple):
-    at: float
-    seconds: float
 
 
 class _Stamp(NamedTuple):
@@ -50,13 +46,12 @@ class RoundTrips:
         self._wall = wall
         self._sent: deque[int] = deque(maxlen=STAMPS_MAX)
         self._received: dict[str, _Stamp] = {}
-        self._samples: dict[str, deque[_Sample]] = {}
-        """The samples that are smaller than all later ones, by node. The first is therefore the minimum."""
+        self._minima: dict[str, WindowedExtreme] = {}
 
     def to(self, node: str) -> float | None:
         """Return the round trip to a peer, or None if it is unknown. It outlasts the link by up to `WINDOW_S`."""
-        samples = self._samples.get(node)
-        return samples[0].seconds if samples else None
+        minimum = self._minima.get(node)
+        return None if minimum is None else minimum.value
 
     def add_to(self, report: Report) -> None:
         """Stamp a report that is about to be sent, and return the stamps of the peers in it."""
@@ -79,10 +74,7 @@ class RoundTrips:
         if seconds is None or not SAMPLE_S_MIN <= seconds <= SAMPLE_S_MAX:
             return
 
-        samples = self._samples.setdefault(peer.name, deque())
-        while samples and samples[-1].seconds >= seconds:
-            samples.pop()
-        samples.append(_Sample(now, max(0.0, seconds)))
+        self._minima.setdefault(peer.name, WindowedExtreme(min)).add(max(0.0, seconds), now)
 
     def _from_echo(self, report: Report, now: float) -> float | None:
         for echo in report.echoes:
@@ -98,11 +90,10 @@ class RoundTrips:
 
     def _expire(self, oldest: float) -> None:
         self._received = {node: stamp for node, stamp in self._received.items() if stamp.at >= oldest}
-        for node, samples in tuple(self._samples.items()):
-            while samples and samples[0].at < oldest:
-                samples.popleft()
-            if not samples:
-                del self._samples[node]
+        for node, minimum in tuple(self._minima.items()):
+            minimum.expire(oldest)
+            if minimum.value is None:
+                del self._minima[node]
 
 
 def _microseconds(seconds: float) -> int:

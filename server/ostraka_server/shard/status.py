@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from math import exp
 from typing import Protocol
 
+from ostraka_server.flow.estimates import DecayingRate
 from ostraka_server.machine import Change, LockChange, Machine
 from ostraka_server.metrics.histogram import Histogram, quadrupling, seconds
 from ostraka_server.paxos import Replica
@@ -73,19 +73,26 @@ class RequestRate:
         self._measured_at = now
         self._totals: tuple[int, int] | None = None
         """The writes and reads at the last sample. The first sample gives no rate, because its start is unknown."""
-        self._has_rates = False
+        self._rates: list[DecayingRate] = []
 
     def measure(self, writes: int, reads: int, now: float) -> None:
         """Take a sample of the total numbers of writes and reads."""
-        elapsed, before = now - self._measured_at, self._totals
-        if before is not None and elapsed < RATE_SAMPLE_S:
+        before = self._totals
+        elapsed_s = now - self._measured_at
+        if before is not None and elapsed_s < RATE_SAMPLE_S:
             return
-        self._measured_at, self._totals = now, (writes, reads)
-        if before is not None:
-            kept = exp(-elapsed / RATE_DECAY_S) if self._has_rates else 0.0
-            self.writes_per_s = kept * self.writes_per_s + (1 - kept) * max(0, writes - before[0]) / elapsed
-            self.reads_per_s = kept * self.reads_per_s + (1 - kept) * max(0, reads - before[1]) / elapsed
-            self._has_rates = True
+        self._measured_at = now
+        self._totals = writes, reads
+        if before is None:
+            return
+
+        increases = [max(0, total - earlier) for total, earlier in zip(self._totals, before, strict=True)]
+        if self._rates:
+            for rate, increase in zip(self._rates, increases, strict=True):
+                rate.add_accrued(increase, now)
+        else:
+            self._rates = [DecayingRate(RATE_DECAY_S, now, increase / elapsed_s) for increase in increases]
+        self.writes_per_s, self.reads_per_s = (rate.per_s for rate in self._rates)
 
 
 class GroupState(Protocol):

@@ -20,9 +20,9 @@ from ostraka_server.api.etcd.large import ranges
 from ostraka_server.api.etcd.large.parts import whole
 from ostraka_server.api.etcd.large.sorter import Sorter
 from ostraka_server.api.v1 import watch_service
-from ostraka_server.calls.intake import Intake
 from ostraka_server.config import Limits
 from ostraka_server.coordination import ranges as cross_shard
+from ostraka_server.flow.budget import IterationBudget
 from ostraka_server.wire import etcd_pb2 as etcd
 from tests.api.etcd.lone_services import ALL, Services
 from tests.rigs.clocks import VirtualClock, virtual_time
@@ -131,7 +131,7 @@ async def test_the_watches_of_a_stream_are_served_and_ended_in_steps(
 ) -> None:
     services, served, ended = filled(clock, 2100), Work(), Work()
     gateway = services.node.gateway
-    gateway.stream_intake, gateway.feeds.intake = Intake(10), Intake(10)
+    gateway.stream_intake, gateway.feeds.intake = IterationBudget(10), IterationBudget(10)
     monkeypatch.setattr(watch._Stream, "deliver", served.counting(watch._Stream.deliver, lambda *_: 1))
     monkeypatch.setattr(watch._Watch, "stop", ended.counting(watch._Watch.stop, lambda _: 1))
 

@@ -15,7 +15,7 @@ import pytest
 
 from ostraka.clock import next_turn
 from ostraka_server.api.grpc.builtin.connection import HANDSHAKE_COST
-from ostraka_server.api.grpc.builtin.turns import ITERATION_COST_MAX
+from ostraka_server.api.grpc.builtin.server import ITERATION_COST_MAX
 from ostraka_server.config import Limits
 from ostraka_server.tls.listening import HANDSHAKES_MAX
 from tests.api.grpc.echo import HOLD, INSPECT, UNARY, Echo, echo_server, noise, on_new_loop

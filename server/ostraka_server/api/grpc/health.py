@@ -19,7 +19,7 @@ import grpc
 from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
 
 from ostraka_server.api.grpc.context import Context
-from ostraka_server.calls.intake import Intake
+from ostraka_server.flow.budget import IterationBudget
 from ostraka_server.gateway.routing import SYSTEM_GROUP, RoutingTable
 
 NODE = ""
@@ -45,7 +45,7 @@ class Health:
         self._shards: dict[str, bool] = {}
         """Whether each shard has a known leader, by service name."""
         self._retired = False
-        self._intake = Intake()
+        self._intake = IterationBudget()
         self._changed = asyncio.Event()
 
     def serve(self, table: RoutingTable) -> None:

@@ -29,10 +29,10 @@ from ostraka_server.api import PortTaken
 from ostraka_server.api.capacity import ConnectionQuota
 from ostraka_server.api.http2.sockets import configure
 from ostraka_server.calls.call import Caller, acting_as
-from ostraka_server.calls.intake import Intake
 from ostraka_server.calls.unsent import Backlog, UnsentResponses
 from ostraka_server.config import Address, Limits
 from ostraka_server.config.parsers import is_loopback
+from ostraka_server.flow.budget import IterationBudget
 from ostraka_server.logging_setup import fields
 from ostraka_server.tls import listening
 from ostraka_server.tls.certificates import names_in
@@ -139,7 +139,7 @@ class HttpServer:
         self.application, self.limits, self.clock = application, limits, clock
         self.connections: set[Connection] = set()
         self.quota = ConnectionQuota(limits.http_connections_allowed, files)
-        self.intake = Intake(ITERATION_STEPS_MAX)
+        self.intake = IterationBudget(ITERATION_STEPS_MAX)
         self.check_client: Check | None = None
         """A check of the clients' certificates that their handshakes do not include."""
         self._is_for_clients = files is not None

@@ -33,10 +33,10 @@ from ostraka_server.api.grpc.orca import Load
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call, current_caller
 from ostraka_server.calls.conditions import carries_rows, is_overloaded
-from ostraka_server.calls.intake import Intake
 from ostraka_server.calls.unsent import SMALL_READ_BYTES, Backlog, Delay
 from ostraka_server.commands.table import CHANGES
 from ostraka_server.config import Limits
+from ostraka_server.flow.budget import IterationBudget
 from ostraka_server.gateway.gateway import Gateway
 
 FRAME_BYTES_MAX = 3 << 20
@@ -49,7 +49,7 @@ Processing a larger one would delay the node's heartbeats.
 """
 
 ITERATION_CALLS_MAX = 1024
-"""The number of calls that all streams together may submit in one event loop iteration. See `Intake`."""
+"""The number of calls that all streams together may submit in one event loop iteration. See `IterationBudget`."""
 
 RESUMED_CALLS_MAX = 64
 """The number of a stream's delayed calls that are submitted in one step."""
@@ -91,8 +91,8 @@ class ExchangeService:
         self._limits = limits
         self._clock = clock
         self._random = random
-        self.intake = Intake(ITERATION_CALLS_MAX)
-        self.output = Intake()
+        self.intake = IterationBudget(ITERATION_CALLS_MAX)
+        self.output = IterationBudget()
         """Limits the number of streams that write in one event loop iteration."""
         self._open: dict[_Stream, None] = {}
         self.streams = 0

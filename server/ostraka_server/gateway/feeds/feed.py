@@ -18,7 +18,7 @@ from ostraka.v1.watch_pb2 import ChangesResponse
 from ostraka_server.calls.call import Call, await_reply
 from ostraka_server.calls.change_responses import is_near_compaction
 from ostraka_server.calls.conditions import Condition, is_temporary
-from ostraka_server.calls.intake import Intake
+from ostraka_server.flow.budget import IterationBudget
 from ostraka_server.gateway.feeds.coverage import Coverage
 from ostraka_server.gateway.feeds.source import ChangeSource
 from ostraka_server.gateway.feeds.subscription import Changes, Subscription
@@ -52,7 +52,7 @@ class Feeds:
     def __init__(self, gateway: ChangeSource, clock: Clock) -> None:
         self.gateway = gateway
         self.clock = clock
-        self.intake = Intake()
+        self.intake = IterationBudget()
         self.background = Background()
         self.running: dict[int, Feed] = {}
         """The feeds by the numbers of their shards."""

@@ -7,7 +7,7 @@ from typing import Protocol
 
 from ostraka.v1.exchange_pb2 import Command
 from ostraka_server.calls.call import Call, Caller
-from ostraka_server.calls.intake import Intake
+from ostraka_server.flow.budget import IterationBudget
 from ostraka_server.gateway.routing import Layout
 from ostraka_server.gateway.shard_client import OnReply
 
@@ -16,7 +16,7 @@ class ChangeSource(Protocol):
     """Admits subscriptions, and routes the requests of feeds. `Gateway` implements and documents these members."""
 
     random: Random | None
-    stream_intake: Intake
+    stream_intake: IterationBudget
 
     @property
     def layout(self) -> Layout: ...

@@ -16,11 +16,11 @@ from grpc import StatusCode
 from ostraka_server.api.grpc.builtin import connection, server
 from ostraka_server.api.grpc.builtin.inflater import STEP_INPUT_BYTES, STEP_OUTPUT_BYTES, Inflater
 from ostraka_server.api.grpc.builtin.rpc import Rpc
-from ostraka_server.api.grpc.builtin.turns import TURN_COST_MAX
 from ostraka_server.api.grpc.builtin.wire import RpcFailure
 from ostraka_server.api.grpc.policy import AHEAD_BYTES_MAX
 from ostraka_server.api.http2 import protocol
 from ostraka_server.config import Limits
+from ostraka_server.flow.budget import TURN_COST_MAX
 from tests.rigs import http2_client as h2
 from tests.rigs.clocks import VirtualClock, virtual_time
 from tests.rigs.http2_client import END_STREAM, Http2Client, message

@@ -36,7 +36,6 @@ KEPT: Mapping[str, Set[str]] = {
     # on nodes
     "gateway.admission.Admission": {"_decoded_rejections", "_interval_end"},
     "gateway.pacing.Pacer": {"_node", "_wait_s", "_pipelines"},
-    "gateway.pacing._Turns": {"_served"},
     "gateway.gateway.Gateway": {"_node", "backend", "watches_rejected", "serves_test_kit"},
     "gateway.shard_client.ShardClient": {
         "forwarded_calls",
@@ -77,8 +76,8 @@ KEPT: Mapping[str, Set[str]] = {
         "_unanswered",
     },
     "gateway.admission.UrgentCalls": {"_kind"},
-    "calls.fair_queue.FairQueue": set(),
-    "calls.intake.Intake": {"_steps_max", "_steps_left"},
+    "flow.fair_queue.FairQueue": {"_virtual_time"},
+    "flow.budget.IterationBudget": {"_cost_max", "_cost_left"},
     "shard.reservations.memory.ReservedMemory": set(),
     "coordination.scatter.CallTasks": set(),
     "peers.send_queue.Reassembler": set(),
@@ -108,7 +107,7 @@ COUNTED: Mapping[str, Set[str]] = {
     "calls.unsent.Backlog": {"queued_bytes", "_sending_bytes"},
     "api.etcd.large.memory._Pool": {"finished"},
     "gateway.batcher._Queue": {"_waiting"},
-    "gateway.pacing._Pipeline": {"running", "running_cost"},
+    "gateway.pacing._Pipeline": {"running", "running_cost", "backlogs"},
     "access.rate_limits.Usage": {"watches"},
     "access.guard.ClientCaller": {"_watches"},
     "access.passwords.Passwords": {"_waiting"},

@@ -22,8 +22,8 @@ from typing import Final, TypeVar
 from ostraka.clock import Clock, time_limit
 from ostraka.errors import Status
 from ostraka_server.api.etcd.errors import EtcdError, Known
-from ostraka_server.calls.fair_queue import FairQueue
 from ostraka_server.calls.unsent import Backlog, Delay
+from ostraka_server.flow.fair_queue import FairQueue
 
 ORDINARY_BYTES: Final = 64 << 20
 BUILDERS_MAX: Final = 4

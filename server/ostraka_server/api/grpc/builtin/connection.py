@@ -143,7 +143,7 @@ class Connection(asyncio.Protocol):
             self.http.feed(data)
         else:
             self._encrypted += data
-        self.server.turns.request(self)
+        self.server.intake.run_in_turns(self)
         if self._input_bytes > INPUT_BYTES_MAX and not self._is_reading_paused and not self._is_closing:
             self._is_reading_paused = True
             self._transport.pause_reading()
@@ -234,7 +234,7 @@ class Connection(asyncio.Protocol):
         self.count_incomplete(1)
         try:
             await self._is_read.wait()
-            await self.server.turns.share(STREAM_COST)
+            await self.server.intake.enter(STREAM_COST)
         finally:
             self.count_incomplete(-1)
 
@@ -378,7 +378,7 @@ class Connection(asyncio.Protocol):
             elif http.is_closed:
                 self._close()
             if http.input_bytes:  # It may have been waiting for the output to shrink.
-                self.server.turns.request(self)
+                self.server.intake.run_in_turns(self)
         if self._backlog is not None:
             self._backlog.add(http.output_bytes - self._backlog.queued_bytes)
         if self._is_read is not None:
@@ -448,7 +448,7 @@ class Connection(asyncio.Protocol):
         self._set_timer(min(*own, *(rpc.deadline for rpc in self._rpcs if rpc.deadline > now)))
         self._expired = [rpc for rpc in self._rpcs if rpc.deadline <= now]
         if self._expired:
-            self.server.turns.request(self)
+            self.server.intake.run_in_turns(self)
 
     @property
     def _dead_at(self) -> float:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from math import exp
 from typing import TYPE_CHECKING, Final
 
 from ostraka_server.api.grpc.policy import AHEAD_BYTES_MAX
+from ostraka_server.flow.estimates import DecayingRate
 
 if TYPE_CHECKING:
     from ostraka_server.api.grpc.builtin.server import BuiltinServer
@@ -20,22 +20,20 @@ FREE_SHARE: Final = 8
 class ReadAhead:
     """The part of one stream's window that exceeds `AHEAD_BYTES_MAX`."""
 
-    __slots__ = ("_read_at", "_recent_bytes", "_server", "extra_bytes")
+    __slots__ = ("_read_bytes", "_server", "extra_bytes")
 
     def __init__(self, server: BuiltinServer) -> None:
         self.extra_bytes = 0
         self._server = server
-        self._recent_bytes = 0.0
-        self._read_at = server.clock.now()
+        self._read_bytes = DecayingRate(READ_AHEAD_S, server.clock.now())
 
     def count(self, size: int, *, granted_bytes: int) -> None:
         """Record that a message was read. The client has been allowed `granted_bytes` more, which cannot be revoked."""
         server = self._server
-        now = server.clock.now()
-        self._recent_bytes = self._recent_bytes * exp((self._read_at - now) / READ_AHEAD_S) + size
-        self._read_at = now
+        self._read_bytes.add(size, server.clock.now())
 
-        wanted = int(self._recent_bytes) if 2 * self._recent_bytes > AHEAD_BYTES_MAX else 0
+        recent_bytes = self._read_bytes.per_period
+        wanted = int(recent_bytes) if 2 * recent_bytes > AHEAD_BYTES_MAX else 0
         if wanted or self.extra_bytes:
             free = server.limits.calls_in_flight_bytes_max - server.read_ahead_bytes + self.extra_bytes
             self._resize(max(min(wanted, free // FREE_SHARE), granted_bytes - AHEAD_BYTES_MAX))

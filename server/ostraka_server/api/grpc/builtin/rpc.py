@@ -33,6 +33,9 @@ from ostraka_server.logging_setup import fields
 if TYPE_CHECKING:
     from ostraka_server.api.grpc.builtin.connection import Connection
 
+MESSAGE_COST: Final = 2
+"""The cost of a request on a stream, apart from its frames."""
+
 SMALL_BYTES: Final = 4096
 """The size up to which a response is copied into one frame."""
 
@@ -350,7 +353,8 @@ class Rpc(Metered):
 
     async def _read(self, *, is_only: bool) -> Any:
         if not is_only:
-            await self._connection.server.turns.share()  # A window can hold thousands of empty messages.
+            # A window can hold thousands of empty messages.
+            await self._connection.server.intake.enter(MESSAGE_COST)
         buffer = self._buffer
         if len(buffer) < PREFIX.size or len(buffer) < PREFIX.size + PREFIX.unpack_from(buffer)[1]:
             if not await self._receive_message(is_only=is_only):
@@ -442,7 +446,7 @@ class Rpc(Metered):
 
     async def _inflate_up_to(self, inflater: Inflater, size: float) -> None:
         while not inflater.is_done and len(inflater.output) < size:
-            await self._connection.server.turns.share(inflater.next_cost)
+            await self._connection.server.intake.enter(inflater.next_cost)
             inflater.step()
             self._check_size(len(inflater.output))
 

@@ -19,17 +19,19 @@ from ostraka.tls import MadeOfFiles
 from ostraka_server.api.capacity import OPERATOR_METHODS, SPARE_CONNECTIONS, ConnectionQuota
 from ostraka_server.api.grpc.builtin.connection import Connection
 from ostraka_server.api.grpc.builtin.guest import Guest
-from ostraka_server.api.grpc.builtin.turns import Turns
 from ostraka_server.api.grpc.builtin.wire import RpcFailure
 from ostraka_server.api.grpc.interceptor import Interceptor
 from ostraka_server.api.grpc.policy import AHEAD_BYTES_MAX, METADATA_BYTES_MAX, PING_INTERVAL_MIN_MS, Policy
 from ostraka_server.api.http2.protocol import Settings
 from ostraka_server.api.http2.sockets import configure
-from ostraka_server.calls.intake import Intake
 from ostraka_server.config import Address, Limits
+from ostraka_server.flow.budget import IterationBudget
 from ostraka_server.logging_setup import LogLimiter, fields
 from ostraka_server.tls import listening
 from ostraka_server.tls.certificates import Certificates
+
+ITERATION_COST_MAX: Final = 1024
+"""The cost of the input that all connections together may have in one iteration. `http2/protocol.py` defines costs."""
 
 ACCEPTS_MAX: Final = 32
 """The number of connections that a socket accepts in one iteration of the event loop.
@@ -82,7 +84,9 @@ class BuiltinServer:
             policy.ping_strikes_max,
         )
         self.loop = asyncio.get_running_loop()
-        self.turns, self.random, self.log_limiter = Turns(), Random(), LogLimiter(clock)
+        self.intake = IterationBudget(ITERATION_COST_MAX)
+        self.random = Random()
+        self.log_limiter = LogLimiter(clock)
         self.inflating = asyncio.Lock()
         """Held while a large compressed request is inflated."""
         self.reserved_bytes = 0
@@ -93,7 +97,7 @@ class BuiltinServer:
         self.unsent = services.unsent
         self.incomplete_requests = 0
         """The number of RPCs that wait for their only request."""
-        self.cancellations = Intake()
+        self.cancellations = IterationBudget()
         self.spare: dict[Connection, bool] = {}
         """The connections beyond the limit, oldest first, and whether each has called one of `OPERATOR_METHODS`."""
         self._quota = ConnectionQuota(limits.connections_allowed, files) if guest is None else guest.quota
@@ -187,7 +191,7 @@ class BuiltinServer:
             self.loop.add_reader(listener, self._accept, listener)
 
     def _accept(self, listener: socket.socket) -> None:
-        for _ in range(ACCEPTS_MAX if self.turns.backlog < ACCEPTS_MAX else 1):
+        for _ in range(ACCEPTS_MAX if self.intake.backlog < ACCEPTS_MAX else 1):
             try:
                 accepted, (host, port, *_) = listener.accept()
             except (BlockingIOError, ConnectionAbortedError):

@@ -1,4 +1,4 @@
-"""Tests how `Turns` divides the iterations of the event loop (invariant E2)."""
+"""Tests how an `IterationBudget` divides the iterations of the event loop among connections."""
 
 from __future__ import annotations
 
@@ -6,7 +6,9 @@ import asyncio
 from collections.abc import Iterable
 
 from ostraka.clock import next_turn
-from ostraka_server.api.grpc.builtin.turns import ITERATION_COST_MAX, MESSAGE_COST, TURN_COST_MAX, Turns
+from ostraka_server.api.grpc.builtin.rpc import MESSAGE_COST
+from ostraka_server.api.grpc.builtin.server import ITERATION_COST_MAX
+from ostraka_server.flow.budget import TURN_COST_MAX, IterationBudget
 from tests.rigs.clocks import VirtualClock, virtual_time
 
 TURNS_PER_ITERATION = ITERATION_COST_MAX // TURN_COST_MAX
@@ -25,24 +27,24 @@ class Source:
         return cost
 
 
-def requested(turns: Turns, costs: Iterable[int]) -> list[Source]:
+def requested(turns: IterationBudget, costs: Iterable[int]) -> list[Source]:
     sources = list(map(Source, costs))
     for each in sources:
-        turns.request(each)
+        turns.run_in_turns(each)
     return sources
 
 
 def test_a_lone_request_is_processed_immediately_and_needs_no_event_loop() -> None:
-    (source,) = requested(Turns(), [TURN_COST_MAX - 1])
+    (source,) = requested(IterationBudget(ITERATION_COST_MAX), [TURN_COST_MAX - 1])
     assert (source.left, source.turns) == (0, 1)
 
 
 @virtual_time
 async def test_a_busy_source_gets_one_turn_per_iteration_however_often_it_asks(clock: VirtualClock) -> None:
-    turns, source = Turns(), Source(3 * TURN_COST_MAX + 1)
+    turns, source = IterationBudget(ITERATION_COST_MAX), Source(3 * TURN_COST_MAX + 1)
     for iteration in range(1, 5):
         for _ in range(3 if source.left else 0):
-            turns.request(source)
+            turns.run_in_turns(source)
         assert source.turns == iteration
         await next_turn()
     assert (source.left, source.turns) == (0, 4)
@@ -50,7 +52,7 @@ async def test_a_busy_source_gets_one_turn_per_iteration_however_often_it_asks(c
 
 @virtual_time
 async def test_busy_sources_alternate_in_the_order_of_their_arrival(clock: VirtualClock) -> None:
-    sources = requested(Turns(), 3 * TURNS_PER_ITERATION * [10 * TURN_COST_MAX])
+    sources = requested(IterationBudget(ITERATION_COST_MAX), 3 * TURNS_PER_ITERATION * [10 * TURN_COST_MAX])
     for expected in (1, 0, 0), (2, 0, 0), (2, 1, 0), (2, 1, 1), (3, 1, 1), (3, 2, 1):
         assert [each.turns for each in sources] == [count for count in expected for _ in range(TURNS_PER_ITERATION)]
         await next_turn()
@@ -58,7 +60,7 @@ async def test_busy_sources_alternate_in_the_order_of_their_arrival(clock: Virtu
 
 @virtual_time
 async def test_a_turn_without_a_whole_frame_still_has_a_cost(clock: VirtualClock) -> None:
-    sources = requested(Turns(), (2 * ITERATION_COST_MAX + 1) * [0])
+    sources = requested(IterationBudget(ITERATION_COST_MAX), (2 * ITERATION_COST_MAX + 1) * [0])
     for expected in ITERATION_COST_MAX, 2 * ITERATION_COST_MAX, len(sources):
         assert sum(each.turns for each in sources) == expected
         await next_turn()
@@ -66,19 +68,19 @@ async def test_a_turn_without_a_whole_frame_still_has_a_cost(clock: VirtualClock
 
 @virtual_time
 async def test_tasks_share_the_limit_with_connections(clock: VirtualClock) -> None:
-    turns = Turns()
+    turns = IterationBudget(ITERATION_COST_MAX)
     for _ in range(ITERATION_COST_MAX // MESSAGE_COST):
-        await turns.share()
+        await turns.enter(MESSAGE_COST)
     (source,) = requested(turns, [1])
     assert source.turns == 0
-    await turns.share()
+    await turns.enter(MESSAGE_COST)
     assert source.turns == 1
 
 
 @virtual_time
 async def test_waiting_tasks_continue_according_to_their_cost(clock: VirtualClock) -> None:
-    turns, cost = Turns(), ITERATION_COST_MAX // 8
-    tasks, done = [asyncio.create_task(turns.share(cost)) for _ in range(24)], []
+    turns, cost = IterationBudget(ITERATION_COST_MAX), ITERATION_COST_MAX // 8
+    tasks, done = [asyncio.create_task(turns.enter(cost)) for _ in range(24)], []
     for _ in range(10):
         await next_turn()
         done.append(sum(each.done() for each in tasks))
@@ -87,9 +89,9 @@ async def test_waiting_tasks_continue_according_to_their_cost(clock: VirtualCloc
 
 @virtual_time
 async def test_a_cancelled_task_does_not_block_the_others(clock: VirtualClock) -> None:
-    turns = Turns()
+    turns = IterationBudget(ITERATION_COST_MAX)
     requested(turns, 8 * TURNS_PER_ITERATION * [TURN_COST_MAX])
-    cancelled, other = asyncio.create_task(turns.share()), asyncio.create_task(turns.share())
+    cancelled, other = asyncio.create_task(turns.enter(MESSAGE_COST)), asyncio.create_task(turns.enter(MESSAGE_COST))
     await next_turn()
     assert cancelled.cancel()
     await other

@@ -7,13 +7,13 @@ from functools import partial
 from unittest.mock import patch
 
 from ostraka.clock import next_turn
-from ostraka_server.calls.intake import Intake
+from ostraka_server.flow.budget import IterationBudget
 
 
 class Flood:
     """Streams that always have a frame of `calls` calls ready. `taken` lists the admitted streams of each iteration."""
 
-    def __init__(self, intake: Intake, streams: int, calls: int) -> None:
+    def __init__(self, intake: IterationBudget, streams: int, calls: int) -> None:
         self.taken: list[list[int]] = [[]]
         self._intake = intake
         self._calls = calls
@@ -36,7 +36,7 @@ class Flood:
 
 def flood(*, streams: int, calls: int, iterations: int) -> list[list[int]]:
     async def measure() -> list[list[int]]:
-        flood = Flood(Intake(100), streams, calls)
+        flood = Flood(IterationBudget(100), streams, calls)
         await flood.run(iterations)
         return flood.taken
 
@@ -60,7 +60,7 @@ def test_streams_are_admitted_in_round_robin_order() -> None:
 
 def test_cancelled_waiter_does_not_block_others() -> None:
     async def check() -> None:
-        intake = Intake(1)
+        intake = IterationBudget(1)
         await intake.enter(1)
         first, second = asyncio.create_task(intake.enter(1)), asyncio.create_task(intake.enter(1))
         await next_turn()
@@ -72,7 +72,7 @@ def test_cancelled_waiter_does_not_block_others() -> None:
 
 def test_callbacks_beyond_the_allowance_run_in_order_in_later_iterations() -> None:
     async def check() -> None:
-        intake, done = Intake(2), list[int]()
+        intake, done = IterationBudget(2), list[int]()
         for number in range(5):
             intake.run(partial(done.append, number))
         for count in (2, 4, 5):
@@ -84,7 +84,7 @@ def test_callbacks_beyond_the_allowance_run_in_order_in_later_iterations() -> No
 
 def test_a_call_within_the_allowance_schedules_no_callback() -> None:
     async def check() -> None:
-        intake = Intake(2)
+        intake = IterationBudget(2)
         with patch.object(asyncio.get_running_loop(), "call_soon") as call_soon:
             await intake.enter(1)
         call_soon.assert_not_called()

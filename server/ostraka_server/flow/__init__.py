@@ -1,0 +1,1 @@
+"""The building blocks of flow control. See `DESIGN.md`."""
