@@ -56,7 +56,7 @@ ROWS = {
     "wait": passes("rate_limit", "pacer"),
     "changes reserve": passes("pacer"),
     # These need no flush, but keep nothing alive.
-    "grant create_lease acquire proclaim register close": passes("leader"),
+    "grant create_lease acquire proclaim register close": passes("pacer", "leader"),
     # Data gains nothing from an urgent member. The transports leave that decision to the gateway.
     "put+renew": passes(*TRANSPORT) | dict.fromkeys((*NODE, "rate_limit", "leader"), DIVIDED),
     "put+release": passes(*TRANSPORT),
@@ -65,7 +65,9 @@ ROWS = {
     "age_leases lease_keys locks token_floor hold describe_shard export_leases "
     "restore_state restore_begin restore_import restore_finish restore_cancel restore_reset": {},
     # Clients may not send these. Between nodes, they bypass the gateway's limits (`Gateway.serve`).
-    "stage commit resolve outcome forget": {},
+    "stage commit forget": {},
+    # These release the claims of a transaction.
+    "resolve outcome": passes("pacer", "leader"),
 }
 TABLE = {name: row for names, row in ROWS.items() for name in names.split()}
 
@@ -130,8 +132,12 @@ async def full_node(clock, command):
 async def pacer(clock, command):
     with patch("tests.rigs.node.stepped.LIMITS", replace(LIMITS, calls_in_flight_max=100)):
         rig = leading(clock)
-    with patch.object(pacing.Pacer, "_has_space", lambda *_: False):
-        offer(rig, put())
+
+    # Reads, writes and cross-shard calls each have a window.
+    with patch.object(pacing, "WINDOW_BYTES_MIN", 1):
+        for filler in put(), COMMANDS["get"], COMMANDS["cross_shard_txns"]:
+            verdicts = [offer(rig, filler) for _ in range(pacing.RUNNING_CALLS_MIN + 1)]
+            assert verdicts[-1] == WAITS
         return offer(rig, command)
 
 
@@ -187,6 +193,15 @@ async def test_urgent_calls_are_bounded_and_displace_no_other_kind(clock, greedy
         admitted = [offer(rig, greedy) for _ in range(10)].count(PASSES)
         assert admitted == min(fitting, LIMITS.calls_in_flight_max)
         assert offer(rig, other) == offer(rig, put()) == PASSES
+
+
+@virtual_time
+async def test_coordination_has_a_bounded_window_and_does_not_displace_data(clock):
+    with patch("tests.rigs.node.stepped.LIMITS", replace(LIMITS, calls_in_flight_max=100)):
+        rig = leading(clock)
+    with patch.object(pacing, "WINDOW_BYTES_MIN", 5 * pacing.OPERATION_BYTES):
+        assert [offer(rig, COMMANDS["acquire"]) for _ in range(10)] == [PASSES] * 5 + [WAITS] * 5
+        assert offer(rig, put()) == PASSES
 
 
 @virtual_time

@@ -68,8 +68,8 @@ async def test_connections_take_turns_and_keep_their_order(clock: VirtualClock) 
     assert node.running == first[:WINDOW_CALLS]
 
     await node.complete(WINDOW_CALLS)
-    assert node.running[::2] == first[WINDOW_CALLS:][: WINDOW_CALLS // 2]
-    assert node.running[1::2] == second[: WINDOW_CALLS // 2]
+    assert node.running[:WINDOW_CALLS:2] == first[WINDOW_CALLS:][: WINDOW_CALLS // 2]
+    assert node.running[1:WINDOW_CALLS:2] == second[: WINDOW_CALLS // 2]
 
 
 @virtual_time

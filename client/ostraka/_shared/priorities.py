@@ -1,6 +1,6 @@
 """Declares the priority of each command, from which every limiter of the SDK and of a node derives its exemptions.
 
-A priority only selects another limit. It never removes one. The server's `commands/DESIGN.md` lists the limiters.
+A priority only selects another limit. It never removes one. `ARCHITECTURE.md` lists the limiters.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ class Priority(Flag):
     """The request is charged to its user's second rate allowance, which bulk traffic cannot use up."""
 
     COORDINATION = 2
-    """A leader proposes the write while it holds back writes of data."""
+    """The write does not queue behind data at a gateway, and a leader proposes it while it holds back data."""
 
     URGENT = 4 | UPKEEP | COORDINATION
     """The request also overtakes the calls that wait on a connection or a node, and is counted apart from them."""
@@ -46,6 +46,8 @@ PRIORITIES: Final[Mapping[str, Priority]] = {
     "wait": Priority.UPKEEP,
     # These need little memory in a shard. They keep nothing alive, so an overloaded node may reject them.
     **dict.fromkeys(("grant", "create_lease", "acquire", "proclaim", "register", "close"), Priority.COORDINATION),
+    # These end a transaction whose data is already in the log, and whose claims block reads and locks.
+    **dict.fromkeys(("resolve", "outcome"), Priority.COORDINATION),
 }
 """The priority of each command that has one, by the name of its field in `Command`."""
 

@@ -137,8 +137,8 @@ class Gateway:
         )
         self._renewals = UrgentCalls(limits, "renewals")
         self._urgent = UrgentCalls(limits, "releases and lookups of leases")
-        self._admitted: dict[Call, tuple[CallCounter, int, int]] = {}
-        """The calls in flight, each with its counter and the shard and bytes under which it is counted."""
+        self._admitted: dict[Call, tuple[CallCounter, int, int, Priority]] = {}
+        """The calls in flight, each with its counter, its counted shard and bytes, and its priority."""
         self._watches: dict[Call, None] = {}
         self._parked: dict[int, DeadlineQueue[None]] = {}
         self._is_retry_scheduled = False
@@ -390,7 +390,7 @@ class Gateway:
         if limit is not None:
             return errors.overloaded(f"node {self._node}'s {limit}")
 
-        self._admitted[call] = counter, shard, size_bytes
+        self._admitted[call] = counter, shard, size_bytes, priority
         counter.admit(shard, size_bytes, call.size)
         self._idle.clear()
         return None
@@ -412,7 +412,7 @@ class Gateway:
         if call.is_long_poll:
             self._watches.pop(call, None)
         elif (counted := self._admitted.pop(call, None)) is not None:
-            counter, shard, size_bytes = counted
+            counter, shard, size_bytes, _ = counted
             counter.release(shard, size_bytes, call.size)
             self._pacer.leave(call, has_succeeded=not reply.HasField("error"))
             if not self._admitted:
@@ -425,9 +425,12 @@ class Gateway:
 
     def _pace(self, call: Call, target: Target) -> None:
         """Dispatch a call now or in its turn. Urgent calls, long polls and the node's own calls never wait."""
-        counted = self._admitted.get(call)
-        if counted is None or counted[0] is not self._admission or self._pacer.enter(call, counted[1]):
-            self._dispatch(call, target)
+        if call in self._admitted:
+            counter, shard, _, priority = self._admitted[call]
+            is_paced = counter is self._admission
+            if is_paced and not self._pacer.enter(call, shard, is_coordination=priority is Priority.COORDINATION):
+                return
+        self._dispatch(call, target)
 
     def _start(self, call: Call) -> None:
         now = self._clock.now()

@@ -6,6 +6,7 @@ Rule 2. Connections take turns by the cost of their calls (fair queueing). The c
 Rule 3. A connection's backlog leaves space for the calls of other connections. Beyond that, its calls are rejected.
 Rule 4. A waiting call has had no effect. It is rejected once it has too little time left to complete.
 Rule 5. Urgent calls (`Priority.URGENT`) never enter the pacer.
+Rule 6. Calls with `Priority.COORDINATION` have their own pipelines, because a leader may be holding back the data.
 """
 
 from __future__ import annotations
@@ -104,7 +105,7 @@ class Pacer:
         self._wait_s = wait_ms_max / 1000
         self._round_trip_s = round_trip_s
         self._start = start
-        self._pipelines: dict[tuple[int, bool, bool, bool], _Pipeline] = {}
+        self._pipelines: dict[tuple[int, bool, bool, bool, bool], _Pipeline] = {}
         self._busy: dict[_Pipeline, None] = {}
         """The pipelines that have running calls."""
         self._running: dict[Call, tuple[_Pipeline, int]] = {}
@@ -123,10 +124,10 @@ class Pacer:
         """The fraction of the windows that is in use. Calls begin to wait at about 1."""
         return self._running_cost / (WINDOW_BYTES_MIN + sum(map(self._earned_window, self._busy)))
 
-    def enter(self, call: Call, shard: int) -> bool:
+    def enter(self, call: Call, shard: int, *, is_coordination: bool = False) -> bool:
         """Return True if an admitted call may run now. Otherwise the pacer starts or rejects it."""
         # If forwarded calls waited behind a node's own, two nodes that forward to each other could deadlock.
-        key = shard, call.is_read, call.forwarded, call.is_relayed
+        key = shard, call.is_read, is_coordination, call.forwarded, call.is_relayed
         if (pipeline := self._pipelines.get(key)) is None:
             self._forget_idle()
             pipeline = self._pipelines[key] = _Pipeline(shard, DecayingRate(AVERAGE_S, self._clock.now()))
