@@ -32,6 +32,7 @@ Result = TypeVar("Result")
 
 SPLIT_KEY = "m"
 """The first key of Ostraka's second shard."""
+BASELINE = "baseline"
 CLIENT = "client"
 PROGRAMS = ("n1", "n2", "n3", "n4", CLIENT)
 
@@ -209,6 +210,12 @@ class Ostraka(Cluster):
         return asyncio.run(run())  # The blocking client's background thread would not be at a site.
 
 
+class Baseline(Ostraka):
+    """Another version of Ostraka, next to this one."""
+
+    _base_port = 7600
+
+
 class Etcd(Cluster):
     """etcd, which is administered through its JSON gateway."""
 
@@ -305,6 +312,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     add("--congestion-control", default=default_congestion_control(), help="such as cubic (default: %(default)s)")
     add("--mtu", type=count, default=MTU, help="the maximum size of a packet (default: %(default)s)")
     add("--no-etcd", action="store_true", help="measure only Ostraka")
+    add("--baseline", metavar="PATH", help="also measure a cluster of this checkout or wheel, in the same rounds")
     add("--other", metavar="PATH", help="a checkout or a wheel of another version of Ostraka")
     add("--other-runs", nargs="+", choices=PROGRAMS, help="the programs that use the other version (default: all)")
 
@@ -326,6 +334,7 @@ def running(link: Link, options: argparse.Namespace, *flags: str) -> Iterator[di
     paths = {}
     if options.other:
         paths = dict.fromkeys(options.other_runs or PROGRAMS, clusters.python_path(Path(options.other)))
+    baseline_paths = dict.fromkeys(PROGRAMS, clusters.python_path(Path(options.baseline))) if options.baseline else {}
 
     clusters.BUILD.mkdir(exist_ok=True)
     with (
@@ -334,11 +343,16 @@ def running(link: Link, options: argparse.Namespace, *flags: str) -> Iterator[di
         closing(Launcher(Path(directory))) as launcher,
     ):
         bed = Bed(network, launcher, Path(directory), paths)
-        started: list[Cluster] = [Ostraka(bed, flags)]
+        sides: dict[str, Cluster] = {OSTRAKA: Ostraka(bed, flags)}
         if etcd:
-            started.append(Etcd(bed, etcd))
-        for cluster in started:
+            sides[ETCD] = Etcd(bed, etcd)
+        if baseline_paths:
+            baseline_bed = Bed(network, launcher, Path(directory, BASELINE), baseline_paths)
+            baseline_bed.directory.mkdir()
+            sides[BASELINE] = Baseline(baseline_bed, flags)
+
+        for cluster in sides.values():
             cluster.start()
-        for cluster in started:
+        for cluster in sides.values():
             cluster.lead_at_home()
-        yield {cluster.name: cluster for cluster in started}
+        yield sides
