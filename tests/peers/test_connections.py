@@ -196,6 +196,10 @@ class StuckTransport(asyncio.Transport):
     def __init__(self) -> None:
         super().__init__()
         self.waiting = 0
+        self.is_aborted = False
+
+    def abort(self) -> None:
+        self.is_aborted = True
 
     def get_write_buffer_size(self) -> int:
         return self.waiting
@@ -208,15 +212,15 @@ class StuckTransport(asyncio.Transport):
 
 
 @on_loop
-async def test_messages_to_a_peer_that_does_not_read_are_dropped_to_bound_memory() -> None:
+async def test_the_connection_to_a_peer_that_does_not_read_is_closed_to_bound_memory() -> None:
     stuck = StuckTransport()
     link = connection.Outgoing(Peers(Handler("n1"), no_requests, {}, CLOCK), "n2", HERE)
     link.connection_made(stuck)
     frame = bytes(10 << 20)
     taken = [link.write(frame) for _ in range(20)]
     assert taken == sorted(taken, reverse=True)
-    assert not taken[-1]
-    assert stuck.waiting == link.unsent_bytes <= connection.UNSENT_BYTES_MAX + len(frame)
+    assert stuck.is_aborted and not taken[-1]
+    assert stuck.waiting == link.buffered_bytes <= connection.UNSENT_BYTES_MAX + len(frame)
 
 
 @on_loop

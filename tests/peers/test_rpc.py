@@ -23,14 +23,12 @@ class Buffer:
 
     def __init__(self) -> None:
         self.unsent_bytes = 0
-        self.is_full = self.is_closed = False
+        self.lanes: list[int] = []
         self.frames: list[Frame] = []
 
-    def write(self, frame: bytes) -> bool:
-        if not self.is_full:
-            self.frames += FrameReader().feed(frame)
-            self.unsent_bytes += len(frame)
-        return not self.is_full
+    def write(self, frame: bytes) -> None:
+        self.frames += FrameReader().feed(frame)
+        self.unsent_bytes += len(frame)
 
     @property
     def has_queued_requests(self) -> bool:
@@ -39,8 +37,9 @@ class Buffer:
     def send_requests(self, frame: Frame, size: int) -> None:
         self.write(encode(frame))
 
-    def close(self) -> None:
-        self.is_closed = True
+    def send_responses(self, lane: int, frame: Frame, size: int) -> None:
+        self.lanes.append(lane)
+        self.write(encode(frame))
 
     def take(self) -> list[Frame]:
         frames, self.frames, self.unsent_bytes = self.frames, [], 0
@@ -67,6 +66,7 @@ class Connection:
         await turns()
         for frame in self.there.take():
             self.server.receive(frame)
+        self.client.flush_soon()
         await turns()
         for frame in self.back.take():
             self.client.receive(frame)
@@ -145,17 +145,7 @@ async def test_a_slow_reader_gets_errors_for_reads_and_all_results_of_writes(clo
     connection.served[1].respond(Reply(get={}))
     await connection.exchange()
     assert (write, read[0].error.detail.reason) == ([DONE], Reason.OVERLOADED)
-
-
-@virtual_time
-async def test_a_response_that_cannot_be_written_closes_the_connection(clock: VirtualClock) -> None:
-    connection = Connection(clock)
-    connection.send(put())
-    await connection.exchange()
-    connection.back.is_full = True
-    connection.served[0].respond(DONE)
-    await turns()
-    assert connection.back.is_closed
+    assert connection.back.lanes == [rpc.OVERTAKING_RESPONSES, rpc.RESPONSES]
 
 
 def test_a_request_or_response_that_exceeds_a_frame_fails_immediately(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -11,8 +11,9 @@ import pytest
 
 from ostraka_server.peers import send_queue
 from ostraka_server.peers.frames import FrameReader, MalformedFrame
-from ostraka_server.peers.send_queue import BACKLOG_BYTES_MIN, BACKLOG_S, REQUESTS, Reassembler, SendQueue
-from ostraka_server.peers.sockets import unsent_in_kernel
+from ostraka_server.peers.kernel_window import BACKLOG_BYTES_MIN, KernelWindow, unsent_in_kernel
+from ostraka_server.peers.send_queue import REQUESTS, Reassembler, SendQueue
+from ostraka_server.peers.send_window import QUEUE_S
 from ostraka_server.wire.replica_pb2 import Fragment, Frame
 from tests.rigs.clocks import ManualClock
 
@@ -20,14 +21,14 @@ RATE = 2_000_000
 
 
 class Link:
-    """A queue in front of a socket that sends `RATE` bytes per second."""
+    """A queue in front of a socket that sends `RATE` bytes per second to a peer that acknowledges nothing."""
 
     def __init__(self, *, may_fragment=True):
         self.written_bytes = self.untransmitted_bytes = self.backlog_max = 0
-        self.is_full = self.is_closed = False
+        self.is_full = False
         self.frames = []
         self.clock = ManualClock()
-        self.queue = SendQueue(self, self.clock, itertools.count(1).__next__)
+        self.queue = SendQueue(KernelWindow(self, self.clock), self.clock, itertools.count(1).__next__)
         self.queue.may_fragment = may_fragment
 
     def write(self, frame):
@@ -37,9 +38,6 @@ class Link:
             self.untransmitted_bytes += len(frame)
             self.backlog_max = max(self.backlog_max, self.untransmitted_bytes)
         return not self.is_full
-
-    def close(self):
-        self.is_closed = True
 
     def send(self, lane, *messages):
         for message in messages:
@@ -62,7 +60,7 @@ def test_a_large_message_fills_the_link_with_a_short_backlog():
     link.send(1, bytes(RATE))
     link.run(1.02)
     assert (link.received(), link.untransmitted_bytes, link.queue.queued_bytes) == ([bytes(RATE)], 0, 0)
-    assert link.backlog_max < 1.3 * BACKLOG_S * RATE
+    assert link.backlog_max < 1.3 * QUEUE_S * RATE
 
 
 def test_long_iterations_of_the_event_loop_do_not_throttle_the_link():
@@ -111,11 +109,11 @@ def test_the_longest_lane_is_dropped_except_for_requests_and_a_frame_that_has_be
     assert link.received() == [b"b", b"a" * 100_000, b"c" * 400_000]
 
 
-def test_a_frame_that_cannot_be_written_closes_the_connection():
+def test_a_frame_that_cannot_be_written_empties_the_queue():
     link = Link()
     link.is_full = True
-    link.send(REQUESTS, b"a")
-    assert (link.is_closed, link.queue.queued_bytes) == (True, 0)
+    link.send(REQUESTS, b"a", b"b")
+    assert link.queue.queued_bytes == 0
 
 
 @pytest.mark.parametrize("limit", ["UNFINISHED_BYTES_MAX", "UNFINISHED_LANES_MAX"])

@@ -2,7 +2,7 @@
 
 The node that connects sends a Hello, and repeats it whenever its contents change. If that node supports feature level
 10, the other node responds with its own Hello, a rejection, or both. Older releases neither send nor read a response.
-After that, the opposite direction carries only the responses to requests (`rpc.py`).
+After that, the opposite direction carries only responses (`rpc.py`) and flow control (`send_window.py`).
 """
 
 from __future__ import annotations
@@ -23,14 +23,15 @@ from ostraka_server.membership.directory import NodeRecord
 from ostraka_server.paxos.formation import PeerRejected
 from ostraka_server.peers.admission.hellos import printable
 from ostraka_server.peers.frames import FrameReader, MalformedFrame, encode, other_protocol
+from ostraka_server.peers.kernel_window import KernelWindow, unsent_in_kernel
 from ostraka_server.peers.rpc import RpcClient, RpcServer, Serve, ServeUnary
 from ostraka_server.peers.send_queue import REQUESTS, Reassembler, SendQueue
-from ostraka_server.peers.sockets import unsent_in_kernel
+from ostraka_server.peers.send_window import SendWindow
 from ostraka_server.tls.certificates import names_in
 from ostraka_server.wire.replica_pb2 import Frame, Hello, Report
 
 UNSENT_BYTES_MAX = 64 << 20
-"""The limit for the bytes that wait for a slow peer. Further frames are dropped, and consensus sends them again."""
+"""The limit for the bytes that wait for a peer and cannot be dropped. Above it, the connection is closed."""
 
 CLOSING_S = 2.0
 """How long a connection that is no longer accepted stays open, so that the last responses on it can arrive."""
@@ -109,6 +110,9 @@ class _Connection(asyncio.Protocol, ABC):
         """The node at the other end, once its Hello has been accepted."""
         self._owner = owner
         self._reader = FrameReader()
+        self._reassembler = Reassembler()
+        self._window: SendWindow | None = None
+        """It exists once the peer is known to acknowledge marks."""
         self._transport: asyncio.Transport | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -133,13 +137,25 @@ class _Connection(asyncio.Protocol, ABC):
     def _reject(self, why: str) -> None:
         """Report why this node does not accept the connection."""
 
+    def _receive_flow_control(self, frame: Frame) -> None:
+        if frame.HasField("mark"):
+            self.write(encode(Frame(acknowledged=frame.mark)))
+            if self._window is not None:
+                self._window.peer_position = frame.mark
+        elif frame.HasField("acknowledged") and self._window is not None:
+            self._window.acknowledge(frame.acknowledged)
+
     @property
-    def unsent_bytes(self) -> int:
+    def buffered_bytes(self) -> int:
+        """The bytes that were written, and that the kernel has not taken yet."""
         return 0 if self._transport is None else self._transport.get_write_buffer_size()
 
     def write(self, frame: bytes) -> bool:
-        """Write a frame. Return False if it was dropped, because the connection has ended or the peer does not read."""
-        if self._transport is None or self._transport.is_closing() or self.unsent_bytes > UNSENT_BYTES_MAX:
+        """Write a frame. Return False if it was lost, which happens only together with the connection."""
+        if self._transport is None or self._transport.is_closing():
+            return False
+        if self._transport.get_write_buffer_size() > UNSENT_BYTES_MAX:
+            self.close()
             return False
         self._transport.write(frame)
         self.written_bytes += len(frame)
@@ -201,7 +217,9 @@ class Outgoing(_Dialed):
         self.rpc = RpcClient(node, self, owner.clock)
         self._node = node
         self._address = address
-        self.queue = SendQueue(self, owner.clock, partial(owner.handler.sequence, node))
+        self.queue = SendQueue(
+            KernelWindow(self, owner.clock), owner.clock, partial(owner.handler.sequence, node), self.rpc.flush_soon
+        )
 
     def connection_lost(self, error: Exception | None) -> None:
         super().connection_lost(error)
@@ -211,18 +229,14 @@ class Outgoing(_Dialed):
     def untransmitted_bytes(self) -> int:
         if self._transport is None or self._transport.is_closing():
             return 0
-        return self.unsent_bytes + unsent_in_kernel(self._transport)
+        return self.buffered_bytes + unsent_in_kernel(self._transport)
 
     @property
     def has_queued_requests(self) -> bool:
         return REQUESTS in self.queue.lanes
 
     def send_requests(self, frame: Frame, size: int) -> None:
-        if not self.queue.may_bypass(size):
-            self.queue.add(REQUESTS, frame)
-            self.queue.flush()
-        elif not self.write(encode(frame)):
-            self.close()
+        self.queue.send(REQUESTS, frame, size)
 
     def say_hello(self) -> None:
         frame = Frame(hello=self._owner.handler.hello())
@@ -230,10 +244,15 @@ class Outgoing(_Dialed):
         self.write(encode(frame))
 
     def _receive(self, frame: Frame) -> None:
-        if frame.HasField("hello") or frame.rejection:
+        if frame.responses:
+            self.rpc.receive(frame)
+        elif frame.HasField("fragment"):
+            if (whole := self._reassembler.add(frame.fragment)) is not None:
+                self.rpc.receive(whole)
+        elif frame.HasField("hello") or frame.rejection:
             self._receive_response(frame)
         else:
-            self.rpc.receive(frame)
+            self._receive_flow_control(frame)
 
     def _receive_response(self, frame: Frame) -> None:
         handler, rejection, peer = self._owner.handler, printable(frame.rejection), None
@@ -247,6 +266,9 @@ class Outgoing(_Dialed):
             raise PeerRejected(rejection or f"the node at this address is not the admitted node {self._node}")
         self.peer = peer
         self.queue.may_fragment = frame.hello.feature_level >= Level.FRAGMENTS
+        if frame.hello.feature_level >= Level.ACKNOWLEDGED_BYTES and self._window is None:
+            self._window = SendWindow(self.write, self._owner.clock)
+            self.queue.window = self._window
         handler.on_connected(self._node, self._address)
 
 
@@ -257,7 +279,8 @@ class Incoming(_Connection):
         super().__init__(owner)
         self.sends_reports = False
         self._rpc = RpcServer(owner.serve, self, owner.serve_unary)
-        self._reassembler = Reassembler()
+        self._queue: SendQueue | None = None
+        """Responses to a release before 0.7 need no queue, because nothing else travels in their direction."""
         self._is_closing = self._is_dismissed = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -268,6 +291,20 @@ class Incoming(_Connection):
         self._transport = None
         self._owner.incoming.pop(self, None)
         self._rpc.close()
+        if self._queue is not None:
+            self._queue.clear()
+
+    @property
+    def unsent_bytes(self) -> int:
+        return self.buffered_bytes if self._queue is None else self._queue.queued_bytes
+
+    def send_responses(self, lane: int, frame: Frame, size: int) -> None:
+        if self._queue is None:
+            self.write(encode(frame))
+        elif self._queue.queued_bytes > UNSENT_BYTES_MAX:
+            self.close()
+        else:
+            self._queue.send(lane, frame, size)
 
     def dismiss(self) -> None:
         """Stop accepting the peer, and send it the directory that says why. Its requests in flight may still finish."""
@@ -286,6 +323,7 @@ class Incoming(_Connection):
         if self._is_closing:
             if self._is_dismissed:
                 self._rpc.receive(frame)
+                self._receive_flow_control(frame)
             return
         if self.peer is None:
             raise MalformedFrame("the peer sent messages before a hello: check that it is an Ostraka node")
@@ -296,8 +334,10 @@ class Incoming(_Connection):
                 self._owner.handler.on_sequence(self.peer, frame.sequence)
             for listener in self._owner.report_listeners:
                 listener(self.peer, frame.report)
-        else:
+        elif frame.requests or frame.cancellations:
             self._rpc.receive(frame)
+        else:
+            self._receive_flow_control(frame)
 
     def _receive_hello(self, hello: Hello) -> None:
         handler = self._owner.handler
@@ -323,6 +363,10 @@ class Incoming(_Connection):
             self.peer, self.sends_reports = peer, hello.sends_reports
             if expects_response:
                 self.write(encode(Frame(hello=handler.hello())))
+                if hello.feature_level >= Level.ACKNOWLEDGED_BYTES:
+                    self._window = SendWindow(self.write, self._owner.clock)
+                    self._queue = SendQueue(self._window, self._owner.clock)
+                    self._queue.may_fragment = True
 
     def _accept(self, hello: Hello) -> NodeRecord:
         handler = self._owner.handler

@@ -120,9 +120,11 @@ class Peers:
 
     @property
     def unsent_bytes(self) -> dict[str, int]:
-        """The bytes that wait to be sent, by node. They include those in the kernel's buffer."""
-        links = ((node, self._links.get(node)) for node in self._addresses)
-        return {node: link.queue.queued_bytes + link.untransmitted_bytes if link else 0 for node, link in links}
+        """The bytes that wait for the link to each node, on both connections."""
+        unsent = {node: sum(incoming.unsent_bytes for incoming in self._from(node)) for node in self._addresses}
+        for node in unsent.keys() & self._links.keys():
+            unsent[node] += self._links[node].queue.backlog_bytes
+        return unsent
 
     def say_hello(self) -> None:
         """Send a new handshake message to every connected node, because its contents have changed."""
@@ -143,7 +145,12 @@ class Peers:
             return ()
 
         queue = link.queue
-        if any(lanes) and not queue.may_bypass(sum(map(len, messages))):
+        if not any(lanes):
+            write = link.write
+        elif queue.may_bypass(sum(map(len, messages))):
+            write = queue.window.write
+        else:
+            write = link.write
             for message, lane in zip(messages, lanes, strict=True):
                 if lane is not None:
                     queue.add(lane, Frame(messages=(message,)))
@@ -152,7 +159,7 @@ class Peers:
             messages = [message for message, lane in zip(messages, lanes, strict=True) if lane is None]
 
         for batch in batches_by_size(messages, len, MESSAGES_BYTES_MAX) if len(messages) > 1 else (messages,):
-            if batch and not link.write(encode(Frame(messages=batch, sequence=self.handler.sequence(node)))):
+            if batch and not write(encode(Frame(messages=batch, sequence=self.handler.sequence(node)))):
                 self.frames_dropped += 1
         return queue.lanes
 

@@ -6,7 +6,7 @@ Rule 2. A request is written once. It is reported as definitely not applied only
 Rule 3. Nothing is dropped silently. A request waits in a queue, and a response is sent, replaced by an error, or lost
 together with the connection.
 Rule 4. Requests share the connection with the groups, as one lane of `send_queue.py`, which holds one frame of them at
-a time. Responses travel in the direction that carries no consensus messages.
+a time. Responses travel in the opposite direction, where those to writes overtake a backlog of rows.
 Rule 5. Everything that is queued during one iteration of the event loop shares a frame, up to `BATCH_BYTES_MAX`.
 
 A request is a command for a shard, or a unary RPC (`unary.py`). The rules apply to both.
@@ -30,8 +30,8 @@ from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
 from ostraka_server.calls.conditions import Condition, carries_rows
 from ostraka_server.gateway.shard_client import Cancel, OnReply
-from ostraka_server.peers.frames import FRAME_BYTES_MAX, MalformedFrame, encode
-from ostraka_server.wire.replica_pb2 import Frame, Request, Unary
+from ostraka_server.peers.frames import FRAME_BYTES_MAX, MalformedFrame
+from ostraka_server.wire.replica_pb2 import Frame, Request, Response, Unary
 
 BATCH_BYTES_MAX = 256 << 10
 """A frame is closed once its commands or replies have reached this size."""
@@ -39,8 +39,9 @@ BATCH_BYTES_MAX = 256 << 10
 PAYLOAD_BYTES_MAX = FRAME_BYTES_MAX // 2
 """The largest command or reply. Only limits far above their defaults allow a larger one."""
 
-BACKLOG_RETRY_S = 0.002
-"""How often the queue checks whether the previous frame has been written."""
+RESPONSES = 1
+OVERTAKING_RESPONSES = 2
+"""The lanes of the responses."""
 
 UNSENT_READ_BYTES_MAX = 32 << 20
 """While this many bytes wait for a peer that reads slowly, the results of its reads are replaced by errors."""
@@ -62,19 +63,21 @@ class RequestStream(Protocol):
 
     @property
     def has_queued_requests(self) -> bool:
-        """Whether an earlier frame of requests is waiting for the link."""
+        """Whether an earlier frame of requests is waiting for the link. `RpcClient.flush_soon` is called afterwards."""
 
     def send_requests(self, frame: Frame, size: int) -> None:
         """Write or queue a frame of about `size` bytes. It is lost only together with the connection."""
 
 
-class Stream(Protocol):
+class ResponseStream(Protocol):
     """The writing side of a connection that a peer opened."""
 
     @property
-    def unsent_bytes(self) -> int: ...
-    def write(self, frame: bytes) -> bool: ...
-    def close(self) -> None: ...
+    def unsent_bytes(self) -> int:
+        """The size of the responses that wait in this process."""
+
+    def send_responses(self, lane: int, frame: Frame, size: int) -> None:
+        """Write or queue a frame of about `size` bytes. It is lost only together with the connection."""
 
 
 class RpcClient:
@@ -100,7 +103,7 @@ class RpcClient:
             asyncio.get_running_loop().call_soon(self._deliver, self._last_id, _too_large("request"))
         else:
             self._unsent[self._last_id] = call, relay
-            self._flush_soon()
+            self.flush_soon()
         return partial(self._cancel, self._last_id)
 
     async def call(self, unary: Unary, deadline: float) -> bytes:
@@ -114,7 +117,7 @@ class RpcClient:
         future = self._unary[id_] = asyncio.get_running_loop().create_future()
         self._pending[id_] = partial(self._finish_unary, id_)
         self._unsent[id_] = _UnaryCall(unary, deadline), False
-        self._flush_soon()
+        self.flush_soon()
         try:
             result: bytes | Reply = await future
         finally:
@@ -159,19 +162,17 @@ class RpcClient:
         was_sent = self._unsent.pop(id_, None) is None
         if self._pending.pop(id_, None) is not None and was_sent:
             self._cancellations.append(id_)
-            self._flush_soon()
+            self.flush_soon()
         return was_sent
 
-    def _flush_soon(self) -> None:
+    def flush_soon(self) -> None:
+        """Send the queued requests in the next iteration, as far as the link has room."""
         if not self._is_flush_scheduled:
             self._is_flush_scheduled = True
             asyncio.get_running_loop().call_soon(self._flush)
 
     def _flush(self) -> None:
-        while self._unsent or self._cancellations:
-            if self._stream.has_queued_requests:
-                self._clock.call_at(self._clock.now() + BACKLOG_RETRY_S, self._flush)
-                return
+        while (self._unsent or self._cancellations) and not self._stream.has_queued_requests:
             self._send_frame()
         self._is_flush_scheduled = False
 
@@ -197,7 +198,7 @@ class RpcClient:
 class RpcServer:
     """Serves the requests on a connection that a peer opened."""
 
-    def __init__(self, serve: Serve, stream: Stream, serve_unary: ServeUnary | None = None) -> None:
+    def __init__(self, serve: Serve, stream: ResponseStream, serve_unary: ServeUnary | None = None) -> None:
         """Create the server. Without `serve_unary`, a unary RPC is rejected like an empty command."""
         self._serve = serve
         self._serve_unary = serve_unary
@@ -244,6 +245,9 @@ class RpcServer:
                 data = _too_large("response").SerializeToString()
             elif self._stream.unsent_bytes > UNSENT_READ_BYTES_MAX:
                 data = errors.overloaded("the buffer for responses to the forwarding node").SerializeToString()
+        elif self._stream.unsent_bytes:  # The response to a renewal must not wait behind seconds of rows.
+            frame = Frame(responses=[Response(id=id_, reply=data)])
+            return self._stream.send_responses(OVERTAKING_RESPONSES, frame, len(data))
         self._batch.responses.add(id=id_, reply=data)
         self._on_added(len(data))
 
@@ -272,9 +276,10 @@ class RpcServer:
             self._flush()
 
     def _flush(self) -> None:
-        batch, self._batch, self._batch_bytes = self._batch, Frame(), 0
-        if batch.responses and not self._stream.write(encode(batch)):
-            self._stream.close()  # The peer has stopped reading.
+        if self._batch.responses:
+            self._stream.send_responses(RESPONSES, self._batch, self._batch_bytes)
+            self._batch = Frame()
+            self._batch_bytes = 0
 
 
 def _too_large(what: str) -> Reply:

@@ -3,7 +3,7 @@
 Bytes that have reached the socket cannot be overtaken, so bulk data waits here instead, in *lanes*. Small messages have
 no lane, and are written immediately.
 
-Rule 1. Bulk data is written only while the socket holds less unsent data than it has recently sent in `BACKLOG_S`.
+Rule 1. Bulk data is written only while the connection's window has room.
 Rule 2. Each lane keeps its order, and the lanes share the bandwidth equally.
 Rule 3. A frame that exceeds its lane's share is written in fragments, if the peer's release can reassemble them.
 Rule 4. Above `QUEUED_BYTES_MAX`, the longest lane of replica messages is dropped. Consensus repairs that.
@@ -14,47 +14,49 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
-from math import exp, inf
+from math import inf
 from typing import Protocol
 
 from ostraka.clock import Clock
+from ostraka_server.flow.fair_queue import FairQueue
 from ostraka_server.peers.frames import FRAME_BYTES_MAX, MalformedFrame, encode, parse, seal
 from ostraka_server.wire.replica_pb2 import Fragment, Frame
-
-BACKLOG_S = 0.05
-"""The time for which a heartbeat waits behind bulk data in the socket."""
-
-BACKLOG_BYTES_MIN = 32 << 10
-"""The socket may always hold this much, so that an idle connection can discover its rate."""
 
 SHARE_BYTES_MIN = 8 << 10
 """A lane writes at least this much in its turn, because each frame has a fixed cost."""
 
 QUEUED_BYTES_MAX = 64 << 20
 
-POLL_S_MIN = 0.001
-POLL_S_MAX = 0.016
-"""The range of the intervals at which a full socket is checked. The event loop reports only a full kernel buffer."""
-
 REQUESTS = 0
-"""The lane of `rpc.py`, which is never dropped."""
+"""The lane of the requests of `rpc.py`, which is never dropped."""
 
 UNFINISHED_LANES_MAX = 4096
 UNFINISHED_BYTES_MAX = QUEUED_BYTES_MAX + 2 * FRAME_BYTES_MAX
 """The limits for the frames of which a receiver has only some fragments. No correct sender reaches them."""
 
 
-class Wire(Protocol):
-    """The writing side of a connection."""
-
-    written_bytes: int
+class Window(Protocol):
+    """Decides how much bulk data may be on its way to the peer: a `SendWindow`, or a `KernelWindow` before 0.7."""
 
     @property
-    def untransmitted_bytes(self) -> int:
-        """The bytes that were written and have not left this machine."""
+    def turn_bytes(self) -> int:
+        """The bytes that all lanes together should write before they ask `has_room` again."""
 
-    def write(self, frame: bytes) -> bool: ...
-    def close(self) -> None: ...
+    @property
+    def backlog_bytes(self) -> int:
+        """The bytes that were written, and are queued somewhere on their way."""
+
+    def fits(self, size: int) -> bool:
+        """Return whether this many bytes can be written in one piece."""
+
+    def has_room(self) -> bool:
+        """Return whether a lane may take its turn."""
+
+    def write(self, frame: bytes) -> bool:
+        """Write a frame, and count it. Return False if the connection has ended."""
+
+    def wait(self, on_room: Callable[[], None]) -> None:
+        """Call `on_room` once, when a window that has no room may have some again."""
 
 
 @dataclass(slots=True)
@@ -69,23 +71,33 @@ class _Lane:
 class SendQueue:
     """The bulk data that waits for one connection."""
 
-    def __init__(self, wire: Wire, clock: Clock, sequence: Callable[[], int]) -> None:
-        """Create the queue. `sequence` returns the log's sequence number, which must not decrease on the wire."""
+    def __init__(
+        self,
+        window: Window,
+        clock: Clock,
+        sequence: Callable[[], int] = lambda: 0,
+        on_requests_sent: Callable[[], None] = lambda: None,
+    ) -> None:
+        """Create the queue.
+
+        `sequence` returns the log's sequence number, which must not decrease on the wire. `on_requests_sent` is called
+        whenever the lane `REQUESTS` has become empty.
+        """
+        self.window = window
         self.may_fragment = False
         self.queued_bytes = 0
-        self._wire = wire
         self._clock = clock
         self._sequence = sequence
-        self._lanes: dict[int, _Lane] = {}  # In the order of their turns.
+        self._on_requests_sent = on_requests_sent
+        self._lanes: dict[int, _Lane] = {}
+        self._turns = FairQueue[int]()
+        """The next turn of each lane. A short turn, such as one small entry, precedes the full turns of busy lanes."""
         self._emptied_at: dict[int, float] = {}
-        self._measured_at = -inf
-        self._transmitted_bytes = 0
-        self._recent_bytes = 0.0
-        self._end = 0
-        """The value up to which `Wire.written_bytes` may grow without another measurement."""
-        self._is_waiting = False
-        self._has_timer = False
-        self._poll_s = POLL_S_MIN
+
+    @property
+    def backlog_bytes(self) -> int:
+        """The bytes that wait for the link, here or on their way."""
+        return self.queued_bytes + self.window.backlog_bytes
 
     @property
     def lanes(self) -> Collection[int]:
@@ -97,12 +109,16 @@ class SendQueue:
         return self._clock.now() if lane in self._lanes else self._emptied_at.get(lane, -inf)
 
     def may_bypass(self, size: int) -> bool:
-        """Return whether this many bytes can be written directly, because nothing waits and the socket has room."""
-        if self._lanes:
-            return False
-        if self._wire.written_bytes + size <= self._end and self._clock.now() < self._measured_at + BACKLOG_S:
-            return True
-        return size <= self._measure_room()
+        """Return whether this many bytes can be written to the window directly, because nothing waits and they fit."""
+        return not self._lanes and self.window.fits(size)
+
+    def send(self, lane: int, frame: Frame, size: int) -> None:
+        """Write or queue a frame of about `size` bytes."""
+        if self.may_bypass(size):
+            self.window.write(encode(frame))
+        else:
+            self.add(lane, frame)
+            self.flush()
 
     def add(self, lane: int, frame: Frame) -> None:
         """Queue a frame for the next `flush`."""
@@ -111,18 +127,15 @@ class SendQueue:
         queue.bodies.append(body)
         queue.size += len(body)
         self.queued_bytes += len(body)
+        if lane not in self._turns:
+            self._schedule_turn(lane)
 
     def flush(self) -> None:
-        """Write as much as the socket has room for. The rest is written as the socket drains."""
-        while self._lanes and (room := self._measure_room()) > 0:
-            share = max(SHARE_BYTES_MIN, room // len(self._lanes))
-            while self._lanes and self._wire.written_bytes < self._end:
-                self._take_turn(next(iter(self._lanes)), share)
-
-        self._is_waiting = bool(self._lanes)
-        if self._is_waiting and not self._has_timer:
-            self._has_timer = True
-            self._clock.call_at(self._clock.now() + self._poll_s, self._poll)
+        """Write as much as the window has room for. The rest is written as the window advances."""
+        while self._lanes and self.window.has_room():
+            self._take_turn(self._turns.pop())
+        if self._lanes:
+            self.window.wait(self.flush)
 
     def drop_excess(self) -> int:
         """Apply rule 4, and return the number of frames that were dropped."""
@@ -139,51 +152,37 @@ class SendQueue:
                 dropped += 1
             if not kept:
                 del self._lanes[lane]
+                self._turns.discard(lane, lane)
         return dropped
 
     def clear(self) -> None:
         """Drop everything, because the connection has ended."""
         self._lanes.clear()
+        self._turns = FairQueue()
         self.queued_bytes = 0
 
-    def _poll(self) -> None:
-        self._has_timer = False
-        self._poll_s = min(max(POLL_S_MIN, 2 * self._poll_s), POLL_S_MAX)
-        self.flush()
+    def _share_bytes(self) -> int:
+        return max(SHARE_BYTES_MIN, self.window.turn_bytes // len(self._lanes))
 
-    def _measure_room(self) -> int:
-        """Return the bytes that rule 1 permits now."""
-        now = self._clock.now()
-        periods = (now - self._measured_at) / BACKLOG_S
-        untransmitted = self._wire.untransmitted_bytes
-        transmitted = self._wire.written_bytes - untransmitted
-        progress = max(0, transmitted - self._transmitted_bytes)
+    def _schedule_turn(self, lane: int) -> None:
+        queue = self._lanes[lane]
+        self._turns.add(lane, lane, cost=min(queue.size - queue.offset, self._share_bytes()))
 
-        self._recent_bytes = self._recent_bytes * exp(-periods) + progress / max(1.0, periods)
-        if not untransmitted:
-            self._poll_s = 0.0  # A fast link takes the next bytes too, but uvloop writes them after this iteration.
-            if self._is_waiting:  # The link was idle although data waited, for example during a long iteration.
-                self._recent_bytes = max(self._recent_bytes, 2 * progress)
-
-        self._measured_at = now
-        self._transmitted_bytes = transmitted
-        self._end = transmitted + max(BACKLOG_BYTES_MIN, int(self._recent_bytes))
-        return self._end - self._wire.written_bytes
-
-    def _take_turn(self, lane: int, share: int) -> None:
-        """Write about `share` bytes of a lane, and move it behind the others."""
-        queue = self._lanes.pop(lane)
-        end = self._wire.written_bytes + share
-        while queue.bodies and (room := end - self._wire.written_bytes) > 0:
-            if not self._wire.write(self._next_frame(lane, queue, max(room, SHARE_BYTES_MIN))):
-                self.clear()
-                self._wire.close()  # A request or a fragment may be lost only together with the connection.
-                return
+    def _take_turn(self, lane: int) -> None:
+        queue = self._lanes[lane]
+        room = self._share_bytes()
+        while queue.bodies and room > 0:
+            frame = self._next_frame(lane, queue, max(room, SHARE_BYTES_MIN))
+            if not self.window.write(frame):
+                return self.clear()
+            room -= len(frame)
 
         if queue.bodies:
-            self._lanes[lane] = queue
-        else:
-            self._emptied_at[lane] = self._clock.now()
+            return self._schedule_turn(lane)
+        del self._lanes[lane]
+        self._emptied_at[lane] = self._clock.now()
+        if lane == REQUESTS:
+            self._on_requests_sent()
 
     def _next_frame(self, lane: int, queue: _Lane, room: int) -> bytes:
         body = queue.bodies[0]

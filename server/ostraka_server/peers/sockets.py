@@ -6,9 +6,7 @@ Both ends are `asyncio.Protocol`s. Bytes arrive in the order in which they were 
 from __future__ import annotations
 
 import asyncio
-import fcntl
 import socket
-import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Protocol, TypeVar
@@ -30,9 +28,6 @@ sooner than TCP's retransmissions do. It includes neither the name lookup nor th
 
 TLS_TIMEOUT_S = 10.0
 """The timeout for the TLS handshake, which takes up to two more round trips and CPU time on both sides."""
-
-_SIOCOUTQNSD = 0x894B
-"""Linux's request for the bytes in a socket's buffer that have never been sent."""
 
 P = TypeVar("P", bound=asyncio.Protocol)
 
@@ -115,14 +110,6 @@ class TcpSockets:
         if not await within(clock, clock.now() + TLS_TIMEOUT_S, securing):
             raise TimeoutError(f"the TLS handshake did not finish within {TLS_TIMEOUT_S:g} s")
         return protocol
-
-
-def unsent_in_kernel(transport: asyncio.BaseTransport) -> int:
-    """Return the bytes that wait in the kernel for their first transmission, or 0 if the platform does not say."""
-    if sys.platform == "linux" and (raw := transport.get_extra_info("socket")) is not None:
-        with suppress(OSError, ValueError):  # The socket may have been closed.
-            return int.from_bytes(fcntl.ioctl(raw.fileno(), _SIOCOUTQNSD, bytes(4)), sys.byteorder)
-    return 0
 
 
 def _detect_dead_peer(each: socket.socket) -> None:

@@ -896,12 +896,20 @@ class Frame(_message.Message):
     RESPONSES_FIELD_NUMBER: _builtins.int
     REJECTION_FIELD_NUMBER: _builtins.int
     FRAGMENT_FIELD_NUMBER: _builtins.int
+    MARK_FIELD_NUMBER: _builtins.int
+    ACKNOWLEDGED_FIELD_NUMBER: _builtins.int
     sequence: _builtins.int
     """The durable position of the sender's log. Every frame with messages or a report includes it."""
     rejection: _builtins.str
     """Why the node that accepted the connection does not use it. That node responds to the first Hello of a peer of
     feature level 10 with its own Hello, with this field, or with both.
     """
+    mark: _builtins.int
+    """The next two fields are sent in frames of their own, in both directions, and only to nodes that support feature
+    level 14. A mark has the bytes that its sender has counted on this connection so far. See peers/send_window.py.
+    """
+    acknowledged: _builtins.int
+    """The latest mark that the sender has received."""
     @_builtins.property
     def hello(self) -> Global___Hello:
         """It is sent in the first frame of a connection, and again whenever the formation of the cluster advances."""
@@ -942,18 +950,27 @@ class Frame(_message.Message):
         responses: _abc.Iterable[Global___Response] | None = ...,
         rejection: _builtins.str = ...,
         fragment: Global___Fragment | None = ...,
+        mark: _builtins.int | None = ...,
+        acknowledged: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["fragment", b"fragment", "hello", b"hello", "report", b"report"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_acknowledged", b"_acknowledged", "_mark", b"_mark", "acknowledged", b"acknowledged", "fragment", b"fragment", "hello", b"hello", "mark", b"mark", "report", b"report"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancellations", b"cancellations", "fragment", b"fragment", "hello", b"hello", "messages", b"messages", "rejection", b"rejection", "report", b"report", "requests", b"requests", "responses", b"responses", "sequence", b"sequence"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_acknowledged", b"_acknowledged", "_mark", b"_mark", "acknowledged", b"acknowledged", "cancellations", b"cancellations", "fragment", b"fragment", "hello", b"hello", "mark", b"mark", "messages", b"messages", "rejection", b"rejection", "report", b"report", "requests", b"requests", "responses", b"responses", "sequence", b"sequence"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__acknowledged: _TypeAlias = _typing.Literal["acknowledged"]  # noqa: Y015
+    _WhichOneofArgType__acknowledged: _TypeAlias = _typing.Literal["_acknowledged", b"_acknowledged"]  # noqa: Y015
+    _WhichOneofReturnType__mark: _TypeAlias = _typing.Literal["mark"]  # noqa: Y015
+    _WhichOneofArgType__mark: _TypeAlias = _typing.Literal["_mark", b"_mark"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__acknowledged) -> _WhichOneofReturnType__acknowledged | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__mark) -> _WhichOneofReturnType__mark | None: ...
 
 Global___Frame: _TypeAlias = Frame  # noqa: Y015
 
 @_typing.final
 class Fragment(_message.Message):
-    """A part of a serialized Frame with messages or requests. See peers/send_queue.py."""
+    """A part of a serialized Frame with messages, requests or responses. See peers/send_queue.py."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -131,6 +131,7 @@ COUNTED: Mapping[str, Set[str]] = {
     "runner.TimedRunner": {"_jobs"},
     "disk.directory.disk_reserve.DiskReserve": {"_writing"},
     "peers.send_queue.SendQueue": {"queued_bytes", "_lanes"},
+    "peers.send_window.SendWindow": {"_marks"},
     # clients
     "recipes.queue.dispatcher.Dispatcher": {"_combined_acks"},
     "recipes.queue.single_puts._Counter": {"running_puts"},

@@ -31,6 +31,10 @@ def _messages(data: bytes) -> Iterator[str]:
             yield f"Hello {frame.hello.self.node}"
         if frame.HasField("fragment"):
             yield f"Fragment of lane {frame.fragment.lane} with {len(frame.fragment.data)} bytes"
+        if frame.HasField("mark"):
+            yield f"Mark {frame.mark}"
+        if frame.HasField("acknowledged"):
+            yield f"Acknowledged {frame.acknowledged}"
         for message in frame.messages:
             group, _, _, decoded = decode(message)
             yield f"{decoded} of group {group}"

@@ -76,10 +76,10 @@ class Frames(Network[Letter]):
         rough = conditions.loss or conditions.duplicate or conditions.straggle or self._flickers(link)
         if (rough or link in self.unheard) and message.relies_on_tcp:
             self._send_rpc(link, message)
-        elif link in self.unheard and not message.is_hello:
+        elif link in self.unheard and not message.controls_connection:
             self._trace.count(Fault.BARE_QUORUM)
             self._trace.message(source, target, None, message)
-        elif not rough or message.is_hello:
+        elif not rough or message.controls_connection:
             self._sent.append((link, message))
             message.end.post(message.data)
         else:

@@ -77,7 +77,9 @@ class End(asyncio.Transport):
         return self._over
 
     def get_write_buffer_size(self) -> int:
-        return self._line.unsent
+        sites = self._wires.lines.sites
+        hidden_bytes = 0 if sites.usual is None else sites.route(self.link).distance.proxy_bytes
+        return max(0, self._line.unsent - hidden_bytes)
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
         return str(self._line.link[1]) if name == "peername" else default
@@ -139,9 +141,10 @@ class Letter:
         return any(each.internal for each in frame.requests) or any(result in _STEPS for result in results)
 
     @property
-    def is_hello(self) -> bool:
-        """Whether the frame carries a handshake, which a connection must never lose."""
-        return any(frame.HasField("hello") for frame in FrameReader().feed(self.data))
+    def controls_connection(self) -> bool:
+        """Whether the frame carries a handshake or flow control, which a connection must never lose."""
+        fields = "hello", "mark", "acknowledged"
+        return any(frame.HasField(field) for frame in FrameReader().feed(self.data) for field in fields)
 
 
 class ProcessSockets:

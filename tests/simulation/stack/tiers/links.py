@@ -33,7 +33,7 @@ from tests.simulation.stack.checkers import idle
 from tests.simulation.stack.simulator import loop
 from tests.simulation.stack.simulator.cluster import DEFAULTS, Cluster, SimulatedClient, configs
 from tests.simulation.stack.simulator.process import adopt
-from tests.simulation.stack.simulator.sites import MBIT, Distance
+from tests.simulation.stack.simulator.sites import MBIT, PROXY_BYTES, Distance
 from tests.simulation.tier import Outcome, conclude
 from tests.simulation.timeline import Timeline
 from tests.simulation.trace import Trace
@@ -44,7 +44,7 @@ SETTINGS = {**DEFAULTS, "log": Log(segment_bytes=20 << 20)}
 LOCK_TTL_S = 5.0
 BYSTANDER_INTERVAL_S = 0.1
 OUTSTANDING_S = 1.2
-"""The time in which the link carries one put of every caller."""
+"""The time in which the link carries the puts that wait for it. Further callers cover the round trips."""
 PUTS_IN_SEQUENCE_MIN = 12
 RATE_SHARE_MIN = 0.7
 CATCH_UP_MARGIN_S = 3.0
@@ -92,6 +92,7 @@ class LinksTier:
             is_writer_remote=random.random() < 0.3,
             slow_share=random.choice((1.0, 1.0, 0.2, 0.6)),
         )
+        plan = replace(plan, distance=replace(plan.distance, proxy_bytes=random.choice((0, PROXY_BYTES))))
 
         # The windows start at 1 MiB. A run must be long enough that their growth does not dominate B5.
         return replace(plan, duration_s=max(plan.duration_s, PUTS_IN_SEQUENCE_MIN * plan.latency_s))
@@ -196,7 +197,8 @@ class Run:
         await asyncio.gather(*(writer.put(prefix, "") for prefix in self._prefixes))  # This opens its sessions.
 
         began = cluster.now
-        callers = max(2, round(plan.load * OUTSTANDING_S * distance.bytes_per_s / plan.value_bytes))
+        outstanding_s = OUTSTANDING_S + plan.latency_s
+        callers = max(2, round(plan.load * outstanding_s * distance.bytes_per_s / plan.value_bytes))
         await asyncio.gather(*(self._put(writer, number, began + plan.duration_s) for number in range(callers)))
 
         put_s = plan.latency_s + (1 + plan.is_writer_remote) * plan.value_bytes / distance.bytes_per_s

@@ -9,7 +9,7 @@ from random import Random
 from unittest.mock import patch
 
 from ostraka_server.paxos import follower
-from ostraka_server.peers import send_queue
+from ostraka_server.peers import send_queue, send_window
 from tests.simulation.faults import Fault
 from tests.simulation.recorder import Recorder
 from tests.simulation.stack.injectors.withheld_plans import Withholding
@@ -49,7 +49,8 @@ def _small_windows(random: Random) -> Iterator[None]:
     """In half of the runs, let the small values of these workloads be queued, fragmented, withheld and dropped."""
     with ExitStack() as stack:
         if random.random() < 0.5:
-            stack.enter_context(patch.multiple(send_queue, BACKLOG_BYTES_MIN=300, SHARE_BYTES_MIN=100))
+            stack.enter_context(patch.multiple(send_window, WINDOW_BYTES_MIN=1200, GROWTH_BYTES=600))
+            stack.enter_context(patch.object(send_queue, "SHARE_BYTES_MIN", 100))
             stack.enter_context(patch.object(send_queue, "QUEUED_BYTES_MAX", random.choice((20_000, 1 << 20))))
             stack.enter_context(patch.object(follower, "AHEAD_ENTRIES_MAX", random.choice((16, 128))))
         yield

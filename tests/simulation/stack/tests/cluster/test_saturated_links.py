@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
+from functools import partial
 
 import pytest
 
 from ostraka.errors import OutcomeUnknown, Retryable
 from ostraka_server.driver import driver
 from ostraka_server.gateway.routing import FIRST_GROUP
+from tests.shard.calls import RecordedCall, get
 from tests.simulation.stack.simulator.cluster import Cluster, run
-from tests.simulation.stack.simulator.sites import MBIT, Distance
+from tests.simulation.stack.simulator.sites import MBIT, PROXY_BYTES, Distance
 from tests.simulation.stack.tiers.links import SETTINGS, LinksPlan, LinksTier, repeated_entries
 from tests.simulation.stack.tiers.regions import RegionsTier
 
@@ -24,6 +26,8 @@ PLANS = {
         distance=Distance(0.04, 100 * MBIT), value_bytes=500_000, duration_s=1.5, slow_share=0.2
     ),
     "the preference is set during a transfer": LinksTier().draw(2570344560),
+    "behind a proxy": LinksPlan(distance=Distance(0.02, 10 * MBIT, proxy_bytes=PROXY_BYTES), value_bytes=200_000),
+    "lost packets and four shards": LinksTier().draw(31621021575),
     "four shards": LinksPlan(distance=Distance(0.04, 30 * MBIT), value_bytes=500_000, duration_s=1.5, shards=4),
 }
 
@@ -95,3 +99,40 @@ def test_puts_that_time_out_on_a_very_slow_link_cost_no_lock():
             assert await lock.owned()
 
     run(scenario, distance=Distance(0.04, 4 * MBIT), **SETTINGS)  # CUBIC reaches this rate if 1 % of packets are lost.
+
+
+@pytest.mark.parametrize("proxy_bytes", [0, PROXY_BYTES])
+def test_proposals_and_responses_in_both_directions_cause_no_election_and_cost_no_lock(proxy_bytes):
+    async def scenario(cluster: Cluster) -> None:
+        client = cluster.client(near=cluster.must_lead, timeout=30.0)
+        await client.put("large", bytes(200_000))
+        leader = cluster.must_lead
+        follower = cluster.followers[0]
+        ballot = leader.up.replicas.groups[FIRST_GROUP].replica.ballot
+        end = cluster.now + 6.0
+        replies = []
+
+        def forward_reads(source, target):
+            for _ in range(20):
+                call = RecordedCall(get(b"large"), deadline=source.process.clock.now() + 30)
+                source.up.node.peers.request(target.name, call, replies.append, relay=False)
+
+        async def write(number):
+            while cluster.now < end:
+                await client.put(f"key {number}", bytes(200_000))
+
+        async with cluster.client(near=follower).lock("lock", 5.0) as lock:
+            for source, target in (leader, follower), (follower, leader):
+                source.process.happen("reads", partial(forward_reads, source, target))
+            writes = asyncio.gather(*map(write, range(4)))
+            await cluster.sleep(1.5)
+            assert leader.up.node.peers.unsent_bytes[follower.name] > 1_000_000
+            assert follower.up.node.peers.unsent_bytes[leader.name] > 1_000_000
+
+            await writes
+            await cluster.until(lambda: len(replies) == 40, 10.0)
+            assert await lock.owned()
+        assert {len(reply.get.kv.value) for reply in replies} == {200_000}
+        assert {group.replica.ballot for group in cluster.groups(FIRST_GROUP)} == {ballot}
+
+    run(scenario, distance=Distance(0.02, 10 * MBIT, proxy_bytes=proxy_bytes), **SETTINGS)
