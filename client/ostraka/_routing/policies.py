@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import math
 import random
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from statistics import median
 from typing import Final, Literal, NamedTuple, TypeAlias
 
@@ -46,8 +48,14 @@ DISTANCE_EXPONENT: Final = 32
 """How steeply the weight of a distant endpoint falls. At 16 % above the tolerated latency, under 1 % remains."""
 DISTANCE_READS_MIN: Final = 3
 """The number of reads that an endpoint must have served before it can count as distant."""
-DISTANCE_KEPT_READS: Final = 200
+DISTANCE_KEPT_READS: Final = 60
 """The number of reads at other endpoints for which a distance stays known, so that measuring it again costs little."""
+RECHECK_SHARE: Final = 0.5
+RECHECK_S_MAX: Final = 3600.0
+"""An endpoint that was once near is measured again after a share of the time for which it has seemed distant.
+
+The interval is between `EXPIRY_S` and this limit. It grows because the endpoint may really have moved.
+"""
 
 
 class Uniform:
@@ -156,22 +164,37 @@ class _Factors(NamedTuple):
     speed: float
 
 
+@dataclass(slots=True)
+class _History:
+    """What is known about one endpoint beyond its recent reads."""
+
+    picks: int = 0
+    reads_at_last_pick: int = 0
+    """The number of reads at all endpoints before the latest read at this one."""
+    fastest_ever_s: float = math.inf
+    distant_since: float = math.inf
+
+
 class _Distances:
-    """Finds the distant endpoints. Time alone does not expire a distance, or a quiet client would know none."""
+    """Finds the distant endpoints.
+
+    Time alone expires only the distance of an endpoint that was once near. Otherwise a quiet client would spend most of
+    its reads on measuring.
+    """
 
     def __init__(self) -> None:
         self._reads = 0
-        self._last_used: dict[str, tuple[int, int]] = {}
-        """For each address, its own number of reads, and the total before the latest of them."""
+        self._histories = defaultdict[str, _History](_History)
 
     def update(self, endpoints: Sequence[Endpoint]) -> None:
         """Count the reads since the previous update."""
         before = self._reads
         for each in endpoints:
-            picks, _ = self._last_used.get(each.address, (0, 0))
-            if each.picks != picks:
-                self._reads += max(0, each.picks - picks)
-                self._last_used[each.address] = each.picks, before
+            history = self._histories[each.address]
+            if each.picks != history.picks:
+                self._reads += max(0, each.picks - history.picks)
+                history.picks = each.picks
+                history.reads_at_last_pick = before
 
     def nearness(self, endpoints: Sequence[Endpoint], now: float) -> list[float]:
         """Return a factor for the weight of each endpoint, which is 1 unless it is distant."""
@@ -183,16 +206,29 @@ class _Distances:
         for each in endpoints:
             ratio = SIMILAR_RATIO if each.zone == best_zone else OTHER_ZONE_RATIO
             limit = max(ratio * best, best + DISTANCE_MIN_S)
-            seconds = self._fastest_read(each, now)
-            factors.append((limit / seconds) ** DISTANCE_EXPONENT if seconds > limit else 1.0)
+            factors.append(self._factor(each, limit, now))
         return factors
 
-    def _fastest_read(self, endpoint: Endpoint, now: float) -> float:
-        """Return the shortest recent latency of an endpoint, or 0 if it has to be measured."""
+    def _factor(self, endpoint: Endpoint, limit_s: float, now: float) -> float:
         recent = endpoint._recent.copy()  # Another thread may add to it.
-        _, used_at = self._last_used.get(endpoint.address, (0, 0))
-        is_outdated = self._reads - used_at > DISTANCE_KEPT_READS and now > endpoint._asked_at + EXPIRY_S
-        return 0.0 if is_outdated or len(recent) < DISTANCE_READS_MIN else min(recent)
+        history = self._histories[endpoint.address]
+        fastest_s = min(recent, default=math.inf)
+        history.fastest_ever_s = min(history.fastest_ever_s, fastest_s)
+        if len(recent) < DISTANCE_READS_MIN or fastest_s <= limit_s:
+            history.distant_since = math.inf
+            return 1.0
+
+        history.distant_since = min(history.distant_since, now)
+        if self._reads - history.reads_at_last_pick > DISTANCE_KEPT_READS:
+            kept_s = EXPIRY_S
+        elif history.fastest_ever_s <= limit_s:
+            distant_s = endpoint._asked_at - history.distant_since
+            kept_s = min(max(EXPIRY_S, RECHECK_SHARE * distant_s), RECHECK_S_MAX)
+        else:
+            kept_s = math.inf
+
+        is_outdated = now > endpoint._asked_at + kept_s
+        return 1.0 if is_outdated else (limit_s / fastest_s) ** DISTANCE_EXPONENT
 
 
 class LeastLoaded:

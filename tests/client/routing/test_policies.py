@@ -238,3 +238,26 @@ def test_a_client_with_few_reads_learns_distances_and_notices_a_change(pause_s: 
 
     assert round_trips(1, 3, 3) < 1.1
     assert round_trips(3, 1, 3) < 1.15
+
+
+@pytest.mark.parametrize("pause_s", [0.05, 0.5, 2, 10])
+def test_a_near_endpoint_that_was_slow_after_a_restart_gets_the_reads_again(pause_s: float) -> None:
+    candidates, chosen = endpoints(), policy("weighted", random.Random(1))
+    near = candidates[0]
+    times = itertools.count(0.0, pause_s)
+
+    def near_reads(count: int, near_s: float = 0.001) -> int:
+        before = near.picks
+        for now in itertools.islice(times, count):
+            picked = chosen.pick(candidates, now)
+            picked.served(now, near_s if picked is near else 0.04)
+        return near.picks - before
+
+    near_reads(50)
+    near.forget()
+    slow_reads = 0
+    while slow_reads < 3:
+        slow_reads += near_reads(1, near_s=0.08)
+
+    near_reads(round(15 / pause_s) + 3)
+    assert near_reads(20) >= 18
