@@ -20,7 +20,7 @@ from ostraka import Client, Fenced, LockNotOwnedError, OutcomeUnknown, Retryable
 NAME = sys.argv[1] if sys.argv[1:] else "demo"
 RUNS = count() if sys.argv[1:] else range(3)
 
-with Client.from_env() as client, suppress(KeyboardInterrupt):
+with Client.from_env(balancer="weighted") as client, suppress(KeyboardInterrupt):
     while True:
         print(NAME, "is a candidate", flush=True)
         try:

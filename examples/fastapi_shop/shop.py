@@ -16,7 +16,7 @@ class Order(BaseModel):
     quantity: int
 
 
-client = ostraka.aio.Client.from_env()  # It connects at the first call in each process.
+client = ostraka.aio.Client.from_env(balancer="weighted")  # It connects at the first call in each process.
 orders = client.typed(Order, prefix="orders/")
 shipments = client.typed(Order).queue("shipments", backoff=(1, 300), max_deliveries=10)
 
