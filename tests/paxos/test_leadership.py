@@ -293,7 +293,7 @@ def test_another_follower_takes_the_place_of_one_that_is_late() -> None:
     begin_round(leader, 7)
     confirm(leader, 3)
     assert begin_round(leader, 8, now=0.1) == [3]
-    late_at = leader.lead.round_late_at
+    late_at = leader.lead.reads.late_at
     assert late_at == 0.1 + CONFIG.late_round_s
 
     leader.lead.tick(late_at, leader.ready)

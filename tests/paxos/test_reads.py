@@ -27,18 +27,32 @@ def test_one_round_covers_all_reads_that_wait() -> None:
     assert rounds.confirmed() is None and not rounds.wants_round
 
 
-def test_a_read_during_a_round_waits_for_the_next() -> None:
+def test_a_read_during_a_round_needs_a_round_of_its_own() -> None:
     rounds = rounds_with(7)
     rounds.begin(1, 5)
     rounds.add(8)
-    assert not rounds.wants_round, "only one round may be in flight"
+    rounds.begin(2, 6)
     rounds.record_ack(2, 1)
     assert rounds.confirmed() == Round(1, 5, (7,))
-    assert rounds.wants_round
-    rounds.begin(2, 6)
     assert rounds.confirmed() is None, "the ack of the first round predates the second round"
     rounds.record_ack(2, 2)
     assert rounds.confirmed() == Round(2, 6, (8,))
+
+
+def test_the_oldest_round_that_not_all_followers_can_confirm_sets_the_timer() -> None:
+    rounds = rounds_with()
+    for nonce in 1, 2, 3:
+        rounds.add(nonce)
+        rounds.begin(nonce, 5, late_at=10.0 * nonce)
+    assert rounds.late_at == 10.0
+    rounds.record_ack(2, 1)
+    assert rounds.confirmed() and rounds.late_at == 20.0
+
+    rounds.record_broadcast(4)
+    rounds.add(5)
+    rounds.begin(5, 5, late_at=50.0)
+    rounds.record_ack(2, 2)
+    assert rounds.confirmed() and rounds.late_at == 50.0
 
 
 def test_duplicate_acks_count_once() -> None:

@@ -108,6 +108,7 @@ class NodeParts:
     snapshot_runner: Runner
     verification_runner: Runner
     verifier: Verifier
+    round_trip_to: Callable[[str], float | None]
     caches: Caches
     memory: MemoryBudget
     change_buffers: ChangeBuffers
@@ -669,6 +670,7 @@ class HostedGroup:
             change_buffers=node.change_buffers,
             reserved_memory=node.reserved_memory,
             base=node.log.base(descriptor.group),
+            round_trip_to=node.round_trip_to,
         )
 
     def _recover(self, applied_slot: int) -> Durable:

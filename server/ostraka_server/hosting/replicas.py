@@ -157,6 +157,7 @@ class Replicas:
             snapshot_runner=self._storage.runner("snapshot"),
             verification_runner=self._storage.runner("verification"),
             verifier=Verifier(self._storage, self._clock),
+            round_trip_to=self._round_trip_to,
             caches=Caches(config.store.cache_bytes),
             memory=MemoryBudget(
                 self.driver.groups.__len__, lambda: [each.applier.budgeted_bytes for each in self.groups.values()]

@@ -19,7 +19,6 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
-from math import inf
 
 from ostraka._shared.batches import batches_by_size
 from ostraka_server.epochs import SEAL_TAG, ends_epoch
@@ -92,8 +91,6 @@ class Leadership:
         """Returns the number of decided entries that this replica has not applied."""
         self.heard = dict.fromkeys(others, now)
         self.reads = ReadRounds(quorum - 1)
-        self.round_late_at = inf
-        """The time at which a round of heartbeats that only the fastest followers have received is sent to all."""
         self._read_at = now
         self.transfer: LeadershipTransfer | None = None
         self.learners: tuple[ReplicaId, ...] = ()
@@ -251,7 +248,7 @@ class Leadership:
             self._retransmit(ready)
             self.send_heartbeats(now, ready)
             self.reads.fastest = ()
-        elif now >= self.round_late_at:
+        elif now >= self.reads.late_at:
             self.announce_decided(now, ready)
 
     @property
@@ -306,10 +303,10 @@ class Leadership:
 
     def _heartbeat(self, now: float, again_at: float) -> Heartbeat:
         self.heartbeat_at = again_at
-        self.round_late_at = inf  # All followers receive this heartbeat.
         if self.next_slot >= self._spare_reset_slot + SPARE_RESET_ENTRIES:
             self.spare, self._spare_reset_slot = (), self.next_slot
         self._heartbeat_times.append((self._next_nonce(), now))
+        self.reads.record_broadcast(self.nonce)
         return Heartbeat(self.ballot, self.nonce, self.decided_through, self.unapplied())
 
     def is_responsive(self, follower: ReplicaId, now: float) -> bool:
@@ -372,20 +369,18 @@ class Leadership:
 
     def _begin_round(self, ready: Ready) -> None:
         nonce = self._next_nonce()
-        self.reads.begin(nonce, self.decided_through)
         heartbeat = Heartbeat(self.ballot, nonce, self.decided_through)
         if fastest := self.reads.fastest:
             ready.before_sync.extend([Send(other, heartbeat) for other in fastest])
-            self.round_late_at = self._read_at + self._config.late_round_s
+            self.reads.begin(nonce, self.decided_through, self._read_at + self._config.late_round_s)
         else:
+            self.reads.begin(nonce, self.decided_through)
             self._broadcast(heartbeat, ready)
         self._confirm_reads(ready)
 
     def _confirm_reads(self, ready: Ready) -> None:
-        confirmed = self.reads.confirmed()
-        if confirmed is not None:
+        while (confirmed := self.reads.confirmed()) is not None:
             assert confirmed.read_index >= self.barrier, "a read index must not precede the leader's first new entry"
-            self.round_late_at = inf
             ready.confirmed.extend((read, confirmed.read_index) for read in confirmed.reads)
 
     def acknowledged(self, replica: ReplicaId, ack: HeartbeatAck, now: float, ready: Ready) -> None:

@@ -2,7 +2,8 @@
 
 The leader notes its decided prefix. A round of heartbeats then confirms that no other leader can have passed it.
 
-Rule 1: A round covers only reads that arrived before it began. Later reads wait for the next round.
+Rule 1: A round covers only reads that arrived before it began. Later reads get a later round, and rounds overlap.
+The caller limits their number (`shard/reads/read_index.py`).
 Rule 2: The read index is taken before the round's messages are sent.
 Rule 3: A response to nonce n confirms every round with a nonce up to n, because it was sent after all of them began.
 Rule 4: Nonces only increase within a ballot. In etcd #20418, a retry reused an id, and a delayed response to the first
@@ -18,8 +19,10 @@ See Ongaro, "Consensus: Bridging Theory and Practice", section 6.4.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from math import inf
 
 from ostraka_server.values import ReplicaId
 
@@ -31,18 +34,23 @@ class Round:
     nonce: int
     read_index: int
     reads: tuple[int, ...]
+    late_at: float = inf
+    """The time at which the other followers must be asked too, or infinity if the round was sent to all."""
 
 
 class ReadRounds:
-    """Tracks a leader's reads that wait for a round of heartbeats, and the single round in flight."""
+    """Tracks a leader's reads that wait for a round of heartbeats, and the rounds in flight."""
 
     def __init__(self, others_needed: int) -> None:
         self._others_needed = others_needed  # The acknowledgements that form a quorum with the leader.
         self._waiting: list[int] = []
-        self._round: Round | None = None
+        self._rounds = deque[Round]()
+        self._broadcast_nonce = 0
         self._acknowledged: dict[ReplicaId, int] = {}
         self.fastest: Sequence[ReplicaId] = ()
         """The followers that confirmed the previous round, or none if the next round must be sent to all."""
+        self.late_at = inf
+        """The time at which the oldest round is late that only the fastest followers can confirm."""
 
     def add(self, read: int) -> None:
         """Queue a read for the next round of heartbeats."""
@@ -51,39 +59,61 @@ class ReadRounds:
     @property
     def is_empty(self) -> bool:
         """Whether no read is queued or in flight."""
-        return self._round is None and not self._waiting
+        return not self._rounds and not self._waiting
+
+    @property
+    def in_flight(self) -> int:
+        """The number of rounds in flight. Reads that wait for the barrier count as one."""
+        return len(self._rounds) + bool(self._waiting)
 
     @property
     def wants_round(self) -> bool:
         """Whether a round of heartbeats should begin now."""
-        return self._round is None and bool(self._waiting)
+        return bool(self._waiting)
 
-    def begin(self, nonce: int, read_index: int) -> None:
-        """Begin one round of heartbeats for all waiting reads. The caller then sends `nonce` to all followers."""
+    def begin(self, nonce: int, read_index: int, late_at: float = inf) -> None:
+        """Begin one round of heartbeats for all waiting reads. The caller then sends `nonce` to the followers."""
         assert self.wants_round
         assert nonce > max(self._acknowledged.values(), default=0), "a heartbeat nonce must not be reused"
-        self._round = Round(nonce, read_index, tuple(self._waiting))
+        self._rounds.append(Round(nonce, read_index, tuple(self._waiting), late_at))
         self._waiting.clear()
+        if late_at == inf:
+            self.record_broadcast(nonce)
+        elif self.late_at == inf:
+            self.late_at = late_at
+
+    def record_broadcast(self, nonce: int) -> None:
+        """Record that all followers are sent a new nonce, so that any of them can confirm the rounds in flight."""
+        self._broadcast_nonce = nonce
+        self.late_at = inf
 
     def record_ack(self, replica: ReplicaId, nonce: int) -> None:
         """Record that `replica` acknowledged `nonce` under the leader's ballot."""
         self._acknowledged[replica] = max(nonce, self._acknowledged.get(replica, 0))
 
     def confirmed(self) -> Round | None:
-        """Finish and return the current round of heartbeats if a quorum has acknowledged it, or else return None."""
-        current = self._round
-        if current is None:
+        """Finish and return the oldest round if a quorum has acknowledged it, or else return None."""
+        if not self._rounds:
             return None
-        responders = [replica for replica, nonce in self._acknowledged.items() if nonce >= current.nonce]
+        oldest = self._rounds[0]
+        responders = [replica for replica, nonce in self._acknowledged.items() if nonce >= oldest.nonce]
         if len(responders) < self._others_needed:
             return None
-        self.fastest = responders
-        self._round = None
-        return current
+        self._rounds.popleft()
+
+        # A round that went only to some followers must not end the search for the fastest ones (rule 6).
+        if self.fastest or oldest.late_at == inf:
+            self.fastest = responders
+        self.late_at = inf
+        for later in self._rounds:
+            if later.nonce > self._broadcast_nonce:
+                self.late_at = later.late_at
+                break
+        return oldest
 
     def abandon(self) -> Iterable[int]:
         """Remove and return all unconfirmed reads when the leader steps down."""
-        unconfirmed = (*(self._round.reads if self._round else ()), *self._waiting)
-        self._round = None
+        unconfirmed = [read for each in self._rounds for read in each.reads] + self._waiting
+        self._rounds.clear()
         self._waiting.clear()
         return unconfirmed

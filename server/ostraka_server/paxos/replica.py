@@ -191,7 +191,7 @@ class Replica:
     def deadline(self) -> float:
         """The next time at which `tick` has work to do."""
         lead = self.leadership
-        own = self._timer.due_at if lead is None else min(lead.heartbeat_at, lead.round_late_at)
+        own = self._timer.due_at if lead is None else min(lead.heartbeat_at, lead.reads.late_at)
         return own if self.acceptor.is_sealed else min(own, self.catchup.deadline)
 
     # Input

@@ -110,6 +110,7 @@ class Group:
         apply_budget: ApplyBudget | None = None,
         change_buffers: ChangeBuffers | None = None,
         reserved_memory: ReservedMemory | None = None,
+        round_trip_to: Callable[[str], float | None] = lambda _: None,
     ) -> None:
         """Create a group. By default it has its own budgets instead of sharing them with other groups.
 
@@ -150,7 +151,9 @@ class Group:
             wake=host.wake,
         )
         self.proposer = Proposer(replica, self.applier, clock, wall, host.wake)
-        self.read_index = ReadIndex(replica, first_nonce, host.send, clock)
+        self.read_index = ReadIndex(
+            replica, first_nonce, host.send, clock, lambda other: round_trip_to(names.get(other, ""))
+        )
         reserved = reserved_memory or ReservedMemory()
         self._waits = Waits(replica, self.applier, self.proposer, reserved, replies, clock, host.reroute, host.wake)
 
@@ -396,7 +399,12 @@ class Group:
         self._serve_reads()
 
         leadership = self.replica.leadership
-        if leadership is None or not leadership.is_idle or self.replica.has_output():
+        if (
+            leadership is None
+            or not leadership.is_idle
+            or self.replica.has_output()
+            or self.read_index.duty.is_announced
+        ):
             self._host.wake()
 
     @property

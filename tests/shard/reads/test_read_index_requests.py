@@ -1,51 +1,66 @@
-"""Requests for a read index: a follower has one in flight with a unique nonce, and a leader tracks the requesters."""
+"""Requests for a read index: a follower gives each a unique nonce, and a leader tracks the requesters."""
 
 from __future__ import annotations
 
 from math import inf
 
-from ostraka_server.shard.reads.read_index import IncomingRequests, OutgoingRequest, ReadIndexRequest, ReadIndexResponse
+from ostraka_server.shard.reads.read_index import (
+    IncomingRequests,
+    OutgoingRequests,
+    ReadIndexRequest,
+    ReadIndexResponse,
+)
 from ostraka_server.values import Ballot
 
 BALLOT = Ballot(1, 5, 2)
 
 
 def test_response_completes_only_the_request_with_its_nonce() -> None:
-    outgoing = OutgoingRequest(1.0)
+    outgoing = OutgoingRequests(1.0)
     outgoing.start(7, 2, 0.0)
     assert not outgoing.complete(6)
-    assert outgoing.is_in_flight
+    assert outgoing.in_flight
     assert outgoing.complete(7)
-    assert not outgoing.is_in_flight
+    assert not outgoing.in_flight
     assert not outgoing.complete(7), "a duplicate response is ignored"
 
 
+def test_response_completes_the_earlier_requests_and_no_later_one() -> None:
+    outgoing = OutgoingRequests(1.0)
+    for nonce in 7, 8, 9, 10:
+        outgoing.start(nonce, 2, nonce)
+    assert outgoing.complete(11) == [], "an earlier run of the process may have used a higher nonce"
+    assert outgoing.complete(8) == [7, 8]
+    assert outgoing.deadline == 10.0
+    assert outgoing.abandon(2, 10.0) == [9, 10]
+
+
 def test_request_is_abandoned_after_its_timeout() -> None:
-    outgoing = OutgoingRequest(1.0)
+    outgoing = OutgoingRequests(1.0)
     outgoing.start(7, 2, 0.0)
-    assert outgoing.abandon(2, 0.9) is None
+    assert outgoing.abandon(2, 0.9) == []
     assert outgoing.deadline == 1.0
-    assert outgoing.abandon(2, 1.0) == 7
+    assert outgoing.abandon(2, 1.0) == [7]
     assert outgoing.deadline == inf
     assert not outgoing.complete(7), "its reads wait for a later request"
 
 
 def test_request_is_abandoned_when_the_leader_changes() -> None:
-    outgoing = OutgoingRequest(1.0)
+    outgoing = OutgoingRequests(1.0)
     outgoing.start(7, 2, 0.0)
-    assert outgoing.abandon(3, 0.1) == 7
+    assert outgoing.abandon(3, 0.1) == [7]
     outgoing.start(8, 3, 0.1)
-    assert outgoing.abandon(None, 0.2) == 8
+    assert outgoing.abandon(None, 0.2) == [8]
 
 
 def test_timeout_backs_off_exponentially_until_a_response_arrives() -> None:
-    outgoing = OutgoingRequest(1.0)
+    outgoing = OutgoingRequests(1.0)
     now, waits = 0.0, []
     for nonce in range(7):
         outgoing.start(nonce, 2, now)
         waits.append(outgoing.deadline - now)
         now = outgoing.deadline
-        assert outgoing.abandon(2, now) == nonce
+        assert outgoing.abandon(2, now) == [nonce]
     assert waits == [1.0, 2.0, 4.0, 8.0, 16.0, 16.0, 16.0]
     outgoing.start(7, 2, now)
     assert outgoing.complete(7)

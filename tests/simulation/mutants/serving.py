@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from unittest.mock import patch
 
 from ostraka._routing.nodes import Nodes
 from ostraka.balancing import Endpoint
 from ostraka_server.paxos.leadership import Leadership
 from ostraka_server.paxos.messages import Heartbeat
-from ostraka_server.paxos.reads import Round
+from ostraka_server.paxos.reads import ReadRounds, Round
 from ostraka_server.paxos.ready import Ready
 from ostraka_server.paxos.replica import Replica
+from ostraka_server.shard.reads.read_index import OutgoingRequests
 from tests.simulation.mutants.mutant import Patches, method, sleeping
 
 WAKES_AFTER_READS = 600
@@ -21,7 +23,7 @@ def reads_before_barrier() -> Patches:
     """A leader confirms reads as soon as it leads."""
 
     def confirm(self: Leadership, ready: Ready) -> None:
-        if confirmed := self.reads.confirmed():
+        while confirmed := self.reads.confirmed():
             ready.confirmed.extend((read, confirmed.read_index) for read in confirmed.reads)
 
     serving: property = vars(Leadership)["serving"]
@@ -36,13 +38,57 @@ def nonce_constant() -> Patches:
     """All rounds of read confirmation in a ballot use the same nonce."""
 
     def begin_round(self: Leadership, ready: Ready) -> None:
-        self.reads._round = Round(self.barrier, self.decided_through, tuple(self.reads._waiting))
+        self.reads._rounds.append(Round(self.barrier, self.decided_through, tuple(self.reads._waiting)))
         self.reads._waiting.clear()
         self.nonce = max(self.nonce, self.barrier)
         self._broadcast(Heartbeat(self.ballot, self.barrier, self.decided_through), ready)
         self._confirm_reads(ready)
 
     return [method(Leadership, "_begin_round", begin_round)]
+
+
+def ack_confirms_later_rounds() -> Patches:
+    """The acknowledgement of one round of heartbeats confirms all rounds in flight."""
+    original = ReadRounds.confirmed
+
+    def confirmed(self: ReadRounds) -> Round | None:
+        oldest = original(self)
+        if oldest is not None and self._rounds:
+            self._rounds[0] = replace(self._rounds[0], nonce=oldest.nonce)
+        return oldest
+
+    return [patch.object(ReadRounds, "confirmed", confirmed)]
+
+
+def rounds_outlive_ballot() -> Patches:
+    """A leader that steps down fails only its oldest round, and a round of its next ballot confirms the others."""
+    abandon = Replica._step_down
+    confirm = Leadership._confirm_reads
+    kept: dict[object, list[Round]] = {}
+
+    def step_down(self: Replica, now: float) -> None:
+        rounds = self.leadership.reads._rounds
+        while len(rounds) > 1:
+            kept.setdefault(self.acceptor, []).append(rounds.pop())
+        abandon(self, now)
+
+    def confirm_reads(self: Leadership, ready: Ready) -> None:
+        confirm(self, ready)
+        for old in kept.pop(self._acceptor, ()) if ready.confirmed else ():
+            ready.confirmed.extend((read, old.read_index) for read in old.reads)
+
+    return [method(Replica, "_step_down", step_down), method(Leadership, "_confirm_reads", confirm_reads)]
+
+
+def response_confirms_later_requests() -> Patches:
+    """A follower uses a read index for all its requests in flight."""
+    original = OutgoingRequests.complete
+
+    def complete(self: OutgoingRequests, nonce: int) -> list[int]:
+        nonces = original(self, nonce)
+        return nonces + original(self, self.in_flight[-1].nonce) if nonces and self.in_flight else nonces
+
+    return [patch.object(OutgoingRequests, "complete", complete)]
 
 
 def reads_unconfirmed() -> Patches:

@@ -4,16 +4,19 @@ A *read index* is a slot. A replica that has applied it has the effect of every 
 index was requested. A leader confirms the index with a round of heartbeats (`paxos/reads.py`). A follower requests it
 from the leader, which can often respond immediately.
 
-Rule 1. A read uses only an index that was requested after the read arrived. A follower has one request in flight, and
-the reads that arrive meanwhile share the next one.
+Rule 1. A read uses only an index that was requested after the read arrived. A response therefore also serves the
+reads of earlier requests, and never those of later ones.
 Rule 2. A nonce is used once. Nonces count up from a random number, so that a response to an earlier run of the process
 is never accepted. A request that times out is repeated with a new nonce, and responses to the old one are ignored.
 Rule 3. The leader confirms a request with a round that starts after the request arrived, unless the leader and the
 requester alone form a quorum.
+Rule 4. On a fast network, one request or round is in flight, and the reads that arrive meanwhile share the next one.
+Between sites, that would add half a round trip to the average read, so they start a fraction of a round trip apart.
 """
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from math import inf
@@ -31,6 +34,13 @@ from ostraka_server.values import Ballot, ReplicaId
 
 BACKOFF_DOUBLINGS = 4
 """The timeout of a read index request doubles after each consecutive timeout, up to this many times."""
+
+OVERLAP_ROUND_TRIP_S_MIN = 0.005
+"""Below this round trip, requests do not overlap, because larger batches gain more than the shorter wait."""
+
+REQUESTS_PER_ROUND_TRIP = 8
+IN_FLIGHT_MAX = 4 * REQUESTS_PER_ROUND_TRIP
+"""It bounds the requests to a silent replica. With five voters, a follower's request takes two round trips."""
 
 READER_S = 1.0
 """A follower counts as serving reads for this long after it has requested a read index."""
@@ -89,51 +99,54 @@ class _InFlight(NamedTuple):
     deadline: float
 
 
-class OutgoingRequest:
-    """The read index request that a follower has in flight, if any, and its timeout."""
+class OutgoingRequests:
+    """The read index requests that a follower has in flight, and their timeout."""
 
     def __init__(self, timeout_s: float) -> None:
+        self.in_flight = deque[_InFlight]()
+        """The requests that wait for a response, the oldest first."""
         self._timeout_s = timeout_s
-        self._request: _InFlight | None = None
         self._timeouts = 0
-
-    @property
-    def is_in_flight(self) -> bool:
-        """Whether a request is waiting for its response."""
-        return self._request is not None
 
     @property
     def deadline(self) -> float:
-        """The time at which the request times out."""
-        return inf if self._request is None else self._request.deadline
+        """The time at which the oldest request times out."""
+        return self.in_flight[0].deadline if self.in_flight else inf
 
     def start(self, nonce: int, leader: ReplicaId, now: float) -> None:
         """Record that a request is being sent to `leader`."""
-        assert self._request is None, "only one read index request may be in flight"
-        self._request = _InFlight(nonce, leader, now + self._timeout_s * 2 ** min(self._timeouts, BACKOFF_DOUBLINGS))
+        timeout_s = self._timeout_s * 2 ** min(self._timeouts, BACKOFF_DOUBLINGS)
+        self.in_flight.append(_InFlight(nonce, leader, now + timeout_s))
 
-    def abandon(self, leader: ReplicaId | None, now: float) -> int | None:
-        """Abandon the request and return its nonce if it has timed out or the leader has changed."""
-        request = self._request
-        if request is None or (request.leader == leader and now < request.deadline):
-            return None
-        self._request = None
+    def abandon(self, leader: ReplicaId | None, now: float) -> list[int]:
+        """Abandon all requests and return their nonces if the oldest has timed out or went to another leader."""
+        if not self.in_flight or (self.in_flight[0].leader == leader and now < self.deadline):
+            return []
+        nonces = [request.nonce for request in self.in_flight]
+        self.in_flight.clear()
         self._timeouts += 1
-        return request.nonce
+        return nonces
 
-    def complete(self, nonce: int) -> bool:
-        """End the request if it has this nonce. Return whether it did."""
-        if self._request is None or self._request.nonce != nonce:
-            return False
-        self._request = None
+    def complete(self, nonce: int) -> list[int]:
+        """End the request with this nonce and all earlier ones, and return their nonces. Other nonces end nothing."""
+        nonces = []
+        for request in self.in_flight:
+            nonces.append(request.nonce)
+            if request.nonce == nonce:
+                break
+        else:  # The request was abandoned, or an earlier run of the process has sent it.
+            return []
+
+        for _ in nonces:
+            self.in_flight.popleft()
         self._timeouts = 0
-        return True
+        return nonces
 
 
 class IncomingRequests:
     """The followers' read index requests that a leader must confirm with a round of heartbeats.
 
-    A follower waits only for its latest request.
+    Only a follower's latest request waits for a round, because the response also confirms its earlier ones.
     """
 
     def __init__(self) -> None:
@@ -268,19 +281,28 @@ class ReadIndex:
     """Obtains read indexes for the `pending` reads of one replica and, on a leader, for its followers."""
 
     def __init__(
-        self, replica: Replica, first_nonce: int, send: Callable[[ReplicaId, ReadIndexMessage], None], clock: Clock
+        self,
+        replica: Replica,
+        first_nonce: int,
+        send: Callable[[ReplicaId, ReadIndexMessage], None],
+        clock: Clock,
+        round_trip_to: Callable[[ReplicaId], float | None],
     ) -> None:
         """Create the component that obtains read indexes for the linearizable reads of one replica.
 
         `first_nonce` must be random and below 2**62 so that no nonce is reused after a restart. `send` sends a message
-        to another replica of the group.
+        to another replica of the group, and `round_trip_to` returns the round trip to one, if it is known.
         """
         self.duty = Duty("read index", self._has_work, lambda: self.deadline)
         """Announced while `step` has work."""
         self.pending = PendingReads(clock, first_nonce, self.duty.announce)
         self._replica = replica
         self._send = send
-        self._outgoing = OutgoingRequest(2 * replica.config.heartbeat_s)
+        self._round_trip_to = round_trip_to
+        self._requested_at = -inf
+        self._interval_s: float | None = None
+        """The time from the latest request to an overlapping one. It is computed when a read needs it."""
+        self._outgoing = OutgoingRequests(2 * replica.config.heartbeat_s)
         self._incoming = IncomingRequests()
         self._reads_until: dict[ReplicaId, float] = {}
         self.watched_until = -inf
@@ -288,7 +310,12 @@ class ReadIndex:
         self._decided: tuple[ReplicaId, ReadIndexResponse] | None = None
 
     def _has_work(self) -> bool:
-        return self._outgoing.is_in_flight or self.pending.has_queued or bool(self._incoming)
+        return bool(self._outgoing.in_flight) or self.has_queued
+
+    @property
+    def has_queued(self) -> bool:
+        """Whether reads or followers are waiting for the next request or round to start."""
+        return self.pending.has_queued or bool(self._incoming)
 
     def readers(self, now: float) -> Sequence[ReplicaId]:
         """Return the followers that are serving reads or watches."""
@@ -296,8 +323,37 @@ class ReadIndex:
 
     @property
     def deadline(self) -> float:
-        """The time at which `step` must repeat a read index request."""
-        return self._outgoing.deadline
+        """The time at which `step` must repeat a read index request, or start an overlapping one."""
+        next_at = self._next_request_at() if self.has_queued else inf
+        if next_at == -inf:  # Nothing is in flight, so the group is awake or waits for a leader.
+            return inf
+        return min(next_at, self._outgoing.deadline)
+
+    def _next_request_at(self) -> float:
+        """Return the earliest time for the next request or round, unless a response arrives first (rule 4)."""
+        leadership = self._replica.leadership
+        in_flight = len(self._outgoing.in_flight) if leadership is None else leadership.reads.in_flight
+        if not in_flight:
+            return -inf
+        if self._interval_s is None:
+            round_trip_s = self._round_trip_s()
+            is_distant = round_trip_s >= OVERLAP_ROUND_TRIP_S_MIN
+            self._interval_s = round_trip_s / REQUESTS_PER_ROUND_TRIP if is_distant else inf
+        return self._requested_at + self._interval_s if in_flight < IN_FLIGHT_MAX else inf
+
+    def _round_trip_s(self) -> float:
+        """Return the round trip to the leader, or on a leader to its nearest quorum. It is 0 if it is unknown."""
+        if not self._replica.leads:
+            return self._round_trip_to(self._outgoing.in_flight[-1].leader) or 0.0
+        others = self._replica.others
+        known = sorted(seconds for seconds in map(self._round_trip_to, others) if seconds is not None)
+        others_needed = (len(others) + 1) // 2
+        return max(known[:others_needed], default=0.0)
+
+    def _start_request(self, now: float) -> int:
+        self._requested_at = now
+        self._interval_s = None
+        return self.pending.start_request(now)
 
     def step(self, now: float, *, lost: bool) -> list[Call]:
         """Start obtaining a read index for the queued reads. Return the reads that another replica must serve.
@@ -305,12 +361,12 @@ class ReadIndex:
         Those are all queued reads if no leader is known, or if the replica is a learner or its state is `lost`.
         """
         replica, leader, pending = self._replica, self._replica.leader, self.pending
-        if (abandoned := self._outgoing.abandon(leader, now)) is not None:
+        for abandoned in self._outgoing.abandon(leader, now):
             for call in pending.fail(abandoned):
                 pending.add(call)
         if replica.leads:
-            if pending.has_queued or self._incoming:
-                number = pending.start_request(now)
+            if self.has_queued and now >= self._next_request_at():
+                number = self._start_request(now)
                 self._incoming.assign(number)
                 replica.read(number, now)
             return []
@@ -322,15 +378,19 @@ class ReadIndex:
         return elsewhere
 
     def request_from_leader(self, now: float) -> bool:
-        """Request a read index for the queued reads unless a request is in flight.
+        """Request a read index for the queued reads, as soon as rule 4 allows.
 
-        Return False if no leader is known.
+        Return False if the group needs a step, because no other replica is known to lead or a timer must be set.
         """
         leader = self._replica.leader
         if leader is None or self._replica.leads:
             return False
-        if self.pending.has_queued and not self._outgoing.is_in_flight:
-            nonce = self.pending.start_request(now)
+        next_at = self._next_request_at()
+        if now < next_at:
+            return next_at == inf
+
+        if self.pending.has_queued:
+            nonce = self._start_request(now)
             self._outgoing.start(nonce, leader, now)
             self._send(leader, ReadIndexRequest(self._replica.ballot, nonce, self.pending.is_for_watches(nonce)))
         return True
@@ -353,8 +413,9 @@ class ReadIndex:
             self._send(sender, ReadIndexResponse(message.ballot, message.nonce, slot, decided=True))
         elif isinstance(message, QuorumReadRequest):
             self._send(sender, QuorumReadDeclined(message.ballot, message.nonce))
-        elif isinstance(message, ReadIndexResponse) and self._outgoing.complete(message.nonce):
-            self.pending.confirm(message.nonce, message.slot)
+        elif isinstance(message, ReadIndexResponse) and (nonces := self._outgoing.complete(message.nonce)):
+            for nonce in nonces:
+                self.pending.confirm(nonce, message.slot)
             if message.decided and message.slot > self._replica.decided_through:
                 self._decided = sender, message
                 return False
