@@ -694,6 +694,7 @@ class Reply(_message.Message):
 
     ID_FIELD_NUMBER: _builtins.int
     SCANNED_ROWS_FIELD_NUMBER: _builtins.int
+    WRITTEN_UNIX_MS_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
     GET_FIELD_NUMBER: _builtins.int
     RANGE_FIELD_NUMBER: _builtins.int
@@ -734,6 +735,11 @@ class Reply(_message.Message):
     """The id of the call."""
     scanned_rows: _builtins.int
     """Internal to the cluster. The work of a long scan, in rows, for the node that attributes it to a client."""
+    written_unix_ms: _builtins.int
+    """For a RangeRequest of one key with a `revision`, the approximate time at which the returned version was written, in
+    milliseconds since the Unix epoch. If the key did not exist, it is the time of that revision. It is 0 if the time
+    has been compacted, and before release 0.7.
+    """
     @_builtins.property
     def error(self) -> Global___Error: ...
     @_builtins.property
@@ -811,6 +817,7 @@ class Reply(_message.Message):
         *,
         id: _builtins.int = ...,
         scanned_rows: _builtins.int = ...,
+        written_unix_ms: _builtins.int = ...,
         error: Global___Error | None = ...,
         get: _kv_pb2.GetResponse | None = ...,
         range: _kv_pb2.RangeResponse | None = ...,
@@ -850,7 +857,7 @@ class Reply(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["acquire", b"acquire", "age_leases", b"age_leases", "batch", b"batch", "changes", b"changes", "close", b"close", "commit", b"commit", "compact", b"compact", "delete", b"delete", "describe_shard", b"describe_shard", "error", b"error", "export_leases", b"export_leases", "forget", b"forget", "get", b"get", "grant", b"grant", "hold", b"hold", "leases", b"leases", "locks", b"locks", "outcome", b"outcome", "pin", b"pin", "proclaim", b"proclaim", "put", b"put", "range", b"range", "register", b"register", "release", b"release", "renew", b"renew", "reservation", b"reservation", "reserve", b"reserve", "resolve", b"resolve", "restore", b"restore", "result", b"result", "revoke", b"revoke", "stage", b"stage", "token_floor", b"token_floor", "ttl", b"ttl", "txn", b"txn", "txns", b"txns", "update", b"update"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acquire", b"acquire", "age_leases", b"age_leases", "batch", b"batch", "changes", b"changes", "close", b"close", "commit", b"commit", "compact", b"compact", "delete", b"delete", "describe_shard", b"describe_shard", "error", b"error", "export_leases", b"export_leases", "forget", b"forget", "get", b"get", "grant", b"grant", "hold", b"hold", "id", b"id", "leases", b"leases", "locks", b"locks", "outcome", b"outcome", "pin", b"pin", "proclaim", b"proclaim", "put", b"put", "range", b"range", "register", b"register", "release", b"release", "renew", b"renew", "reservation", b"reservation", "reserve", b"reserve", "resolve", b"resolve", "restore", b"restore", "result", b"result", "revoke", b"revoke", "scanned_rows", b"scanned_rows", "stage", b"stage", "token_floor", b"token_floor", "ttl", b"ttl", "txn", b"txn", "txns", b"txns", "update", b"update"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acquire", b"acquire", "age_leases", b"age_leases", "batch", b"batch", "changes", b"changes", "close", b"close", "commit", b"commit", "compact", b"compact", "delete", b"delete", "describe_shard", b"describe_shard", "error", b"error", "export_leases", b"export_leases", "forget", b"forget", "get", b"get", "grant", b"grant", "hold", b"hold", "id", b"id", "leases", b"leases", "locks", b"locks", "outcome", b"outcome", "pin", b"pin", "proclaim", b"proclaim", "put", b"put", "range", b"range", "register", b"register", "release", b"release", "renew", b"renew", "reservation", b"reservation", "reserve", b"reserve", "resolve", b"resolve", "restore", b"restore", "result", b"result", "revoke", b"revoke", "scanned_rows", b"scanned_rows", "stage", b"stage", "token_floor", b"token_floor", "ttl", b"ttl", "txn", b"txn", "txns", b"txns", "update", b"update", "written_unix_ms", b"written_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["error", "get", "range", "put", "delete", "txn", "compact", "register", "close", "grant", "renew", "revoke", "leases", "acquire", "release", "proclaim", "locks", "batch", "stage", "commit", "resolve", "outcome", "forget", "token_floor", "changes", "txns", "update", "ttl", "hold", "describe_shard", "export_leases", "restore", "pin", "reserve", "reservation", "age_leases"]  # noqa: Y015
     _WhichOneofArgType_result: _TypeAlias = _typing.Literal["result", b"result"]  # noqa: Y015
