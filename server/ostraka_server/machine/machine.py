@@ -658,6 +658,10 @@ class Machine:
         """
         return self._times.revision_at(unix_ms)
 
+    def time_of(self, revision: int) -> int:
+        """Return the approximate Unix time in ms at which a revision was created, or 0 if it is no longer known."""
+        return self._times.time_of(revision) if revision > max(1, self.compact_revision) else 0
+
     def knows_revision_at(self, unix_ms: int, now_ms: int) -> bool:
         """Return False if a wrong clock makes `revision_at` unreliable for this time. `now_ms` is the reader's time."""
         return self._times.is_known(unix_ms, now_ms)

@@ -101,6 +101,11 @@ class RevisionTimes:
                 return self._revisions[after - 1]
         return 1
 
+    def time_of(self, revision: int) -> int:
+        """Return the start of the first recorded second by whose end a revision existed, or 0 if there is none."""
+        index = bisect_left(self._revisions, revision)
+        return self._places[index] % _RUN // 1000 * 1000 if index < len(self._places) else 0
+
     def is_known(self, unix_ms: int, now_ms: int) -> bool:
         """Return whether `revision_at` is right for this time, as far as the points and the reader's clock show."""
         places = self._places
