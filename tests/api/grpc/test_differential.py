@@ -41,7 +41,17 @@ PORTS = {"native": "listen_client", "etcd": "listen_etcd"}
 PUT = {"native": "/ostraka.v1.KV/Put", "etcd": METHODS["Put"][0]}
 NATIVE_WATCH, ETCD_WATCH = "/ostraka.v1.Watch/Watch", METHODS["Watch"][0]
 
-UNEQUAL_FIELDS = {"cluster", "cluster_id", "member_id", "ballot_round", "raft_term", "TTL", "load", "position"}
+UNEQUAL_FIELDS = {
+    "cluster",
+    "cluster_id",
+    "member_id",
+    "ballot_round",
+    "raft_term",
+    "TTL",
+    "load",
+    "position",
+    "written_unix_ms",
+}
 """The fields of responses that depend on the cluster, on the time or on the division of a stream."""
 UNEQUAL_HEADERS = {TRAILER, "grpc-accept-encoding"}
 """The load is measured. The built-in engine lists the encodings only when it rejects a request, and it omits an empty

@@ -89,7 +89,12 @@ class RangeRead:
         header = {"read_revision": self._read_revision, "revision": self._revision, "ballot_round": ballot_round}
         if self.call.spec is GET:
             return self._replies.to_key(next(iter(found.rows), None), **header)
-        return self._replies.to_range(found, **header)
+
+        reply = self._replies.to_range(found, **header)
+        request = self.call.parsed.range
+        if request.revision and not request.range_end and not request.count_only:
+            reply.written_unix_ms = machine.time_of(found.rows[0].mod_revision if found.rows else request.revision)
+        return reply
 
     @property
     def may_block(self) -> bool:
