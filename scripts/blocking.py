@@ -160,12 +160,12 @@ def _method(original: type, name: str, body: Body, imports: set[str]) -> Iterato
         method.body = []
         imports.update(_imports(home, method.args, *method.decorator_list))
 
-        result = ast.unparse(method.returns).replace("Scan", "Rows")
+        result = ast.unparse(method.returns).replace("Scan", "Rows").replace("AsyncIterator", "Iterator")
         if body is CREATES:
-            method.returns = ast.Name(result)
             imports.update(f"from {_module_name(path)} import {result}" for path in SOURCES if result in _classes(path))
         else:
             imports.update(_imports(home, method.returns))
+        method.returns = ast.Name(result)
 
         head = ast.unparse(method).replace("async def", "def")
         if _is_overload(method):

@@ -1,0 +1,117 @@
+"""Lists the keys and folders directly under a prefix. A folder is the part of a key up to its next delimiter."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable
+from typing import Final, NamedTuple
+
+from ostraka._browse.source import Source, Span
+from ostraka._codec import END_OF_KEYS, SMALLEST_KEY, next_key, prefix_end
+from ostraka.v1.access_pb2 import READ, AccessGrant
+
+FIRST_READ_KEYS: Final = 64
+READ_KEYS_MAX: Final = 2000
+
+
+class ListEntry(NamedTuple):
+    """A key or a folder, as returned by `Client.ls`."""
+
+    key: bytes
+    """The whole key. For a folder, it is the prefix of the folder's keys, which ends with the delimiter."""
+    is_folder: bool
+    """True for a folder, which you can list by passing `key` to `ls`. Its remaining fields are 0."""
+    mod_revision: int = 0
+    """The revision of the key's shard at which the key was last modified."""
+    version: int = 0
+    """The number of puts since the key was created."""
+    lease: int = 0
+    """The id of the key's lease, or 0 if the key is permanent."""
+
+
+class LevelWalk:
+    """The progress of listing one level, in key order. A step that fails or is cancelled can be repeated.
+
+    Attributes:
+        cursor: The lowest key that has been neither listed nor skipped.
+    """
+
+    def __init__(self, source: Source, prefix: bytes, delimiter: bytes, first: bytes = b"") -> None:
+        """Set up a list that starts at the key `prefix + first`."""
+        self.cursor = prefix + first
+        self._source = source
+        self._prefix = prefix
+        self._delimiter = delimiter
+        self._spans: deque[Span] | None = None
+        self._read_keys = FIRST_READ_KEYS
+
+    @property
+    def ended(self) -> bool:
+        """Whether all entries have been returned."""
+        return self._spans is not None and not self._spans
+
+    async def step(self, wanted: int = READ_KEYS_MAX) -> list[ListEntry]:
+        """Send at most one request, and return up to `wanted` entries. There may be none, even before the end."""
+        if self._spans is None:
+            self._spans = deque(await self._source.readable(self._prefix))
+            self._move_to(self.cursor)
+            return []
+
+        # A read that spans shards would contact all of them for each folder.
+        _, span_end = self._spans[0]
+        end = _lower_end(span_end, self._source.shard_end(self.cursor))
+        page = await self._source.keys(self.cursor, end, min(self._read_keys, wanted))
+
+        entries = []
+        for row in page.kvs:
+            if self.ended or row.key < self.cursor:  # It is in the folder that was just listed.
+                continue
+            name, delimiter, _ = row.key.removeprefix(self._prefix).partition(self._delimiter)
+            if delimiter:
+                folder = self._prefix + name + delimiter
+                entries.append(ListEntry(folder, True))
+                self._move_to(_end_of(folder))
+            else:
+                entries.append(ListEntry(row.key, False, row.mod_revision, row.version, row.lease))
+                self._move_to(next_key(row.key))
+
+        if page.more:
+            self._read_keys = min(2 * len(entries), READ_KEYS_MAX)  # Large folders waste the rest of a read.
+        else:
+            self._move_to(end)
+        return entries
+
+    def _move_to(self, key: bytes | None) -> None:
+        """Skip the keys below `key`, or all keys for None, and then those that the user may not read."""
+        assert self._spans is not None
+        if key is None:
+            self._spans.clear()
+            return
+
+        while self._spans:
+            start, end = self._spans[0]
+            self.cursor = max(self.cursor, key, start)
+            if end is None or self.cursor < end:
+                return
+            self._spans.popleft()
+
+
+def span_of(prefix: bytes) -> Span:
+    """Return the range of all keys with a prefix."""
+    return prefix or SMALLEST_KEY, _end_of(prefix)
+
+
+def granted_spans(prefix: bytes, grants: Iterable[AccessGrant]) -> list[Span]:
+    """Return the parts of a prefix that a user's merged grants of `read` cover, in ascending order."""
+    first, last = span_of(prefix)
+    spans = ((max(first, each.start), _lower_end(last, each.end)) for each in grants if each.permission == READ)
+    return [(start, end) for start, end in spans if end is None or start < end]
+
+
+def _end_of(prefix: bytes) -> bytes | None:
+    end = prefix_end(prefix)
+    return None if end == END_OF_KEYS else end
+
+
+def _lower_end(one: bytes | None, other: bytes | None) -> bytes | None:
+    return min(filter(None, (one, other)), default=None)

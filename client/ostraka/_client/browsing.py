@@ -1,0 +1,120 @@
+"""The client methods that list one level of keys, and the versions of a key."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import AsyncIterator, Sequence
+
+from ostraka._browse.iterators import Items
+from ostraka._browse.levels import LevelWalk, ListEntry, granted_spans, span_of
+from ostraka._browse.source import Span
+from ostraka._browse.versions import KeyVersion, VersionWalk
+from ostraka._calls.snapshots import read_range
+from ostraka._calls.tracing import traced
+from ostraka._client.base import BaseClient, HasCore, core_of
+from ostraka._codec import END_OF_KEYS, Bytes, Duration, as_bytes
+from ostraka.access import Access
+from ostraka.errors import NotUpgraded
+from ostraka.v1.access_pb2 import ACCESS_ON, ADMIN
+from ostraka.v1.exchange_pb2 import Command, Reply
+from ostraka.v1.kv_pb2 import RangeRequest, RangeResponse
+
+
+class BrowsingMethods(BaseClient):
+    """The part of the client that finds keys and their versions."""
+
+    def ls(
+        self, prefix: Bytes = "", *, delimiter: Bytes = "/", limit: int | None = None, timeout: Duration | None = None
+    ) -> AsyncIterator[ListEntry]:
+        """Iterate over the keys and folders directly under a prefix, in key order.
+
+        A folder stands for all keys that are equal up to the first delimiter after the prefix. Its keys are skipped,
+        so their number does not matter. The list is read while you iterate, and is not a snapshot. With access
+        control, it covers only the keys that you may read. Available since 0.7, with a cluster of any release.
+
+        Args:
+            prefix: The start of the keys. To list the contents of a folder, include its final delimiter.
+            delimiter: The text that separates the levels of a key. It can have several characters.
+            limit: The maximum number of entries to return.
+            timeout: The time limit in seconds for each request. The default is the client's timeout.
+
+        Returns:
+            An iterator over the entries, which have no values. After an error, you can continue to iterate.
+
+        Raises:
+            PermissionDenied: During the iteration, if you may not read any part of the prefix.
+            Retryable: During the iteration, if the cluster did not respond in time.
+
+        Example:
+            async for entry in client.ls("users/"):
+                print(entry.key, entry.is_folder)
+        """
+        delimiter = as_bytes(delimiter)
+        if not delimiter:
+            raise ValueError("delimiter must not be empty: use range(prefix=...) to list the keys of all levels")
+        return Items(LevelWalk(_ClientSource(self, timeout), as_bytes(prefix), delimiter), limit)
+
+    def history(
+        self, key: Bytes, *, limit: int | None = None, timeout: Duration | None = None
+    ) -> AsyncIterator[KeyVersion]:
+        """Iterate over the puts and deletes of a key, newest first. The key does not need to exist any more.
+
+        The versions are read one by one while you iterate, and later writes are not included. The list ends where the
+        history has been compacted, by default after one hour. Available since 0.7, with a cluster of 0.3 or later.
+
+        Args:
+            key: The key.
+            limit: The maximum number of versions to return.
+            timeout: The time limit in seconds for each request. The default is the client's timeout.
+
+        Returns:
+            An iterator over the versions, with their approximate times. After an error, you can continue to iterate.
+
+        Raises:
+            PermissionDenied: During the iteration, if you may not read the key.
+            Retryable: During the iteration, if the cluster did not respond in time.
+
+        Example:
+            async for version in client.history("users/ada", limit=10):
+                print(version.time, version.kind, version.value)
+        """
+        return Items(VersionWalk(_ClientSource(self, timeout), as_bytes(key)), limit)
+
+
+class _ClientSource:
+    """Sends the reads of a list through a client. Implements `_browse.source.Source`."""
+
+    def __init__(self, client: HasCore, timeout: Duration | None) -> None:
+        self._client = client
+        self._timeout_s = core_of(client).seconds(timeout)
+
+    @traced("history")
+    async def read(self, command: Command) -> Reply:
+        key = command.range.key or command.changes.key
+        caller = core_of(self._client).caller
+        return await caller.read(command.SerializeToString(), key, timeout=self._timeout_s, is_small=False)
+
+    @traced("ls")
+    async def keys(self, start: bytes, end: bytes | None, limit: int) -> RangeResponse:
+        request = RangeRequest(key=start, range_end=end or END_OF_KEYS, limit=limit, keys_only=True, without_count=True)
+        return await read_range(core_of(self._client).caller, request, self._timeout_s)
+
+    async def readable(self, prefix: bytes) -> Sequence[Span]:
+        whole = [span_of(prefix)]
+        if not core_of(self._client).caller.has_credentials:
+            return whole
+
+        try:
+            identity = await Access(self._client).whoami(timeout=self._timeout_s)
+        except NotUpgraded:  # Such a cluster has no access control.
+            return whole
+        if identity.mode != ACCESS_ON or any(each.permission == ADMIN for each in identity.grants):
+            return whole
+
+        # Without a grant the node decides, so that a forbidden prefix causes an error instead of an empty list.
+        return granted_spans(prefix, identity.grants) or whole
+
+    def shard_end(self, key: bytes) -> bytes | None:
+        starts = core_of(self._client).caller.router.starts
+        following = bisect_right(starts, key)
+        return starts[following] if following < len(starts) else None
