@@ -60,6 +60,12 @@ CREATES: Final = Body(
 )
 """Creates an asyncio object, and returns its blocking counterpart."""
 
+ITERATES: Final = Body("""
+    here = self._here()
+    return BlockingItems(here._portal.run, here._inner.{name}({arguments}))
+""")
+"""Returns an iterator over a list that the loop thread reads in steps."""
+
 CHANGES_NODES: Final = Body(
     """
     here = self._here()
@@ -79,6 +85,7 @@ CONSTRUCTS: Final = Body("""
 """)
 
 IMPORTS: Final = """
+from collections.abc import Iterator
 from contextlib import nullcontext
 from typing import TypeVar, cast
 
@@ -87,6 +94,7 @@ from ostraka._blocking.locks import in_a_thread
 from ostraka._blocking.loop_thread import Portal
 from ostraka._blocking.node_changes import ChangeWaiter
 from ostraka._blocking.wrapping import Once, Wrapper
+from ostraka._browse.iterators import BlockingItems
 from ostraka._calls.bulk import awaiting_partial_write
 """
 """The imports that the classes and bodies need. Each generated module keeps only those that it uses."""
@@ -94,6 +102,7 @@ from ostraka._calls.bulk import awaiting_partial_write
 METHODS: Final[dict[type, dict[Body, str]]] = {
     aio.Client: {
         CONSTRUCTS: "__init__",
+        ITERATES: "ls history",
         SHORT: "get read put increment expire ttl count txn position ping",
         SHORT_IF_ATOMIC: "delete",
         CREATES: "range watch cache transaction lease lock election semaphore rwlock barrier queue",

@@ -37,6 +37,8 @@ if TYPE_CHECKING:
     from ostraka._blocking.typed import TypedClient, TypedRows, TypedTransaction, TypedWatch
     from ostraka._blocking.typed_queue import TypedJob, TypedQueue
     from ostraka._blocking.watches import Cache, Subscription, Watch
+    from ostraka._browse.levels import ListEntry
+    from ostraka._browse.versions import KeyVersion
     from ostraka._typed.schema import TypedEvent, TypedItem
     from ostraka.access import CreatedToken
     from ostraka.errors import (
@@ -114,7 +116,9 @@ __all__ = [
     "JobInfo",
     "JobLost",
     "KeyValue",
+    "KeyVersion",
     "Lease",
+    "ListEntry",
     "Lock",
     "LockError",
     "LockNotOwnedError",
@@ -197,6 +201,8 @@ _HOMES = {
     "TypedQueue": "ostraka._blocking.typed_queue",
     "TypedEvent": "ostraka._typed.schema",
     "TypedItem": "ostraka._typed.schema",
+    "ListEntry": "ostraka._browse.levels",
+    "KeyVersion": "ostraka._browse.versions",
     "Position": "ostraka.position",
     "DeleteResult": "ostraka.values",
     "Event": "ostraka.values",

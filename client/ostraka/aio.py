@@ -19,6 +19,7 @@ from ostraka._calls.reservations import Reservation
 from ostraka._calls.scan import Scan
 from ostraka._calls.tracing import span_of
 from ostraka._client.admin import AdminMethods
+from ostraka._client.browsing import BrowsingMethods
 from ostraka._client.core import Core, Options, ReadRouting
 from ostraka._client.events import EventMethods
 from ostraka._client.keys import KeyMethods
@@ -95,6 +96,7 @@ Owner = TypeVar("Owner")
 
 class Client(
     KeyMethods,
+    BrowsingMethods,
     WatchMethods,
     LeaseMethods,
     AdminMethods,

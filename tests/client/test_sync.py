@@ -52,6 +52,8 @@ def test_both_clients_have_the_same_signatures_and_docstrings(name: str) -> None
     signature = inspect.signature(theirs.__get__(object()))
     if name == "range":
         signature = signature.replace(return_annotation="Rows")
+    if name in ("ls", "history"):
+        signature = signature.replace(return_annotation=signature.return_annotation.removeprefix("Async"))
     if name in ("transact", "transactional"):  # These take functions that are not coroutines.
         assert list(inspect.signature(ours).parameters) == list(signature.parameters)
     else:

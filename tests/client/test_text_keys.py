@@ -156,7 +156,7 @@ class Scene:
         key = self._form(KEY)
         value = 5 if "Typed" in self._path else b"5"
         known = {
-            **dict.fromkeys(("key", "prefix", "start", "near", "name", "queue"), key),
+            **dict.fromkeys(("key", "prefix", "start", "near", "name", "queue", "delimiter"), key),
             "end": self._form(END),
             "keys": [key],
             "items": {key: value},
@@ -201,7 +201,7 @@ class Scene:
             result = result == (b"2" if self._path.endswith(".value") else 0)
         if isinstance(result, txn.Compare):
             return result.wire.key, result.wire.range_end
-        if type(result).__name__.endswith(("Scan", "Rows")) and hasattr(result, "__aiter__"):
+        if type(result).__name__.endswith(("Scan", "Rows", "Items")) and hasattr(result, "__aiter__"):
             return [await self._plain(each) async for each in result]
         if type(result).__name__.endswith(("Scan", "Rows")) or inspect.isgenerator(result):
             return [await self._plain(each) for each in result]

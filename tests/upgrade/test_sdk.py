@@ -191,6 +191,10 @@ async def values(call):
     return [kv and kv.value for kv in await call]
 
 
+async def listed(items, field):
+    return [getattr(each, field) async for each in items]
+
+
 async def done(call):
     """Await a call whose result contains revisions or ids that differ between clusters."""
     await call
@@ -214,6 +218,7 @@ OTHER_CALLS = {
     "put_many": [lambda client: done(client.put_many({"bulk/a": "1", "bulk/b": "2"}))],
     "delete_many": [lambda client: client.delete_many(["bulk/b", "bulk/missing"])],
     "get_many": [lambda client: values(client.get_many(["bulk/b", "bulk/c", "bulk/a"]))],
+    "ls": [lambda client: listed(client.ls(limit=2), "key")],
     "ping": [lambda client: done(client.ping())],
     "txn": [
         lambda client: done(client.txn([txn.lease("k/a") == 0], then=[txn.Put("k/a", "4")])),
@@ -254,6 +259,7 @@ LEVEL_10_CALLS = {
     "increment": lambda client: client.increment("counter", ttl=600),
     "expire": lambda client: client.expire("k/a", 600),
     "ttl": minutes_to_live,
+    "history": lambda client: listed(client.history("k/e"), "value"),
     "semaphore": lambda client: holding(client.semaphore("s", 1)),
     "rwlock": lambda client: holding(client.rwlock("rw").write()),
     "barrier": lambda client: client.barrier("b", 1).wait(),
