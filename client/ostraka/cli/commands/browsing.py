@@ -1,0 +1,119 @@
+"""The commands that find keys and their versions: `ls` and `history`."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Final
+
+import click
+
+from ostraka.cli.exits import Exit
+from ostraka.cli.formats.records import text_fields
+from ostraka.cli.output.console import key_line, printable, write, write_json
+from ostraka.cli.output.phrases import timestamp
+from ostraka.cli.output.printer import Note, Table, write_report
+from ostraka.cli.session import Failure, Session, pass_session
+
+if TYPE_CHECKING:
+    from ostraka import KeyVersion, ListEntry
+    from ostraka.aio import Client
+
+TABLE_ROWS: Final = 100
+"""A history is printed in tables of this many rows, so that it uses bounded memory and its output starts early."""
+
+
+@click.command()
+@click.argument("prefix", default="")
+@click.option("-d", "--delimiter", default="/", show_default=True, help="The text that separates the levels of a key.")
+@click.option("--limit", type=click.IntRange(1), metavar="N", help="Print at most N keys and folders.")
+@pass_session
+def ls(session: Session, prefix: str, delimiter: str, limit: int | None) -> None:
+    """List one level of keys and folders.
+
+    A folder stands for all keys that are equal up to the first delimiter after PREFIX. It is printed with that
+    delimiter; pass it as PREFIX to list its contents. The keys in a folder are skipped, so their number does not
+    matter. With access control, only the keys that you may read are listed.
+
+    Each entry is one line, also with --json. It is not an error if no key matches. Available since 0.7.
+
+    \b
+    Examples:
+      ostraka ls
+      ostraka ls user/
+      ostraka ls --delimiter : session:
+    """
+    if not delimiter:
+        raise click.UsageError("--delimiter must not be empty; use `ostraka range --keys-only` to list all levels")
+
+    async def print_entries(client: Client) -> None:
+        is_terminal = sys.stdout.isatty()
+        async for entry in client.ls(os.fsencode(prefix), delimiter=os.fsencode(delimiter), limit=limit):
+            if session.json:
+                write_json(_entry_document(entry))
+            else:
+                write(key_line(entry.key))
+            if is_terminal:
+                sys.stdout.flush()
+
+    session.run(print_entries)
+
+
+@click.command()
+@click.argument("key")
+@click.option("--limit", type=click.IntRange(1), metavar="N", help="Print only the latest N versions.")
+@pass_session
+def history(session: Session, key: str, limit: int | None) -> None:
+    """List the versions of KEY, newest first.
+
+    The list includes deletes, and ends where the history has been compacted, by default after one hour. Times are
+    approximate and in UTC. The time of a version that was written before the retained history is unknown.
+
+    With --json, each version is one line. The exit code is 1 if no version is found. Available since 0.7.
+
+    \b
+    Examples:
+      ostraka history greeting
+      ostraka history greeting --limit 2 --json
+    """
+    raw = os.fsencode(key)
+
+    async def print_versions(client: Client) -> None:
+        table: list[KeyVersion] = []
+        count = 0
+        async for version in client.history(raw, limit=limit):
+            if len(table) == TABLE_ROWS:
+                _print_versions(session, table)
+                table = []
+            table.append(version)
+            count += 1
+        if not table:
+            raise Failure(f"the key {printable(raw)} does not exist, and has no retained versions", Exit.ABSENT)
+
+        _print_versions(session, table)
+        if count != limit and table[-1].version != 1:
+            write_report([Note("Older versions have been compacted.")])
+
+    session.run(print_versions)
+
+
+def _entry_document(entry: ListEntry) -> dict[str, object]:
+    document: dict[str, object] = {**text_fields(key=entry.key), "is_folder": entry.is_folder}
+    if entry.is_folder:
+        return document
+    lease = str(entry.lease) if entry.lease else None
+    return document | {"mod_revision": entry.mod_revision, "version": entry.version, "lease": lease}
+
+
+def _print_versions(session: Session, versions: Sequence[KeyVersion]) -> None:
+    rows = []
+    for each in versions:
+        time = None if each.time is None else timestamp(each.time)
+        if session.json:
+            value = text_fields(value=each.value) if each.kind == "put" else {}
+            write_json({"kind": each.kind, **value, "revision": each.revision, "version": each.version, "time": time})
+        else:
+            rows.append((each.revision, time or "unknown", each.kind, each.version or "", printable(each.value)))
+    if rows:
+        write_report([Table(("REVISION", "TIME", "KIND", "VERSION", "VALUE"), rows, breakable=("VALUE",))])
