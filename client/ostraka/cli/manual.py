@@ -24,6 +24,7 @@ _OUTSIDE_DOCS: Final = {"deploy": "deploy/README.md", "changelog": "CHANGELOG.md
 _SUGGESTIONS_MAX: Final = 3
 
 _HEADING: Final = re.compile(r"(#{1,6}) +(.*)")
+_API_NAME: Final = re.compile(r"ostraka(\.\w+)+")
 _API_DIRECTIVE: Final = re.compile(r"^::: (\S+)((?:\n {4}.*)*)", re.MULTILINE)
 """The place where `make docs` inserts the docstrings of an object, with its options."""
 
@@ -37,6 +38,14 @@ class _Heading(NamedTuple):
     level: int
     title: str
     anchor: str
+
+
+class Section(NamedTuple):
+    """A heading and the text up to the next heading of any level."""
+
+    reference: str
+    title: str
+    body: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,6 +64,21 @@ class Page:
         """Return the page. For a page of the API reference, this imports the objects and inserts their docstrings."""
         source = self.path.read_text(encoding="utf-8")
         return _API_DIRECTIVE.sub(lambda directive: describe(directive[1], directive[2]) + "\n", source)
+
+    def sections(self) -> list[Section]:
+        """Return all sections in order. The reference of the first one is the name of the page."""
+        lines = self.text().splitlines(keepends=True)
+        headings = _headings(lines)
+        ends = [*(each.line for each in headings), len(lines)][1:]
+
+        sections = []
+        for heading, end in zip(headings, ends, strict=True):
+            name = heading.title.strip("`")
+            is_api_name = _API_NAME.fullmatch(name) and _anchor_of(name) == heading.anchor
+            anchor = name if is_api_name else heading.anchor  # Such a name is hard to read without its dots.
+            reference = self.name if heading is headings[0] else f"{self.name}#{anchor}"
+            sections.append(Section(reference, heading.title, "".join(lines[heading.line + 1 : end])))
+        return sections
 
     def section(self, anchor: str) -> str:
         """Return the section that has this anchor or heading, with its subsections. Raises NotInManual."""
