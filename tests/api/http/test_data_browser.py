@@ -56,7 +56,7 @@ class Site(GuardedNode):
 
     async def request(self, view, headers=None, method="GET", **query):
         defaults = {"Host": "127.0.0.1:9401", "Ostraka-Browser": "1"}
-        defaults["Authorization"] = self.user and f"Bearer {token_of(self.user)}"
+        defaults["Ostraka-Token"] = self.user and token_of(self.user)
         lines = "".join(f"{name}: {value}\r\n" for name, value in (defaults | (headers or {})).items() if value)
         client = Client(self._server)
         client.send(f"{method} /data/{view}.json?{urlencode(query)} HTTP/1.1\r\n{lines}\r\n".encode())
@@ -67,12 +67,12 @@ class Site(GuardedNode):
         assert response.status == 200, response
         return response.json
 
-    async def names(self, prefix=b"", view="folder", field="entries"):
+    async def names(self, prefix=b"", view="folder", field="entries", **query):
         """Return the names on all pages of a list."""
         names = []
         page = {"next": ""}
         while page["next"] is not None:
-            page = await self.get(view, prefix=prefix, **{"from": unquote_to_bytes(page["next"])})
+            page = await self.get(view, prefix=prefix, **query, **{"from": unquote_to_bytes(page["next"])})
             names += [unquote_to_bytes(entry["id"]) for entry in page[field]]
         return names
 
@@ -111,6 +111,50 @@ async def test_the_pages_of_a_prefix_list_each_key_and_folder_once(clock, seed, 
 
 
 @virtual_time
+async def test_another_delimiter_divides_lists_and_paths(clock, monkeypatch):
+    monkeypatch.setattr(folders, "PAGE_ENTRIES", 1)
+    site = Site(clock)
+    site.fill([b"a/b", b"user::1::name", b"user::2::name", b"zone::1"])
+
+    assert await site.names(delimiter="::") == [b"a/b", b"user::", b"zone::"]
+    path = (await site.get("key", key="user::1::name", delimiter="::"))["path"]
+    assert [each["text"] for each in path] == ["user::", "1::", "name"]
+
+
+@virtual_time
+async def test_a_list_has_sizes_and_expiries_and_reads_each_version_once(clock):
+    site = Site(clock)
+    for key in (b"a", b"b", b"c", b"d"):  # These exceed one response.
+        site.write(key, bytes(1 << 20))
+    site.split(b"m")
+    site.apply(update={"key": b"z", "value": b"", "expiry": "SET", "ttl_ms": 60_000})
+
+    entries = (await site.get("folder"))["entries"]
+    facts = [(each["size"], each["expires"], each["ttl_ms"]) for each in entries]
+    assert facts == [*[(1 << 20, False, None)] * 4, (0, True, pytest.approx(60_000, abs=1000))]
+
+    site.write(b"b", b"new")
+    polled = await site.get("folder", sized=",".join(each["tag"] for each in entries))
+    assert [each["size"] for each in polled["entries"]] == [None, 3, None, None, None]
+
+
+@virtual_time
+async def test_under_a_rate_limit_every_poll_succeeds_and_adds_sizes(clock):
+    site = Site(clock, "a")
+    site.set_user("a", operations_per_s=4)
+    site.fill(b"a/%02d" % key for key in range(50))
+
+    sized = []
+    while len(sized) < 50:
+        entries = (await site.get("folder", prefix="a/", sized=",".join(sized)))["entries"]
+        added = [each["tag"] for each in entries if each["size"] is not None]
+        assert len(entries) == 50
+        assert 0 < len(added) < 10
+        sized += added
+        await clock.sleep(2)
+
+
+@virtual_time
 async def test_a_page_ends_before_a_shard_that_does_not_respond(clock):
     site = Site(clock)
     site.fill([b"a", b"z"])
@@ -127,6 +171,9 @@ async def test_a_page_ends_before_a_shard_that_does_not_respond(clock):
 async def test_the_cost_of_a_page_does_not_grow_with_the_number_of_keys(clock):
     async def cost(keys_per_folder):
         def record(call, reply, now):
+            if call.parsed.HasField("gets"):  # These are the sizes of the listed keys.
+                assert len(call.request.keys) == 50
+                return
             assert call.request.keys_only
             assert call.request.without_count
             rows.append(len(reply.range.kvs))
@@ -146,7 +193,7 @@ async def test_the_cost_of_a_page_does_not_grow_with_the_number_of_keys(clock):
 @virtual_time
 async def test_the_history_has_every_retained_write_across_deletes_and_a_split(clock, seed, monkeypatch):
     monkeypatch.setattr(versions, "PAGE_VERSIONS", 4)
-    monkeypatch.setattr(versions, "SEARCH_REVISIONS", 1)
+    monkeypatch.setattr("ostraka._browse.versions.SEARCH_REVISIONS", 1)
     random = Random(seed)
     site = Site(clock)
     writes = []
@@ -259,13 +306,17 @@ async def test_a_user_sees_only_what_it_may_read(clock):
 @virtual_time
 async def test_every_view_needs_a_user_and_a_current_policy(clock):
     async def statuses(headers=None):
-        return {(await site.request(view, headers, **EVERY_PARAMETER)).status for view in site.views}
+        responses = [await site.request(view, headers, **EVERY_PARAMETER) for view in site.views]
+        return {(each.status, "login") if each.json.get("needs_token") else each.status for each in responses}
 
     site = Site(clock, "b")
     site.write(b"b/secret")
     assert await statuses() == {200}
-    assert await statuses({"Authorization": None}) == {401}
-    assert await statuses({"Authorization": f"Bearer {token_of('unknown')}"}) == {401}
+    assert await statuses({"Ostraka-Token": None}) == {(403, "login")}
+    assert await statuses({"Ostraka-Token": token_of("unknown")}) == {(403, "login")}
+    for of_proxy in ("Basic b3BzOnB3", f"Bearer {token_of('a')}"):
+        assert await statuses({"Authorization": of_proxy}) == {200}
+    assert await statuses({"Ostraka-Token": None, "Authorization": f"Bearer {token_of('b')}"}) == {200}
 
     site.set_rejection(Condition.LOADING.reply("the policy is too stale"))
     assert await statuses() == {503}

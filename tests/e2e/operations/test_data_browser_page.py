@@ -5,7 +5,9 @@ from __future__ import annotations
 import json
 import os
 import subprocess
+from base64 import b64encode
 from contextlib import closing
+from datetime import datetime
 from http.client import HTTPConnection
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -65,6 +67,13 @@ class Viewer:
     def chooses(self, label):
         self.tabs_to(label)
         self.types(Keys.ENTER)
+
+    def pastes(self):
+        """Return the text in the clipboard."""
+        listen = "document.onpaste = (it) => { window.pasted = it.clipboardData.getData('text'); return false; }"
+        self.window.execute_script(listen)
+        self.window.find_element(By.ID, "name").send_keys(Keys.CONTROL, "v")
+        return self.window.execute_script("return pasted")
 
     def runs_copied_command(self):
         field = self.window.find_element(By.ID, "name")
@@ -136,14 +145,54 @@ def test_a_binary_key_with_a_large_value_is_opened_by_name_and_deleted_by_its_co
     viewer.tabs_to("Prefix or key")
     viewer.types(r"-it's \xff\\&#+%41\x0a")
     viewer.chooses("Open key")
-    viewer.sees("1,048,576 bytes")
+    viewer.sees("1,048,576 bytes", "#totals")
     assert viewer.text("pre").startswith(f"000000  {value[:16].hex(' ')}")
     assert viewer.text("ins").endswith("new!")
 
-    viewer.tabs_to("Copy")
-    viewer.chooses("Copy")
+    viewer.tabs_to("Copy ostraka")
+    viewer.chooses("Copy ostraka")
     viewer.runs_copied_command()
     viewer.sees("deleted", "#totals")
+
+
+def test_another_delimiter_leads_to_a_key_with_its_size_expiry_and_time(viewer, client):
+    client.put_many({f"account:{number}:profile": "" for number in range(60)})
+    client.put("basket:7:cart", "tea", ttl=3 * 86400)
+    client.put("basket:7:name", "x" * 1200)
+
+    viewer.open("data")
+    viewer.sees("account:0:profile", "main")
+    viewer.tabs_to("Delimiter")
+    viewer.types(":", Keys.ENTER)
+    for label in ("basket:", "7:"):
+        viewer.sees(label, "tbody")
+        viewer.chooses(label)
+    viewer.sees("cart", "tbody")
+    client.put("basket:7:zip", "")
+    viewer.sees("zip", "tbody")  # This poll has not read the other sizes again.
+    assert " ".join(viewer.text("tbody").split()) == "cart 3 bytes in 3 days name 1,200 bytes never zip 0 bytes never"
+
+    viewer.chooses("cart")
+    viewer.sees("created", "[data-key=history]")
+    shown = viewer.text("[data-key=history] td.time")
+    assert datetime.fromisoformat(shown).astimezone() == next(client.history("basket:7:cart")).time
+
+    viewer.chooses("basket:")
+    viewer.window.refresh()
+    viewer.sees("7:", "tbody")
+    assert viewer.text("tbody").split() == ["7:"]
+    assert viewer.window.find_element(By.ID, "delimiter").get_property("value") == ":"
+    client.delete(prefix="account:")  # These keys would fill the first page in other tests.
+
+
+def test_a_value_is_copied_whole_and_as_it_is_stored(viewer, client):
+    value = '{"name":\t"Zo\\u00eb é",\n"long": "' + "x" * 60_000 + '"}\n'
+    client.put("copied", value)
+    for shown_as, expected in (("json", value), ("hex", value.encode().hex())):
+        viewer.open(f"data#key=copied&format={shown_as}")
+        viewer.sees("Show the rest")
+        viewer.chooses("Copy the value")
+        assert viewer.pastes() == expected
 
 
 def test_the_rest_of_a_long_text_is_shown_on_request(viewer, client):
@@ -243,6 +292,10 @@ def proxy(viewer):
         def do_GET(self):
             if server.is_down or not self.path.startswith("/ostraka/"):
                 return self.send_error(502)
+            if server.login and self.headers["Authorization"] != f"Basic {b64encode(server.login.encode()).decode()}":
+                self.send_response(401)
+                self.send_header("WWW-Authenticate", 'Basic realm="proxy"')
+                return self.end_headers()
             with closing(HTTPConnection(viewer.address)) as connection:
                 connection.request("GET", self.path.removeprefix("/ostraka"), headers=dict(self.headers))
                 response = connection.getresponse()
@@ -254,6 +307,7 @@ def proxy(viewer):
 
     with ThreadingHTTPServer((HOST, 0), Handler) as server:
         server.is_down = False
+        server.login = ""
         Thread(target=server.serve_forever).start()
         yield server
         server.shutdown()
@@ -272,6 +326,52 @@ def test_both_pages_work_under_a_proxys_path_and_an_outage_is_shown(viewer, clie
     viewer.sees("proxied", "body:not(.outdated)")
     viewer.chooses("Status")
     viewer.sees("Healthy")
+
+
+def test_one_login_serves_both_pages_behind_a_proxy_with_its_own_password(viewer, client, proxy):
+    client.put("team/plan", "")
+    client.access.grant("owners", "admin")
+    client.access.grant("team", "read", prefix="team/")
+    for name in ("owners", "team"):
+        client.access.add_user(name, roles=[name])
+        token = client.access.create_token(name).token
+    address = f"{HOST}:{proxy.server_port}"
+    proxy.login = "ops:password"
+    viewer.open("ostraka/healthz", f"{proxy.login}@{address}")  # The browser remembers the password.
+
+    client.access.set_mode("on")
+    try:
+        viewer.open("ostraka/data", address)
+        viewer.sees("Enter a token")
+        viewer.types(token, Keys.ENTER)
+        viewer.sees("team/", "tbody")
+        viewer.chooses("Status")
+        viewer.sees("Access denied")
+        viewer.chooses("Keys")
+        viewer.sees("team/", "tbody")
+
+        client.access.grant("team", "monitor")
+        viewer.chooses("Status")
+        viewer.sees("Healthy")
+        client.put("team/later", "")
+        viewer.window.back()
+        viewer.sees("team/", "tbody")
+        viewer.chooses("team/")
+        viewer.sees("later", "tbody")
+
+        viewer.chooses("Status")
+        viewer.sees("Healthy")
+        viewer.chooses("Forget the token")
+        viewer.window.back()
+        viewer.sees("Enter a token to see the data")
+
+        viewer.types(token, Keys.ENTER)
+        viewer.sees("later", "tbody")
+        viewer.window.execute_script("location = '/another-application'")
+        viewer.sees("502")
+        assert viewer.window.execute_script("return sessionStorage.length") == 0
+    finally:
+        client.access.set_mode("off")
 
 
 def test_another_site_gets_no_data(viewer, proxy):

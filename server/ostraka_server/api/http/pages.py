@@ -61,10 +61,18 @@ def json_page(status: HTTPStatus, document: Mapping[str, object]) -> Page:
     return Page(status, JSON, json.dumps(document).encode() + b"\n")
 
 
-def error_page(rejection: Reply) -> Page:
+def error_page(exchange: Exchange, rejection: Reply) -> Page:
     """Return the response for a request that has failed with this error."""
     status = _STATUSES.get(rejection.error.code, HTTPStatus.SERVICE_UNAVAILABLE)
+    if status is HTTPStatus.UNAUTHORIZED and is_from_page(exchange):
+        # After a 401, a browser discards the password that it has sent to a proxy, and prompts for it again.
+        return json_page(HTTPStatus.FORBIDDEN, {"error": rejection.error.message, "needs_token": True})
     return json_page(status, {"error": rejection.error.message})
+
+
+def is_from_page(exchange: Exchange) -> bool:
+    """Return whether a request has the header that the status page and the data browser send."""
+    return bool(exchange.header("ostraka-browser"))
 
 
 def static_file(name: str) -> Handler:
@@ -75,8 +83,12 @@ def static_file(name: str) -> Handler:
 
 
 def caller_of(exchange: Exchange, guard: Guard) -> ClientCaller:
-    """Return the client of a request, who is identified by a token or a certificate."""
-    return guard.caller(exchange.peer.credentials(exchange.header("authorization")))
+    """Return the client of a request, who is identified by a token or a certificate.
+
+    `Ostraka-Token` takes precedence over `Authorization`, which a proxy may use for its own login.
+    """
+    own = [f"Bearer {token}" for token in exchange.header("ostraka-token")]
+    return guard.caller(exchange.peer.credentials(own or exchange.header("authorization")))
 
 
 def access_of(caller: ClientCaller, guard: Guard) -> dict[str, object]:

@@ -51,7 +51,7 @@ def status_page(
         if rejection is None and is_formed() and guard.source.rejection is not None and not caller.is_local_admin:
             rejection = guard.source.rejection  # A node without a policy must not pass on the data of other nodes.
         if rejection is not None:
-            return error_page(rejection)
+            return error_page(exchange, rejection)
 
         access = access_of(caller, guard)
         overview, load = await asyncio.gather(document(), _load(top, caller))

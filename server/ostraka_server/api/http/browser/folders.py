@@ -1,76 +1,112 @@
-"""Lists the keys and folders directly under a prefix. A folder is the part of a key up to its next slash."""
+"""Describes one page of the keys and folders directly under a prefix, with the size and expiry of each key."""
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Collection, Sequence
+from hashlib import blake2s
 from typing import Final, NamedTuple
 from urllib.parse import quote
 
-from ostraka.v1.common_pb2 import KeyValue
+from ostraka._browse.levels import LevelWalk, ListEntry
+from ostraka.v1.exchange_pb2 import Command
+from ostraka.v1.kv_pb2 import GetsRequest, TtlRequest
 from ostraka_server.api.http.browser.reader import Reader
-from ostraka_server.api.http.browser.text import Document, name_of
+from ostraka_server.api.http.browser.text import Document, name_of, path_of
 from ostraka_server.calls.conditions import is_temporary
 from ostraka_server.calls.errors import RequestFailed
 
 PAGE_ENTRIES: Final = 50
+TAG_BYTES: Final = 8
 
 
 class Listing(NamedTuple):
-    """One page of a prefix. The names in it omit that prefix."""
+    """One page of a prefix."""
 
-    entries: dict[bytes, KeyValue | None]
-    """The row of each key, or None for a folder."""
+    entries: list[ListEntry]
     next: bytes | None
-    """The name at which the next page starts, or None at the end."""
+    """The name at which the next page starts, without the prefix, or None at the end."""
 
 
-async def folder_document(reader: Reader, prefix: bytes, first: bytes) -> Document:
-    """Describe the page of a prefix that starts at the name `first`."""
-    listing = await list_prefix(reader, prefix, first, PAGE_ENTRIES)
+async def folder_document(
+    reader: Reader, prefix: bytes, delimiter: bytes, first: bytes, sized: Collection[str]
+) -> Document:
+    """Describe the page of a prefix that starts at the name `first`.
+
+    `sized` has the tags of the versions whose size the page already knows. Their values are not read again.
+    """
+    listing = await list_prefix(reader, prefix, delimiter, first, PAGE_ENTRIES)
+    keys = [entry for entry in listing.entries if not entry.is_folder]
+    unsized = [entry.key for entry in keys if _tag(entry.key, entry.mod_revision) not in sized]
+    sizes = await _sizes(reader, unsized)
+    ttls_ms = await _ttls_ms(reader, keys)
+
+    def describe(entry: ListEntry) -> Document:
+        document = name_of(entry.key.removeprefix(prefix)) | {"is_folder": entry.is_folder}
+        if entry.is_folder:
+            return document
+        return document | {
+            "revision": entry.mod_revision,
+            "version": entry.version,
+            "tag": _tag(entry.key, entry.mod_revision),
+            "size": sizes.get(entry.key),
+            "expires": bool(entry.lease),
+            "ttl_ms": ttls_ms.get(entry.key),
+        }
+
     return {
         "name": name_of(prefix),
-        "entries": [name_of(name) | _facts(row) for name, row in listing.entries.items()],
+        "path": path_of(prefix, delimiter),
+        "entries": [describe(entry) for entry in listing.entries],
         "next": None if listing.next is None else quote(listing.next),
         "is_restricted": not reader.may_read(prefix),
     }
 
 
-async def list_prefix(reader: Reader, prefix: bytes, first: bytes, entries_max: int) -> Listing:
-    """List what the viewer may read. This needs at most one read for each entry, shard and grant."""
-    entries: dict[bytes, KeyValue | None] = {}
-    cursor = prefix + first
-    limit = entries_max + 1
-
-    for start, end in reader.readable(prefix):
-        cursor = max(cursor, start)
-        while end is None or cursor < end:
-            if reader.is_late:
-                return Listing(entries, cursor.removeprefix(prefix))
-
-            try:
-                page = await reader.keys(cursor, end, limit)
-            except RequestFailed as failed:
-                if entries and is_temporary(failed.reply):  # The next page reports the error if it persists.
-                    return Listing(entries, cursor.removeprefix(prefix))
-                raise
-
-            listed = len(entries)
-            for row in page.kvs:
-                if row.key < cursor:  # It is in the folder that was just listed.
-                    continue
-                name, slash, _ = row.key.removeprefix(prefix).partition(b"/")
-                if len(entries) == entries_max:
-                    return Listing(entries, name + slash)
-                entries[name + slash] = None if slash else row
-                cursor = prefix + name + (b"0" if slash else b"\0")  # "0" follows "/".
-
-            if not page.more:
+async def list_prefix(reader: Reader, prefix: bytes, delimiter: bytes, first: bytes, entries_max: int) -> Listing:
+    """List one page of what the viewer may read. It ends early if its reads are slow or fail temporarily."""
+    walk = LevelWalk(reader, prefix, delimiter, first)
+    entries: list[ListEntry] = []
+    while not walk.ended and not reader.is_late:
+        try:
+            entries += await walk.step(entries_max + 1)  # The additional entry shows whether another page follows.
+        except RequestFailed as failed:
+            if entries and is_temporary(failed.reply):  # The next page reports the error if it persists.
                 break
-            limit = min(2 * (len(entries) - listed), entries_max + 1)  # Large folders waste the rest of a read.
+            raise
+        if len(entries) > entries_max:
+            return Listing(entries[:entries_max], entries[entries_max].key.removeprefix(prefix))
 
-    return Listing(entries, None)
+    return Listing(entries, None if walk.ended else walk.cursor.removeprefix(prefix))
 
 
-def _facts(row: KeyValue | None) -> Document:
-    if row is None:
-        return {"is_folder": True}
-    return {"is_folder": False, "revision": row.mod_revision, "version": row.version}
+def _tag(key: bytes, revision: int) -> str:
+    """Return a short name for a version of a key. The keys of a page would not fit into a request."""
+    return blake2s(b"%d %b" % (revision, key), digest_size=TAG_BYTES).hexdigest()
+
+
+async def _sizes(reader: Reader, keys: Sequence[bytes]) -> dict[bytes, int]:
+    """Return the sizes of as many values as can be read in time. Only one response is in memory at a time."""
+    # A rate limit admits a batch of any size, and then rejects the user's requests until the batch has been paid for.
+    keys_per_read = 1 if reader.is_rate_limited else len(keys)
+
+    sizes: dict[bytes, int] = {}
+    for batch in reader.by_shard(keys):
+        while batch:
+            reply = await reader.read_detail(Command(gets=GetsRequest(keys=batch[:keys_per_read])))
+            if reply is None:
+                break
+            sizes |= {row.key: len(row.value) for row in reply.range.kvs}
+            del batch[: reply.range.count]
+    return sizes
+
+
+async def _ttls_ms(reader: Reader, entries: Sequence[ListEntry]) -> dict[bytes, int]:
+    """Return the remaining time of each expiring key whose shard responds in time."""
+    keys = [entry.key for entry in entries if entry.lease]
+    replies = await asyncio.gather(*(reader.read_detail(Command(ttl=TtlRequest(key=key))) for key in keys))
+    return {
+        key: reply.ttl.remaining_ms
+        for key, reply in zip(keys, replies, strict=True)
+        if reply is not None and reply.ttl.lease
+    }

@@ -10,6 +10,7 @@ from ipaddress import ip_address
 from typing import Final
 
 from ostraka.clock import Clock
+from ostraka.errors import Compacted
 from ostraka.parsing.addresses import host_and_port
 from ostraka_server.access.guard import Guard
 from ostraka_server.api.http.browser.folders import folder_document
@@ -18,7 +19,7 @@ from ostraka_server.api.http.browser.reader import Reader
 from ostraka_server.api.http.browser.text import Document
 from ostraka_server.api.http.browser.versions import history_document, key_document, value_document
 from ostraka_server.api.http.page_server import Handler, Restricted
-from ostraka_server.api.http.pages import access_of, caller_of, error_page, json_page, static_file
+from ostraka_server.api.http.pages import access_of, caller_of, error_page, is_from_page, json_page, static_file
 from ostraka_server.api.http.server import Exchange, Page
 from ostraka_server.calls.errors import RequestFailed, invalid
 from ostraka_server.config import Config
@@ -35,6 +36,13 @@ class _Query:
 
     def __getitem__(self, name: str) -> bytes:
         return self._values.get(name, [""])[0].encode("latin-1")
+
+    @property
+    def delimiter(self) -> bytes:
+        return self["delimiter"] or b"/"
+
+    def words(self, name: str) -> list[str]:
+        return self[name].decode("latin-1").split(",")
 
     def number(self, name: str) -> int:
         if not re.fullmatch(rb"\d{0,18}", self[name]):
@@ -53,8 +61,12 @@ def data_browser(config: Config, gateway: Gateway, guard: Guard, clock: Clock) -
     hosts = {"localhost", config.advertise_http.host.lower(), *config.data_browser_hosts}
     endpoint = str(config.advertise_client)
     views: dict[str, _View] = {
-        "folder": lambda reader, query: folder_document(reader, query["prefix"], query["from"]),
-        "key": lambda reader, query: key_document(reader, endpoint, query["key"], query.number("since")),
+        "folder": lambda reader, query: folder_document(
+            reader, query["prefix"], query.delimiter, query["from"], query.words("sized")
+        ),
+        "key": lambda reader, query: key_document(
+            reader, endpoint, query["key"], query.delimiter, query.number("since")
+        ),
         "history": lambda reader, query: history_document(reader, query["key"], query.number("until")),
         "value": lambda reader, query: value_document(reader, query["key"], query.number("revision")),
         "queues": lambda reader, query: queues_document(reader, query["from"]),
@@ -69,12 +81,14 @@ def data_browser(config: Config, gateway: Gateway, guard: Guard, clock: Clock) -
 
         caller = caller_of(exchange, guard)
         if (rejection := gateway.rejection or caller.recheck()) is not None:
-            return error_page(rejection)
+            return error_page(exchange, rejection)
 
         try:
             document = await view(Reader(gateway, caller, clock), _Query(exchange))
         except RequestFailed as failed:
-            return error_page(failed.reply)
+            return error_page(exchange, failed.reply)
+        except Compacted as error:  # Another compaction has overtaken the request, so the page repeats it.
+            return json_page(HTTPStatus.SERVICE_UNAVAILABLE, {"error": error.why})
         return json_page(HTTPStatus.OK, document | {"cluster": config.cluster, "access": access_of(caller, guard)})
 
     return {
@@ -95,7 +109,7 @@ def _site_problem(exchange: Exchange, hosts: Collection[str]) -> str:
             )
 
     is_same_origin = (
-        exchange.header("ostraka-browser")
+        is_from_page(exchange)
         and all(each.partition("://")[2] in addresses for each in exchange.header("origin"))
         and all(each == "same-origin" for each in exchange.header("sec-fetch-site"))
     )

@@ -26,14 +26,15 @@ TEXT_BYTES_MAX: Final = 4000
 
 async def queues_document(reader: Reader, first: bytes) -> Document:
     """List one page of queues with their counts."""
-    folders, following = await list_prefix(reader, QUEUES, first, PAGE_QUEUES)
+    entries, following = await list_prefix(reader, QUEUES, b"/", first, PAGE_QUEUES)
     queues: list[Document] = []
-    for folder, row in folders.items():
+    for entry in entries:
+        folder = entry.key.removeprefix(QUEUES)
         if queues and reader.is_late:
             following = folder
             break
         name = unquote_to_bytes(folder.removesuffix(b"/"))
-        if row is None and name and reader.may_read(QUEUES + folder):
+        if entry.is_folder and name and reader.may_read(entry.key):
             counts, _ = await _count(reader, Keys(name))
             queues.append(name_of(name) | counts)
 

@@ -6,9 +6,12 @@ from collections.abc import Iterable
 from itertools import groupby
 from typing import Final
 
+from ostraka._browse.levels import granted_spans, span_of
+from ostraka._browse.source import Span
 from ostraka.clock import Clock, next_turn
+from ostraka.errors import Compacted
 from ostraka.v1.access_pb2 import READ
-from ostraka.v1.common_pb2 import BOUNDED
+from ostraka.v1.common_pb2 import BOUNDED, COMPACTED
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.kv_pb2 import RangeRequest, RangeResponse
 from ostraka_server.access.guard import ClientCaller
@@ -16,21 +19,25 @@ from ostraka_server.access.rights import Need
 from ostraka_server.api.http.page_server import CONNECTION_S
 from ostraka_server.calls.conditions import is_temporary
 from ostraka_server.calls.errors import RequestFailed
-from ostraka_server.commands.bounds import FROM_KEY_ON, Bounds, after_prefix, prefix_within
+from ostraka_server.commands.bounds import FROM_KEY_ON
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.gateway.unary import execute
 
 PAGE_S: Final = 1.5
 """The time after which a list ends early."""
+DETAILS_S: Final = PAGE_S + 1
+"""The deadline for the sizes and expiries in a list."""
 REQUEST_S: Final = CONNECTION_S - 1
 """The deadline for all reads. It leaves time to send an error."""
 RETRY_S_MIN: Final = 0.05
 STALENESS_MS: Final = 500
-LOWEST_KEY: Final = b"\0"
 
 
 class Reader:
-    """The viewer's access to the data. Each read raises RequestFailed if it is denied or fails."""
+    """The viewer's access to the data. Implements `ostraka._browse.source.Source`.
+
+    A read raises Compacted if its revision is no longer retained, and RequestFailed for any other error.
+    """
 
     def __init__(self, gateway: Gateway, caller: ClientCaller, clock: Clock) -> None:
         self._gateway = gateway
@@ -43,26 +50,30 @@ class Reader:
         """Whether a list should end now, and leave the rest to its next page."""
         return self._clock.now() >= self._began + PAGE_S
 
+    @property
+    def is_rate_limited(self) -> bool:
+        """Whether the viewer has a limit on its operations or bytes per second."""
+        user = self._caller.user
+        return user is not None and bool(user.limits.operations_per_s or user.limits.bytes_per_s)
+
     def may_read(self, prefix: bytes) -> bool:
         """Return whether the viewer may read all keys with this prefix."""
         actor = self._caller.actor
         if actor is None or not actor.enforced:
             return True
-        return self._caller.rights.allows(Need(READ, prefix or LOWEST_KEY, after_prefix(prefix)))
+        return self._caller.rights.allows(Need(READ, *span_of(prefix)))
 
-    def readable(self, prefix: bytes) -> list[Bounds]:
-        """Return the parts of a prefix that the viewer may read, in order. Each lies in one shard."""
-        if self.may_read(prefix):
-            ranges = [Bounds(prefix, after_prefix(prefix))]
-        else:
-            grants = (each for each in self._caller.rights.grants() if each.permission == READ)
-            ranges = [part for each in grants if (part := prefix_within(prefix, each.start, each.end or None))]
+    async def readable(self, prefix: bytes) -> list[Span]:
+        """Return the parts of a prefix that the viewer may read, in order."""
+        return [span_of(prefix)] if self.may_read(prefix) else granted_spans(prefix, self._caller.rights.grants())
 
-        return [
-            Bounds(max(start, shard.start, LOWEST_KEY), min(filter(None, (end, shard.end)), default=None))
-            for start, end in ranges
-            for shard in self._gateway.layout.within(start, end)
-        ]
+    def shard_end(self, key: bytes) -> bytes | None:
+        """Return the end of the key's shard, or None for the last shard."""
+        return self._gateway.layout.shard_of(key).end or None
+
+    def by_shard(self, keys: Iterable[bytes]) -> list[list[bytes]]:
+        """Divide keys into one list for each shard."""
+        return [list(batch) for _, batch in groupby(sorted(keys), self._gateway.shard_of)]
 
     async def keys(self, start: bytes, end: bytes | None, limit: int) -> RangeResponse:
         """Read the first keys of a range, without their values."""
@@ -75,7 +86,7 @@ class Reader:
     async def values(self, keys: Iterable[bytes]) -> dict[bytes, bytes]:
         """Return the values of those keys that exist, with one command for each shard. The values must be small."""
         found: dict[bytes, bytes] = {}
-        for _, batch in groupby(sorted(keys), self._gateway.shard_of):
+        for batch in self.by_shard(keys):
             command = Command()
             command.gets.keys.extend(batch)
             found |= {row.key: row.value for row in (await self.read(command)).range.kvs}
@@ -85,15 +96,28 @@ class Reader:
         """Execute a read. Like the SDK, wait for a rate limit or an election if the deadline allows it."""
         deadline = self._began + REQUEST_S
         while True:
-            await next_turn()  # A reply from memory is immediate, so a series of reads would block the event loop.
-            reply = await execute(self._gateway, command, deadline - self._clock.now(), self._caller)
+            reply = await self._execute(command, deadline)
             if not reply.HasField("error"):
                 return reply
+            if reply.error.detail.reason == COMPACTED:
+                raise Compacted(reply.error.message, detail=reply.error.detail)
 
             pause_s = max(reply.error.detail.retry_after_ms / 1000, RETRY_S_MIN)
             if not is_temporary(reply) or self._clock.now() + pause_s >= deadline:
                 raise RequestFailed(reply)
             await self._clock.sleep(pause_s)
+
+    async def read_detail(self, command: Command) -> Reply | None:
+        """Make one attempt at a read that a list can do without. Return None if it fails, or if no time is left."""
+        deadline = self._began + DETAILS_S
+        if self._clock.now() >= deadline:
+            return None
+        reply = await self._execute(command, deadline)
+        return None if reply.HasField("error") else reply
+
+    async def _execute(self, command: Command, deadline: float) -> Reply:
+        await next_turn()  # A reply from memory is immediate, so a series of reads would block the event loop.
+        return await execute(self._gateway, command, deadline - self._clock.now(), self._caller)
 
     async def _range(self, start: bytes, end: bytes | None, options: RangeRequest) -> RangeResponse:
         request = RangeRequest(key=start, range_end=end or FROM_KEY_ON, strength=BOUNDED, max_staleness_ms=STALENESS_MS)

@@ -18,6 +18,12 @@ def name_of(name: bytes) -> Document:
     return {"text": _OUTER_SPACE.sub(r"\\x20", _escaped(name)), "id": quote(name)}
 
 
+def path_of(name: bytes, delimiter: bytes) -> list[Document]:
+    """Describe each folder in a name, and then the rest of the name, which may be empty."""
+    *folders, rest = name.split(delimiter)
+    return [*(name_of(folder + delimiter) for folder in folders), name_of(rest)]
+
+
 def command_line(endpoint: str, command: str, *arguments: bytes) -> str | None:
     """Return an `ostraka` command for bash or zsh, or None if an argument has a zero byte, which no shell can pass.
 

@@ -54,9 +54,44 @@ function list(parent, items, key, create, update) {
   for (const child of present.values()) child.remove();
 }
 
-let token = ""; // It is never put into a URL, a cookie or the browser's storage.
+// The token is never put into a URL or a cookie. It is in the tab's storage only on the way from one of the two pages to the other.
+const PAGES = ["./", "data"].map((path) => new URL(path, location).href);
+const HANDOVER = `ostraka-token ${PAGES[0]}`; // A proxy may serve several clusters under one origin.
+const pageOf = (url) => url.replace(/[?#].*/, "");
 
-const authorization = () => (token ? { Authorization: `Bearer ${token}` } : {});
+let token = takeToken();
+let destination = ""; // The page to which this tab is navigating, if that is known.
+
+function takeToken() {
+  try {
+    const handed = sessionStorage.getItem(HANDOVER) ?? "";
+    sessionStorage.removeItem(HANDOVER);
+    return handed;
+  } catch {
+    return ""; // The user has blocked the storage.
+  }
+}
+
+function handOverToken() {
+  const handed = token;
+  const isOtherPage = PAGES.includes(destination) && destination !== pageOf(location.href);
+  token = ""; // The browser may cache this page, and restore it after the user has discarded the token.
+  destination = "";
+  if (handed && isOtherPage) sessionStorage.setItem(HANDOVER, handed);
+}
+
+window.addEventListener("pagehide", handOverToken);
+if (window.navigation) {
+  navigation.addEventListener("navigate", (event) => (destination = pageOf(event.destination.url))); // This includes Back and Forward.
+} else {
+  document.querySelector("nav").addEventListener("click", (event) => {
+    const opensElsewhere = event.ctrlKey || event.metaKey || event.shiftKey || event.altKey;
+    destination = opensElsewhere ? "" : pageOf(event.target.href ?? "");
+  });
+}
+
+// The header Authorization is left to a proxy that has its own login.
+const requestHeaders = () => ({ "Ostraka-Browser": "1", ...(token ? { "Ostraka-Token": token } : {}) });
 
 function showAccess({ mode = "off", user = null } = {}) {
   byId("access").hidden = mode === "off";
@@ -66,7 +101,7 @@ function showAccess({ mode = "off", user = null } = {}) {
   say(byId("user"), user ?? "");
 }
 
-// Calls `listener` whenever the user has entered or discarded a token.
+// Calls `listener` whenever the user has entered or discarded a token, or has returned to a cached page.
 function onToken(listener) {
   const use = (text) => {
     token = text.trim();
@@ -79,4 +114,5 @@ function onToken(listener) {
     use(byId("token").value);
   });
   byId("forget").addEventListener("click", () => use(""));
+  window.addEventListener("pageshow", (event) => event.persisted && use(takeToken()));
 }

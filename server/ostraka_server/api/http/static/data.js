@@ -24,6 +24,19 @@ function idOf(text) {
   return text.replace(/\\x([0-9a-fA-F]{2})|\\(\\)|[^/]/gu, (match, byte, backslash) => (byte ? `%${byte}` : encodeURIComponent(backslash ?? match)));
 }
 
+// The inverse of idOf.
+function textOf(id) {
+  const escaped = id.replace(/%5C|\\/gi, "\\\\").replace(/%([01][0-9a-f]|20|7f)/gi, "\\x$1");
+  try {
+    return decodeURIComponent(escaped);
+  } catch {
+    return escaped.replaceAll("%", "\\x");
+  }
+}
+
+// Returns the address of a view. It keeps the current delimiter, unless `place` has one.
+const addressOf = (place) => `#${queryOf("delimiter" in place ? place : { ...place, delimiter: currentPlace().delimiter })}`;
+
 // Elements
 
 const plain = (text) => make("bdi", "", text);
@@ -31,7 +44,7 @@ const note = (text) => (text ? make("p", "quiet", text) : "");
 const title = (...children) => make("h2", "", ...children);
 
 function link(text, place, isCurrent = false) {
-  return Object.assign(make("a", "", plain(text)), { href: `#${queryOf(place)}`, ariaCurrent: isCurrent ? "true" : null });
+  return Object.assign(make("a", "", plain(text)), { href: addressOf(place), ariaCurrent: isCurrent ? "true" : null });
 }
 
 // `columns` has the class of each heading's cells.
@@ -53,16 +66,27 @@ function pager(place, parameter, next, [first, further] = ["First page", "Next p
   return make("p", "links", back, next === null ? "" : link(further, { ...place, [parameter]: next }));
 }
 
+// Returns a button that copies the result of `getText`. If the browser forbids that, it selects the element `shown` instead.
+function copyButton(label, shown, getText) {
+  const button = Object.assign(make("button", "", "Copy"), { ariaLabel: label });
+  const fill = (event) => {
+    event.clipboardData.setData("text/plain", getText());
+    event.preventDefault();
+  };
+  button.addEventListener("click", () => {
+    getSelection().selectAllChildren(shown);
+    document.addEventListener("copy", fill);
+    say(button, document.execCommand("copy") ? "Copied" : "Press Ctrl-C"); // navigator.clipboard would need HTTPS.
+    document.removeEventListener("copy", fill);
+  });
+  button.addEventListener("blur", () => say(button, "Copy"));
+  return button;
+}
+
 function command(line) {
   if (line === null) return note("A command line cannot contain the zero byte in this name. Use the SDK.");
   const code = make("code", "", line);
-  const button = Object.assign(make("button", "", "Copy"), { ariaLabel: `Copy ${line}` });
-  button.addEventListener("click", () => {
-    getSelection().selectAllChildren(code);
-    say(button, document.execCommand("copy") ? "Copied" : "Press Ctrl-C"); // navigator.clipboard would need HTTPS.
-  });
-  button.addEventListener("blur", () => say(button, "Copy"));
-  return make("div", "command", button, code);
+  return make("div", "command", copyButton(`Copy ${line}`, code, () => line), code);
 }
 
 // Shows the start of a long text, because laying out all of it can take seconds. `toNodes` converts the text.
@@ -95,11 +119,12 @@ function marked(text) {
 
 const section = (name, content, build) => ({ name, content: JSON.stringify(content), build });
 
-function pathSection({ text, id }) {
-  const texts = text.split(/(?<=\/)/);
-  const ids = id.split(/(?<=\/)/);
+function pathSection(path) {
+  const parts = path.filter((each) => each.id);
+  const texts = parts.map((each) => each.text);
+  const ids = parts.map((each) => each.id);
   const part = (each, index) => (index < texts.length - 1 ? link(each, { prefix: ids.slice(0, index + 1).join("") }) : plain(each));
-  return section("title", id, () => [id ? title(link("All keys", { prefix: "" }), " \u203a ", ...texts.map(part)) : title("All keys")]);
+  return section("title", ids, () => [ids.length ? title(link("All keys", { prefix: "" }), " \u203a ", ...texts.map(part)) : title("All keys")]);
 }
 
 function totalsSection(facts, remark) {
@@ -128,19 +153,30 @@ function show(sections) {
 
 // Views. Each returns its sections. `memory` lasts until the address or the token changes, or a request fails.
 
-async function folderView(place, get) {
-  const { name, entries, next, is_restricted } = await get("folder", place);
-  const stem = name.text.split("/").at(-1);
+function expiry({ expires, ttl_ms }) {
+  if (!expires) return "never";
+  return ttl_ms === null ? "unknown" : `in ${duration(ttl_ms)}`;
+}
+
+async function folderView(place, get, memory) {
+  // The node reads a value to find its size, so the request lists the sizes that are known.
+  const known = memory.sizes ?? {};
+  const { name, path, entries, next, is_restricted } = await get("folder", { ...place, sized: Object.keys(known).join() });
+  const sizes = entries.map((entry) => [entry.tag, entry.size ?? known[entry.tag]]);
+  memory.sizes = Object.fromEntries(sizes.filter(([, size]) => size !== undefined));
+
+  const sizeOf = ({ tag }) => (tag in memory.sizes ? counted(memory.sizes[tag], "byte") : "unknown");
+  const factsOf = (entry) => (entry.is_folder ? ["", "", "", ""] : [sizeOf(entry), expiry(entry), entry.version, entry.revision]);
   const row = (entry) => [
-    link(stem + entry.text || name.text, { [entry.is_folder ? "prefix" : "key"]: name.id + entry.id }),
-    entry.version ?? "",
-    entry.revision ?? "",
+    link(path.at(-1).text + entry.text || name.text, { [entry.is_folder ? "prefix" : "key"]: name.id + entry.id }),
+    ...factsOf(entry),
   ];
+  const shown = entries.map((entry) => [entry.id, factsOf(entry)]);
   const ifEmpty = next === null ? "No keys found. To see the history of a deleted key, enter its name and choose Open key." : "No keys found so far.";
-  return [pathSection(name), section("entries", [entries, next, is_restricted], () => [
+  return [pathSection(path), section("entries", [shown, next, is_restricted], () => [
     note(is_restricted && "Only the keys that you may read are listed."),
     pager(place, "from", next),
-    table({ Name: "name", Version: "number", Revision: "number" }, entries.map(row), ifEmpty),
+    table({ Name: "name", Size: "number", Expires: "number", Version: "number minor", Revision: "number minor" }, entries.map(row), ifEmpty),
     entries.length > 20 ? pager(place, "from", next) : "",
   ])];
 }
@@ -173,9 +209,11 @@ function valueElements(place, selected, previous) {
   const format = choose(value.formats);
   const formats = make("span", "links", ...value.formats.map((each) => link(FORMATS[each], { ...place, format: each }, each === format)));
   const lines = linesOf(value, format);
+  const shown = value.bytes.length ? block("Value", lines, format) : make("p", "", "The value is empty.");
+  if (value.bytes.length) formats.append(copyButton("Copy the value", shown, () => copyOf(value, format)));
   const elements = [
     title(formats, selected.value ? `Value at revision ${revision}` : `Value before the delete at revision ${selected.revision}`),
-    value.bytes.length ? block("Value", lines, format) : make("p", "", "The value is empty."),
+    shown,
   ];
   if (!selected.value || !previous.value) return elements;
 
@@ -187,7 +225,7 @@ function valueElements(place, selected, previous) {
 }
 
 async function keyView(place, get, memory) {
-  const state = await get("key", { key: place.key, since: memory.since });
+  const state = await get("key", { key: place.key, delimiter: place.delimiter, since: memory.since });
   if (state.has_changed) memory.versions = await readVersions(place, state, get);
   memory.since = state.read_revision;
 
@@ -198,17 +236,18 @@ async function keyView(place, get, memory) {
     ["Shard", state.shard],
     ...(state.exists ? [["Expires", state.ttl_ms === null ? "never" : `in ${duration(state.ttl_ms)}`]] : []),
   ];
-  const row = ({ revision, version }) => [
+  const row = ({ revision, version, time_ms }) => [
     link(revision, { ...place, revision }, revision === selected?.revision),
     ["deleted", "created"][version] ?? `version ${version}`,
+    time_ms === null ? "unknown" : dateTime(time_ms),
   ];
   return [
-    pathSection(state.name),
+    pathSection(state.path),
     totalsSection(facts),
     section("value", [selected?.revision, selected?.is_retained], () => valueElements(place, selected, previous)),
     section("history", [history, selected?.revision], () => [
       title(make("span", "links", place.revision ? link("Follow the latest", { key: place.key, format: place.format }) : ""), "History"),
-      table({ Revision: "", Change: "" }, history.versions.map(row), "No versions found."),
+      table({ Revision: "", Change: "", "Approximate time": "time" }, history.versions.map(row), "No versions found."),
       pager(place, "until", history.next, ["Newest", "Older"]),
       note(history.oldest && `The history before revision ${history.oldest} has been compacted.`),
     ]),
@@ -256,13 +295,13 @@ async function queueView(place, get) {
 let visit = null; // The current address, with its memory, its timer and the controller that aborts its requests.
 
 async function request(name, parameters, aborted) {
-  const headers = { "Ostraka-Browser": "1", ...authorization() };
+  const headers = requestHeaders();
   const signal = AbortSignal.any([aborted, AbortSignal.timeout(TIMEOUT_MS)]);
   const response = await fetch(`data/${name}.json?${queryOf(parameters)}`, { headers, signal });
   const isJson = response.headers.get("Content-Type")?.startsWith("application/json");
   const body = isJson ? await response.json() : { error: `HTTP status ${response.status} ${response.statusText}` };
   aborted.throwIfAborted();
-  if (body.error) throw Object.assign(new Error(body.error), { status: response.status });
+  if (body.error) throw Object.assign(new Error(body.error), { status: response.status, needsToken: body.needs_token });
 
   showAccess(body.access);
   say(byId("cluster"), body.cluster);
@@ -276,11 +315,11 @@ function report(text, state = "bad") {
 }
 
 // Shows why a refresh has failed, and returns whether to repeat it. Repeating a denied request would only fill the audit log.
-function reportFailure({ status, message }, hasData) {
+function reportFailure({ status, message, needsToken }, hasData) {
   const isTemporary = !status || status === 429 || status >= 500;
   if (!isTemporary || !hasData) main.replaceChildren();
 
-  if (status === 401) {
+  if (needsToken) {
     report(!IS_PRIVATE ? NOT_PRIVATE : token ? `Access denied: ${message}` : "Enter a token to see the data.");
     token = "";
     showAccess();
@@ -311,7 +350,7 @@ async function refresh(current) {
     }
     current.hasData = true;
   } catch (error) {
-    current.memory = {};
+    if (error.status !== 429) current.memory = {}; // Reading everything again would exceed a rate limit again.
     for (const element of main.children) element.shown = null; // A restored cluster may have other values at the same revisions.
     if (signal.aborted || !reportFailure(error, current.hasData)) return;
   }
@@ -330,6 +369,10 @@ function navigate() {
   byId("name").ariaLabel = byId("name").placeholder = isQueues ? "Name of a queue" : "Prefix or key, such as orders/";
   Object.assign(byId("open-list"), isQueues ? { value: "queue", textContent: "Open queue" } : { value: "prefix", textContent: "List prefix" });
   byId("open-key").hidden = isQueues;
+  byId("levels").hidden = isQueues;
+  byId("delimiter").value = textOf(place.delimiter ?? "");
+  byId("to-keys").href = addressOf({ prefix: "" });
+  byId("to-queues").href = addressOf({ queues: "" });
 
   visit?.controller.abort();
   clearTimeout(visit?.timer);
@@ -339,13 +382,22 @@ function navigate() {
   refresh(visit);
 }
 
+// Opens a view with the delimiter that is in the form.
+function goTo(place) {
+  const hash = addressOf({ ...place, delimiter: idOf(byId("delimiter").value) || null });
+  if (hash === location.hash) navigate();
+  else location.hash = hash;
+}
+
+byId("levels").addEventListener("submit", (event) => {
+  event.preventDefault();
+  goTo({ ...currentPlace(), from: null });
+});
 byId("jump").addEventListener("submit", (event) => {
   event.preventDefault();
   const id = idOf(byId("name").value);
   const kind = event.submitter.value;
-  const hash = id ? `#${kind}=${id}` : kind === "queue" ? "#queues" : "#prefix=";
-  if (hash === location.hash) navigate();
-  else location.hash = hash;
+  goTo(id ? { [kind]: id } : kind === "queue" ? { queues: "" } : { prefix: "" });
 });
 onToken(() => {
   main.replaceChildren();

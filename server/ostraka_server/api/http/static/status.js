@@ -258,15 +258,14 @@ let latest = null; // The last response, and the time at which it was requested.
 let hasFailed = false;
 let rejection = ""; // Why the node has refused to return the data, if it has.
 
-const REJECTIONS = [401, 403, 429, 503];
+const REJECTIONS = [403, 429, 503];
 
 // Hides the data, and asks for a token unless it would be sent without encryption.
 function askForToken(why) {
   if (!IS_PRIVATE) rejection = NOT_PRIVATE;
   else rejection = why;
-  token = "";
   latest = null;
-  showAccess();
+  showAccess({ mode: token ? "on" : "off" });
   say(byId("source"), "");
   document.body.classList.remove("outdated");
   document.querySelector("main").hidden = true;
@@ -320,13 +319,15 @@ async function refresh() {
   nextRefresh = null;
   const requestedAt = now(), request = ++requests;
   try {
-    const response = await fetch("status.json", { headers: authorization(), signal: AbortSignal.timeout(TIMEOUT_MS) });
+    const response = await fetch("status.json", { headers: requestHeaders(), signal: AbortSignal.timeout(TIMEOUT_MS) });
     if (!response.ok && !REJECTIONS.includes(response.status)) throw new Error(`HTTP status ${response.status}`);
     const body = await response.json();
     if (request !== requests) return;
     hasFailed = false;
-    if (response.status === 401 || response.status === 403) {
-      askForToken(token || response.status === 403 ? `Access denied: ${body.error}` : "Enter a token to see the status.");
+    if (response.status === 403) {
+      const why = body.needs_token && !token ? "Enter a token to see the status." : `Access denied: ${body.error}`;
+      if (body.needs_token) token = ""; // A valid token is kept, because its user may be allowed to read keys.
+      askForToken(why);
       return showSummary(); // Further requests would only add failures to the audit log.
     }
     rejection = response.ok ? "" : `This node cannot show the status: ${body.error}`;

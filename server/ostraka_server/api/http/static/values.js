@@ -59,6 +59,9 @@ function linesOf({ bytes, text }, format) {
   });
 }
 
+// Returns a whole value for the clipboard: its stored text without added indentation, or its hexadecimal digits.
+const copyOf = ({ bytes, text }, format) => (format === "hex" ? Array.from(bytes, (byte) => HEX[byte]).join("") : text);
+
 // Returns the fewest edits that turn the lines `before` into `after`, with Myers' algorithm, or null if they exceed EDITS_MAX.
 // The result is the last step of a chain. A step removes or adds a line, and then passes `same` equal lines to reach before[x] and after[y].
 function shortestEdits(before, after) {
