@@ -132,6 +132,7 @@ async def capture_history(page: Chrome, endpoints: list[str]) -> None:
         for change in ({}, {"quantity": 2}, {"state": "paid"}, {"state": "shipped", "parcel": "JD0146"}):
             order.update(change)
             await client.put("orders/18", json.dumps(order), ttl=3600)
+            await BootClock().sleep(2)  # This gives each version its own time.
 
     page.get(f"{page.current_url}data#key=orders/18")
     await until(shows_changes, "the page shows the order")
