@@ -79,6 +79,7 @@ nav:
           - clients.md
           - typed-values.md
           - command-line.md
+          - finding-keys.md
           - data-browser.md
           - transactions.md
           - watches.md

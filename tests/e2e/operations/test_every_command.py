@@ -40,6 +40,8 @@ ostraka certs certs --node n1=localhost --client shop
 ostraka put greeting hello
 ostraka get greeting
 ostraka range
+ostraka ls
+ostraka history greeting
 ostraka increment visits
 ostraka expire visits 1h
 ostraka ttl visits
