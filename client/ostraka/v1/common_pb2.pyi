@@ -112,6 +112,8 @@ class _ReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Reason.ValueTy
     """The transaction sets `reservation`, and would write a key that another transaction has reserved. Reserve its keys,
     and run it again. If an earlier attempt of the same write is in doubt, resend it without that field. Since 0.5.
     """
+    OUT_OF_BOUNDS: _Reason.ValueType  # 29
+    """An increment would end below its `min` or above its `max`. Nothing was changed. See `key` and `number`. Since 0.7."""
 
 class Reason(_Reason, metaclass=_ReasonEnumTypeWrapper):
     """The cause of an error."""
@@ -175,6 +177,8 @@ RESERVED: Reason.ValueType  # 28
 """The transaction sets `reservation`, and would write a key that another transaction has reserved. Reserve its keys,
 and run it again. If an earlier attempt of the same write is in doubt, resend it without that field. Since 0.5.
 """
+OUT_OF_BOUNDS: Reason.ValueType  # 29
+"""An increment would end below its `min` or above its `max`. Nothing was changed. See `key` and `number`. Since 0.7."""
 Global___Reason: _TypeAlias = Reason  # noqa: Y015
 
 @_typing.final
@@ -336,6 +340,7 @@ class ErrorDetail(_message.Message):
     ORIGINAL_MESSAGE_FIELD_NUMBER: _builtins.int
     KEY_FIELD_NUMBER: _builtins.int
     IS_USER_LIMIT_FIELD_NUMBER: _builtins.int
+    NUMBER_FIELD_NUMBER: _builtins.int
     reason: Global___Reason.ValueType
     surely_not_done: _builtins.bool
     """If true, this attempt was definitely not applied and never will be. If false, a write may have been applied."""
@@ -362,9 +367,12 @@ class ErrorDetail(_message.Message):
     """For RESERVED, a key that the transaction would write, unless a whole batch was rejected. For the DEADLINE of a
     request to reserve keys, the key for which it was waiting. For the DEADLINE of a split that is still being prepared,
     which also has `retry_after_ms`, the key with which to repeat it, if one has been chosen. Since 0.5.
+    For OUT_OF_BOUNDS, the counter's key.
     """
     is_user_limit: _builtins.bool
     """For OVERLOADED, whether the user has reached a limit of its own. The node itself may be idle. Since 0.5."""
+    number: _builtins.int
+    """For OUT_OF_BOUNDS, the counter's current value, which is 0 if its key does not exist. Since 0.7."""
     def __init__(
         self,
         *,
@@ -381,10 +389,11 @@ class ErrorDetail(_message.Message):
         original_message: _builtins.str = ...,
         key: _builtins.bytes = ...,
         is_user_limit: _builtins.bool = ...,
+        number: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["compact_revision", b"compact_revision", "is_user_limit", b"is_user_limit", "key", b"key", "layout", b"layout", "leader_address", b"leader_address", "leader_node", b"leader_node", "never_done", b"never_done", "original_message", b"original_message", "original_status", b"original_status", "reason", b"reason", "retry_after_ms", b"retry_after_ms", "surely_not_done", b"surely_not_done", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["compact_revision", b"compact_revision", "is_user_limit", b"is_user_limit", "key", b"key", "layout", b"layout", "leader_address", b"leader_address", "leader_node", b"leader_node", "never_done", b"never_done", "number", b"number", "original_message", b"original_message", "original_status", b"original_status", "reason", b"reason", "retry_after_ms", b"retry_after_ms", "surely_not_done", b"surely_not_done", "token", b"token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -156,6 +156,7 @@ class Command(_message.Message):
     RENEW_RESERVATION_FIELD_NUMBER: _builtins.int
     RELEASE_RESERVATION_FIELD_NUMBER: _builtins.int
     CROSS_SHARD_TXNS_FIELD_NUMBER: _builtins.int
+    INCREMENT_FIELD_NUMBER: _builtins.int
     AGE_LEASES_FIELD_NUMBER: _builtins.int
     client: _builtins.int
     """The id of a registered client (see the Session service), which makes a write take effect at most once however often
@@ -300,6 +301,10 @@ class Command(_message.Message):
         """Like `txns`, for transactions that span shards. Its response is Reply.txns. It requires feature level 12."""
 
     @_builtins.property
+    def increment(self) -> _kv_pb2.IncrementRequest:
+        """Its response is Reply.update. It requires feature level 14."""
+
+    @_builtins.property
     def age_leases(self) -> Global___AgeLeasesRequest:
         """Internal to the test kit. It requires feature level 12."""
 
@@ -359,13 +364,14 @@ class Command(_message.Message):
         renew_reservation: _reservation_pb2.ReservationRequest | None = ...,
         release_reservation: _reservation_pb2.ReservationRequest | None = ...,
         cross_shard_txns: Global___TxnsRequest | None = ...,
+        increment: _kv_pb2.IncrementRequest | None = ...,
         age_leases: Global___AgeLeasesRequest | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["acquire", b"acquire", "actor", b"actor", "age_leases", b"age_leases", "batch", b"batch", "changes", b"changes", "close", b"close", "commit", b"commit", "compact", b"compact", "create_lease", b"create_lease", "cross_shard_txns", b"cross_shard_txns", "delete", b"delete", "describe_shard", b"describe_shard", "export_leases", b"export_leases", "fenced", b"fenced", "forget", b"forget", "get", b"get", "gets", b"gets", "grant", b"grant", "hold", b"hold", "lease_keys", b"lease_keys", "leased_put", b"leased_put", "leases", b"leases", "locks", b"locks", "outcome", b"outcome", "pin", b"pin", "proclaim", b"proclaim", "put", b"put", "puts", b"puts", "range", b"range", "register", b"register", "release", b"release", "release_reservation", b"release_reservation", "renew", b"renew", "renew_reservation", b"renew_reservation", "request", b"request", "reserve", b"reserve", "resolve", b"resolve", "restore_begin", b"restore_begin", "restore_cancel", b"restore_cancel", "restore_finish", b"restore_finish", "restore_import", b"restore_import", "restore_reset", b"restore_reset", "restore_state", b"restore_state", "revoke", b"revoke", "stage", b"stage", "token_floor", b"token_floor", "ttl", b"ttl", "txn", b"txn", "txns", b"txns", "update", b"update", "wait", b"wait"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["acquire", b"acquire", "actor", b"actor", "age_leases", b"age_leases", "batch", b"batch", "changes", b"changes", "close", b"close", "commit", b"commit", "compact", b"compact", "create_lease", b"create_lease", "cross_shard_txns", b"cross_shard_txns", "delete", b"delete", "describe_shard", b"describe_shard", "export_leases", b"export_leases", "fenced", b"fenced", "forget", b"forget", "get", b"get", "gets", b"gets", "grant", b"grant", "hold", b"hold", "increment", b"increment", "lease_keys", b"lease_keys", "leased_put", b"leased_put", "leases", b"leases", "locks", b"locks", "outcome", b"outcome", "pin", b"pin", "proclaim", b"proclaim", "put", b"put", "puts", b"puts", "range", b"range", "register", b"register", "release", b"release", "release_reservation", b"release_reservation", "renew", b"renew", "renew_reservation", b"renew_reservation", "request", b"request", "reserve", b"reserve", "resolve", b"resolve", "restore_begin", b"restore_begin", "restore_cancel", b"restore_cancel", "restore_finish", b"restore_finish", "restore_import", b"restore_import", "restore_reset", b"restore_reset", "restore_state", b"restore_state", "revoke", b"revoke", "stage", b"stage", "token_floor", b"token_floor", "ttl", b"ttl", "txn", b"txn", "txns", b"txns", "update", b"update", "wait", b"wait"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acquire", b"acquire", "actor", b"actor", "age_leases", b"age_leases", "answered_below", b"answered_below", "attempt", b"attempt", "batch", b"batch", "changes", b"changes", "client", b"client", "close", b"close", "commit", b"commit", "compact", b"compact", "create_lease", b"create_lease", "cross_shard_txns", b"cross_shard_txns", "delete", b"delete", "describe_shard", b"describe_shard", "export_leases", b"export_leases", "fenced", b"fenced", "forget", b"forget", "get", b"get", "gets", b"gets", "grant", b"grant", "hold", b"hold", "lease_keys", b"lease_keys", "leased_put", b"leased_put", "leases", b"leases", "locks", b"locks", "outcome", b"outcome", "pin", b"pin", "proclaim", b"proclaim", "put", b"put", "puts", b"puts", "range", b"range", "register", b"register", "release", b"release", "release_reservation", b"release_reservation", "renew", b"renew", "renew_reservation", b"renew_reservation", "request", b"request", "reserve", b"reserve", "resolve", b"resolve", "restore_begin", b"restore_begin", "restore_cancel", b"restore_cancel", "restore_finish", b"restore_finish", "restore_import", b"restore_import", "restore_reset", b"restore_reset", "restore_state", b"restore_state", "revoke", b"revoke", "sequence", b"sequence", "stage", b"stage", "token_floor", b"token_floor", "ttl", b"ttl", "txn", b"txn", "txns", b"txns", "update", b"update", "wait", b"wait"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acquire", b"acquire", "actor", b"actor", "age_leases", b"age_leases", "answered_below", b"answered_below", "attempt", b"attempt", "batch", b"batch", "changes", b"changes", "client", b"client", "close", b"close", "commit", b"commit", "compact", b"compact", "create_lease", b"create_lease", "cross_shard_txns", b"cross_shard_txns", "delete", b"delete", "describe_shard", b"describe_shard", "export_leases", b"export_leases", "fenced", b"fenced", "forget", b"forget", "get", b"get", "gets", b"gets", "grant", b"grant", "hold", b"hold", "increment", b"increment", "lease_keys", b"lease_keys", "leased_put", b"leased_put", "leases", b"leases", "locks", b"locks", "outcome", b"outcome", "pin", b"pin", "proclaim", b"proclaim", "put", b"put", "puts", b"puts", "range", b"range", "register", b"register", "release", b"release", "release_reservation", b"release_reservation", "renew", b"renew", "renew_reservation", b"renew_reservation", "request", b"request", "reserve", b"reserve", "resolve", b"resolve", "restore_begin", b"restore_begin", "restore_cancel", b"restore_cancel", "restore_finish", b"restore_finish", "restore_import", b"restore_import", "restore_reset", b"restore_reset", "restore_state", b"restore_state", "revoke", b"revoke", "sequence", b"sequence", "stage", b"stage", "token_floor", b"token_floor", "ttl", b"ttl", "txn", b"txn", "txns", b"txns", "update", b"update", "wait", b"wait"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["get", "range", "put", "delete", "txn", "compact", "register", "close", "puts", "gets", "leased_put", "fenced", "grant", "renew", "revoke", "leases", "acquire", "release", "proclaim", "locks", "wait", "batch", "stage", "commit", "resolve", "outcome", "forget", "token_floor", "changes", "txns", "update", "ttl", "hold", "describe_shard", "export_leases", "restore_state", "restore_begin", "restore_import", "restore_finish", "restore_cancel", "create_lease", "lease_keys", "pin", "restore_reset", "reserve", "renew_reservation", "release_reservation", "cross_shard_txns", "age_leases"]  # noqa: Y015
+    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["get", "range", "put", "delete", "txn", "compact", "register", "close", "puts", "gets", "leased_put", "fenced", "grant", "renew", "revoke", "leases", "acquire", "release", "proclaim", "locks", "wait", "batch", "stage", "commit", "resolve", "outcome", "forget", "token_floor", "changes", "txns", "update", "ttl", "hold", "describe_shard", "export_leases", "restore_state", "restore_begin", "restore_import", "restore_finish", "restore_cancel", "create_lease", "lease_keys", "pin", "restore_reset", "reserve", "renew_reservation", "release_reservation", "cross_shard_txns", "increment", "age_leases"]  # noqa: Y015
     _WhichOneofArgType_request: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_request) -> _WhichOneofReturnType_request | None: ...
 
@@ -408,7 +414,7 @@ class BatchRequest(_message.Message):
 
     A batch may contain grant, renew, revoke, acquire, release and proclaim. It may also contain put, leased_put and
     delete of a single key, fenced or not, as long as they do not set `prev_kv`. From feature level 10 on, it may contain
-    create_lease, and an update that does not set `prev_kv`.
+    create_lease, and an update that does not set `prev_kv`. From feature level 14 on, it may contain increment.
     """
 
     DESCRIPTOR: _descriptor.Descriptor

@@ -603,6 +603,58 @@ class UpdateRequest(_message.Message):
 Global___UpdateRequest: _TypeAlias = UpdateRequest  # noqa: Y015
 
 @_typing.final
+class IncrementRequest(_message.Message):
+    """Adds to a counter as UpdateRequest.increment does, but within bounds. If the sum would cross one, the request and its
+    whole transaction fail with OUT_OF_BOUNDS. The bounds are not stored. Since 0.7.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEY_FIELD_NUMBER: _builtins.int
+    BY_FIELD_NUMBER: _builtins.int
+    MIN_FIELD_NUMBER: _builtins.int
+    MAX_FIELD_NUMBER: _builtins.int
+    TTL_MS_FIELD_NUMBER: _builtins.int
+    CHECK_ONLY_FIELD_NUMBER: _builtins.int
+    key: _builtins.bytes
+    by: _builtins.int
+    """The number to add, which may be negative."""
+    min: _builtins.int
+    """A decrease fails if it would end below this."""
+    max: _builtins.int
+    """An increase fails if it would end above this. It must not be less than `min`."""
+    ttl_ms: _builtins.int
+    """If this is not 0 and the key has no lease, the key expires after this time, from 100 ms to 366 days."""
+    check_only: _builtins.bool
+    """Only checks the sum, against both bounds whatever the sign of `by`. The response has only a header, and the
+    transaction may still write the key. This lets a client combine several writes of a key and keep their bounds.
+    """
+    def __init__(
+        self,
+        *,
+        key: _builtins.bytes = ...,
+        by: _builtins.int = ...,
+        min: _builtins.int | None = ...,
+        max: _builtins.int | None = ...,
+        ttl_ms: _builtins.int = ...,
+        check_only: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_max", b"_max", "_min", b"_min", "max", b"max", "min", b"min"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_max", b"_max", "_min", b"_min", "by", b"by", "check_only", b"check_only", "key", b"key", "max", b"max", "min", b"min", "ttl_ms", b"ttl_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__max: _TypeAlias = _typing.Literal["max"]  # noqa: Y015
+    _WhichOneofArgType__max: _TypeAlias = _typing.Literal["_max", b"_max"]  # noqa: Y015
+    _WhichOneofReturnType__min: _TypeAlias = _typing.Literal["min"]  # noqa: Y015
+    _WhichOneofArgType__min: _TypeAlias = _typing.Literal["_min", b"_min"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__max) -> _WhichOneofReturnType__max | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__min) -> _WhichOneofReturnType__min | None: ...
+
+Global___IncrementRequest: _TypeAlias = IncrementRequest  # noqa: Y015
+
+@_typing.final
 class UpdateResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -838,6 +890,7 @@ class Compare(_message.Message):
     operator: Global___Compare.Operator.ValueType
     """For example, GREATER is true if the stored field is greater than the target."""
     value: _builtins.bytes
+    """Values are compared in byte order, so "9" is greater than "10". To limit a counter, use IncrementRequest."""
     version: _builtins.int
     create_revision: _builtins.int
     mod_revision: _builtins.int
@@ -894,6 +947,7 @@ class Operation(_message.Message):
     TXN_FIELD_NUMBER: _builtins.int
     LEASED_PUT_FIELD_NUMBER: _builtins.int
     UPDATE_FIELD_NUMBER: _builtins.int
+    INCREMENT_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def get(self) -> Global___GetRequest:
         """A read in a transaction must not set `strength`, `max_staleness_ms`, `min_revision` or `at_unix_ms`."""
@@ -916,6 +970,10 @@ class Operation(_message.Message):
     def update(self) -> Global___UpdateRequest:
         """It needs feature level 10."""
 
+    @_builtins.property
+    def increment(self) -> Global___IncrementRequest:
+        """Its response is OperationResponse.update. It needs feature level 14."""
+
     def __init__(
         self,
         *,
@@ -926,12 +984,13 @@ class Operation(_message.Message):
         txn: Global___TxnRequest | None = ...,
         leased_put: Global___LeasedPutRequest | None = ...,
         update: Global___UpdateRequest | None = ...,
+        increment: Global___IncrementRequest | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["delete", b"delete", "get", b"get", "leased_put", b"leased_put", "put", b"put", "range", b"range", "request", b"request", "txn", b"txn", "update", b"update"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["delete", b"delete", "get", b"get", "increment", b"increment", "leased_put", b"leased_put", "put", b"put", "range", b"range", "request", b"request", "txn", b"txn", "update", b"update"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["delete", b"delete", "get", b"get", "leased_put", b"leased_put", "put", b"put", "range", b"range", "request", b"request", "txn", b"txn", "update", b"update"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["delete", b"delete", "get", b"get", "increment", b"increment", "leased_put", b"leased_put", "put", b"put", "range", b"range", "request", b"request", "txn", b"txn", "update", b"update"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["get", "range", "put", "delete", "txn", "leased_put", "update"]  # noqa: Y015
+    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["get", "range", "put", "delete", "txn", "leased_put", "update", "increment"]  # noqa: Y015
     _WhichOneofArgType_request: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_request) -> _WhichOneofReturnType_request | None: ...
 

@@ -63,6 +63,11 @@ class KVStub(object):
                 request_serializer=ostraka_dot_v1_dot_kv__pb2.UpdateRequest.SerializeToString,
                 response_deserializer=ostraka_dot_v1_dot_kv__pb2.UpdateResponse.FromString,
                 _registered_method=True)
+        self.Increment = channel.unary_unary(
+                '/ostraka.v1.KV/Increment',
+                request_serializer=ostraka_dot_v1_dot_kv__pb2.IncrementRequest.SerializeToString,
+                response_deserializer=ostraka_dot_v1_dot_kv__pb2.UpdateResponse.FromString,
+                _registered_method=True)
         self.Ttl = channel.unary_unary(
                 '/ostraka.v1.KV/Ttl',
                 request_serializer=ostraka_dot_v1_dot_kv__pb2.TtlRequest.SerializeToString,
@@ -124,6 +129,13 @@ class KVServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Increment(self, request, context):
+        """Adds to a counter, unless that would cross a bound. It needs feature level 14.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Ttl(self, request, context):
         """Returns the time until a key expires. It needs feature level 10.
         """
@@ -172,6 +184,11 @@ def add_KVServicer_to_server(servicer, server):
             'Update': grpc.unary_unary_rpc_method_handler(
                     servicer.Update,
                     request_deserializer=ostraka_dot_v1_dot_kv__pb2.UpdateRequest.FromString,
+                    response_serializer=ostraka_dot_v1_dot_kv__pb2.UpdateResponse.SerializeToString,
+            ),
+            'Increment': grpc.unary_unary_rpc_method_handler(
+                    servicer.Increment,
+                    request_deserializer=ostraka_dot_v1_dot_kv__pb2.IncrementRequest.FromString,
                     response_serializer=ostraka_dot_v1_dot_kv__pb2.UpdateResponse.SerializeToString,
             ),
             'Ttl': grpc.unary_unary_rpc_method_handler(
@@ -328,6 +345,33 @@ class KV(object):
             target,
             '/ostraka.v1.KV/Update',
             ostraka_dot_v1_dot_kv__pb2.UpdateRequest.SerializeToString,
+            ostraka_dot_v1_dot_kv__pb2.UpdateResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Increment(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/ostraka.v1.KV/Increment',
+            ostraka_dot_v1_dot_kv__pb2.IncrementRequest.SerializeToString,
             ostraka_dot_v1_dot_kv__pb2.UpdateResponse.FromString,
             options,
             channel_credentials,

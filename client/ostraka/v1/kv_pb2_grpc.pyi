@@ -51,6 +51,8 @@ class KVStub:
     """Changes a key based on its current state: increments it, or sets its value or its expiry separately. It needs
     feature level 10.
     """
+    Increment: _grpc.UnaryUnaryMultiCallable[_kv_pb2.IncrementRequest, _kv_pb2.UpdateResponse]
+    """Adds to a counter, unless that would cross a bound. It needs feature level 14."""
     Ttl: _grpc.UnaryUnaryMultiCallable[_kv_pb2.TtlRequest, _kv_pb2.TtlResponse]
     """Returns the time until a key expires. It needs feature level 10."""
     Txn: _grpc.UnaryUnaryMultiCallable[_kv_pb2.TxnRequest, _kv_pb2.TxnResponse]
@@ -83,6 +85,8 @@ class KVAsyncStub(KVStub):
     """Changes a key based on its current state: increments it, or sets its value or its expiry separately. It needs
     feature level 10.
     """
+    Increment: _aio.UnaryUnaryMultiCallable[_kv_pb2.IncrementRequest, _kv_pb2.UpdateResponse]  # type: ignore[assignment]
+    """Adds to a counter, unless that would cross a bound. It needs feature level 14."""
     Ttl: _aio.UnaryUnaryMultiCallable[_kv_pb2.TtlRequest, _kv_pb2.TtlResponse]  # type: ignore[assignment]
     """Returns the time until a key expires. It needs feature level 10."""
     Txn: _aio.UnaryUnaryMultiCallable[_kv_pb2.TxnRequest, _kv_pb2.TxnResponse]  # type: ignore[assignment]
@@ -142,6 +146,14 @@ class KVServicer(metaclass=_abc_1.ABCMeta):
         """Changes a key based on its current state: increments it, or sets its value or its expiry separately. It needs
         feature level 10.
         """
+
+    @_abc_1.abstractmethod
+    def Increment(
+        self,
+        request: _kv_pb2.IncrementRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_kv_pb2.UpdateResponse, _abc.Awaitable[_kv_pb2.UpdateResponse]]:
+        """Adds to a counter, unless that would cross a bound. It needs feature level 14."""
 
     @_abc_1.abstractmethod
     def Ttl(

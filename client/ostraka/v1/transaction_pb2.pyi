@@ -371,6 +371,31 @@ class CommitRequest(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class OutOfBounds(_message.Message):
+        """An OUT_OF_BOUNDS error, with the fields of Error and ErrorDetail."""
+
+        DESCRIPTOR: _descriptor.Descriptor
+
+        MESSAGE_FIELD_NUMBER: _builtins.int
+        KEY_FIELD_NUMBER: _builtins.int
+        NUMBER_FIELD_NUMBER: _builtins.int
+        message: _builtins.str
+        key: _builtins.bytes
+        number: _builtins.int
+        def __init__(
+            self,
+            *,
+            message: _builtins.str = ...,
+            key: _builtins.bytes = ...,
+            number: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "message", b"message", "number", b"number"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     ATTEMPT_FIELD_NUMBER: _builtins.int
     PART_FIELD_NUMBER: _builtins.int
     STAGED_FIELD_NUMBER: _builtins.int
@@ -378,6 +403,7 @@ class CommitRequest(_message.Message):
     WAITS_FIELD_NUMBER: _builtins.int
     START_FIELD_NUMBER: _builtins.int
     END_FIELD_NUMBER: _builtins.int
+    OUT_OF_BOUNDS_FIELD_NUMBER: _builtins.int
     waits: _builtins.bool
     """As in StageRequest."""
     start: _builtins.bytes
@@ -393,6 +419,12 @@ class CommitRequest(_message.Message):
 
     @_builtins.property
     def others(self) -> Global___Others: ...
+    @_builtins.property
+    def out_of_bounds(self) -> Global___CommitRequest.OutOfBounds:
+        """The error of another shard's part. If the checks pass, the commit fails with it, and the session saves it for
+        retries. It requires feature level 14.
+        """
+
     def __init__(
         self,
         *,
@@ -403,10 +435,11 @@ class CommitRequest(_message.Message):
         waits: _builtins.bool = ...,
         start: _builtins.bytes = ...,
         end: _builtins.bytes = ...,
+        out_of_bounds: Global___CommitRequest.OutOfBounds | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "others", b"others", "part", b"part"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "others", b"others", "out_of_bounds", b"out_of_bounds", "part", b"part"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "end", b"end", "others", b"others", "part", b"part", "staged", b"staged", "start", b"start", "waits", b"waits"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "end", b"end", "others", b"others", "out_of_bounds", b"out_of_bounds", "part", b"part", "staged", b"staged", "start", b"start", "waits", b"waits"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -589,10 +589,15 @@ class Refusal(_message.Message):
     MESSAGE_FIELD_NUMBER: _builtins.int
     COMPACT_REVISION_FIELD_NUMBER: _builtins.int
     TOKEN_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    NUMBER_FIELD_NUMBER: _builtins.int
     reason: _common_pb2.Reason.ValueType
     message: _builtins.str
     compact_revision: _builtins.int
     token: _builtins.int
+    key: _builtins.bytes
+    """These two are set only for OUT_OF_BOUNDS, from feature level 14 on."""
+    number: _builtins.int
     def __init__(
         self,
         *,
@@ -600,10 +605,12 @@ class Refusal(_message.Message):
         message: _builtins.str = ...,
         compact_revision: _builtins.int = ...,
         token: _builtins.int = ...,
+        key: _builtins.bytes = ...,
+        number: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["compact_revision", b"compact_revision", "message", b"message", "reason", b"reason", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["compact_revision", b"compact_revision", "key", b"key", "message", b"message", "number", b"number", "reason", b"reason", "token", b"token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
