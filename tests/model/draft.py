@@ -9,6 +9,7 @@ from ostraka.v1.common_pb2 import KeyValue, Reason
 from ostraka.v1.kv_pb2 import (
     DeleteRequest,
     GetRequest,
+    IncrementRequest,
     LeasedPutRequest,
     PutRequest,
     RangeRequest,
@@ -69,7 +70,7 @@ class Draft:
         Raises Rejected if the request fails.
         """
         kind = envelope.WhichOneof("request")
-        response = getattr(reply, "put" if kind == "leased_put" else kind)
+        response = getattr(reply, {"leased_put": "put", "increment": "update"}.get(kind, kind))
         if kind == "txn":
             self._txn(envelope.txn, response, decisions(envelope.txn, self._before))
         else:
@@ -141,6 +142,22 @@ class Draft:
             lease = self._usable(request.lease)
         response.lease = 0 if request.expiry == UpdateRequest.REMOVE else lease
         self._put(PutRequest(key=request.key, value=value, prev_kv=request.prev_kv), response, response.lease)
+
+    def _increment(self, request: IncrementRequest, response: Any) -> None:
+        before = _counter(self.state[request.key].value) if request.key in self.state else 0
+        after = before + request.by
+        lowest = request.min if request.HasField("min") else after
+        highest = request.max if request.HasField("max") else after
+        if not request.check_only:  # A counter may stay as far outside its bounds as it already is.
+            lowest = min(lowest, before)
+            highest = max(highest, before)
+        if not lowest <= after <= highest:
+            raise Rejected(Rejection(Reason.OUT_OF_BOUNDS, key=request.key, number=before))
+
+        response.header.revision = self.revision
+        if not request.check_only:
+            expiry = UpdateRequest.SET_IF_NONE if request.ttl_ms else UpdateRequest.KEEP
+            self._update(UpdateRequest(key=request.key, increment=request.by, expiry=expiry), response)
 
     def _delete(self, request: DeleteRequest, response: Any) -> None:
         deleted = [self.state.pop(key) for key in sorted(self.state) if within(key, request)]

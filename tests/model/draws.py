@@ -14,6 +14,7 @@ from ostraka.v1.kv_pb2 import (
     DeleteRequest,
     GetRequest,
     GetsRequest,
+    IncrementRequest,
     LeasedPutRequest,
     PutRequest,
     PutsRequest,
@@ -113,6 +114,16 @@ class Draws:
         lease = self.lease() if (expiry == UpdateRequest.ATTACH) != self.one_in(50) else 0
         options: Options = {"lease": lease, "prev_kv": self.one_in(4), "must_exist": self.one_in(5), **change}
         return UpdateRequest(key=self.key(), expiry=expiry, ttl_ms=TTL_MS * has_ttl, **options)
+
+    def increment(self) -> IncrementRequest:
+        return IncrementRequest(
+            key=self.key(),
+            by=self.rng.choice((1, 2, -1, -2, 0, 2**63 - 1)),
+            min=self.rng.choice((None, -1, 0, 2)),
+            max=self.rng.choice((None, 1, 2, 2**63 - 1)),
+            ttl_ms=TTL_MS * self.one_in(4),
+            check_only=self.one_in(4),
+        )
 
     def puts(self) -> PutsRequest:
         """Draw a batch of puts. Keys may repeat, and a value is occasionally missing."""

@@ -13,6 +13,8 @@ class Rejection(NamedTuple):
 
     reason: Reason.ValueType
     compact_revision: int = 0
+    key: bytes = b""
+    number: int = 0
 
 
 Outcome = Reply | Rejection

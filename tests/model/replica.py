@@ -123,4 +123,4 @@ def _outcome(reply: Reply) -> Outcome:
         return reply
     detail = reply.error.detail
     assert detail.surely_not_done or detail.reason == Reason.ANSWER_LOST, reply
-    return Rejection(detail.reason, detail.compact_revision)
+    return Rejection(detail.reason, detail.compact_revision, detail.key, detail.number)

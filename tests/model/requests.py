@@ -13,6 +13,7 @@ from tests.model.transaction_draws import transaction
 KINDS = {
     "put": 50, "puts": 30, "delete": 45, "txn": 45, "compact": 8, "register": 12, "close": 2, "nothing": 1, "read": 1,
     "leased_put": 45, "grant": 10, "revoke": 3, "renew": 3, "txns": 20, "update": 55, "create_lease": 4,
+    "increment": 20,
 }  # fmt: skip
 """The kinds of commands in log entries, with their weights."""
 MALFORMED_BYTES = b"\xff"
@@ -43,6 +44,8 @@ def _write(draws: Draws) -> Command:
             return Command(leased_put=draws.leased_put())
         case "update":
             return Command(update=draws.update())
+        case "increment":
+            return Command(increment=draws.increment())
         case "grant":
             return Command(grant={"key": b"a", "lease": draws.lease(), "ttl_ms": TTL_MS})
         case "create_lease":

@@ -10,6 +10,7 @@ from ostraka.v1.kv_pb2 import (
     DeleteRequest,
     GetRequest,
     GetsRequest,
+    IncrementRequest,
     LeasedPutRequest,
     Operation,
     PutRequest,
@@ -43,6 +44,9 @@ def malformed(request: Any) -> bool:
         case UpdateRequest():
             kinds = (request.SET, request.SET_IF_NONE) if request.ttl_ms else (request.KEEP, request.REMOVE)
             return not request.key or request.expiry not in kinds
+        case IncrementRequest():
+            has_both = request.HasField("min") and request.HasField("max")
+            return not request.key or (has_both and request.min > request.max)
         case TtlRequest():
             return not request.key
         case PutsRequest():

@@ -27,6 +27,7 @@ WRITES = (
     "compact",
     "leased_put",
     "update",
+    "increment",
     "grant",
     "create_lease",
     "renew",

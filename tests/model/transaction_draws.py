@@ -8,7 +8,7 @@ from tests.model.draws import UNKNOWN_ENUM_VALUE, Draws, Options
 
 DEPTH_MAX = 3
 READS = {"get": 20, "range": 20, "txn": 12, "nothing": 1}
-WRITES = {"put": 30, "leased_put": 10, "update": 15, "delete": 15}
+WRITES = {"put": 30, "leased_put": 10, "update": 15, "increment": 5, "delete": 15}
 """The kinds of operations, with their weights."""
 NOT_IN_A_TRANSACTION: tuple[Options, ...] = (
     {"strength": SERIALIZABLE},
@@ -58,6 +58,8 @@ def _operation(draws: Draws, reading: bool, simple: bool, depth: int) -> Operati
             return Operation(leased_put=draws.leased_put())
         case "update":
             return Operation(update=draws.update())
+        case "increment":
+            return Operation(increment=draws.increment())
         case "delete":
             return Operation(delete=draws.delete())
         case "txn":

@@ -41,6 +41,8 @@ def writes(operation: Operation) -> Writes:
         return Writes(frozenset([operation.leased_put.put.key]), ())
     if operation.HasField("update"):
         return Writes(frozenset([operation.update.key]), ())
+    if operation.HasField("increment") and not operation.increment.check_only:
+        return Writes(frozenset([operation.increment.key]), ())
     if operation.HasField("delete"):
         return Writes(frozenset(), (operation.delete,))
     if operation.HasField("txn"):

@@ -51,7 +51,7 @@ _SERVICES: Mapping[str, Mapping[Audience, str]] = {
     "grpc.reflection.v1alpha.ServerReflection": {Audience.ANYONE: "ServerReflectionInfo"},
     "xds.service.orca.v3.OpenRcaService": {Audience.ANYONE: "StreamCoreMetrics"},
     "ostraka.v1.Exchange": {Audience.PER_COMMAND: "Exchange"},
-    "ostraka.v1.KV": {Audience.PER_COMMAND: "Get Range Put Delete Update Ttl Txn Compact"},
+    "ostraka.v1.KV": {Audience.PER_COMMAND: "Get Range Put Delete Update Increment Ttl Txn Compact"},
     "ostraka.v1.Watch": {Audience.PER_COMMAND: "Watch"},
     "ostraka.v1.Lease": {Audience.PER_COMMAND: "Grant Renew KeepAlive Revoke Describe List Put"},
     "ostraka.v1.Lock": {
@@ -159,7 +159,7 @@ def _nodes_only(spec: CommandSpec[Any], request: Any) -> Iterable[None]:
 
 
 _RULES: Mapping[Rule, str] = {
-    _by_spans: "get gets put puts update ttl delete txns cross_shard_txns changes leased_put fenced "
+    _by_spans: "get gets put puts update increment ttl delete txns cross_shard_txns changes leased_put fenced "
     "renew_reservation release_reservation "
     "register close grant create_lease renew revoke leases lease_keys acquire proclaim wait locks",
     _unless_position: "range txn",

@@ -34,7 +34,9 @@ _DELETING: Final = frozenset[CommandSpec[Any]](
         table.BATCH,
     )
 )
-_WRITING: Final = frozenset[CommandSpec[Any]]((*_DELETING, table.PUT, table.PUTS, table.LEASED_PUT, table.UPDATE))
+_WRITING: Final = frozenset[CommandSpec[Any]](
+    (*_DELETING, table.PUT, table.PUTS, table.LEASED_PUT, table.UPDATE, table.INCREMENT)
+)
 
 
 class Incidents(Protocol):

@@ -208,6 +208,8 @@ def _writes(name: str | None, request: Any, result: Reply | OperationResponse | 
     match name:
         case "put" | "update":
             yield Write(name, request.key, request.key + b"\0")
+        case "increment" if not request.check_only:
+            yield from _writes("update", request, result)
         case "leased_put":
             yield from _writes("put", request.put, result)
         case "delete":

@@ -30,6 +30,7 @@ class Condition(Enum):
     NO_SUCH_NODE = Status.NOT_FOUND, Reason.NO_SUCH_NODE
     FENCED = Status.FAILED_PRECONDITION, Reason.FENCED
     NOT_A_COUNTER = Status.FAILED_PRECONDITION, Reason.NOT_A_COUNTER
+    OUT_OF_BOUNDS = Status.FAILED_PRECONDITION, Reason.OUT_OF_BOUNDS
     SESSION_EXPIRED = Status.FAILED_PRECONDITION, Reason.EXPIRED
     RESPONSE_LOST = Status.FAILED_PRECONDITION, Reason.ANSWER_LOST
     DEADLINE = Status.DEADLINE_EXCEEDED, Reason.DEADLINE
@@ -172,6 +173,11 @@ def is_claimed(reply: Reply) -> bool:
 def is_reserved(reply: Reply) -> bool:
     """Return whether a transaction would have written a key that another one has reserved."""
     return reply.error.detail.reason == Reason.RESERVED
+
+
+def is_out_of_bounds(reply: Reply) -> bool:
+    """Return whether an increment would have crossed one of its bounds."""
+    return reply.error.detail.reason == Reason.OUT_OF_BOUNDS
 
 
 def is_not_upgraded(reply: Reply) -> bool:

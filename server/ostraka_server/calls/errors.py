@@ -26,6 +26,7 @@ _REJECTIONS = {
     Reason.LEASE_EXISTS: Condition.LEASE_EXISTS,
     Reason.FENCED: Condition.FENCED,
     Reason.NOT_A_COUNTER: Condition.NOT_A_COUNTER,
+    Reason.OUT_OF_BOUNDS: Condition.OUT_OF_BOUNDS,
     Reason.PERMISSION_DENIED: Condition.PERMISSION_DENIED,
     Reason.WRONG_SHARD: Condition.WRONG_SHARD,
     Reason.CLAIMED: Condition.CLAIMED,
@@ -58,7 +59,13 @@ async def as_reply(work: Awaitable[Result]) -> Result | Reply:
 def rejected(result: Rejected) -> Reply:
     """Convert a `Rejected` result from request validation or from the state machine to an error reply."""
     condition = _REJECTIONS[result.reason]
-    return condition.reply(result.message, compact_revision=result.compact_revision, token=result.token)
+    return condition.reply(
+        result.message,
+        compact_revision=result.compact_revision,
+        token=result.token,
+        key=result.key,
+        number=result.number,
+    )
 
 
 # The request itself

@@ -16,7 +16,16 @@ from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
 from ostraka_server.calls.call import Call
-from ostraka_server.commands.table import ACQUIRE, CROSS_SHARD_TXNS, LEASED_PUT, RESERVE, SPECS, STAGE, UPDATE
+from ostraka_server.commands.table import (
+    ACQUIRE,
+    CROSS_SHARD_TXNS,
+    INCREMENT,
+    LEASED_PUT,
+    RESERVE,
+    SPECS,
+    STAGE,
+    UPDATE,
+)
 from ostraka_server.levels import Level
 
 
@@ -41,6 +50,8 @@ GUARDED: Final[Mapping[str, Feature]] = {
     "ostraka.v1.Operation.leased_put": _COMMANDS[LEASED_PUT],
     "ostraka.v1.Operation.update": _COMMANDS[UPDATE],
     "ostraka.v1.OperationResponse.update": _COMMANDS[UPDATE],  # A commit carries the responses of other shards.
+    "ostraka.v1.Operation.increment": _COMMANDS[INCREMENT],
+    "ostraka.v1.CommitRequest.out_of_bounds": _COMMANDS[INCREMENT],
     "ostraka.v1.Attempt.priority_ms": _PRIORITIES,
     "ostraka.v1.StageRequest.holds_nothing": _PRIORITIES,
     "ostraka.v1.Attempt.is_read": Feature(Level.RELEASE_0_5, "a cross-shard read that does not wait for its anchor"),

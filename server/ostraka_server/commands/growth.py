@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from enum import IntEnum
 
-from ostraka.v1.kv_pb2 import Operation, TxnRequest, UpdateRequest
+from ostraka.v1.kv_pb2 import IncrementRequest, Operation, TxnRequest, UpdateRequest
 
 MARKER_BYTES_MAX = 64
 """The largest value of an expiring key that counts as a marker, such as a worker's claim on a job, instead of data."""
@@ -34,6 +34,11 @@ def of_update(request: UpdateRequest) -> Growth:
     return Growth.COORDINATION if change is None or is_marker else Growth.DATA
 
 
+def of_increment(request: IncrementRequest) -> Growth:
+    """Return the growth of an increment with bounds."""
+    return Growth.NONE if request.check_only else Growth.DATA
+
+
 def of_transaction(request: TxnRequest) -> Growth:
     """Return the highest growth in any branch, because the branch is not known before the transaction is applied."""
     return of_operations((*request.then, *request.otherwise))
@@ -52,4 +57,6 @@ def _of_operation(operation: Operation) -> Growth:
             return of_transaction(operation.txn)
         case "update":
             return of_update(operation.update)
+        case "increment":
+            return of_increment(operation.increment)
     return Growth.DATA

@@ -29,7 +29,13 @@ def keys_if_share(request: TxnRequest) -> list[bytes] | None:
 
 def key_of(operation: Operation) -> bytes:
     """Return the key of a member's operation."""
-    return operation.put.key or operation.get.key or operation.delete.key or operation.update.key
+    return (
+        operation.put.key
+        or operation.get.key
+        or operation.delete.key
+        or operation.update.key
+        or operation.increment.key
+    )
 
 
 def shares_of(part: Part) -> list[tuple[int, TxnRequest]]:

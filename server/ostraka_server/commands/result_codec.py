@@ -147,8 +147,8 @@ def encode_result(to: Answer, result: Result | OperationResult) -> None:
         for done in result.results:
             encode_result(to.commit.results.add(), done)
     elif isinstance(result, Rejected):
-        rejected = to.refused
-        rejected.reason, rejected.message, rejected.compact_revision, rejected.token = result
+        error = to.refused
+        error.reason, error.message, error.compact_revision, error.token, error.key, error.number = result
     else:
         assert isinstance(result, AnswerLost), f"{result} is not the result of a write"
         to.lost.SetInParent()
@@ -205,6 +205,6 @@ def decode_result(answer: Answer) -> Result | OperationResult:
             done = [cast(OperationResult, decode_result(each)) for each in commit.results]
             return CommitResult(commit.revision, commit.attempt, done, commit.others, tuple(commit.members))
         case "refused":
-            rejected = answer.refused
-            return Rejected(rejected.reason, rejected.message, rejected.compact_revision, rejected.token)
+            error = answer.refused
+            return Rejected(error.reason, error.message, error.compact_revision, error.token, error.key, error.number)
     return AnswerLost()

@@ -123,6 +123,10 @@ class Rejected(NamedTuple):
     """The oldest readable revision, if the error's reason is COMPACTED."""
     token: int = 0
     """The lock's current fencing token (0 if the lock is free), if the error's reason is FENCED."""
+    key: bytes = b""
+    """The counter's key, if the error's reason is OUT_OF_BOUNDS."""
+    number: int = 0
+    """The counter's current value, if the error's reason is OUT_OF_BOUNDS."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -182,13 +186,16 @@ _NESTED_BYTES = 100
 
 
 def content_bytes(result: Result | OperationResult) -> int:
-    """Estimate the memory of the rows and nested results in a result."""
+    """Estimate the memory of the rows, keys and nested results in a result."""
     if type(result) is PutResult and result.prev is None:
         return 0  # This is the common case.
     if type(result) is TxnResult:
         return _NESTED_BYTES * len(result.results) + sum(map(content_bytes, result.results))
-    if type(result) is BatchResult:  # Only its transactions can contain rows.
-        return sum([(type(each) is TxnResult and content_bytes(each)) or _NESTED_BYTES for each in result.results])
+    if type(result) is BatchResult:  # Only its transactions can contain rows, and only its errors a key.
+        nested = [(type(each) is TxnResult and content_bytes(each)) or _NESTED_BYTES for each in result.results]
+        return sum(nested) + sum([len(each.key) for each in result.results if type(each) is Rejected])
+    if type(result) is Rejected:
+        return len(result.key)
     if isinstance(result, CommitResult):
         return result.others.ByteSize() + sum(_NESTED_BYTES + content_bytes(each) for each in result.results)
     return sum(_ROW_BYTES + len(row.key) + len(row.value) for row in _rows_in(result))

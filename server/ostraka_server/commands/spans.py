@@ -120,6 +120,11 @@ def of_update(request: kv.UpdateRequest) -> Iterator[Span]:
     yield from _if_named(KEYS, request.key, reads=True, writes=True, isolated=True)
 
 
+def of_increment(request: kv.IncrementRequest) -> Iterator[Span]:
+    """Yield the key of an increment. It counts as read, because both the response and the error reveal its value."""
+    return _if_named(KEYS, request.key, reads=True, writes=True, isolated=True)
+
+
 def of_delete(request: kv.DeleteRequest) -> Iterator[Span]:
     yield Span(KEYS, *key_bounds(request.key, request.range_end), reads=request.prev_kv, writes=True, isolated=True)
 
@@ -296,7 +301,7 @@ def declared_bounds(request: StageRequest | CommitRequest | ResolveRequest | loc
 
 
 def key_only_bounds(
-    request: kv.GetRequest | kv.PutRequest | kv.UpdateRequest | kv.TtlRequest | ChangesRequest,
+    request: kv.GetRequest | kv.PutRequest | kv.UpdateRequest | kv.IncrementRequest | kv.TtlRequest | ChangesRequest,
 ) -> Bounds | None:
     key = request.key
     return Bounds(key, key + b"\0") if key else None
@@ -339,6 +344,7 @@ _OPERATIONS: Mapping[str, Callable[[Any], Iterable[Span]]] = {
     "put": of_put,
     "leased_put": of_leased_put,
     "update": of_update,
+    "increment": of_increment,
     "delete": of_delete,
     "txn": of_transaction,
 }

@@ -128,6 +128,21 @@ UPDATE = CommandSpec(
     feature="incrementing a key, or keeping or changing its expiry",
     batchable=lambda request: not request.prev_kv,
 )
+INCREMENT = CommandSpec(
+    "increment",
+    kv.IncrementRequest,
+    spans=spans.of_increment,
+    custom_bounds=spans.key_only_bounds,
+    custom_written_keys=lambda request: (request.key,),
+    uses_leases=lambda request: bool(request.ttl_ms),
+    growth=lambda request: (growth.of_increment(request),),
+    check=validation.check_increment,
+    check_limits=validation.limit_key,
+    level=Level.BOUNDED_COUNTERS,
+    feature="an increment with min or max",
+    batchable=always,
+    counted_as="update",
+)
 TTL = CommandSpec(
     "ttl",
     kv.TtlRequest,

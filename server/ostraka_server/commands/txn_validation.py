@@ -19,6 +19,7 @@ from ostraka.v1.kv_pb2 import (
     Compare,
     DeleteRequest,
     GetRequest,
+    IncrementRequest,
     Operation,
     PutRequest,
     RangeRequest,
@@ -27,6 +28,7 @@ from ostraka.v1.kv_pb2 import (
 )
 from ostraka_server.commands.bounds import key_bounds
 from ostraka_server.commands.expiry import has_valid_expiry
+from ostraka_server.commands.increments import has_valid_options
 
 TXN_DEPTH_MAX = 8
 """The maximum nesting depth of transactions, counting the outermost one."""
@@ -39,13 +41,14 @@ OPERATORS: dict[Compare.Operator.ValueType, Callable[[Any, Any], bool]] = {
 }
 """The compare operators. Each takes the stored value first and the target second."""
 
-Piece = Compare | GetRequest | RangeRequest | PutRequest | UpdateRequest | DeleteRequest
+Piece = Compare | GetRequest | RangeRequest | PutRequest | UpdateRequest | IncrementRequest | DeleteRequest
 """The elements of a transaction that refer to keys."""
 
 _READ_OPTIONS = ("strength", "max_staleness_ms", "min_revision", "at_unix_ms")
 """The fields that set the consistency or time of a read. They are not allowed inside a transaction."""
 
 _state_read_by = attrgetter("revision", *_READ_OPTIONS)
+_WRITES = frozenset(("put", "delete", "leased_put", "update", "increment"))
 _SIMPLE_TARGETS = frozenset(("value", "version", "create_revision", "mod_revision", "lease", "held"))
 
 
@@ -92,6 +95,8 @@ def keys_if_simple(request: TxnRequest) -> list[bytes] | None:
                 written.append(operation.leased_put.put.key)
             elif kind == "update" and has_valid_expiry(operation.update):
                 written.append(operation.update.key)
+            elif kind == "increment" and has_valid_options(operation.increment):
+                (keys if operation.increment.check_only else written).append(operation.increment.key)
             else:
                 return None
         if len(written) > 1 and len(set(written)) < len(written):
@@ -111,7 +116,7 @@ def is_read_only(request: TxnRequest) -> bool:
     """Return whether neither branch contains a write."""
     for operation in request.then[:] + request.otherwise[:]:
         kind = operation.WhichOneof("request")
-        if kind in ("put", "delete", "leased_put", "update") or (kind == "txn" and not is_read_only(operation.txn)):
+        if kind in _WRITES or (kind == "txn" and not is_read_only(operation.txn)):
             return False
     return True
 
@@ -121,6 +126,8 @@ def uses_leases(request: TxnRequest) -> bool:
     for operation in request.then[:] + request.otherwise[:]:
         kind = operation.WhichOneof("request")
         if kind == "leased_put" or (kind == "update" and (operation.update.ttl_ms or operation.update.lease)):
+            return True
+        if kind == "increment" and operation.increment.ttl_ms:
             return True
         if kind == "txn" and uses_leases(operation.txn):
             return True
@@ -244,6 +251,8 @@ def _writes_of(operation: Operation) -> _Writes:
         return _Writes({operation.leased_put.put.key}, [])
     if kind == "update":
         return _Writes({operation.update.key}, [])
+    if kind == "increment" and not operation.increment.check_only:
+        return _Writes({operation.increment.key}, [])
     if kind == "delete":
         return _Writes(set(), [key_bounds(operation.delete.key, operation.delete.range_end)])
     return _writes_of_either(operation.txn) if kind == "txn" else _Writes(set(), [])

@@ -28,6 +28,7 @@ from ostraka_server.commands.expiry import (
     TTL_MS_MIN,
     has_valid_expiry,
 )
+from ostraka_server.commands.increments import has_reversed_bounds
 from ostraka_server.commands.results import Rejected
 from ostraka_server.commands.txn_validation import OPERATORS, Piece, keys_if_simple, operations, pieces, problem_of
 
@@ -154,6 +155,12 @@ def check_update(request: kv.UpdateRequest) -> Rejected | None:
     return invalid(f"expiry {request.expiry} is not a valid value: use KEEP, SET, SET_IF_NONE, REMOVE or ATTACH")
 
 
+def check_increment(request: kv.IncrementRequest) -> Rejected | None:
+    if has_reversed_bounds(request):
+        return invalid(f"min must not be greater than max; got {request.min} and {request.max}")
+    return check_key(request) or (_check_ttl(request.ttl_ms) if request.ttl_ms else None)
+
+
 def check_transaction(request: kv.TxnRequest) -> Rejected | None:
     return _check_pieces(request) if keys_if_simple(request) is None else None
 
@@ -195,6 +202,7 @@ _PIECE_CHECKS: Mapping[type, Callable[[Any], Rejected | None]] = {
     kv.RangeRequest: check_range,
     kv.PutRequest: check_key,
     kv.UpdateRequest: check_update,
+    kv.IncrementRequest: check_increment,
     kv.DeleteRequest: check_bounds,
 }
 
@@ -393,6 +401,7 @@ _PIECE_LIMITS: Mapping[type, Callable[[Any, Limits], Rejected | None]] = {
     kv.RangeRequest: limit_range,
     kv.PutRequest: limit_put,
     kv.UpdateRequest: limit_put,
+    kv.IncrementRequest: limit_key,
     kv.DeleteRequest: limit_range,
 }
 

@@ -15,6 +15,7 @@ from ostraka.v1.exchange_pb2 import BatchRequest, Command, PinRequest
 from ostraka.v1.kv_pb2 import (
     CompactRequest,
     DeleteRequest,
+    IncrementRequest,
     LeasedPutRequest,
     PutRequest,
     PutsRequest,
@@ -24,6 +25,7 @@ from ostraka.v1.kv_pb2 import (
 from ostraka.v1.lock_pb2 import FencedRequest
 from ostraka.v1.session_pb2 import CloseRequest, RegisterRequest
 from ostraka_server.commands import table
+from ostraka_server.commands.increments import as_update
 from ostraka_server.commands.results import (
     BatchResult,
     CompactResult,
@@ -41,7 +43,7 @@ from ostraka_server.commands.spec import CommandSpec, CrossShard
 from ostraka_server.commands.txn_validation import needs_leases
 from ostraka_server.commands.validation import check_update
 from ostraka_server.epochs import SEAL_TAG, Configuration, next_configuration
-from ostraka_server.levels import Level
+from ostraka_server.levels import HIGHEST, Level
 from ostraka_server.machine.claims import Claim, claims_in
 from ostraka_server.machine.configuration import StoredConfiguration
 from ostraka_server.machine.entry import DecodedEntry, decode_entry
@@ -59,14 +61,14 @@ from ostraka_server.machine.mvcc.revision_times import RevisionTimes
 from ostraka_server.machine.mvcc.rows import Base, Rows, row_put
 from ostraka_server.machine.mvcc.stepwise import Steps, Unfinished, finish
 from ostraka_server.machine.mvcc.walk import RowsAt
-from ostraka_server.machine.older_levels import clear_members_of_level_12, clear_newer_fields
+from ostraka_server.machine.older_levels import clear_newer_fields
 from ostraka_server.machine.records import Records, Stored
 from ostraka_server.machine.restore import CLOSED, Restore
 from ostraka_server.machine.sessions import Session, Sessions, is_final
 from ostraka_server.machine.state_digest import StateDigest
 from ostraka_server.machine.txn.participant import CLAIMED, Participant
 from ostraka_server.machine.txn.staging import Staging
-from ostraka_server.machine.updates import evaluate
+from ostraka_server.machine.updates import check_counter, evaluate
 from ostraka_server.machine.usage import Usage
 from ostraka_server.values import Delta, MachineState, Row
 from ostraka_server.wire.entry_pb2 import Split
@@ -151,6 +153,7 @@ class Machine:
             table.PUTS: self._put_many,
             table.LEASED_PUT: self._put_leased,
             table.UPDATE: self._update,
+            table.INCREMENT: self._increment,
             table.DELETE: self._delete,
             table.TXN: in_steps(participant.transact),
             table.TXNS: in_steps(participant.transact_each),
@@ -395,10 +398,8 @@ class Machine:
         except DecodeError:
             return Rejected(common_pb2.INVALID, "the command is not a valid protobuf message")
         spec, request = table.request_in(command)
-        if self._level < Level.UPDATES:
-            clear_newer_fields(spec, request)
-        elif spec is table.BATCH and self._level < Level.RELEASE_0_5:
-            clear_members_of_level_12(command.batch)
+        if self._level < HIGHEST:
+            clear_newer_fields(spec, request, self._level)
         is_stamped = command.HasField("actor") and self._level >= Level.LEASE_OWNERS
         self.lessor.actor = command.actor if is_stamped else None
         if command.client:
@@ -528,6 +529,13 @@ class Machine:
         else:
             self.lessor.attach(key, value, lease, digest)
         return UpdateResult(revision, prev if request.prev_kv else None, prev is not None, number, row.lease)
+
+    def _increment(self, request: IncrementRequest, digest: StateDigest) -> UpdateResult | Rejected:
+        if (rejected := check_counter(request, self._layers.get(request.key))) is not None:
+            return rejected
+        if request.check_only:
+            return UpdateResult(self._revision, None, False, 0, 0)
+        return self._update(as_update(request), digest)
 
     def _put_many(self, request: PutsRequest, digest: StateDigest) -> PutResult:
         rows = self._layers.put_many(request.keys, request.values, self._revision)

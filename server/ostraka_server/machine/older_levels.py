@@ -9,51 +9,53 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from ostraka.v1.exchange_pb2 import BatchRequest
 from ostraka.v1.kv_pb2 import BY_KEY, DESCENDING_TIES_ASCENDING, Compare, Operation
 from ostraka_server.commands import table
 from ostraka_server.commands.spec import CommandSpec
 from ostraka_server.levels import Level
 
 
-def clear_newer_fields(spec: CommandSpec[Any], request: Any) -> None:
-    """Clear the compare targets, operations and batch members of feature level 10 in a request, at any depth."""
+def clear_newer_fields(spec: CommandSpec[Any], request: Any, level: int) -> None:
+    """Clear the compare targets, operations and batch members above a shard's `level` in a request, at any depth."""
     if spec is table.TXN:
-        _clear_targets(request.compares)
-        _clear_operations((*request.then, *request.otherwise))
+        _clear_targets(request.compares, level)
+        _clear_operations(request.then[:] + request.otherwise[:], level)
+    elif spec is table.TXNS or spec is table.CROSS_SHARD_TXNS:
+        for each in request.txns[:]:
+            clear_newer_fields(table.TXN, each, level)
     elif spec is table.STAGE or spec is table.COMMIT:
-        _clear_targets(each for check in request.part.checks for each in (*check.compares, *check.partial))
-        _clear_operations(request.part.operations)
+        _clear_targets((each for check in request.part.checks for each in (*check.compares, *check.partial)), level)
+        _clear_operations(request.part.operations, level)
+        if spec is table.COMMIT and level < Level.BOUNDED_COUNTERS:
+            request.ClearField("out_of_bounds")
     elif spec is table.FENCED:
-        clear_newer_fields(*table.request_in(request))
+        clear_newer_fields(*table.request_in(request), level)
     elif spec is table.BATCH:
-        for command in request.commands:
+        for command in request.commands[:]:
             member, inner = table.request_in(command)
-            if member.level > Level.LEASES:
-                command.ClearField(member.name)
+            if _is_unknown_member(member, level):
+                command.ClearField(member.name)  # Its keys would otherwise be checked first.
             else:
-                clear_newer_fields(member, inner)
+                clear_newer_fields(member, inner, level)
 
 
-def clear_members_of_level_12(request: BatchRequest) -> None:
-    """Clear the members of a batch that release 0.4 does not know. Their keys would otherwise be checked first."""
-    for command in request.commands:
-        member, _ = table.request_in(command)
-        if member.level > Level.RELEASE_0_4:
-            command.ClearField("request")
+def _is_unknown_member(member: CommandSpec[Any], level: int) -> bool:
+    # Releases 0.4 to 0.6 keep a member of level 11 at level 10, and their logs must replay with the same result.
+    return member.level > (Level.RELEASE_0_4 if level == Level.UPDATES else level)
 
 
-def _clear_targets(compares: Iterable[Compare]) -> None:
-    for compare in compares:
-        compare.ClearField("signed_lease")
+def _clear_targets(compares: Iterable[Compare], level: int) -> None:
+    if level < Level.ETCD:
+        for compare in compares:
+            compare.ClearField("signed_lease")
 
 
-def _clear_operations(operations: Iterable[Operation]) -> None:
+def _clear_operations(operations: Iterable[Operation], level: int) -> None:
     for operation in operations:
         kind = operation.WhichOneof("request")
-        if kind == "update":
-            operation.ClearField("update")
-        elif kind == "range" and operation.range.sort_order == DESCENDING_TIES_ASCENDING:
+        if kind in ("update", "increment") and level < table.SPECS[kind].level:
+            operation.ClearField("request")
+        elif kind == "range" and level < Level.ETCD and operation.range.sort_order == DESCENDING_TIES_ASCENDING:
             operation.range.sort_target = BY_KEY  # This makes it malformed, as an unknown sort order is.
         elif kind == "txn":
-            clear_newer_fields(table.TXN, operation.txn)
+            clear_newer_fields(table.TXN, operation.txn, level)

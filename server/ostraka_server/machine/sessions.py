@@ -179,7 +179,8 @@ class Sessions:
     def keep(self, session: Session, sequence: int, result: Result, digest: StateDigest) -> None:
         """Save the result of an executed write in its client's session, so that a retry returns the same result."""
         size = content_bytes(result)
-        if size and session.content_bytes + size > SESSION_ANSWER_BYTES_MAX:
+        # An error is always kept, because `AnswerLost` would report the write as applied.
+        if size and session.content_bytes + size > SESSION_ANSWER_BYTES_MAX and type(result) is not Rejected:
             result, size = AnswerLost(), 0
         self._add(session, sequence, result, size)
         while self._bytes > SESSIONS_BYTES_MAX and len(self._table) > 1:
@@ -238,6 +239,8 @@ def is_final(command: Command, result: Result) -> bool:
     transaction or a restore has finished, or in another attempt of a cross-shard transaction.
     """
     if type(result) is Rejected:
+        if result.reason == common_pb2.OUT_OF_BOUNDS:
+            return True  # It also decides a cross-shard transaction (rule X16 in `coordination/txn/DESIGN.md`).
         return result.reason not in _RETRYABLE and not command.HasField("commit")
     return type(result) is not StagedResult
 

@@ -1,4 +1,4 @@
-"""Computes what an `UpdateRequest` does to a key, without changing any state.
+"""Computes what an `UpdateRequest` or an `IncrementRequest` does to a key, without changing any state.
 
 Commands, transactions and the parts of cross-shard transactions all use `evaluate`, and then write its outcome like a
 put. The rules are in "Updates" in DESIGN.md, and are part of the entry format.
@@ -10,7 +10,7 @@ import re
 from collections.abc import Sequence
 
 from ostraka.v1 import common_pb2
-from ostraka.v1.kv_pb2 import PutRequest, UpdateRequest
+from ostraka.v1.kv_pb2 import IncrementRequest, PutRequest, UpdateRequest
 from ostraka_server.commands.results import Rejected
 from ostraka_server.machine.lease.leases import Lease
 from ostraka_server.machine.lease.lessor import Lessor
@@ -47,11 +47,10 @@ def evaluate(
         return Rejected(common_pb2.NO_SUCH_KEY, why)
     change, number = request.WhichOneof("change"), 0
     if change == "increment":
-        if prev is not None and not (
-            _is_decimal(prev.value) and COUNTER_MIN <= (number := int(prev.value)) <= COUNTER_MAX
-        ):
-            return _not_a_counter(request.key, "its value is not a 64-bit decimal integer: put one, or delete the key")
-        number += request.increment
+        current = _counter_in(prev)
+        if isinstance(current, Rejected):
+            return current
+        number = current + request.increment
         if not COUNTER_MIN <= number <= COUNTER_MAX:
             return _not_a_counter(
                 request.key, f"the result, {number}, would overflow a signed 64-bit integer: reset the key"
@@ -73,6 +72,32 @@ def evaluate(
     else:
         return value, number, None
     return lease if isinstance(lease, Rejected) else (value, number, lease)
+
+
+def check_counter(request: IncrementRequest, prev: Row | None) -> Rejected | None:
+    """Return an error if the key's current row `prev` is not a counter, or if the increment would cross a bound."""
+    current = _counter_in(prev)
+    if isinstance(current, Rejected):
+        return current
+
+    total = current + request.by
+    if request.HasField("min") and total < request.min and (request.by < 0 or request.check_only):
+        crossed = f"below the minimum of {request.min}"
+    elif request.HasField("max") and total > request.max and (request.by > 0 or request.check_only):
+        crossed = f"above the maximum of {request.max}"
+    else:
+        return None
+
+    why = f"counter {_quoted(request.key)} is {current}, so adding {request.by} would end {crossed}"
+    return Rejected(common_pb2.OUT_OF_BOUNDS, why, key=request.key, number=current)
+
+
+def _counter_in(row: Row | None) -> int | Rejected:
+    if row is None:
+        return 0
+    if _is_decimal(row.value) and COUNTER_MIN <= (number := int(row.value)) <= COUNTER_MAX:
+        return number
+    return _not_a_counter(row.key, "its value is not a 64-bit decimal integer: put one, or delete the key")
 
 
 def _not_a_counter(key: bytes, why: str) -> Rejected:

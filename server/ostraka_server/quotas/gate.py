@@ -108,6 +108,8 @@ def _writes(kind: str | None, request: Any, *, in_txn: bool = False) -> Iterator
             yield _Write(request.put.key, size, in_txn and not request.ttl_ms and size <= MARKER_BYTES_MAX)
         case "update" if request.WhichOneof("change") is not None:
             yield _Write(request.key, len(request.value))
+        case "increment" if not request.check_only:
+            yield _Write(request.key, 0)
         case "fenced" if (inner := request.WhichOneof("request")) is not None:
             yield from _writes(inner, getattr(request, inner))
         case "txn":

@@ -99,6 +99,9 @@ class KvService(_LeasingService, KVServicer):
     async def Update(self, request: kv.UpdateRequest, context: Context) -> kv.UpdateResponse:
         return (await self._execute(context, Command(update=request))).update
 
+    async def Increment(self, request: kv.IncrementRequest, context: Context) -> kv.UpdateResponse:
+        return (await self._execute(context, Command(increment=request))).update
+
     async def Ttl(self, request: kv.TtlRequest, context: Context) -> kv.TtlResponse:
         return (await self._execute(context, Command(ttl=request))).ttl
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 
-from ostraka.v1.exchange_pb2 import Command, Reply
+from ostraka.v1.exchange_pb2 import Command, Error, Reply
 from ostraka.v1.kv_pb2 import TxnResponse
 from ostraka.v1.lock_pb2 import LocksRequest
 from ostraka.v1.transaction_pb2 import (
@@ -24,7 +24,7 @@ from ostraka.v1.transaction_pb2 import (
 )
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
-from ostraka_server.calls.conditions import is_not_upgraded, is_reserved, is_too_large
+from ostraka_server.calls.conditions import is_not_upgraded, is_out_of_bounds, is_reserved, is_too_large
 from ostraka_server.commands.spans import bounds_of, of_part
 from ostraka_server.commands.table import FENCED
 from ostraka_server.coordination.scatter import Slice, fan_out
@@ -71,6 +71,8 @@ class AttemptRun(Run):
         self.holds_nothing = self._waits and bool(rounds) and len(rounds[0]) == 1
         for indexes in rounds:
             if (failure := await self._stage_all(indexes)) is not None:
+                if isinstance(failure, Reply) and is_out_of_bounds(failure):
+                    return await self._confirm(failure)
                 return failure
             self.holds_nothing = False
         if self._is_abandoned:
@@ -158,6 +160,8 @@ class AttemptRun(Run):
 
         Return the operation's error `rejection` if it is, or a reason to retry if the compares select another branch.
         """
+        if is_out_of_bounds(rejection) and self._call.parsed.client:
+            return await self._save_out_of_bounds(rejection.error)
         if not self._plan.has_compares:
             return rejection
         del self._plan.parts[ANCHOR].operations[:]
@@ -165,6 +169,15 @@ class AttemptRun(Run):
         if reply.HasField("stage"):
             return self._guess_again(ANCHOR, reply.stage)
         return rejection if reply.HasField("commit") else after_error(reply)
+
+    async def _save_out_of_bounds(self, error: Error) -> Reply | Retry:
+        """Make a participant's error the result of the write, unless its session already has one (rule X16)."""
+        del self._plan.parts[ANCHOR].operations[:]
+        request = self._commit_request()
+        request.out_of_bounds.message = error.message
+        request.out_of_bounds.key = error.detail.key
+        request.out_of_bounds.number = error.detail.number
+        return await self._send_commit(request, Others())
 
     async def _commit(self) -> Reply | Retry:
         request, others, is_write = self._commit_request(), self._other_responses(), not self._call.is_read
@@ -174,6 +187,10 @@ class AttemptRun(Run):
         if is_write:  # A read saves nothing, because a retry executes it again.
             request.staged.extend(self.staged.values())
             request.others.CopyFrom(others)
+        return await self._send_commit(request, others)
+
+    async def _send_commit(self, request: CommitRequest, others: Others) -> Reply | Retry:
+        is_write = not self._call.is_read
         self.commit_sent = self.in_doubt = is_write
         if is_write:  # From now on, only the anchor's log can release the claims.
             reply = await self._send(self._in_session(request))

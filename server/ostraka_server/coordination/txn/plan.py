@@ -271,7 +271,8 @@ def clear_staged_revision(operations: Sequence[Operation], responses: Sequence[O
         if each.HasField("put"):
             staged, each.put.header.revision = each.put.header.revision, 0
         elif each.HasField("update"):
-            if each.update.existed or operation.update.HasField("change"):
+            is_increment = operation.HasField("increment") and not operation.increment.check_only
+            if is_increment or each.update.existed or operation.update.HasField("change"):
                 staged = each.update.header.revision
             each.update.header.revision = 0
         elif each.HasField("delete"):

@@ -13,6 +13,7 @@ from ostraka.v1 import common_pb2
 from ostraka.v1.kv_pb2 import (
     DeleteRequest,
     GetRequest,
+    IncrementRequest,
     LeasedPutRequest,
     Operation,
     PutRequest,
@@ -22,6 +23,8 @@ from ostraka.v1.kv_pb2 import (
 )
 from ostraka.v1.transaction_pb2 import Part
 from ostraka_server.commands.bounds import key_bounds
+from ostraka_server.commands.increments import as_update
+from ostraka_server.commands.members import key_of
 from ostraka_server.commands.results import (
     DeleteResult,
     OperationResult,
@@ -39,7 +42,7 @@ from ostraka_server.machine.mvcc.scan_limit import LimitExceeded, ScanLimit
 from ostraka_server.machine.mvcc.stepwise import Steps
 from ostraka_server.machine.txn.reading import Abort, Reader, View
 from ostraka_server.machine.txn.workspace import Workspace
-from ostraka_server.machine.updates import evaluate
+from ostraka_server.machine.updates import check_counter, evaluate
 from ostraka_server.values import Row
 
 TXN_RESPONSE_BYTES_MAX = 3 << 20
@@ -119,9 +122,10 @@ def staged_writes(operations: Iterable[Operation], workspace: Workspace) -> list
     writes = []
     for operation in operations:
         kind = operation.WhichOneof("request")
+        is_update = kind == "update" or (kind == "increment" and not operation.increment.check_only)
         if kind in ("put", "delete", "leased_put"):
             writes.append(operation)
-        elif kind == "update" and (row := workspace.get(operation.update.key)) is not None:
+        elif is_update and (row := workspace.get(key_of(operation))) is not None:
             put = PutRequest(key=row.key, value=row.value)
             writes.append(
                 Operation(leased_put=LeasedPutRequest(put=put, lease=row.lease)) if row.lease else Operation(put=put)
@@ -201,6 +205,8 @@ class _Execution:
             return self._put(operation.put)
         if kind == "leased_put":
             return self._put_leased(operation.leased_put)
+        if kind == "increment":
+            return self._increment(operation.increment)
         assert kind == "update", "validation must have rejected this malformed transaction"
         return self._update(operation.update)
 
@@ -252,6 +258,13 @@ class _Execution:
         if prev is not None and request.prev_kv:
             self._spend(response_bytes(prev))
         return UpdateResult(workspace.revision, prev if request.prev_kv else None, prev is not None, number, lease_id)
+
+    def _increment(self, request: IncrementRequest) -> UpdateResult:
+        if (rejected := check_counter(request, self._workspace.get(request.key))) is not None:
+            raise Abort(rejected)
+        if request.check_only:
+            return UpdateResult(self._workspace.revision, None, False, 0, 0)
+        return self._update(as_update(request))
 
     def _delete(self, request: DeleteRequest) -> Steps[DeleteResult]:
         found = yield from self._lessor.deleter.find(self._workspace, request, self._allowance)

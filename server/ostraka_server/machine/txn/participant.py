@@ -277,6 +277,9 @@ class Participant:
             return done, revision
         if done.results is None:
             return StagedResult(revision, 0, 0, done.held, ()), revision
+        if request.HasField("out_of_bounds"):
+            error = request.out_of_bounds
+            return Rejected(common_pb2.OUT_OF_BOUNDS, error.message, key=error.key, number=error.number), revision
         digest.stage(b"commits", name_of(attempt))
         revision = yield from self._write(workspace, digest)
         if request.staged:

@@ -20,7 +20,7 @@ from ostraka_server.machine import Machine
 from ostraka_server.machine.claims import Claims, claims_in, of_key
 from ostraka_server.machine.lease.leases import Lease
 
-_MAY_CREATE_ANY: Final = frozenset({table.UPDATE, table.FENCED, table.TXN, table.TXNS})
+_MAY_CREATE_ANY: Final = frozenset({table.UPDATE, table.INCREMENT, table.FENCED, table.TXN, table.TXNS})
 """The commands of clients that can create a lease without naming its id."""
 
 _HARMLESS: Final = _MAY_CREATE_ANY | {
