@@ -158,14 +158,38 @@ def check_expiry(ttl: Duration | None, keep_ttl: bool, lease: object) -> None:
 # -- updates
 
 
-def put_increment(update: kv_pb2.UpdateRequest, key: Bytes, by: int, ttl: Duration | None) -> None:
-    """Encode an increment into `update`. Raises ValueError or TypeError."""
-    if isinstance(by, bool) or not hasattr(by, "__index__"):
-        raise TypeError(f"by must be an int, not {type(by).__name__}")
-    if not -COUNTER_LIMIT <= (by := index(by)) < COUNTER_LIMIT:
-        raise ValueError("by must be between -2**63 and 2**63 - 1")
-    update.key, update.increment = as_bytes(key), by
-    put_expiry(update, kv_pb2.UpdateRequest.SET_IF_NONE, ttl)
+def put_increment(
+    to: kv_pb2.Operation | Command, key: Bytes, by: int, ttl: Duration | None, minimum: int | None, maximum: int | None
+) -> None:
+    """Encode an increment. Without bounds it is an update, which older nodes know. Raises ValueError or TypeError."""
+    if minimum is None and maximum is None:
+        update = to.update
+        update.increment = _int64("by", by)
+        update.key = as_bytes(key)
+        put_expiry(update, kv_pb2.UpdateRequest.SET_IF_NONE, ttl)
+        return
+
+    request = to.increment
+    request.by = _int64("by", by)
+    request.key = as_bytes(key)
+    if ttl is not None:
+        request.ttl_ms = ms_of(ttl_of(ttl))
+
+    if minimum is not None:
+        request.min = _int64("min", minimum)
+    if maximum is not None:
+        request.max = _int64("max", maximum)
+    if minimum is not None and maximum is not None and request.min > request.max:
+        raise ValueError(f"min must not be greater than max; got {minimum} and {maximum}")
+
+
+def _int64(name: str, number: int) -> int:
+    if isinstance(number, bool) or not hasattr(number, "__index__"):
+        raise TypeError(f"{name} must be an int, not {type(number).__name__}")
+    number = index(number)
+    if not -COUNTER_LIMIT <= number < COUNTER_LIMIT:
+        raise ValueError(f"{name} must be between -2**63 and 2**63 - 1")
+    return number
 
 
 def put_expiry(

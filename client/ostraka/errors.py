@@ -44,6 +44,7 @@ __all__ = [
     "NotACounter",
     "NotUpgraded",
     "OstrakaError",
+    "OutOfBounds",
     "OutcomeUnknown",
     "Overloaded",
     "Permanent",
@@ -462,6 +463,24 @@ class NotACounter(Permanent):
     refusal = True
 
 
+class OutOfBounds(Permanent):
+    """An increment would have ended below its `min` or above its `max`. Available since 0.7."""
+
+    what = "out of bounds"
+    remedy = "Nothing was changed. Use a smaller amount, or try again when the counter has changed."
+    refusal = True
+
+    @property
+    def key(self) -> bytes:
+        """The counter's key. If several increments of a transaction would fail, it is that of one of them."""
+        return self.detail.key
+
+    @property
+    def value(self) -> int:
+        """The counter's value when the increment was rejected. It is 0 for a missing key."""
+        return self.detail.number
+
+
 class InvalidValue(Permanent, ValueError):
     """A stored value does not match the type that was passed to `Client.typed`. The message names the key."""
 
@@ -559,6 +578,7 @@ TABLE: Final[tuple[tuple[pb.Reason.ValueType | None, Status | None, type[Ostraka
     (pb.NOT_UPGRADED, None, NotUpgraded),
     (pb.NO_SUCH_LEASE, None, NoSuchLease),
     (pb.NOT_A_COUNTER, None, NotACounter),
+    (pb.OUT_OF_BOUNDS, None, OutOfBounds),
     (pb.NO_SUCH_KEY, None, InvalidRequest),
     (pb.LEASE_EXISTS, None, InvalidRequest),
     (pb.FENCED, None, Fenced),

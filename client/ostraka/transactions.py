@@ -48,6 +48,7 @@ from ostraka.errors import (
     LockError,
     OstrakaError,
     OutcomeUnknown,
+    OutOfBounds,
     Permanent,
     ServerFault,
     TooLarge,
@@ -66,8 +67,8 @@ Result = TypeVar("Result")
 QUEUE_WAIT_S: Final = 0.5
 """The maximum time for which a conflicting transaction waits for the retries of the client's other transactions."""
 
-_NEVER_RETRIED: Final = (JobLost, Fenced, LockError, ServerFault)
-"""The errors of a commit that are raised whatever the function has read."""
+_NEVER_RETRIED: Final = (JobLost, Fenced, LockError, ServerFault, OutOfBounds)
+"""The errors of a commit that are raised whatever the function has read, or that imply that its reads were valid."""
 
 
 class _Store(Reader, Protocol):
@@ -257,7 +258,7 @@ class Transaction:
                 first = rows[-1].key
             elif len(rows) == limit:
                 last = next_key(rows[-1].key)
-        finally:  # NotACounter depends on the range too.
+        finally:  # NotACounter and OutOfBounds depend on the range too.
             self._reads.add_range(position, first, last)
         return rows
 
@@ -280,18 +281,24 @@ class Transaction:
         self._begin_write()
         self._writes.put(Put(as_bytes(key), as_bytes(value), lease=lease, ttl=ttl, keep_ttl=keep_ttl))
 
-    def increment(self, key: Bytes, by: int = 1, *, ttl: Duration | None = None) -> None:
+    def increment(
+        self, key: Bytes, by: int = 1, *, min: int | None = None, max: int | None = None, ttl: Duration | None = None
+    ) -> None:
         """Add to a counter when the transaction commits. The arguments are those of `Client.increment`.
 
         This does not read the key, so it does not conflict with other writes. `get` returns the new value, but makes
         the commit depend on the key. The commit can raise `NotACounter`. Available since 0.3.
 
+        If the result would cross `min` or `max` (since 0.7), the commit writes nothing and raises `OutOfBounds`, even
+        if the transaction writes the key again. Reading that result raises the same error.
+
         Raises:
             NotACounter: The transaction itself has put a value that is not an integer, or its increments overflow.
+            OutOfBounds: The transaction itself has put or deleted the key, and the result would cross a bound.
             RuntimeError: The transaction has ended.
         """
         self._begin_write()
-        self._writes.increment(Increment(as_bytes(key), by, ttl=ttl))
+        self._writes.increment(Increment(as_bytes(key), by, min=min, max=max, ttl=ttl))
 
     @overload
     def delete(self, key: Bytes | None = None, *, end: Bytes | None = None, prefix: Bytes | None = None) -> None: ...
@@ -380,6 +387,7 @@ class Transaction:
         Raises:
             Aborted: A compare that was passed to `require` is false, or the keys did not become free in time.
             JobLost: The claim on a job that was passed to `ack` has ended. Nothing was written.
+            OutOfBounds: An increment would cross its `min` or `max`. Nothing was written.
             OutcomeUnknown: No response arrived. The transaction was applied completely or not at all.
         """
         if self._outcome is None:

@@ -19,6 +19,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator
 from dataclasses import KW_ONLY, dataclass
 from datetime import datetime
+from numbers import Number
 from typing import Any, Final, Generic, NoReturn, SupportsBytes, TypeVar, overload
 
 from ostraka._codec import (
@@ -167,6 +168,11 @@ class ValueField(_Field[Bytes]):
     """The value of a key in a transaction's condition. It is compared with bytes or str (UTF-8) in byte order."""
 
     def _operand(self, other: object) -> bytes:
+        if isinstance(other, Number):
+            raise TypeError(
+                f"a value must be compared with bytes or str, not {type(other).__name__}. Values are compared in byte "
+                'order, so "9" > "10". To keep a counter within bounds, use Increment(key, by, min=..., max=...)'
+            )
         return as_bytes(other)  # type: ignore[arg-type]
 
 
@@ -187,7 +193,8 @@ class NumberField(_Field[int]):
 def value(key: Bytes | None = None, end: Bytes | None = None, *, prefix: Bytes | None = None) -> ValueField:
     """Refer to a key's value in a transaction's condition, as in `value("a") == "1"`.
 
-    The condition is false for a missing key.
+    The condition is false for a missing key. Values are compared in byte order, not as numbers, so "9" > "10". To keep
+    a counter within bounds, pass `min` or `max` to `Increment`.
     """
     return ValueField("value", key_or_range(key, end, prefix))
 
@@ -320,7 +327,8 @@ class Put(Operation[PutResult]):
 class Increment(Operation[int]):
     """Adds `by` to a counter, as `Client.increment` does. The result is the new value. Available since 0.3.
 
-    If the key's value is not an integer, or the sum overflows, the whole transaction raises `NotACounter`.
+    If the key's value is not an integer, or the sum overflows, the whole transaction raises `NotACounter`. If the sum
+    would cross `min` or `max`, it raises `OutOfBounds`. In both cases, neither branch has any effect.
     """
 
     key: Bytes
@@ -328,6 +336,10 @@ class Increment(Operation[int]):
     _: KW_ONLY
     ttl: Duration | None = None
     """Delete the key after this many seconds, unless it already has an expiry or a lease."""
+    min: int | None = None
+    """Reject a decrease that would end below this. Available since 0.7."""
+    max: int | None = None
+    """Reject an increase that would end above this. Available since 0.7."""
 
     writes = True
 
@@ -335,7 +347,7 @@ class Increment(Operation[int]):
         self.put_into(kv_pb2.Operation())  # This validates the arguments.
 
     def put_into(self, operation: kv_pb2.Operation) -> None:
-        put_increment(operation.update, self.key, self.by, self.ttl)
+        put_increment(operation, self.key, self.by, self.ttl, self.min, self.max)
 
     def result(self, response: kv_pb2.OperationResponse) -> int:
         return response.update.number

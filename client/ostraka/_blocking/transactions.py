@@ -89,17 +89,23 @@ class Transaction(TransactionMethods):
         """
         self._inner.put(key, value, ttl=ttl, keep_ttl=keep_ttl, lease=lease)
 
-    def increment(self, key: Bytes, by: int = 1, *, ttl: Duration | None = None) -> None:
+    def increment(
+        self, key: Bytes, by: int = 1, *, min: int | None = None, max: int | None = None, ttl: Duration | None = None
+    ) -> None:
         """Add to a counter when the transaction commits. The arguments are those of `Client.increment`.
 
         This does not read the key, so it does not conflict with other writes. `get` returns the new value, but makes
         the commit depend on the key. The commit can raise `NotACounter`. Available since 0.3.
 
+        If the result would cross `min` or `max` (since 0.7), the commit writes nothing and raises `OutOfBounds`, even
+        if the transaction writes the key again. Reading that result raises the same error.
+
         Raises:
             NotACounter: The transaction itself has put a value that is not an integer, or its increments overflow.
+            OutOfBounds: The transaction itself has put or deleted the key, and the result would cross a bound.
             RuntimeError: The transaction has ended.
         """
-        self._inner.increment(key, by, ttl=ttl)
+        self._inner.increment(key, by, min=min, max=max, ttl=ttl)
 
     @overload
     def delete(self, key: Bytes | None = None, *, end: Bytes | None = None, prefix: Bytes | None = None) -> None: ...

@@ -87,6 +87,8 @@ TXN_BATCHES_LEVEL: Final = 10
 """The feature level from which shards accept batches of transactions, and updates in batches."""
 CROSS_SHARD_BATCHES_LEVEL: Final = 12
 """The feature level from which shards accept batches of cross-shard transactions."""
+BOUNDS_LEVEL: Final = 14
+"""The feature level from which shards accept increments with bounds."""
 
 Request = TypeVar("Request")
 Result = TypeVar("Result")
@@ -162,8 +164,9 @@ class Batcher:
         return reply
 
     def update(self, command: Command, key: bytes, timeout: float) -> Coroutine[Any, Any, Reply]:
-        """Return a coroutine that executes an `UpdateRequest`. Rule 7 applies to it."""
-        is_accepted = key and self._caller.router.feature_level >= TXN_BATCHES_LEVEL
+        """Return a coroutine that executes an `UpdateRequest` or an `IncrementRequest`. Rule 7 applies to it."""
+        level = BOUNDS_LEVEL if command.HasField("increment") else TXN_BATCHES_LEVEL
+        is_accepted = key and self._caller.router.feature_level >= level
         return (self if is_accepted else self._writer).write(command, key or SMALLEST_KEY, timeout)
 
     async def txn(self, command: Command, keys: Sequence[bytes], timeout: float) -> TxnResponse:
@@ -176,6 +179,8 @@ class Batcher:
         else:
             queue = self._cross_shard_txns
             is_accepted = router.feature_level >= CROSS_SHARD_BATCHES_LEVEL and not _sets_expiry(command.txn)
+        if router.feature_level < BOUNDS_LEVEL and _has_bounds(command.txn):
+            is_accepted = False
 
         if is_accepted and key and command.ByteSize() <= CALL_BYTES_MAX:
             deadline = self._clock.now() + timeout
@@ -452,7 +457,12 @@ def _replies_in(batch: Reply) -> Sequence[Reply]:
 
 def _sets_expiry(request: TxnRequest) -> bool:
     """Return whether a transaction creates a lease, for which a cross-shard batch would skip it."""
-    return any(operation.update.ttl_ms for operation in request.then[:] + request.otherwise[:])
+    return any(each.update.ttl_ms or each.increment.ttl_ms for each in request.then[:] + request.otherwise[:])
+
+
+def _has_bounds(request: TxnRequest) -> bool:
+    """Return whether a simple transaction has an increment with bounds."""
+    return any(each.HasField("increment") for each in request.then[:] + request.otherwise[:])
 
 
 def _remove(batches: dict[Lane, _Batch[Request, Result]], batch: _Batch[Request, Result]) -> None:

@@ -9,6 +9,7 @@ from dataclasses import replace
 from operator import index
 from typing import Any, Final
 
+from ostraka._calls.counter_bounds import Bound
 from ostraka._codec import COUNTER_LIMIT, END_OF_KEYS, as_bytes, next_key
 from ostraka.errors import NotACounter
 from ostraka.txn import Delete, Increment, Operation, Put
@@ -30,6 +31,8 @@ class WriteBuffer:
         """The transaction's buffered put or increment for each key, or None for a key that it deletes."""
         self._deleted_ranges: list[tuple[bytes, bytes]] = []
         """The key ranges that the transaction deletes, except for keys that it put afterwards."""
+        self._bounds: dict[bytes, dict[bool, Bound]] = {}
+        """The strictest bounds on each key's stored value, by `Bound.is_min`. No later write removes them."""
 
     def __len__(self) -> int:
         return len(self._puts) + len(self._deleted_ranges)
@@ -48,20 +51,35 @@ class WriteBuffer:
         self._puts[key] = put
 
     def increment(self, increment: Increment) -> None:
-        """Buffer an increment, combined with any earlier write of the key. Raises NotACounter."""
-        key, by, ttl = as_bytes(increment.key), increment.by, increment.ttl
+        """Buffer an increment, combined with any earlier write of the key. Raises NotACounter or OutOfBounds."""
+        key, by, ttl = as_bytes(increment.key), index(increment.by), increment.ttl
         if not self.has(key):
-            self._puts[key] = increment
+            is_plain = increment.min is None and increment.max is None
+            self._puts[key] = increment if is_plain else Increment(key, by, ttl=ttl)
+            self._keep(Bound.of(key, increment, by))
             return
+
         earlier = self._puts.get(key) or Put(key, b"0")
         if isinstance(earlier, Increment):
-            self._puts[key] = Increment(key, _sum(key, earlier.by, by), ttl=earlier.ttl or ttl)
+            total = _sum(key, earlier.by, by)
+            self._puts[key] = Increment(key, total, ttl=earlier.ttl or ttl)
+            self._keep(Bound.of(key, increment, total))
             return
-        value = _incremented(key, as_bytes(earlier.value), by)
+
+        # The transaction has determined the value itself, so the nodes have nothing to check.
+        bound = Bound.of(key, increment, by)
+        value = _incremented(key, as_bytes(earlier.value), by, () if bound is None else (bound,))
         if ttl is None or earlier.ttl is not None or earlier.lease is not None:
             self._puts[key] = replace(earlier, value=value)
         else:
             self._puts[key] = (_PutWithDefaultTtl if earlier.keep_ttl else Put)(key, value, ttl=ttl)
+
+    def _keep(self, bound: Bound | None) -> None:
+        """Record a bound, unless the key has a stricter one on the same side."""
+        if bound is not None:
+            sides = self._bounds.setdefault(bound.key, {})
+            if bound.margin(0) <= sides.get(bound.is_min, bound).margin(0):
+                sides[bound.is_min] = bound
 
     def delete(self, key: bytes, range_end: bytes) -> None:
         """Buffer the deletion of one key or of a range."""
@@ -85,12 +103,13 @@ class WriteBuffer:
         return self.has(key) and not isinstance(self._puts.get(key), Increment)
 
     def get(self, key: bytes, stored: KeyValue | None) -> KeyValue | None:
-        """Return the result of applying the buffered writes to a stored key. Raises NotACounter."""
+        """Return the result of applying the buffered writes to a stored key. Raises NotACounter or OutOfBounds."""
         write = self._puts.get(key)
         if write is None:
             return None if self.has(key) else stored
         if isinstance(write, Increment):
-            value = _incremented(key, b"0" if stored is None else stored.value, write.by)
+            bounds = self._bounds.get(key, {}).values()
+            value = _incremented(key, b"0" if stored is None else stored.value, write.by, bounds)
         else:
             value = as_bytes(write.value)
         return KeyValue(key, value, _PUT_NOW, _PUT_NOW, _PUT_NOW)
@@ -108,7 +127,7 @@ class WriteBuffer:
     def apply_to(
         self, found: dict[bytes, KeyValue], start: bytes, range_end: bytes, *, descending: bool
     ) -> Iterator[KeyValue]:
-        """Yield the keys of a range in order, after applying the buffered writes to `found`. Raises NotACounter."""
+        """Yield the keys of a range in order, after applying the buffered writes to `found`. Raises like `get`."""
         added = (key for key in self._puts if key not in found and _within(key, start, range_end))
         for key in sorted([*found, *added], reverse=descending):
             if (kv := self.get(key, found.get(key))) is not None:
@@ -119,7 +138,16 @@ class WriteBuffer:
 
         Deleted ranges are split around the puts, because a transaction must not both put and delete a key.
         """
-        for key, put in self._puts.items():
+        writes = dict(self._puts)
+        for key, sides in self._bounds.items():
+            for bound in sides.values():
+                bounded = bound.added_to(writes.get(key))
+                if bounded is None:
+                    yield bound  # It precedes all writes, so it sees the stored value.
+                else:
+                    writes[key] = bounded
+
+        for key, put in writes.items():
             if put is not None:
                 yield put
             elif not any(_within(key, *each) for each in self._deleted_ranges):
@@ -160,10 +188,12 @@ class _PutWithDefaultTtl(Put):
         operation.update.expiry = kv_pb2.UpdateRequest.SET_IF_NONE
 
 
-def _incremented(key: bytes, value: bytes, by: int) -> bytes:
-    """Return the value that the nodes would compute for an increment. Raises NotACounter if they would."""
+def _incremented(key: bytes, value: bytes, by: int, bounds: Iterable[Bound]) -> bytes:
+    """Return the value that the nodes would compute for an increment, or raise the error that they would return."""
     if not _COUNTER.fullmatch(value) or not -COUNTER_LIMIT <= int(value) < COUNTER_LIMIT:
         raise NotACounter(f"the value of key {key!r:.100} is not a signed 64-bit integer")
+    for bound in bounds:
+        bound.check(int(value))
     return b"%d" % _sum(key, int(value), by)
 
 

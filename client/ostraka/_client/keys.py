@@ -393,6 +393,8 @@ class KeyMethods(BaseClient):
         key: Bytes,
         by: int = 1,
         *,
+        min: int | None = None,
+        max: int | None = None,
         ttl: Duration | None = None,
         fence: Fence | Iterable[Fence] | None = None,
         timeout: Duration | None = None,
@@ -405,6 +407,8 @@ class KeyMethods(BaseClient):
         Args:
             key: The counter's key.
             by: The number to add, which may be negative.
+            min: Reject a decrease that would end below this. It applies only to this call. Available since 0.7.
+            max: Reject an increase that would end above this. It applies only to this call. Available since 0.7.
             ttl: If the key has no expiry or lease yet, delete it after this many seconds.
             fence: Apply the write only while this lock is held, as in `put`.
             timeout: The time limit in seconds. The default is the client's timeout.
@@ -414,7 +418,8 @@ class KeyMethods(BaseClient):
 
         Raises:
             NotACounter: The value is not an integer, or the result would overflow. Nothing was written.
-            NotUpgraded: The cluster has not been upgraded to 0.3 or later.
+            OutOfBounds: The result would cross `min` or `max`. Nothing was written. The error has the current `value`.
+            NotUpgraded: The cluster has not been upgraded to 0.3 or later, or to 0.7 for `min` and `max`.
             Fenced, LockNotOwnedError: A lock in `fence` is no longer held. Nothing was written.
             Retryable: The cluster was unavailable, and the write was not applied.
             OutcomeUnknown: No response arrived in time. The write may have been applied.
@@ -424,10 +429,10 @@ class KeyMethods(BaseClient):
                 print("more than 100 requests in this minute")
         """
         if fence is not None:
-            increment = Increment(key, by, ttl=ttl)
+            increment = Increment(key, by, min=min, max=max, ttl=ttl)
             return (await untraced(KeyMethods.txn)(self, then=[increment], fence=fence, timeout=timeout))[increment]
         command, key = Command(), as_bytes(key)
-        put_increment(command.update, key, by, ttl)
+        put_increment(command, key, by, ttl, min, max)
         return (await self._core.batcher.update(command, key, self._core.seconds(timeout))).update.number
 
     @traced("expire")

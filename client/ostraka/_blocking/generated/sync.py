@@ -320,6 +320,8 @@ class ClientMethods(Wrapper[aio.Client]):
         key: Bytes,
         by: int = 1,
         *,
+        min: int | None = None,
+        max: int | None = None,
         ttl: Duration | None = None,
         fence: Fence | Iterable[Fence] | None = None,
         timeout: Duration | None = None,
@@ -332,6 +334,8 @@ class ClientMethods(Wrapper[aio.Client]):
         Args:
             key: The counter's key.
             by: The number to add, which may be negative.
+            min: Reject a decrease that would end below this. It applies only to this call. Available since 0.7.
+            max: Reject an increase that would end above this. It applies only to this call. Available since 0.7.
             ttl: If the key has no expiry or lease yet, delete it after this many seconds.
             fence: Apply the write only while this lock is held, as in `put`.
             timeout: The time limit in seconds. The default is the client's timeout.
@@ -341,7 +345,8 @@ class ClientMethods(Wrapper[aio.Client]):
 
         Raises:
             NotACounter: The value is not an integer, or the result would overflow. Nothing was written.
-            NotUpgraded: The cluster has not been upgraded to 0.3 or later.
+            OutOfBounds: The result would cross `min` or `max`. Nothing was written. The error has the current `value`.
+            NotUpgraded: The cluster has not been upgraded to 0.3 or later, or to 0.7 for `min` and `max`.
             Fenced, LockNotOwnedError: A lock in `fence` is no longer held. Nothing was written.
             Retryable: The cluster was unavailable, and the write was not applied.
             OutcomeUnknown: No response arrived in time. The write may have been applied.
@@ -351,7 +356,8 @@ class ClientMethods(Wrapper[aio.Client]):
                 print("more than 100 requests in this minute")
         """
         return self._call(
-            lambda inner: inner.increment(key, by=by, ttl=ttl, fence=fence, timeout=timeout), is_short=True
+            lambda inner: inner.increment(key, by=by, min=min, max=max, ttl=ttl, fence=fence, timeout=timeout),
+            is_short=True,
         )
 
     def expire(

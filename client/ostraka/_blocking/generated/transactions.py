@@ -43,6 +43,7 @@ class TransactionMethods(Wrapper[aio.Transaction]):
         Raises:
             Aborted: A compare that was passed to `require` is false, or the keys did not become free in time.
             JobLost: The claim on a job that was passed to `ack` has ended. Nothing was written.
+            OutOfBounds: An increment would cross its `min` or `max`. Nothing was written.
             OutcomeUnknown: No response arrived. The transaction was applied completely or not at all.
         """
         return self._call(lambda inner: inner.commit(), is_short=True)
