@@ -107,8 +107,10 @@ class Session:
 
 def exit_code_of(error: Exception) -> Exit:
     """Return the exit code for an SDK error."""
-    from ostraka.errors import AnswerLost, OutcomeUnknown, Retryable
+    from ostraka.errors import AnswerLost, OutcomeUnknown, OutOfBounds, Retryable
 
+    if isinstance(error, OutOfBounds):
+        return Exit.CONDITION_FALSE
     if isinstance(error, OutcomeUnknown | AnswerLost):
         return Exit.UNKNOWN
     return Exit.UNAVAILABLE if isinstance(error, Retryable) else Exit.REFUSED

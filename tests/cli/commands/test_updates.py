@@ -51,6 +51,21 @@ def test_a_failed_increment_changes_nothing(shell, value):
     assert shell("get n").out.decode() == f"{value}\n"
 
 
+def test_an_increment_beyond_a_bound_has_its_own_exit_code(shell, tmp_path):
+    def in_transaction(line):
+        (tmp_path / "txn").write_text(f"\n{line}\n")
+        return shell("txn", str(tmp_path / "txn"))
+
+    assert shell("increment n --by 9 --max 9").out == b"9\n"
+    for run in shell, in_transaction:
+        for options in "--by -10 --min 0", "--min -1 --max 9":
+            code, out, error = run(f"increment n {options}")
+            assert (code, out) == (8, b"")
+            assert b"is 9" in error
+        assert run("increment n --min 1 --max 0").code == 2
+    assert shell("get n").out == b"9\n"
+
+
 def test_an_increment_does_not_extend_the_window(shell):
     shell("increment n --ttl 1min")
     assert shell("increment n --ttl 1h").out == b"2\n"

@@ -47,12 +47,15 @@ def txn(session: Session, file: BinaryIO, fence: Fences) -> None:
     \b
     Operations work like the commands of the same name, and see earlier writes:
       put KEY VALUE [--prev] [--ttl SECONDS] [--keep-ttl]
-      increment KEY [--by N] [--ttl SECONDS]
+      increment KEY [--by N] [--min N] [--max N] [--ttl SECONDS]
       expire KEY SECONDS           expire KEY --never
       get KEY [--revision N]
       del KEY [--range-end END] [--prev]    del --prefix PREFIX [--prev]
       range [START [END]]          range --prefix PREFIX [--limit N] [--keys-only] [--count]
       range also accepts --sort-by FIELD, --descending and --revision N
+
+    Values are compared in byte order, not as numbers, so "9" > "10". To keep a counter within bounds, use `increment`
+    with --min or --max. If it would cross one, the transaction changes nothing, and the exit code is 8.
 
     Quote a key or value that contains spaces or starts with a dash. Inside double quotes, you can use the escapes \\n,
     \\", \\\\ and \\xff. A line that starts with # is a comment.

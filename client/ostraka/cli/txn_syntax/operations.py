@@ -37,7 +37,7 @@ def _revision(token: Token) -> int | Position:
 
 def _amount(token: Token) -> int:
     if not re.fullmatch(rb"[-+]?\d{1,19}", token.text) or not -(2**63) <= int(token.text) < 2**63:
-        raise BadLine(f"--by requires a signed 64-bit integer, not {str(token)!r}")
+        raise BadLine(f"--by, --min and --max require a signed 64-bit integer, not {str(token)!r}")
     return int(token.text)
 
 
@@ -64,6 +64,12 @@ def _put(arguments: list[bytes], options: dict[str, Any]) -> Operation[Any]:
     if {"ttl", "keep_ttl"} <= options.keys():
         raise BadLine("put cannot combine --ttl with --keep-ttl")
     return Put(*arguments, **options)
+
+
+def _increment(arguments: list[bytes], options: dict[str, Any]) -> Operation[Any]:
+    if {"min", "max"} <= options.keys() and options["min"] > options["max"]:
+        raise BadLine(f"--min must not be greater than --max; got {options['min']} and {options['max']}")
+    return Increment(arguments[0], **options)
 
 
 def _expire(arguments: list[bytes], options: dict[str, Any]) -> Operation[Any]:
@@ -124,10 +130,10 @@ _VERBS: Final = {
         },
     ),
     "increment": _Verb(
-        "increment KEY [--by N] [--ttl SECONDS]",
-        lambda arguments, options: Increment(arguments[0], **options),
+        "increment KEY [--by N] [--min N] [--max N] [--ttl SECONDS]",
+        _increment,
         range(1, 2),
-        {"by": _amount, "ttl": _ttl},
+        {"by": _amount, "min": _amount, "max": _amount, "ttl": _ttl},
     ),
     "expire": _Verb("expire KEY SECONDS or expire KEY --never", _expire, range(1, 3), {"never": None}),
 }
