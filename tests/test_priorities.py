@@ -61,7 +61,7 @@ ROWS = {
     "put+renew": passes(*TRANSPORT) | dict.fromkeys((*NODE, "rate_limit", "leader"), DIVIDED),
     "put+release": passes(*TRANSPORT),
     # The acknowledgement of a job and etcd's unlock are transactions and deletes like any other.
-    "get gets range put puts update ttl delete txn txns cross_shard_txns leased_put fenced batch compact pin "
+    "get gets range put puts update increment ttl delete txn txns cross_shard_txns leased_put fenced batch compact pin "
     "age_leases lease_keys locks token_floor hold describe_shard export_leases "
     "restore_state restore_begin restore_import restore_finish restore_cancel restore_reset": {},
     # Clients may not send these. Between nodes, they bypass the gateway's limits (`Gateway.serve`).

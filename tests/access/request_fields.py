@@ -44,7 +44,7 @@ _OSTRAKA: Mapping[str, Mapping[Effect, str]] = {
     "Call": {NESTS: "command", DELIVERY: "id timeout_ms forwarded elsewhere"},
     "Command": {
         NESTS: "get gets range put puts update ttl delete txn txns changes leased_put fenced batch register close "
-        "cross_shard_txns "
+        "cross_shard_txns increment "
         "grant create_lease renew revoke leases lease_keys acquire release proclaim locks wait "
         "reserve renew_reservation release_reservation",
         ADMIN: "age_leases compact pin token_floor hold describe_shard export_leases "
@@ -79,9 +79,10 @@ _OSTRAKA: Mapping[str, Mapping[Effect, str]] = {
         VIEW: "prev_kv",
         LEASE: "lease",
     },
+    "IncrementRequest": {READ_WRITE: "key", DATA: "by min max ttl_ms check_only"},
     "DeleteRequest": {WRITE: "key range_end", READ: "prev_kv"},
     "TxnRequest": {NESTS: "compares then otherwise", DELIVERY: "reservation"},
-    "Operation": {NESTS: "get range put delete txn leased_put update"},
+    "Operation": {NESTS: "get range put delete txn leased_put update increment"},
     "Compare": {
         READ: "key range_end",
         LOCK: "held",

@@ -65,6 +65,7 @@ REQUESTS: dict[str, Any] = {
     "ostraka.v1.KV/Range": {"key": b"a", "range_end": b"z"},
     "ostraka.v1.KV/Ttl": {"key": b"e/k"},
     "ostraka.v1.KV/Update": PUT,
+    "ostraka.v1.KV/Increment": {"key": PUT["key"] + b" counter", "by": 1, "min": 0},
     "ostraka.v1.KV/Txn": {"then": [{"put": PUT}, {"put": {"key": b"z"}}]},
     "ostraka.v1.KV/Delete": {"key": b"e/k", "prev_kv": True},
     "ostraka.v1.KV/Compact": {"shard": 1, "revision": 2},

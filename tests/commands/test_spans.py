@@ -80,6 +80,7 @@ ONE_KEY = {
     "txn": txn(then=[put(b"k")]),
     "leased_put": leased(b"k"),
     "update": Command(update={"key": b"k"}),
+    "increment": Command(increment={"key": b"k"}),
     "ttl": Command(ttl={"key": b"k"}),
     **{name: Command(**{name: {"key": b"k"}}) for name in ("hold", "describe_shard", "export_leases", "pin")},
     "fenced": fenced(b"k", put=PutRequest(key=b"k")),

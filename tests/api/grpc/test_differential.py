@@ -120,6 +120,7 @@ def native_requests(random: Random) -> Iterator[tuple[str, Message]]:
             "Range": kv.RangeRequest(key=key, range_end=end),
             "Delete": kv.DeleteRequest(key=key, prev_kv=True),
             "Update": kv.UpdateRequest(key=key, increment=1),
+            "Increment": kv.IncrementRequest(key=key, by=-1, min=0),
             "Txn": kv.TxnRequest(compares=[{"key": end, "version": 0}], then=[{"put": put}]),
         }
         method = random.choice([*valid, "Put"])

@@ -56,6 +56,7 @@ REQUESTS: dict[str, Response] = {
     "ostraka.v1.KV.Compact": {},
     "ostraka.v1.KV.Update": {"key": COUNTER, "increment": "-2", "expiry": "SET", "ttlMs": "60000", "prevKv": True},
     "ostraka.v1.KV.Ttl": {"key": COUNTER},
+    "ostraka.v1.KV.Increment": {"key": COUNTER, "by": "1", "max": "0"},
     "ostraka.v1.Lease.Grant": {"lease": LEASE, "ttlMs": "60000"},
     "ostraka.v1.Lease.Put": {"lease": LEASE, "put": PUT},
     "ostraka.v1.Lease.Renew": {"leases": [LEASE]},

@@ -34,6 +34,7 @@ def _operations(key: bytes) -> dict[str, Fields]:
         "put": {"key": key, "value": b"5"},
         "leased_put": {"put": {"key": key, "value": b"6"}, "lease": LEASE},
         "update": increment,
+        "increment": {"key": key, "by": 1, "max": 1000},
         "delete": {"key": key},
         "txn": {"compares": [{"key": key, "version": 0}], "otherwise": [{"update": increment}]},
     }
