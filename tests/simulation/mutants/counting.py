@@ -1,4 +1,4 @@
-"""Bugs that make an increment take effect twice, or not at all."""
+"""Bugs that make an increment take effect twice, not at all, or beyond its bounds."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from typing import Any
 from unittest.mock import patch
 
+from ostraka._calls.write_buffer import WriteBuffer
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import Operation
 from ostraka_server.machine import machine, sessions
@@ -31,3 +32,13 @@ def increments_not_staged() -> Patches:
         return evaluation.staged_writes(others, workspace)
 
     return [patch.object(participant, "staged_writes", staged_writes)]
+
+
+def bounds_ignored_in_transactions() -> Patches:
+    """A shard checks the bounds of an increment only if it is a command of its own."""
+    return [patch.object(evaluation, "check_counter", lambda request, prev: None)]
+
+
+def bounds_dropped_by_the_buffer() -> Patches:
+    """A transaction function sends the sum of its increments without their bounds."""
+    return [patch.object(WriteBuffer, "_keep", lambda buffer, bound: None)]

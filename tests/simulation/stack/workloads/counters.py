@@ -12,9 +12,10 @@ from dataclasses import dataclass
 from itertools import combinations
 from math import inf
 from random import Random
+from typing import Any
 
 from ostraka.errors import AnswerLost, OutcomeUnknown
-from ostraka.txn import Increment
+from ostraka.txn import Increment, Operation
 from tests.simulation.stack.simulator.cluster import SimulatedClient
 
 COUNT_BITS, TAG_BITS = 20, 24
@@ -48,18 +49,25 @@ class Counters:
         return len(keys)
 
     async def increment_all(
-        self, client: SimulatedClient, random: Random, keys: Sequence[str], ttl: float | None, timeout: float
-    ) -> None:
-        """Increment these counters atomically."""
+        self,
+        client: SimulatedClient,
+        random: Random,
+        keys: Sequence[str],
+        ttl: float | None,
+        timeout: float,
+        others: Sequence[Operation[Any]] = (),
+    ) -> Sequence[Any]:
+        """Increment these counters in one transaction with the operations `others`, and return the latter's results."""
         amount = 1 + (random.getrandbits(TAG_BITS) << COUNT_BITS)
         attempts = [Attempted(amount, self._stamp()) for _ in keys]
         for key, attempt in zip(keys, attempts, strict=True):
             self._history[key].append(attempt)
         try:
-            if len(keys) == 1 and random.random() < 0.8:
+            if len(keys) == 1 and not others and random.random() < 0.8:
                 results = [await client.increment(keys[0], amount, ttl=ttl, timeout=timeout)]
             else:
-                done = await client.txn(then=[Increment(key, amount, ttl=ttl) for key in keys], timeout=timeout)
+                increments = [Increment(key, amount, ttl=ttl) for key in keys]
+                done = await client.txn(then=[*increments, *others], timeout=timeout)
                 results = list(done.results)
         except (AnswerLost, OutcomeUnknown, asyncio.CancelledError):
             raise
@@ -67,8 +75,9 @@ class Counters:
             for key, attempt in zip(keys, attempts, strict=True):
                 self._history[key].remove(attempt)
             raise
-        for attempt, result in zip(attempts, results, strict=True):
+        for attempt, result in zip(attempts, results[: len(keys)], strict=True):
             attempt.ended, attempt.result = self._stamp(), result
+        return results[len(keys) :]
 
     async def change_expiry(self, client: SimulatedClient, random: Random, timeout: float) -> None:
         """Replace or remove a counter's lease, which must not change its value."""

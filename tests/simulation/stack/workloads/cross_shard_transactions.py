@@ -4,6 +4,7 @@ C2   Appends to lists are strictly serializable, together with single reads.
 C10  Transfers between accounts preserve the total in every read.
 T5   A client takes the duty only if a range over several shards is empty. Two clients are never on duty.
 C14  Each increment of a counter takes effect exactly once (`counters.py`).
+C15  A bounded counter never leaves its bounds (`bounded_counters.py`).
 
 The keys of each kind are adjacent, so that splits divide all kinds. The lists start in three shards, so that
 transactions have three participants. A request often names one key in several roles: compared, read before and after
@@ -23,6 +24,7 @@ from ostraka.checking.transactions import Append, ReadList, Transaction, check_l
 from ostraka.errors import Aborted, AnswerLost, OstrakaError, OutcomeUnknown
 from ostraka.txn import Count, Get, Put, Range, absent, held, lease, mod_revision, version
 from tests.simulation.stack.checkers.deadlines import prompt
+from tests.simulation.stack.workloads.bounded_counters import BoundedCounters
 from tests.simulation.stack.workloads.counters import Counters
 from tests.simulation.violation import Violation
 
@@ -42,9 +44,20 @@ KINDS = {
     "increment": 25,
     "increment_across": 5,
     "change_expiry": 4,
+    "increment_bounded": 12,
 }
 """The kinds of calls and their weights. Each kind has a method."""
-SEVERAL_CALLS = "append", "append_together", "append_across", "increment_across", "take", "hold", "read", "read_all"
+SEVERAL_CALLS = (
+    "append",
+    "append_together",
+    "append_across",
+    "increment_across",
+    "take",
+    "hold",
+    "read",
+    "read_all",
+    "increment_bounded",
+)
 HOLD_S = 2.0
 ROWS = 4
 MEMBERS = 3
@@ -69,6 +82,7 @@ class TxnLoad:
         self._list_rows = [[f"{key}~list {row}" for key in self._lists[:3]] for row in range(ROWS)]
         self._counter_rows = [[f"{key}~counter {row}" for key in self._lists[:3]] for row in range(ROWS)]
         self._row_counters = Counters(list(chain.from_iterable(self._counter_rows)), self._stamp)
+        self._bounded = BoundedCounters(self._lists[:3], self._stamp)
         self._healed_at, self._in_flight = cluster.now + plan.duration_s, 0
         for number in range(plan.clients):
             self.add_client(plan.random(f"client {number}"))
@@ -319,12 +333,22 @@ class TxnLoad:
 
         await _all(map(increment, _draw_members(random, self._counter_rows)))
 
+    async def _increment_bounded(self, client, random, number, timeout):
+        """Change bounded counters, sometimes concurrently, so that the SDK batches the calls."""
+
+        async def change():
+            is_applied = await self._bounded.change(client, random, timeout)
+            self._cluster.trace.count("within bounds" if is_applied else "out of bounds")
+
+        await _all(change() for _ in range(random.choice((1, 1, MEMBERS))))
+
     async def _change_expiry(self, client, random, number, timeout):
         await self._counters.change_expiry(client, random, timeout)
 
     def check(self):
         for problem in chain(self._counters.problems(), self._row_counters.problems()):
             raise Violation("C14", problem)
+        self._bounded.check()
         for rule, what in self._wrong:
             raise Violation(rule, what)
         result = check_lists(self._seen)

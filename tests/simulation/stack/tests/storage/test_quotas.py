@@ -96,6 +96,7 @@ def test_only_writes_that_add_data_to_the_prefix_are_rejected() -> None:
             client.put("a/new", "", ttl=60),
             client.put("a/new", "", fence=lock),
             client.increment("a/new"),
+            client.increment("a/new", max=1),
             client.txn(then=[Put("a/new", "", ttl=60)]),
             client.txn(then=[Put("A", ""), Put("a/new", "")]),
             client.txn(then=[Put("a/0", ""), Put("b", "")]),
