@@ -93,12 +93,12 @@ def _committing(number: int | None, bug: Callable[[], Patches], *faults: Fault) 
 
     The workload also increments counters in such transactions, and checks them (C14) before the rest of its history.
     """
-    return Mutant(frozenset(("C2", "C10", "C14", "T5", "P6", "P14")), bug, frozenset(faults), number, "txns")
+    return Mutant(frozenset(("C2", "C10", "C14", "C15", "T5", "P6", "P14")), bug, frozenset(faults), number, "txns")
 
 
 def _counting(bug: Callable[[], Patches]) -> Mutant:
     """A bug that only clients of counters notice."""
-    return Mutant(frozenset(("C14",)), bug, frozenset(), None, "txns")
+    return Mutant(frozenset(("C14", "C15")), bug, frozenset(), None, "txns")
 
 
 def _validating(bug: Callable[[], Patches], script: Callable[[int], object] | None = None) -> Mutant:
@@ -296,6 +296,8 @@ MUTANTS: dict[str, Mutant] = {
     "members overlap": _committing(None, batching.members_overlap),
     "increments not saved": replace(_counting(counting.increments_not_saved), script=resend_increments),
     "increments not staged": _counting(counting.increments_not_staged),
+    "bounds ignored in transactions": _counting(counting.bounds_ignored_in_transactions),
+    "bounds dropped by the buffer": _counting(counting.bounds_dropped_by_the_buffer),
     "doubt resent with reservation": _reserving(
         "T6", reserving.doubt_resent_with_reservation, lose_responses_to_commits
     ),
