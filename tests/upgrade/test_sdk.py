@@ -218,7 +218,7 @@ OTHER_CALLS = {
     "put_many": [lambda client: done(client.put_many({"bulk/a": "1", "bulk/b": "2"}))],
     "delete_many": [lambda client: client.delete_many(["bulk/b", "bulk/missing"])],
     "get_many": [lambda client: values(client.get_many(["bulk/b", "bulk/c", "bulk/a"]))],
-    "ls": [lambda client: listed(client.ls(limit=2), "key")],
+    "ls": [lambda client: listed(client.ls("k"), "key")],
     "ping": [lambda client: done(client.ping())],
     "txn": [
         lambda client: done(client.txn([txn.lease("k/a") == 0], then=[txn.Put("k/a", "4")])),
