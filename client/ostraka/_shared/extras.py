@@ -18,6 +18,8 @@ MODULES = {
         "hpack",
         "prometheus_client",
         "sortedcontainers",
+        "xxhash",
+        "zlib_ng",
     ),
 }
 

@@ -290,7 +290,7 @@ class Machine:
         """
         assert slot == self._applied_slot + 1, f"slot {slot} cannot be applied after slot {self._applied_slot}"
         entry = decode_entry(slot, payload)  # This raises before anything has changed.
-        digest = StateDigest(self._digest, slot)
+        digest = StateDigest(self._digest, slot, self._level)
         before = self._revision
         self._revision_before_entry = before
 

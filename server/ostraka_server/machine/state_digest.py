@@ -7,8 +7,11 @@ from hashlib import blake2b
 from itertools import chain
 from struct import Struct, pack
 
+from xxhash import xxh3_128
+
 from ostraka.v1 import common_pb2
 from ostraka_server.epochs import Configuration
+from ostraka_server.levels import Level
 from ostraka_server.values import Row
 
 DIGEST_BYTES = 16
@@ -40,13 +43,17 @@ _STAGE = Struct("<c8pI")
 class StateDigest:
     """Hashes the effects of one log entry onto the previous hash, so that replicas can detect divergence."""
 
-    def __init__(self, previous: bytes, slot: int) -> None:
-        self._hash = blake2b(_SLOT.pack(previous, slot), digest_size=DIGEST_BYTES)
+    def __init__(self, previous: bytes, slot: int, level: int) -> None:
+        """Begin an entry. `level` is the shard's feature level before it, which is the same on all replicas."""
+        start = _SLOT.pack(previous, slot)
+        # The hash guards against accidents, and need not be cryptographic.
+        self._hash = xxh3_128(start) if level >= Level.FAST_STATE_DIGEST else blake2b(start, digest_size=DIGEST_BYTES)
 
     def put(self, row: Row) -> None:
         key, value, create_revision, mod_revision, version, _lease = row
         header = _PUT.pack(b"P", len(key), len(value), create_revision, mod_revision, version)
-        self._hash.update(header + key + value)
+        self._hash.update(header + key)
+        self._hash.update(value)
 
     def put_many(self, rows: Sequence[Row]) -> None:
         """Add a batch of puts to the state hash. The rows are hashed column by column, for speed."""

@@ -9,9 +9,9 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterator
-from zlib import crc32
 
 from google.protobuf.message import DecodeError
+from zlib_ng.zlib_ng import crc32
 
 from ostraka_server.wire.replica_pb2 import Frame
 

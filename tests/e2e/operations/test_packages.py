@@ -37,7 +37,9 @@ SQLITE_UTILS = {
 CLI = SDK | SQLITE_UTILS | {"click", "rich", "markdown-it-py", "mdurl", "pygments"}
 GRPC_SERVICES = {"grpcio-channelz", "grpcio-health-checking", "grpcio-reflection"}
 CRYPTOGRAPHY = {"cffi", "cryptography", "pycparser"}
-NODE = CLI | GRPC_SERVICES | CRYPTOGRAPHY | {"h11", "prometheus-client", "sortedcontainers", "uvloop"}
+NODE = (
+    CLI | GRPC_SERVICES | CRYPTOGRAPHY | {"h11", "prometheus-client", "sortedcontainers", "uvloop", "xxhash", "zlib-ng"}
+)
 
 MANUAL = (":(glob)docs/*.md", "deploy/README.md", "CHANGELOG.md")
 

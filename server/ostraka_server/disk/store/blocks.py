@@ -21,7 +21,8 @@ from itertools import accumulate, chain
 from operator import itemgetter
 from struct import Struct
 from typing import Any, Final
-from zlib import crc32
+
+from zlib_ng.zlib_ng import crc32
 
 from ostraka_server.disk.store.errors import DamagedStore
 from ostraka_server.disk.store.statements import first_within

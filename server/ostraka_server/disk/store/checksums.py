@@ -14,7 +14,8 @@ from itertools import islice, repeat
 from operator import lt
 from struct import Struct
 from typing import Any, Final, NamedTuple
-from zlib import crc32
+
+from zlib_ng.zlib_ng import crc32
 
 from ostraka_server.disk.store.errors import DamagedStore
 from ostraka_server.values import CHECKSUMS, Row, Values, row_of

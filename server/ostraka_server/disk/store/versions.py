@@ -17,7 +17,8 @@ from collections.abc import Mapping, Sequence
 from contextlib import closing
 from operator import itemgetter
 from typing import Any, Final, NamedTuple
-from zlib import crc32
+
+from zlib_ng.zlib_ng import crc32
 
 from ostraka_server.disk.store import key_index
 from ostraka_server.disk.store.blocks import REFERENCE
