@@ -76,6 +76,9 @@ class Access:
     def __init__(self, client: HasCore) -> None:
         """Create the view of a client. Applications use `client.access` instead."""
         self._client = client
+        meter = core_of(client).meter
+        if meter.recorders:
+            meter.instrument(self)
 
     @traced("whoami")
     async def whoami(self, *, timeout: Duration | None = None) -> pb.WhoAmIResponse:

@@ -366,8 +366,9 @@ class BaseLock(ABC):
         label = self._label if token is None else as_bytes(token).decode(errors="backslashreplace")
         acquisition = self._acquisition(label, limit if blocking else 0.0, queues=blocking)
         try:
-            async with self._waits.cancellable(self._kind, self.name):
-                grant = await acquisition.run()
+            with self._leasing.caller.meter.timing("lock_acquire"):
+                async with self._waits.cancellable(self._kind, self.name):
+                    grant = await acquisition.run()
             if grant is None:
                 return False
             self._begin(site, grant)
@@ -383,7 +384,8 @@ class BaseLock(ABC):
         leasing, me, held = self._leasing, self._me(), grant.held
         hold = LockHold(me, current_actor(), held, grant.token, site, lock_token=grant.lock_token)
         held.in_use = site.is_open or _can_release(me, self)
-        held.on_lost = leasing.reporter(self._on_lost, self, f"{self._kind} {self.name!r}", is_renewed=self._renew)
+        name = f"{self._kind} {self.name!r}"
+        held.on_lost = leasing.reporter(self._on_lost, self, name, kind="lock", is_renewed=self._renew)
         self._holds[me] = hold
         if isolation.recordings:
             isolation.undo_after_test(hold, partial(_end_with_test, weakref.ref(self), leasing.keeper), leasing.caller)
@@ -437,18 +439,19 @@ class BaseLock(ABC):
         if hold is None:
             raise self._error("cannot be released, because it is not held by this thread or task")
         self._check_loop(hold)
-        try:
-            self._forget(hold)
-            released = await self._release(hold)
-        except OstrakaError:
-            raise
-        except BaseException:
-            self._forget(hold)
-            self._leasing.begin(self._release(hold))
-            raise
-        if not released:
-            self._leasing.keeper.lose(hold.held)
-            raise self._error("was lost before it was released", LockNotOwnedError)
+        with self._leasing.caller.meter.timing("lock_release"):
+            try:
+                self._forget(hold)
+                released = await self._release(hold)
+            except OstrakaError:
+                raise
+            except BaseException:
+                self._forget(hold)
+                self._leasing.begin(self._release(hold))
+                raise
+            if not released:
+                self._leasing.keeper.lose(hold.held)
+                raise self._error("was lost before it was released", LockNotOwnedError)
 
     def _forget(self, hold: Hold) -> None:
         """Stop renewing an acquisition of the lock that is about to be released."""

@@ -1,4 +1,4 @@
-"""Export the metrics of a client's balancer through prometheus-client.
+"""Export the metrics of a client through prometheus-client.
 
 Install the optional dependency with `pip install ostraka[prometheus]`, and then register the client:
 
@@ -7,24 +7,42 @@ Install the optional dependency with `pip install ostraka[prometheus]`, and then
     client = ostraka.Client("db1:7401", balancer="weighted")
     register(client)
 
-The values are read at scrape time, so the metrics cost nothing between scrapes.
+A client measures its calls only while it is registered. The balancer's values are read at scrape time.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from typing import Protocol
+import os
+import warnings
+from bisect import bisect_left
+from collections.abc import Callable, Iterable, Iterator
+from math import inf
+from pathlib import Path
+from typing import Final, Protocol, get_args
 from weakref import WeakKeyDictionary
 
 from prometheus_client import REGISTRY, CollectorRegistry
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
+from ostraka._blocking.wrapping import unwrapped
+from ostraka._calls.meter import LeaseKind
+from ostraka._client.base import BaseClient, core_of
+from ostraka._tallies import Family, Series, Tallies
 from ostraka.balancing import Balancing, EndpointState
 
 __all__ = ["register"]
 
 Read = Callable[[EndpointState], float | None]
+
+_CALLS: Final = Family("ostraka_client_calls", "Number of calls that have ended.", "counter")
+_DURATIONS: Final = Family("ostraka_client_call_duration_seconds", "Duration of calls, including retries.", "histogram")
+_RETRIES: Final = Family("ostraka_client_retries", "Number of requests that were sent again.", "counter")
+_LOSSES: Final = Family(
+    "ostraka_client_leases_lost", "Number of locks, leases, jobs and registrations lost.", "counter"
+)
+_BOUNDS_S: Final = 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, inf
+"""The upper bounds of the histogram's buckets."""
 
 _COUNTERS: tuple[tuple[str, str, Read], ...] = (
     ("ostraka_client_reads", "Number of reads sent to the node.", lambda each: each.picks),
@@ -62,17 +80,85 @@ class Balanced(Protocol):
     def balancer(self) -> Balancing: ...
 
 
+class _Recorder:
+    """Converts the measurements of one client to samples. As in the multiprocess files, buckets are not cumulative."""
+
+    def __init__(self, name: str, directory: Path | None) -> None:
+        self._client = "client", name
+        self._tallies = Tallies(directory)
+        self._histograms: dict[str, tuple[list[Series], Series]] = {}
+        """The buckets and the sum of each operation."""
+        self._retries = self._series(_RETRIES, "_total")
+        self._losses = {kind: self._series(_LOSSES, "_total", kind=kind) for kind in get_args(LeaseKind)}
+
+        # Prometheus sees the first increase of a counter only if it has scraped the zero.
+        self._tallies.add((series, 0) for series in (self._retries, *self._losses.values()))
+
+    def record_call(self, operation: str, outcome: str, seconds: float) -> None:
+        buckets, total = self._histograms.get(operation) or self._new_histogram(operation)
+        calls = self._series(_CALLS, "_total", operation=operation, outcome=outcome)
+        bucket = buckets[bisect_left(_BOUNDS_S, seconds)]
+        self._tallies.add([(calls, 1), (bucket, 1), (total, seconds)])
+
+    def record_retry(self) -> None:
+        self._tallies.add([(self._retries, 1)])
+
+    def record_loss(self, kind: LeaseKind) -> None:
+        self._tallies.add([(self._losses[kind], 1)])
+
+    def samples(self) -> Iterator[tuple[Series, float]]:
+        """Yield the current samples. In multiprocess mode there are none, because the files have them."""
+        histograms = self._histograms.copy()  # This comes first, so that the sums include all these buckets.
+        sums = self._tallies.sums()
+        if not sums:
+            return
+
+        yield from ((series, amount) for series, amount in sums.items() if series.family is not _DURATIONS)
+        for buckets, total in histograms.values():
+            count = 0.0
+            for bucket in buckets:
+                count += sums[bucket]
+                yield bucket, count
+            yield total._replace(suffix="_count"), count
+            yield total, sums[total]
+
+    def _new_histogram(self, operation: str) -> tuple[list[Series], Series]:
+        bounds = ["+Inf" if bound == inf else str(bound) for bound in _BOUNDS_S]
+        buckets = [self._series(_DURATIONS, "_bucket", operation=operation, le=bound) for bound in bounds]
+        total = self._series(_DURATIONS, "_sum", operation=operation)
+        self._tallies.add((series, 0) for series in (*buckets, total))
+        self._histograms[operation] = buckets, total
+        return buckets, total
+
+    def _series(self, family: Family, suffix: str, **labels: str) -> Series:
+        return Series(family, suffix, (self._client, *labels.items()))
+
+
 class _Clients(Collector):
-    """The Prometheus collector that exports the balancer metrics of all clients in one registry.
+    """The Prometheus collector that exports the metrics of all clients in one registry.
 
     The clients share a collector because a registry allows only one collector for each metric name.
     """
 
     def __init__(self) -> None:
         self.balancers: dict[str, Balancing] = {}
+        self.recorders: dict[str, _Recorder] = {}
 
     def collect(self) -> Iterator[Metric]:
         """Yield the current metric families. The registry calls this on each scrape."""
+        yield from self._recorded_metrics()
+        yield from self._balancer_metrics()
+
+    def _recorded_metrics(self) -> Iterable[Metric]:
+        metrics: dict[Family, Metric] = {}
+        for recorder in self.recorders.copy().values():
+            for (family, suffix, labels), amount in recorder.samples():
+                if family not in metrics:
+                    metrics[family] = Metric(family.name, family.meaning, family.kind)
+                metrics[family].add_sample(family.name + suffix, dict(labels), amount)
+        return metrics.values()
+
+    def _balancer_metrics(self) -> Iterator[Metric]:
         seen = [(name, each) for name, balancer in self.balancers.copy().items() for each in balancer.snapshot()]
         labels = ("client", "endpoint", "node")
         for kind, definitions in ((CounterMetricFamily, _COUNTERS), (GaugeMetricFamily, _GAUGES)):
@@ -88,7 +174,10 @@ _collectors: WeakKeyDictionary[CollectorRegistry, _Clients] = WeakKeyDictionary(
 
 
 def register(client: Balanced, name: str = "", registry: CollectorRegistry = REGISTRY) -> Callable[[], None]:
-    """Export the balancer metrics of a client.
+    """Export the metrics of a client: its calls, its retries, its lost locks and leases, and its balancer.
+
+    In prometheus-client's multiprocess mode, a `MultiProcessCollector` exports the sums of all processes. It cannot
+    export the balancer's metrics, which a `RuntimeWarning` names.
 
     Args:
         client: An `ostraka.Client` or `ostraka.aio.Client`.
@@ -107,9 +196,46 @@ def register(client: Balanced, name: str = "", registry: CollectorRegistry = REG
         registry.register(clients)
     if name in clients.balancers:
         raise ValueError(f"a client named {name!r} is already registered: pass a different name= for each client")
+
+    directory = _multiprocess_directory()
+    if directory is not None:
+        names = [f"{metric}_total" for metric, _, _ in _COUNTERS] + [metric for metric, _, _ in _GAUGES]
+        problem = f"the balancer's metrics are absent in prometheus-client's multiprocess mode ({', '.join(names)})"
+        warnings.warn(f"{problem}: read client.balancer.snapshot() instead", RuntimeWarning, stacklevel=2)
+
+    recorder = _Recorder(name, directory)
     clients.balancers[name] = client.balancer
+    clients.recorders[name] = recorder
+    stop_recording = _record(unwrapped(client), recorder)
 
     def forget() -> None:
-        clients.balancers.pop(name, None)
+        if clients.recorders.get(name) is recorder:
+            del clients.balancers[name]
+            del clients.recorders[name]
+            stop_recording()
 
     return forget
+
+
+def _multiprocess_directory() -> Path | None:
+    for variable in ("PROMETHEUS_MULTIPROC_DIR", "prometheus_multiproc_dir"):  # prometheus-client accepts both.
+        if os.environ.get(variable):
+            return Path(os.environ[variable]).absolute()
+    return None
+
+
+def _record(client: object, recorder: _Recorder) -> Callable[[], None]:
+    """Pass the measurements of an asyncio client to a recorder, and return the function that stops this."""
+    if not isinstance(client, BaseClient):
+        return lambda: None  # Any object with a balancer can be registered.
+
+    meter = core_of(client).meter
+    meter.recorders.append(recorder)
+    meter.instrument(client)
+
+    def stop() -> None:
+        meter.recorders.remove(recorder)
+        if not meter.recorders:
+            meter.restore(client)
+
+    return stop

@@ -21,6 +21,7 @@ from ostraka._calls.direct import DirectCall, DirectCalls, Sent
 from ostraka._calls.discovery import REFRESH_TIMEOUT_S, Discovery
 from ostraka._calls.failover import LONG_OVERDUE_S, OVERDUE_S, RECHECK_S, Checks, Failover
 from ostraka._calls.hedging import HedgedReads
+from ostraka._calls.meter import Meter
 from ostraka._calls.reconnection import Reconnection
 from ostraka._codec import SMALLEST_KEY
 from ostraka._routing.failures import Failures, TimeoutWithoutLeader, no_node
@@ -89,6 +90,7 @@ class Caller:
         router: Router,
         transport: Transport,
         clock: Clock,
+        meter: Meter,
         *,
         hedge: bool = False,
         reads_directly: bool = False,
@@ -101,6 +103,7 @@ class Caller:
         `has_credentials` means that the client is a user, who may not be allowed to read every key.
         """
         self.router = router
+        self.meter = meter
         self.has_credentials = has_credentials
         self._nodes = router.nodes
         self._any_cluster = transport
@@ -619,6 +622,7 @@ class Caller:
             self._check_usable()
             address = self.router.pick(key, now) if reads is None else self.router.pick_to_read(reads, now).address
             retried_at = now
+            self.meter.count_retry()
             attempt = send(address, deadline - now)
 
     def _pause_after(

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 Method = TypeVar("Method", bound=Callable[..., Awaitable[Any]])
 
 _API: Final = "opentelemetry.trace"
+_OPERATION: Final = "_ostraka_operation"
 
 
 def _is_available() -> bool:
@@ -41,6 +42,8 @@ def traced(operation: str) -> Callable[[Method], Method]:
     """Return a decorator that records a span named `operation` for each call of a coroutine function."""
 
     def decorate(method: Method) -> Method:
+        vars(method)[_OPERATION] = operation  # Every wrapper copies this.
+
         @functools.wraps(method)
         async def call(*args: Any, **kwargs: Any) -> Any:
             if _API not in sys.modules or (tracer := _tracer()) is None:
@@ -51,6 +54,12 @@ def traced(operation: str) -> Callable[[Method], Method]:
         return cast(Method, call) if _IS_AVAILABLE else method
 
     return decorate
+
+
+def operations_of(kind: type) -> dict[str, str]:
+    """Return the operation of each `traced` method of a class, by the method's name. A subclass may override it."""
+    members = (member for base in kind.__mro__ for member in vars(base).items())
+    return {name: vars(each)[_OPERATION] for name, each in members if _OPERATION in getattr(each, "__dict__", ())}
 
 
 def untraced(method: Method) -> Method:

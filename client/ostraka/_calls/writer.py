@@ -283,6 +283,7 @@ class Writer:
                 raise OutcomeUnknown(f"{why}; sent {_times(attempt)}", detail=detail) from None
             await self._caller.pause(again_at)
             attempt += 1
+            self._caller.meter.count_retry()
             try:
                 return await self._caller.call(data, key, write=True, timeout=deadline - self._clock.now())
             except AnswerLost:

@@ -15,6 +15,7 @@ from google.protobuf.message import Message
 
 from ostraka._calls.batcher import Batcher
 from ostraka._calls.caller import Caller
+from ostraka._calls.meter import Meter
 from ostraka._calls.reservations import Reserver
 from ostraka._calls.retry_queue import RetryQueue
 from ostraka._calls.writer import CLOSE_TIMEOUT_S, Writer
@@ -63,6 +64,8 @@ class Options:
     clock: Clock = field(default_factory=BootClock)
     rng: random.Random | None = None
     """Replaces all sources of randomness, for simulations."""
+    meter: Meter | None = None
+    """The first core creates the meter, and passes it on to the others with its options."""
 
 
 class Core:
@@ -73,7 +76,8 @@ class Core:
 
     def __init__(self, options: Options, router: Router | None = None) -> None:
         """Create a core, which connects when the first call is made. Raises ValueError if an option is invalid."""
-        self.options = options
+        self.meter = options.meter or Meter(options.clock)
+        self.options = replace(options, meter=self.meter)
         self.loop: asyncio.AbstractEventLoop | None = None
         """The application's event loop to which `Cores` has given this core. A blocking client's core has none."""
         self.has_retired = False
@@ -85,7 +89,7 @@ class Core:
         self._rng = options.rng or random.Random()
         self.ids = options.rng or random.SystemRandom()
         """The source of ids. `_rng` would repeat them in every process that is forked before the first call."""
-        self.caller = caller = _new_caller(options, router or _new_router(options, self._rng))
+        self.caller = caller = _new_caller(options, router or _new_router(options, self._rng), self.meter)
         self.writer = Writer(caller, clock, self.ids)
         self.batcher = Batcher(caller, self.writer, clock, self.timeout)
         self.leasing = Leasing(caller, self.batcher, clock, self.ids, self.timeout)
@@ -132,6 +136,7 @@ class Core:
             except OutcomeUnknown:
                 if not await retry.pause():
                     raise
+                self.meter.count_retry()
             except OstrakaError as error:
                 if not retry.failures:
                     raise
@@ -176,7 +181,8 @@ class Core:
     def standby(self) -> Core:
         """Return a core with the same cluster, credentials and timeout, which can run on another event loop."""
         options = self.options
-        core = Core(Options(options.seeds, _twin(options.transport), options.timeout, options.has_certificate))
+        transport = _twin(options.transport)
+        core = Core(Options(options.seeds, transport, options.timeout, options.has_certificate, meter=self.meter))
         core.caller.learn_from(self.caller)
         return core
 
@@ -264,12 +270,13 @@ def _new_router(options: Options, rng: random.Random) -> Router:
     return Router(nodes, rng)
 
 
-def _new_caller(options: Options, router: Router) -> Caller:
+def _new_caller(options: Options, router: Router, meter: Meter) -> Caller:
     reads = options.reads
     return Caller(
         router,
         options.transport,
         options.clock,
+        meter,
         hedge=reads.hedge,
         reads_directly=isinstance(reads.balancer, str),
         has_credentials=options.has_certificate or isinstance(options.transport, WithToken),

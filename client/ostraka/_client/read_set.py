@@ -143,11 +143,15 @@ class ReadSet:
 
     @traced("get")
     async def _get_unconfirmed(self, key: bytes, *, timeout: float) -> KeyValue | None:
-        return await core_of(self._client).batcher.get_unconfirmed(key, timeout)
+        core = core_of(self._client)
+        with core.meter.timing("get"):
+            return await core.batcher.get_unconfirmed(key, timeout)
 
     @traced("get_many")
     async def _get_many_unconfirmed(self, keys: list[bytes], *, timeout: float) -> list[KeyValue | None]:
-        return await self._get_all(partial(core_of(self._client).batcher.get_unconfirmed, timeout=timeout), keys)
+        core = core_of(self._client)
+        with core.meter.timing("get_many"):
+            return await self._get_all(partial(core.batcher.get_unconfirmed, timeout=timeout), keys)
 
     async def _get_all(self, get: Callable[[bytes], Awaitable[Result]], keys: list[bytes]) -> list[Result]:
         if len(keys) == 1:

@@ -19,6 +19,7 @@ from typing import Any, Final, Self, TypeAlias, TypeVar
 
 from ostraka._calls.batcher import Batcher
 from ostraka._calls.caller import Caller
+from ostraka._calls.meter import LeaseKind
 from ostraka._codec import Duration, ms_of, seconds_of, ttl_of
 from ostraka._leases.call_site import CallSite
 from ostraka._leases.copies import LeaseCall
@@ -134,17 +135,22 @@ class Leasing(process.Local):
         ignore_outcome(task)
         return task
 
-    def reporter(self, on_lost: Lost | None, subject: object, name: str, *, is_renewed: bool) -> Callable[[], None]:
+    def reporter(
+        self, on_lost: Lost | None, subject: object, name: str, *, kind: LeaseKind, is_renewed: bool
+    ) -> Callable[[], None]:
         """Return the function that reports the loss of the lock or lease `subject`, by calling `on_lost` or by logging.
 
         The function keeps a reference to `subject` only if there is an `on_lost` callback.
         """
-        if on_lost is not None:
-            return partial(self._report, partial(on_lost, subject), name)
-        return partial(self._log_loss, name) if is_renewed else lambda: None
+        callback = None if on_lost is None else partial(on_lost, subject)
+        return partial(self._report_loss, callback, name, kind, is_renewed)
 
-    def _log_loss(self, name: str) -> None:
+    def _report_loss(self, callback: Callable[[], object] | None, name: str, kind: LeaseKind, is_renewed: bool) -> None:
         if not self.is_closed:
+            self.caller.meter.count_loss(kind)
+        if callback is not None:
+            self._report(callback, name)
+        elif is_renewed and not self.is_closed:
             _logger.warning("%s was lost and is no longer renewed", name)
 
     def _report(self, on_lost: Callable[[], object], name: str) -> None:
@@ -359,7 +365,8 @@ class Lease:
         was_granted, self._site, self._held.holder = self._site is not None, None, None
         self._leasing.keeper.drop(self._held)
         call = self._leasing.call()
-        revoked = await self._is_found(call) and await self._leasing.run_shielded(call.revoke(self._held))
+        with self._leasing.caller.meter.timing("lease_revoke"):
+            revoked = await self._is_found(call) and await self._leasing.run_shielded(call.revoke(self._held))
         if was_granted and not revoked:
             self._leasing.keeper.lose(self._held)
         if not self.lost:
@@ -373,16 +380,17 @@ class Lease:
             self._is_foreign, self._is_inherited = self._given_id is not None, False
         leasing, before = self._leasing, self._held
         call = leasing.call(seconds_of(timeout))
-        held = await call.find(self.id) if self._is_foreign or before.renewed_at else None
-        if held is None or not await call.renew(held, ms_of(self._ttl)):
-            held = HeldLease(self.id, before.key, self._ttl)
-            await call.grant(held)
+        with leasing.caller.meter.timing("lease_grant"):
+            held = await call.find(self.id) if self._is_foreign or before.renewed_at else None
+            if held is None or not await call.renew(held, ms_of(self._ttl)):
+                held = HeldLease(self.id, before.key, self._ttl)
+                await call.grant(held)
         if held.needs_renewal_before_use(leasing.clock.now()):
             with suppress(OstrakaError):  # The grant has been applied, so the call must not fail.
                 await call.renew(held)
 
         leasing.keeper.drop(before)
-        held.on_lost = leasing.reporter(self._on_lost, self, f"lease {self.id}", is_renewed=renew)
+        held.on_lost = leasing.reporter(self._on_lost, self, f"lease {self.id}", kind="lease", is_renewed=renew)
         held.in_use, held.holder = site.is_open or held.in_use, site
         if isolation.recordings and self._site is None:
             undo = partial(Lease._end_with_test, keeper=leasing.keeper, before=before, was_foreign=self._is_foreign)

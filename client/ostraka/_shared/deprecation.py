@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import functools
 import inspect
+import sys
 import warnings
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
@@ -39,7 +40,9 @@ def warns_of_positional_end(method: Method) -> Method:
         if len(args) != 3 or "end" in kwargs:
             return args
         if args[2] is not None:
-            warnings.warn(_POSITIONAL_END.format(name), FutureWarning, stacklevel=3)
+            # A client with metrics has one more frame between the program and this method.
+            is_timed = sys._getframe(2).f_globals.get("__name__") == "ostraka._calls.meter"
+            warnings.warn(_POSITIONAL_END.format(name), FutureWarning, stacklevel=4 if is_timed else 3)
         kwargs["end"] = args[2]  # A wrapped method of the asyncio client must not warn again.
         return args[:2]
 

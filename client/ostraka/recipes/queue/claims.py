@@ -91,7 +91,7 @@ class Claim:
         """Renew the claim for as long as it is referenced. Closing the client returns the job."""
         reference = weakref.ref(self)
         leasing = self._leasing
-        report = leasing.reporter(None, None, self.name, is_renewed=True)
+        report = leasing.reporter(None, None, self.name, kind="job", is_renewed=True)
 
         def on_lost() -> None:
             if leasing.is_closed and (claim := reference()) is not None and claim._mover.policy:
