@@ -1,13 +1,17 @@
-"""Semaphores, read-write locks and barriers for threads. They wrap the asyncio classes, as in `locks.py`."""
+"""Semaphores, read-write locks, barriers and registrations for threads. They wrap the asyncio classes."""
 
 from __future__ import annotations
 
-from ostraka._blocking.generated.recipes import BarrierMethods, PermitMethods, ReadWriteLockMethods
+from types import TracebackType
+from typing import Self
+
+from ostraka._blocking.generated.recipes import BarrierMethods, PermitMethods, ReadWriteLockMethods, RegistrationMethods
 from ostraka._blocking.locks import BaseLock
 from ostraka._blocking.loop_thread import Portal, called_here
-from ostraka.recipes import permit, rwlock, semaphore
+from ostraka._leases.lease import logging_failure
+from ostraka.recipes import permit, registration, rwlock, semaphore
 
-__all__ = ["Barrier", "Permit", "ReadWriteLock", "Semaphore"]
+__all__ = ["Barrier", "Permit", "ReadWriteLock", "Registration", "Semaphore"]
 
 
 class Permit(PermitMethods, BaseLock[permit.Permit]):
@@ -96,3 +100,56 @@ class Barrier(BarrierMethods):
     def parties(self) -> int:
         """The number of callers that pass together."""
         return self._inner.parties
+
+
+class Registration(RegistrationMethods):
+    """A key that exists while this process runs and can reach the cluster. Get one from `Client.register`.
+
+    After an outage, a pause, a revocation or a delete, the client writes the key again with its latest value. This
+    continues until the registration or its client is closed, even if the program keeps no reference to it.
+    `bool(registration)` is the same as `registered`.
+
+    Example:
+        with client.register("services/api/7", "10.0.0.7:8080", ttl=10) as registration:
+            registration.update("10.0.0.7:8081")
+
+    Leaving the block closes the registration. If the block raises an exception, a failure to close is logged instead
+    of raised.
+    """
+
+    def __init__(self, portal: Portal, inner: registration.Registration) -> None:
+        """Write the key. Applications use `Client.register` instead."""
+        super().__init__(portal, inner)
+        try:
+            portal.run(inner._start(keeps_alive=portal))
+        except BaseException:
+            portal.start(inner.close())  # A signal handler may have interrupted a call that has succeeded.
+            raise
+
+    def __repr__(self) -> str:
+        return repr(self._inner)
+
+    def __bool__(self) -> bool:
+        return self.registered
+
+    def __enter__(self) -> Self:
+        self._inner._check_open()
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        with logging_failure(unless=error is None, what=self._inner._name):
+            self.close()
+
+    @property
+    def registered(self) -> bool:
+        """Whether the key exists and belongs to this registration, as far as the client knows."""
+        with called_here():
+            return self._inner.registered
+
+    @property
+    def taken(self) -> bool:
+        """Whether another registration or a put has replaced the key. It is written again when it becomes free."""
+        with called_here():
+            return self._inner.taken

@@ -1,4 +1,4 @@
-"""The methods of the asyncio client that create semaphores, read-write locks, barriers and queues."""
+"""The methods of the asyncio client that create semaphores, read-write locks, barriers, queues and registrations."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from ostraka._codec import Bytes, Duration
 from ostraka._leases.lease import DEFAULT_TTL_S, Lost
 from ostraka.recipes.barrier import Barrier
 from ostraka.recipes.queue import Queue
+from ostraka.recipes.registration import Registration
 from ostraka.recipes.rwlock import ReadWriteLock
 from ostraka.recipes.semaphore import Semaphore
 from ostraka.recipes.store import Store
@@ -150,3 +151,27 @@ class RecipeFactories:
                 print(job.text)
         """
         return Queue(self, name, ttl, backoff, max_deliveries)
+
+    def register(self: Store, key: Bytes, value: Bytes, *, ttl: Duration = DEFAULT_TTL_S) -> Registration:
+        """Put a key that exists while this process runs, and that returns after any outage. Available since 0.7.
+
+        The first write replaces any existing key, as a restarted service needs. Later writes never replace the key of
+        another registration. The user needs the permissions `read` and `write` on the key.
+
+        Args:
+            key: The key. Give each instance of a service its own.
+            value: The value, such as the instance's address.
+            ttl: The number of seconds for which the key outlives a crash, from 0.1 seconds to 366 days.
+
+        Returns:
+            The registration. With asyncio, the key is written when you await the registration or enter its block.
+
+        Raises:
+            ValueError: `ttl` is out of range.
+            Retryable, OutcomeUnknown: The cluster was unavailable. If the key was written, it is deleted or expires.
+
+        Example:
+            async with client.register("services/api/7", "10.0.0.7:8080", ttl=10) as registration:
+                await registration.update("10.0.0.7:8081")
+        """
+        return Registration(self, key, value, ttl)

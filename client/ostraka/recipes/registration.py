@@ -1,0 +1,359 @@
+"""A key that exists while its process runs, and that returns after any fault. DESIGN.md lists the invariants."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Generator
+from enum import Enum, auto
+from types import TracebackType
+from typing import Any, Final, Self
+
+from ostraka._client.base import HasCore, core_of
+from ostraka._codec import Bytes, Duration, as_bytes, ttl_of
+from ostraka._leases.lease import logging_failure
+from ostraka._leases.validity import RENEW_AFTER_SHARE, HeldLease
+from ostraka._shared import isolation
+from ostraka._shared.waiting import Backoff
+from ostraka.clock import Interrupt, interruptible
+from ostraka.errors import ClientClosed, OstrakaError, PermissionDenied, QuotaExceeded, TooLarge, Unauthenticated
+from ostraka.txn import Get, Put, Txn, exists, lease, mod_revision
+from ostraka.v1.exchange_pb2 import Command
+from ostraka.v1.watch_pb2 import WatchRequest
+from ostraka.values import TxnResult
+from ostraka.watches import Watch
+
+__all__ = ["Registration"]
+
+FIRST_PAUSE_S: Final = 0.5
+"""The mean of the random pause before a key is restored. It separates the clients that have lost theirs together."""
+PAUSE_MAX_S: Final = 5.0
+"""The mean to which that pause grows while the attempts fail."""
+
+_REJECTIONS: Final = ClientClosed, PermissionDenied, QuotaExceeded, TooLarge, Unauthenticated
+"""The errors that `update` raises. It leaves a value to the background task after any other error."""
+
+_logger: Final = logging.getLogger("ostraka")
+
+
+class _State(Enum):
+    NEW = auto()
+    REGISTERED = auto()
+    RESTORING = auto()
+    TAKEN = auto()
+    CLOSED = auto()
+
+
+class Registration:
+    """A key that exists while this process runs and can reach the cluster. Get one from `Client.register`.
+
+    After an outage, a pause, a revocation or a delete, the client writes the key again with its latest value. This
+    continues until the registration or its client is closed, even if the program keeps no reference to it.
+    `bool(registration)` is the same as `registered`.
+
+    Example:
+        async with client.register("services/api/7", "10.0.0.7:8080", ttl=10) as registration:
+            await registration.update("10.0.0.7:8081")
+
+    Leaving the block closes the registration. If the block raises an exception, a failure to close is logged instead
+    of raised.
+    """
+
+    def __init__(self, client: HasCore, key: Bytes, value: Bytes, ttl: Duration) -> None:
+        """Create a registration without writing its key. Applications use `Client.register` instead."""
+        self._client = client
+        self._core = core_of(client)
+        self._key = as_bytes(key)
+        self._name = f"the registration of {self._key.decode(errors='backslashreplace')!r}"
+        self._held = HeldLease(0, self._key, ttl_of(ttl))
+        self._state = _State.NEW
+        self._value = as_bytes(value)
+        """The latest value that the program has given."""
+        self._written = self._value
+        """The value of the last confirmed put."""
+        self._written_revision = 0
+        self._checked_revision = 0
+        """The revision at which a transaction has last determined the state."""
+        self._writing = asyncio.Lock()
+        self._needs_repair = False
+        self._watching: Interrupt | None = None
+        self._task: asyncio.Task[None] | None = None
+        self._keeps_alive: object = None
+
+    def __repr__(self) -> str:
+        return f"<ostraka.Registration: {self._name}>"
+
+    def __bool__(self) -> bool:
+        return self.registered
+
+    def __await__(self) -> Generator[Any, None, Self]:
+        return self.__aenter__().__await__()
+
+    async def __aenter__(self) -> Self:
+        await self._start()
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        with logging_failure(unless=error is None, what=self._name):
+            await self.close()
+
+    @property
+    def registered(self) -> bool:
+        """Whether the key exists and belongs to this registration, as far as the client knows."""
+        is_alive = not self._core.caller.is_closed and self._held.is_valid(self._core.clock.now())
+        return self._state is _State.REGISTERED and is_alive
+
+    @property
+    def taken(self) -> bool:
+        """Whether another registration or a put has replaced the key. It is written again when it becomes free."""
+        return self._state is _State.TAKEN and not self._core.caller.is_closed
+
+    async def update(self, value: Bytes, *, timeout: Duration | None = None) -> bool:
+        """Change the key's value, and the value with which it returns after a fault.
+
+        Args:
+            value: The new value.
+            timeout: The time limit of this call in seconds. The default is the client's timeout.
+
+        Returns:
+            True if the cluster has confirmed the value. False if the key is taken, its lease has ended, or the cluster
+            is unavailable. The value is then written as soon as that is possible.
+
+        Raises:
+            TooLarge, QuotaExceeded, PermissionDenied, Unauthenticated: The registration keeps its previous value.
+            RuntimeError: The registration is closed, or has not started.
+        """
+        core = self._core
+        deadline = core.deadline(timeout)
+        self._check_open()
+        if self._state is _State.NEW:
+            raise RuntimeError(f"{self._name} has not started: await it, or use it in `async with`")
+        core.caller.check_loop()
+
+        previous = self._value
+        self._value = latest = as_bytes(value)
+        is_settled = False
+        try:
+            with core.meter.timing("registration_update"):
+                await self._write_by(deadline, latest)
+            is_settled = self._value is latest
+        except _REJECTIONS:
+            if self._value is latest:
+                self._value = previous
+            raise
+        except OstrakaError:
+            return False
+        finally:
+            if not is_settled:
+                self._request_repair()
+        return self._state is _State.REGISTERED
+
+    async def close(self) -> None:
+        """Delete the key unless it is taken, and stop restoring it. Closing a closed registration has no effect.
+
+        Raises:
+            Retryable, OutcomeUnknown: The cluster was unavailable. The key is no longer renewed, and expires.
+        """
+        core = self._core
+        if core.caller.is_closed:  # In a forked process, the key and the task belong to the parent.
+            return
+
+        has_lease = bool(self._held.id) and self._state is not _State.CLOSED
+        if has_lease:
+            core.caller.check_loop()
+        self._stop()
+        if has_lease:
+            await core.leasing.run_shielded(core.leasing.call().revoke(self._held))
+
+    # -- starting and stopping
+
+    async def _start(self, keeps_alive: object = None) -> None:
+        """Make the first write, unless that has been done. `keeps_alive` is referenced until the registration ends."""
+        async with self._writing:
+            if self._state is not _State.NEW:
+                return self._check_open()
+
+            self._core = core = core_of(self._client)
+            self._held.id = core.leasing.draw()
+            self._keeps_alive = keeps_alive
+            try:
+                with core.meter.timing("register"):
+                    await self._take_over(core.deadline(None))
+            except BaseException:
+                self._stop()
+                core.leasing.begin(core.leasing.call().revoke(self._held))  # The put may have been applied.
+                raise
+
+            self._enter(_State.REGISTERED)
+            self._task = core.watching.background.start(self._maintain())
+            isolation.undo_after_test(self, Registration._stop, core.caller)
+
+    def _stop(self) -> None:
+        self._state = _State.CLOSED
+        self._keeps_alive = None
+        self._core.leasing.keeper.drop(self._held)
+        if self._task is not None and self._core.caller.is_active:
+            self._task.cancel()
+
+    def _check_open(self) -> None:
+        self._core.caller.check_open()
+        self._core.leasing.check_open()
+        if self._state is _State.CLOSED:
+            raise RuntimeError(f"{self._name} is closed: call register() again")
+
+    def _enter(self, state: _State) -> None:
+        """Change the state, and report the change."""
+        previous = self._state
+        if previous in (state, _State.CLOSED):
+            return
+
+        self._state = state
+        if previous is _State.REGISTERED:
+            self._core.meter.count_loss("registration")
+        if state is _State.TAKEN:
+            _logger.warning("%s was taken over, and waits until the key is free: use one key per instance", self._name)
+        elif previous is _State.REGISTERED:
+            _logger.warning("%s was lost, and is being restored", self._name)
+        elif state is _State.REGISTERED and previous is not _State.NEW:
+            _logger.info("%s has been restored", self._name)
+
+    # -- requests
+
+    async def _grant(self, deadline: float) -> None:
+        """Reset the time of the lease if the cluster still has it, and otherwise create it."""
+        core = self._core
+        held = HeldLease(self._held.id, self._key, self._held.ttl, on_lost=self._on_lost)
+        call = core.leasing.call(deadline - core.clock.now())
+        await call.grant(held)
+        if held.needs_renewal_before_use(core.clock.now()):
+            await call.grant(held)
+
+        self._check_open()
+        core.leasing.keeper.drop(self._held)
+        core.leasing.keeper.keep(held)
+        self._held = held
+
+    async def _take_over(self, deadline: float) -> None:
+        """Grant the lease, and put the key unconditionally."""
+        await self._grant(deadline)
+
+        # The get checks the permission to read, without which the key could never be restored.
+        put = Put(self._key, self._value, lease=self._held.id)
+        result = await self._execute(Txn(then=[put, Get(self._key)]), deadline)
+        self._written_revision = result.revision
+        self._check_open()
+
+    async def _write_by(self, deadline: float, value: bytes) -> None:
+        """Call `_write` after the earlier writes have ended."""
+        async with interruptible(self._core.clock, deadline), self._writing:
+            return await self._write(value, deadline)
+        raise self._core.caller.timed_out(f"{self._name} was not updated in time")
+
+    async def _write(self, value: bytes, deadline: float) -> None:
+        """Put the key, unless it is taken or already has this value. The caller holds `_writing`."""
+        key = self._key
+        put = Put(key, value, lease=self._held.id)
+        is_outdated = [mod_revision(key) != self._written_revision] if value == self._written else []
+        refresh = Txn(is_outdated, then=[put])
+        is_taken = [exists(key), lease(key) != self._held.id]
+        result = await self._execute(Txn(is_taken, otherwise=[refresh]), deadline)
+        if result.succeeded:
+            return self._enter(_State.TAKEN)
+
+        if result[refresh].succeeded:
+            self._written = value
+            self._written_revision = result.revision
+        self._enter(_State.REGISTERED)
+
+    async def _execute(self, transaction: Txn, deadline: float) -> TxnResult:
+        # The client's own methods would follow it to another core, and would count as calls of the application.
+        command = Command()
+        transaction.put_into(command)
+        reply = await self._core.writer.write(command, self._key, deadline - self._core.clock.now())
+        result = transaction.read(reply.txn)
+        self._checked_revision = result.revision
+        return result
+
+    # -- the background task
+
+    async def _maintain(self) -> None:
+        """Watch the key and repair it in turn, until the registration or its client is closed."""
+        core = self._core
+        # A pause is at most one renewal interval, so that a key which has survived an outage does not expire after it.
+        mean_max_s = min(PAUSE_MAX_S, self._held.ttl * RENEW_AFTER_SHARE / 2)
+        backoff = Backoff(min(FIRST_PAUSE_S, mean_max_s), mean_max_s, jitter=1.0)
+        failures = 0
+        last_problem = ""
+        while not (core.caller.is_closed or core.leasing.is_closed):
+            try:
+                if self._needs_repair:
+                    await core.caller.pause(core.clock.now() + backoff.pause_s(failures + 1, core.ids))
+                    await self._repair()
+                await self._watch()
+            except ClientClosed:
+                return
+            except OstrakaError as error:
+                failures += 1
+                if error.what != last_problem:
+                    _logger.warning("%s keeps trying after an error: %s: %s", self._name, error.what, error.why)
+                last_problem = error.what
+            else:
+                failures = 0
+                last_problem = ""
+            self._needs_repair = True
+
+    async def _repair(self) -> None:
+        """Make one attempt to restore the lease and the key."""
+        self._needs_repair = False
+        await self._grant(self._core.deadline(None))
+        async with self._writing:
+            value = self._value
+            try:
+                await self._write(value, self._core.deadline(None))
+            except TooLarge:
+                # This value was given during an outage, and would keep the key from ever returning.
+                if self._value is value:
+                    self._value = self._written
+                raise
+            except (PermissionDenied, Unauthenticated):
+                self._enter(_State.RESTORING)  # The lease alone does not show that the key exists.
+                raise
+
+    async def _watch(self) -> None:
+        """Wait until the lease or the key may need a repair."""
+        if self._needs_repair:
+            return
+
+        core = self._core
+        request = WatchRequest(key=self._key, after_revision=self._checked_revision)
+        watch = Watch(lambda: core.watching, request, core.timeout)
+        self._watching = interruptible()
+        try:
+            async with self._watching:
+                async for event in watch:
+                    if event.revision <= self._checked_revision:
+                        continue
+                    if event.kind == "delete":
+                        return self._enter(_State.RESTORING)
+                    is_own = event.lease == self._held.id
+                    if not is_own and self._state is not _State.TAKEN:
+                        # The late response to an update could undo this, so a repair confirms it.
+                        return self._enter(_State.TAKEN)
+                    if is_own and event.value != self._value:
+                        return
+        finally:
+            await watch.close()
+
+    def _on_lost(self) -> None:
+        if self._core.leasing.is_closed:  # The client revokes the lease.
+            return self._stop()
+        if self._state is _State.REGISTERED:
+            self._enter(_State.RESTORING)
+        self._request_repair()
+
+    def _request_repair(self) -> None:
+        self._needs_repair = True
+        if self._watching is not None:
+            self._watching.fire()
