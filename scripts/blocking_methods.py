@@ -105,7 +105,7 @@ METHODS: Final[dict[type, dict[Body, str]]] = {
         ITERATES: "ls history",
         SHORT: "get read put increment expire ttl count txn position ping",
         SHORT_IF_ATOMIC: "delete",
-        CREATES: "range watch cache transaction lease lock election semaphore rwlock barrier queue",
+        CREATES: "range watch cache transaction lease lock election semaphore rwlock barrier queue register",
         WAITS: """
             compact locks raise_token_floor leases status members shards transfer_leader split enable_etcd etcd_status
             set_quota remove_quota quotas init_cluster finish_upgrade nodes events undrain_node
@@ -126,6 +126,7 @@ METHODS: Final[dict[type, dict[Body, str]]] = {
     aio.Permit: {WAITS: "locked holders contenders"},
     aio.ReadWriteLock: {WAITS: "holders contenders", CANCELS: "cancel"},
     aio.Barrier: {WAITS: "wait", CANCELS: "cancel"},
+    aio.Registration: {WAITS: "update", RELEASES: "close"},
     aio.Job: {WAITS: "ack"},
     aio.Queue: {WAITS: "put get_or_put size stats jobs job retry retry_failed delete purge", CANCELS: "cancel"},
 }

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from ostraka._blocking.access import Access
     from ostraka._blocking.locks import Election, Lease, Lock
     from ostraka._blocking.queue import Job, Queue
-    from ostraka._blocking.recipes import Barrier, Permit, ReadWriteLock, Semaphore
+    from ostraka._blocking.recipes import Barrier, Permit, ReadWriteLock, Registration, Semaphore
     from ostraka._blocking.transactions import Transaction
     from ostraka._blocking.typed import TypedClient, TypedRows, TypedTransaction, TypedWatch
     from ostraka._blocking.typed_queue import TypedJob, TypedQueue
@@ -146,6 +146,7 @@ __all__ = [
     "RangeResult",
     "Read",
     "ReadWriteLock",
+    "Registration",
     "RestoreIncomplete",
     "RestoreRejected",
     "Retryable",
@@ -187,6 +188,7 @@ _HOMES = {
     "Barrier": "ostraka._blocking.recipes",
     "Permit": "ostraka._blocking.recipes",
     "ReadWriteLock": "ostraka._blocking.recipes",
+    "Registration": "ostraka._blocking.recipes",
     "Semaphore": "ostraka._blocking.recipes",
     "Job": "ostraka._blocking.queue",
     "Queue": "ostraka._blocking.queue",

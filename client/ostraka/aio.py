@@ -52,6 +52,7 @@ from ostraka.recipes.barrier import Barrier
 from ostraka.recipes.factories import RecipeFactories
 from ostraka.recipes.permit import Permit
 from ostraka.recipes.queue import Job, Queue
+from ostraka.recipes.registration import Registration
 from ostraka.recipes.rwlock import ReadWriteLock
 from ostraka.recipes.semaphore import Semaphore
 from ostraka.transactions import Attempts, Transaction
@@ -76,6 +77,7 @@ __all__ = [
     "Permit",
     "Queue",
     "ReadWriteLock",
+    "Registration",
     "Scan",
     "Semaphore",
     "Subscription",
@@ -248,7 +250,7 @@ class Client(
             OutcomeUnknown: The commit got no response. It was applied completely or not at all.
             RuntimeError: This client is already running a transaction in the calling thread or task.
         """
-        with span_of("transact", is_parent=True):
+        with span_of("transact", is_parent=True), self._core.meter.timing("transact"):
             return await self._attempts(fence, timeout).run(function)
 
     @overload

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager
 from datetime import datetime
 from types import TracebackType
 from typing import TYPE_CHECKING, Concatenate, Literal, ParamSpec, Self, TypeVar, cast, overload
@@ -90,6 +91,9 @@ class Client(ClientMethods, TypedFactory, ClientFactories):
             self._standby = standby, core
         return cast(Self, self._standby[0])
 
+    def _timing(self, operation: str) -> AbstractContextManager[None]:
+        return core_of(self._inner).meter.timing(operation)
+
     def __repr__(self) -> str:
         return f"<ostraka.Client of {core_of(self._inner).name}>"
 
@@ -156,7 +160,7 @@ class Client(ClientMethods, TypedFactory, ClientFactories):
             ada, grace = client.get_many(["users/ada", "users/grace"])
         """
         self = self._here()
-        with span_of("get_many"):
+        with span_of("get_many"), self._timing("get_many"):
             bulk = self._inner._bulk_get(ReadOptions(revision, at, serializable, max_staleness, min_revision), timeout)
             return [found for window in key_windows(keys, bulk.limits) for found in self._portal.run(bulk.read(window))]
 
@@ -187,7 +191,7 @@ class Client(ClientMethods, TypedFactory, ClientFactories):
             client.put_many({"users/ada": "1815", "users/grace": "1906"})
         """
         self = self._here()
-        with span_of("put_many"), self._inner._bulk_put(ttl, lease, fence, timeout) as bulk:
+        with span_of("put_many"), self._timing("put_many"), self._inner._bulk_put(ttl, lease, fence, timeout) as bulk:
             for window in item_windows(items, bulk.limits):
                 self._portal.run(bulk.write(window))
 
@@ -215,7 +219,7 @@ class Client(ClientMethods, TypedFactory, ClientFactories):
             client.delete_many(["users/ada", "users/grace"])
         """
         self = self._here()
-        with span_of("delete_many"), self._inner._bulk_delete(fence, timeout) as bulk:
+        with span_of("delete_many"), self._timing("delete_many"), self._inner._bulk_delete(fence, timeout) as bulk:
             for window in delete_windows(keys, bulk.limits):
                 self._portal.run(bulk.write(window))
         return bulk.changed
@@ -246,7 +250,7 @@ class Client(ClientMethods, TypedFactory, ClientFactories):
             RuntimeError: This client is already running a transaction in the calling thread or task.
         """
         self = self._here()
-        with span_of("transact", is_parent=True):
+        with span_of("transact", is_parent=True), self._timing("transact"):
             return transact(self._portal, self._inner._attempts(fence, timeout), function)
 
     @overload

@@ -44,6 +44,7 @@ CALLED_ELSEWHERE = re.compile(
       ostraka\.testing\..*  # These need processes: tests/testing.
     | ostraka\.backup\.restore\.restore\(.*  # This needs a cluster: test_restore.py in the simulator's tests.
     | ostraka\.aio\.(Barrier|Election|Lock|Permit|Queue|ReadWriteLock|Semaphore|Transaction)\(.*  # Client methods.
+    | ostraka\.aio\.Registration\(.*
     """,
     re.VERBOSE,
 )

@@ -59,6 +59,7 @@ SELECTED = {
     "ostraka.recipes.barrier": ("Barrier",),
     "ostraka.recipes.permit": ("Permit",),
     "ostraka.recipes.queue": ("Job", "PendingJob", "Queue"),
+    "ostraka.recipes.registration": ("Registration",),
     "ostraka.recipes.rwlock": ("ReadWriteLock",),
     "ostraka.recipes.semaphore": ("Semaphore",),
     "ostraka.sync_access": ("Access",),

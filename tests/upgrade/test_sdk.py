@@ -153,6 +153,11 @@ async def with_cache(client):
         return cache.snapshot()
 
 
+async def registering(client):
+    async with client.register("service", "a", ttl=600) as registration:
+        return await registration.update("b"), (await client.get("service")).value
+
+
 async def holding(permit):
     async with permit:
         return permit.token > 0
@@ -250,6 +255,7 @@ OTHER_CALLS = {
     "undrain_node": [lambda client: client.undrain_node("absent")],
     "move_replica": [lambda client: client.move_replica(1, "n1", "absent")],
     "configure_placement": [lambda client: client.configure_placement(replicas=7)],
+    "register": [registering],
     "wait_for_change": [],  # It needs the result of one of the methods above.
     "split": [lambda client: done(client.split("k/c"))],
 }

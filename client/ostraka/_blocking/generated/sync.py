@@ -16,7 +16,7 @@ from ostraka._blocking.locks import Election, Lease, Lock, in_a_thread
 from ostraka._blocking.loop_thread import Portal
 from ostraka._blocking.node_changes import ChangeWaiter
 from ostraka._blocking.queue import Queue
-from ostraka._blocking.recipes import Barrier, ReadWriteLock, Semaphore
+from ostraka._blocking.recipes import Barrier, ReadWriteLock, Registration, Semaphore
 from ostraka._blocking.rows import Rows
 from ostraka._blocking.transactions import Transaction
 from ostraka._blocking.watches import Cache, Watch
@@ -1067,6 +1067,33 @@ class ClientMethods(Wrapper[aio.Client]):
         here = self._here()
         inner = here._inner.queue(name, ttl=ttl, backoff=backoff, max_deliveries=max_deliveries)
         created: Queue = Queue(here._portal, inner)
+        return created
+
+    def register(self, key: Bytes, value: Bytes, *, ttl: Duration = DEFAULT_TTL_S) -> Registration:
+        """Put a key that exists while this process runs, and that returns after any outage. Available since 0.7.
+
+        The first write replaces any existing key, as a restarted service needs. Later writes never replace the key of
+        another registration. The user needs the permissions `read` and `write` on the key.
+
+        Args:
+            key: The key. Give each instance of a service its own.
+            value: The value, such as the instance's address.
+            ttl: The number of seconds for which the key outlives a crash, from 0.1 seconds to 366 days.
+
+        Returns:
+            The registration. With asyncio, the key is written when you the registration or enter its block.
+
+        Raises:
+            ValueError: `ttl` is out of range.
+            Retryable, OutcomeUnknown: The cluster was unavailable. If the key was written, it is deleted or expires.
+
+        Example:
+            with client.register("services/api/7", "10.0.0.7:8080", ttl=10) as registration:
+                registration.update("10.0.0.7:8081")
+        """
+        here = self._here()
+        inner = here._inner.register(key, value, ttl=ttl)
+        created: Registration = Registration(here._portal, inner)
         return created
 
     def compact(self, revision: int | Position, *, timeout: Duration | None = None) -> None:
