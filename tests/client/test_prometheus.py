@@ -1,13 +1,22 @@
-"""The Prometheus metrics of a client's balancer."""
+"""The Prometheus metrics of a client."""
 
 from __future__ import annotations
 
+import asyncio
+import sys
+from unittest.mock import patch
+
 import pytest
 from prometheus_client import CollectorRegistry, generate_latest
+from prometheus_client.multiprocess import MultiProcessCollector
 
 import ostraka
+from ostraka import _tallies
+from ostraka.clock import BootClock
 from ostraka.prometheus import register
-from tests.rigs.transport.cluster import FakeCluster
+from tests.rigs.clocks import virtual_time
+from tests.rigs.transport.cluster import FakeCluster, client_of
+from tests.rigs.transport.real_node import ADDRESS, NodeTransport, over_shards
 
 
 def test_each_node_has_its_metrics() -> None:
@@ -31,3 +40,143 @@ def test_each_node_has_its_metrics() -> None:
         assert f"ostraka_client_reads_total{{{labels.replace('orders', 'again')}}} 2.0" in text
         unregister()
         assert b"orders" not in generate_latest(registry)
+
+
+@pytest.fixture(params=["one process", "multiprocess"])
+def export(request, monkeypatch, tmp_path):
+    """Return a function that registers a client, and returns the registry to scrape."""
+    files = []
+    open_file = _tallies.MmapedDict
+
+    def export(client):
+        registry = CollectorRegistry()
+        if request.param == "one process":
+            register(client, registry=registry)
+            return registry
+
+        monkeypatch.setenv("PROMETHEUS_MULTIPROC_DIR", str(tmp_path))
+        MultiProcessCollector(registry)
+        with pytest.warns(RuntimeWarning, match="absent.*ostraka_client_reads_total"):
+            register(client, registry=registry)
+        return registry
+
+    monkeypatch.setattr(_tallies, "MmapedDict", lambda path: files.append(open_file(path)) or files[-1])
+    yield export
+    for file in files:
+        file.close()
+
+
+def samples(registry, name, *labels):
+    """Return the values of a metric by these labels, which must identify each sample."""
+    found = [each for metric in registry.collect() for each in metric.samples if each.name == f"ostraka_client_{name}"]
+    values = {" ".join(each.labels[label] for label in labels): each.value for each in found}
+    assert len(values) == len(found)
+    return values
+
+
+def calls(registry):
+    return samples(registry, "calls_total", "operation", "outcome")
+
+
+def test_each_blocking_call_counts_once(export):
+    with ostraka.Client(ADDRESS, timeout=60, _transport=NodeTransport(BootClock())) as client:
+        client.put("before", "")
+        registry = export(client)
+        client.put("a", "text", if_absent=True)
+        client.put_many({"b": "", "c": ""})
+        client.get_many(["b", "c"])
+        client.delete_many(["b", "c"])
+        client.transact(lambda tx: tx.put("b", tx.get("a").value))
+        with pytest.raises(ostraka.NotACounter), client.lock("door", timeout=600):
+            client.increment("a")
+        with pytest.raises(ostraka.NotUpgraded):
+            client.access.whoami()
+
+    succeeded = "put", "put_many", "get_many", "delete_many", "transact", "get", "txn", "lock_acquire", "lock_release"
+    failed = {"increment NotACounter": 1, "whoami NotUpgraded": 1}
+    assert calls(registry) == {f"{each} ok": 1 for each in succeeded} | failed
+
+
+@virtual_time
+async def test_a_call_has_its_duration_retries_and_outcome(clock, export):
+    cluster = FakeCluster(1)
+    async with client_of(cluster, clock) as client:
+        registry = export(client)
+        await client.put("k", "v")
+        assert samples(registry, "retries_total") == {"": 0}
+
+        cluster.is_down = True
+        with pytest.raises(ostraka.NoLeader):
+            await client.put("k", "v", timeout=2)
+        puts = [call for call in cluster.nodes[0].calls if call.command.sequence]
+        assert samples(registry, "retries_total") == {"": len(puts) - 2}
+        buckets = samples(registry, "call_duration_seconds_bucket", "le")
+        assert [buckets[bound] for bound in ("0.1", "1.0", "2.5", "+Inf")] == [1, 1, 2, 2]
+        assert samples(registry, "call_duration_seconds_count") == {"": 2}
+        assert 1 < samples(registry, "call_duration_seconds_sum")[""] <= 2
+
+        getting = asyncio.create_task(client.get("k"))
+        await clock.sleep(0.1)
+        getting.cancel()
+        await asyncio.wait([getting])
+        assert calls(registry) == {"put ok": 1, "put NoLeader": 1, "get cancelled": 1}
+
+
+@virtual_time
+async def test_a_loss_counts_but_closing_the_client_does_not(clock, export):
+    async with over_shards(clock, b"m") as client:
+        registry = export(client)
+        lease = client.lease(3, on_lost=repr)
+        await lease.grant()
+        await client.lease(id=lease.id).revoke()
+        await client.lock("kept").acquire()
+        await client.lock("lost", timeout=3).acquire()
+        await client.lock("lost").release_by_force()
+        await client.register("service", "")
+        await client.delete("service")
+        await clock.sleep(2)
+    assert samples(registry, "leases_lost_total", "kind") == {"lock": 1, "lease": 1, "job": 0, "registration": 1}
+
+
+def test_a_recording_can_be_interrupted_by_another_at_every_line(export):
+    client = ostraka.aio.Client("a1:1", _transport=FakeCluster())
+    registry = export(client)
+    count_retry = client._core.meter.count_retry
+    lines = []
+
+    def interrupt(frame, event, argument):
+        lines.append(count_retry())
+        return interrupt
+
+    previous = sys.gettrace()
+    sys.settrace(interrupt)
+    try:
+        count_retry()
+    finally:
+        sys.settrace(previous)
+    assert samples(registry, "retries_total") == {"": len(lines) + 1}
+
+
+@virtual_time
+async def test_only_a_registered_client_is_wrapped_and_it_behaves_as_before(clock):
+    async with over_shards(clock) as client:
+        plain = client.get
+        unregister = register(client, registry=CollectorRegistry())
+        with pytest.warns(FutureWarning) as warned:
+            await client.delete("a", "b")
+        assert warned[0].filename == __file__
+        with patch.object(ostraka.aio.Client, "get", return_value="mocked"):
+            assert await client.get("k") == "mocked"
+
+        unregister()
+        unregister()
+        assert client.get == plain
+
+
+def test_a_missing_multiprocess_directory_fails_no_call(monkeypatch, tmp_path, caplog):
+    monkeypatch.setenv("PROMETHEUS_MULTIPROC_DIR", str(tmp_path / "missing"))
+    with ostraka.Client("a1:1", timeout=60, _transport=FakeCluster()) as client:
+        with pytest.warns(RuntimeWarning):
+            register(client, registry=CollectorRegistry())
+        assert client.put("k", "v")
+    assert caplog.text.count("check PROMETHEUS_MULTIPROC_DIR") == 1

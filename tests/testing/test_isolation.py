@@ -60,6 +60,12 @@ def keep_a_lease(app):
     app.lease.grant()
 
 
+def stay_registered(app):
+    assert not app.client._inner._core.leasing.keeper.held
+    assert app.client.get("service") is None
+    assert app.client.register("service", "address", ttl=600)
+
+
 def stay_leader(app):
     with app.election:
         assert app.election.leader() == b"default"
@@ -107,6 +113,7 @@ def subscribe(app):
         stop_a_queue,
         keep_locks,
         keep_a_lease,
+        stay_registered,
         stay_leader,
         fill_a_cache,
         close_a_cache,

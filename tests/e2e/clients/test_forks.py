@@ -21,6 +21,7 @@ from ostraka import Client
 from tests.certificates import create_certs
 from tests.e2e.harness import Cluster, configured
 from tests.e2e.member import KILL_WITH_PARENT, environment
+from tests.e2e.tools.prometheus import prometheus
 from tests.repo.sources import ROOT
 
 pytestmark = pytest.mark.e2e
@@ -123,6 +124,31 @@ def test_gunicorn(cluster: Cluster, worker: str, preload: bool, tmp_path: Path) 
                 assert sorted(pool.map(request, range(24))) == list(range(1, 25))
             server.terminate()
             assert output_of(server) == ""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("option", "imports"), [("--preload", 1), ("--worker-class=gevent", 2)])
+def test_prometheus_scrapes_the_sums_of_two_gunicorn_workers(cluster: Cluster, option, imports, tmp_path: Path) -> None:
+    async def check() -> None:
+        await scraper.until_ready()
+        await scraper.until('ostraka_client_leases_lost_total{client="web",kind="lock"}', 2)
+        await scraper.until('ostraka_client_calls_total{operation="put",outcome="ok"}', 6)
+        await scraper.until('ostraka_client_call_duration_seconds_bucket{operation="put",le="+Inf"}', 6)
+        assert scraper.value('ostraka_client_calls_total{operation="ping"}') == imports
+        assert scraper.value("ostraka_client_retries_total") is not None
+
+    module = "tests.e2e.forking.metered"
+    (tmp_path / "gunicorn.conf.py").write_text(f"def post_worker_init(worker): import {module}; {module}.work()")
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        command = [
+            *("-m", "gunicorn", module, "--no-control-socket", option, "--workers=2"),
+            *(f"--bind=fd://{listener.fileno()}", f"--env=PROMETHEUS_MULTIPROC_DIR={tmp_path}"),
+        ]
+        with python(cluster, *command, cwd=tmp_path, pass_fds=[listener.fileno()]) as server:
+            with prometheus(tmp_path / "prometheus", [f"127.0.0.1:{listener.getsockname()[1]}"]) as scraper:
+                asyncio.run(check())
+            server.terminate()
+            assert "the balancer's metrics are absent" in output_of(server)
 
 
 def test_celery_prefork(cluster: Cluster, tmp_path: Path) -> None:

@@ -65,10 +65,14 @@ def held_locks_and_leases() -> None:
         with raises(LockError):
             client.put(PREFIX + "fenced", "", fence=lock)
         assert not lease.revoke()
+        assert not registration
+        with raises(ClientClosed):
+            registration.update("child")
 
     plain.acquire()
     with client, lock, election, client.lease(60) as lease, ExitStack() as stack:
         stacked = stack.enter_context(client.lock(PREFIX + "d"))
+        registration = stack.enter_context(client.register(PREFIX + "service", "parent", ttl=60))
         client.put(PREFIX + "leased", "", lease=lease)
         in_child(lambda: None)
         in_child(check)
@@ -78,6 +82,7 @@ def held_locks_and_leases() -> None:
         join(child)
         assert lock.owned() and election.lock.owned() and plain.owned() and stacked.owned()
         assert client.get(PREFIX + "leased") is not None
+        assert registration and client.get(PREFIX + "service").text == "parent"
 
 
 def module_level_objects() -> None:

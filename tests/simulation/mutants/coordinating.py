@@ -1,9 +1,9 @@
-"""Bugs in the semaphore, the read-write lock and the barrier."""
+"""Bugs in the semaphore, the read-write lock, the barrier and the registration."""
 
 from collections.abc import Collection
 from unittest.mock import patch
 
-from ostraka.recipes import barrier, rwlock
+from ostraka.recipes import barrier, registration, rwlock
 from ostraka.recipes.line import Contention
 from ostraka.recipes.semaphore import Semaphore
 from ostraka.txn import exists
@@ -50,3 +50,14 @@ def barrier_timeout_ignores_pass():
         return None
 
     return [patch.object(barrier._Arrival, "settle", settle)]
+
+
+def registration_keeps_ended_lease():
+    """A registration writes its key again, but does not grant its lease again."""
+    grant = registration.Registration._grant
+
+    async def grant_once(self, deadline):
+        if not self._held.renewed_at:
+            await grant(self, deadline)
+
+    return [patch.object(registration.Registration, "_grant", grant_once)]

@@ -10,7 +10,7 @@ TIER = TIERS["recipes"]
 SEED = 7
 PATHS = (
     "semaphore released", "read lock released", "write lock released", "permit not free", "barrier passed",
-    "barrier timed out", "recipe split", "compact", "recipe WaitCancelled",
+    "barrier timed out", "recipe split", "compact", "recipe WaitCancelled", "registration updated",
 )  # fmt: skip
 
 

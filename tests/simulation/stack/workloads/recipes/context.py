@@ -26,6 +26,11 @@ class Scene:
         self.split_keys: list[bytes] = []
         """The keys at which shards are split during the run. Each workload adds some from within its recipe."""
 
+    def can_reach_a_node(self, client: SimulatedClient) -> bool:
+        """Return whether a client runs, and knows the address of a node that is still in the cluster."""
+        known = client._core.caller._nodes._all
+        return client.process.alive and any(host.address in known for host in self.cluster.admitted)
+
     def fail(self, rule: str, detail: str) -> None:
         """End the run with a violation, even if the caller is a task for which nothing waits."""
         asyncio.get_running_loop().fail(Violation(rule, f"at {self.cluster.now:.3f}: {detail}"))

@@ -22,9 +22,10 @@ from tests.simulation.stack.workloads.recipes.credits import Credits
 from tests.simulation.stack.workloads.recipes.failing_jobs import FailingJobs
 from tests.simulation.stack.workloads.recipes.permits import ReadWriteLocks, Semaphores
 from tests.simulation.stack.workloads.recipes.queues import Queues
+from tests.simulation.stack.workloads.recipes.registrations import Registrations
 from tests.simulation.violation import Violation
 
-WORKLOADS: tuple[Callable[[Scene], Workload], ...] = (Semaphores, ReadWriteLocks, Barriers)
+WORKLOADS: tuple[Callable[[Scene], Workload], ...] = (Semaphores, ReadWriteLocks, Barriers, Registrations)
 QUEUE_WORKLOADS: tuple[Callable[[Scene], Workload], ...] = (Queues, FailingJobs, Credits)
 """Each run has one of these, because they send most of its requests."""
 CLIENTS = 4
@@ -74,7 +75,7 @@ class RecipeLoad:
         """Run the final checks of the workloads, and check that every step ends."""
         cluster = self._cluster
         for client, task in self._tasks:
-            if client.process.alive and not self._can_reach_a_node(client):
+            if client.process.alive and not self._scene.can_reach_a_node(client):
                 task.cancel()
         for workload in self._workloads:
             await workload.finish()
@@ -86,11 +87,6 @@ class RecipeLoad:
 
     def check(self) -> None:
         """Do nothing, because the workloads have made their checks."""
-
-    def _can_reach_a_node(self, client: SimulatedClient) -> bool:
-        """Return whether a client runs, and knows the address of a node that is still in the cluster."""
-        known = client._core.caller._nodes._all
-        return client.process.alive and any(host.address in known for host in self._cluster.admitted)
 
     async def _repeat(self, workload: Workload, client: SimulatedClient, random: Random) -> None:
         while not self._scene.is_stopped:
