@@ -84,7 +84,9 @@ nav:
           - transactions.md
           - watches.md
           - leases.md
+          - application-settings.md
       - Coordinate:
+          - service-discovery.md
           - locks.md
           - recipes.md
           - queues.md

@@ -341,6 +341,7 @@ MUTANTS: dict[str, Mutant] = {
     "departures missed": _recipe("R6", coordinating.departures_missed),
     "barrier counts departed parties": _recipe("R5", coordinating.barrier_counts_departed_parties),
     "barrier timeout ignores pass": _recipe("R5", coordinating.barrier_timeout_ignores_pass),
+    "registration keeps ended lease": _recipe("R7", coordinating.registration_keeps_ended_lease),
     "ack ignores owner": _recipe("Q3", queueing.ack_ignores_owner),
     "release deletes job": _recipe("Q1", queueing.release_deletes_job),
     "delay ends early": _recipe("Q5", queueing.delay_ends_early),
