@@ -27,13 +27,14 @@ Rules:
 9. While a rate limit delays the user, every batch accumulates calls for `HOLD_S`, so that few requests are rejected.
 10. Cross-shard transactions share a batch only if they span the same shards, for the reason in rule 1. A cancelled one
     delays only later writes to its own keys, because its batch may be waiting for any of those shards.
-11. Urgent writes share a batch only with those of their own priority, because a batch has that of its lowest member.
+11. Writes share a batch only with those of their own priority, because a batch has that of its lowest member.
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from functools import partial
 from itertools import takewhile
@@ -116,10 +117,9 @@ class Batcher:
         at_leader = partial(self._send_gets, self._read_at_leader)
         self._leader_gets = _Queue(at_leader, caller, clock, None, timeout)
         self._unconfirmed_gets = _Queue(partial(at_leader, is_unconfirmed=True), caller, clock, None, timeout)
-        self._writes = _Queue(self._send_writes, caller, clock, writer, timeout)
-        self._releases = _Queue(self._send_writes, caller, clock, writer, timeout)
-        self._extensions = _Queue(self._send_writes, caller, clock, writer, timeout)
-        """The renewals that need a session."""
+        self._writes = defaultdict[Priority, _Queue[tuple[bytes, Command], Reply]](
+            partial(_Queue, self._send_writes, caller, clock, writer, timeout)
+        )
         self._renewals = _Queue(self._send_renewals, caller, clock, writer, timeout)
         self._txns = _Queue(partial(self._send_txns, "txns"), caller, clock, writer, timeout)
         self._cross_shard_txns = _Queue(partial(self._send_txns, "cross_shard_txns"), caller, clock, writer, timeout)
@@ -148,7 +148,7 @@ class Batcher:
         if is_rejected or command.ByteSize() > CALL_BYTES_MAX or command.HasField("batch"):  # Batches cannot be nested.
             return await self._writer.write(command, key, timeout)
         deadline = self._clock.now() + timeout
-        reply = await self._queue_for(command).call((key, command), key, timeout)
+        reply = await self._writes[priority_of(command)].call((key, command), key, timeout)
         if not reply.HasField("error"):
             return reply
         if reply.error.detail.reason == CLAIMED and (remaining := deadline - self._clock.now()) > 0:
@@ -198,15 +198,9 @@ class Batcher:
     async def close(self) -> None:
         """Wait until every batch has ended. Close the caller first, which ends them."""
         gets = self._gets, self._leader_gets, self._unconfirmed_gets
-        writes = self._writes, self._releases, self._extensions, self._renewals
+        writes = *self._writes.values(), self._renewals
         for queue in (self._puts, *gets, *writes, self._txns, self._cross_shard_txns):
             await queue.close()
-
-    def _queue_for(self, command: Command) -> _Queue[tuple[bytes, Command], Reply]:
-        priority = priority_of(command)
-        if Priority.URGENT not in priority:
-            return self._writes
-        return self._extensions if priority is Priority.RENEWAL else self._releases
 
     async def _put_alone(self, key: bytes, value: bytes, timeout: float) -> PutResult:
         command = Command()
