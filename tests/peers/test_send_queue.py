@@ -41,7 +41,7 @@ class Link:
 
     def send(self, lane, *messages):
         for message in messages:
-            self.queue.add(lane, Frame(messages=[message]))
+            self.queue.add(lane, Frame(messages=[message]).SerializeToString())
         self.queue.flush()
 
     def run(self, seconds, step_s=0.002):

@@ -1,4 +1,7 @@
-"""Encodes and decodes replica messages. Each direction has one table, with one entry per message."""
+"""Encodes and decodes replica messages. Each direction has one table, with one entry per message.
+
+An Accept carries every value that is written, so it is assembled from its parts, with a single copy.
+"""
 
 from __future__ import annotations
 
@@ -11,6 +14,7 @@ from ostraka_server.shard.reads import read_index as r
 from ostraka_server.shard.snapshots import messages as s
 from ostraka_server.values import Ballot, Entry, Faulty, ReplicaId
 from ostraka_server.wire import replica_pb2 as wire
+from ostraka_server.wire_fields import field_prefix
 
 AuxiliaryMessage = s.SnapshotMessage | r.ReadIndexMessage
 ReplicaMessage = m.Message | AuxiliaryMessage
@@ -21,6 +25,10 @@ Addressed = tuple[int, ReplicaId, ReplicaId, ReplicaMessage]
 Beat = tuple[int, m.Heartbeat | m.HeartbeatAck]
 """A heartbeat or its acknowledgement, with the number of its group."""
 
+_ACCEPT = wire.Message.ACCEPT_FIELD_NUMBER
+_ENTRIES = wire.Accept.ENTRIES_FIELD_NUMBER
+_PAYLOAD = wire.Slot.PAYLOAD_FIELD_NUMBER
+
 
 class MalformedMessage(ValueError):
     """The bytes are not a message that this release knows."""
@@ -28,9 +36,12 @@ class MalformedMessage(ValueError):
 
 def encode(group: int, sender: ReplicaId, receiver: ReplicaId, message: ReplicaMessage) -> bytes:
     """Return the serialized `wire.Message` for one message."""
+    envelope = _envelope(group, sender, receiver, message.ballot)
+    if type(message) is m.Accept:
+        return _accept(envelope, message)
     body = wire.Message()
     _ENCODERS[type(message)](body, message)
-    return _envelope(group, sender, receiver, message.ballot) + body.SerializeToString()
+    return envelope + body.SerializeToString()
 
 
 @lru_cache(maxsize=4096)
@@ -139,25 +150,43 @@ def _promise(to: wire.Message, message: m.Promise) -> None:
     to.promise.faulty.extend(wire.Slot(slot=each.slot, ballot=_ballot(each.ballot)) for each in message.faulty)
 
 
-def _accept(to: wire.Message, message: m.Accept) -> None:
-    body = to.accept
-    body.decided_through = message.decided_through
-    for entry in message.entries:
-        body.entries.add(slot=entry.slot, payload=entry.payload)
+def _accept(envelope: bytes, message: m.Accept) -> bytes:
+    parts: list[bytes] = []
+    for slot, _, payload in message.entries:
+        head = wire.Slot(slot=slot).SerializeToString() + field_prefix(_PAYLOAD, len(payload))
+        parts += field_prefix(_ENTRIES, len(head) + len(payload)), head, payload
+    parts.append(wire.Accept(decided_through=message.decided_through).SerializeToString())
+    return b"".join((envelope, field_prefix(_ACCEPT, sum(map(len, parts))), *parts))
+
+
+def _read_index_request(to: wire.Message, message: r.ReadIndexRequest) -> None:
+    body = to.ask_read_point
+    body.nonce = message.nonce
+    body.is_watched = message.is_watched
+
+
+def _read_index_response(to: wire.Message, message: r.ReadIndexResponse) -> None:
+    body = to.read_point
+    body.nonce = message.nonce
+    body.slot = message.slot
+    body.decided = message.decided
 
 
 def _heartbeat(to: wire.Message, message: m.Heartbeat) -> None:
-    to.heartbeat.nonce = message.nonce
-    to.heartbeat.decided_through = message.decided_through
-    to.heartbeat.unapplied = message.unapplied
+    body = to.heartbeat
+    body.nonce = message.nonce
+    body.decided_through = message.decided_through
+    body.unapplied = message.unapplied
 
 
 def _heartbeat_ack(to: wire.Message, message: m.HeartbeatAck) -> None:
-    to.heartbeat_ack.nonce, to.heartbeat_ack.decided_through = message.nonce, message.decided_through
-    to.heartbeat_ack.is_behind = message.is_behind
-    to.heartbeat_ack.last_orphan = message.last_orphan
+    body = to.heartbeat_ack
+    body.nonce = message.nonce
+    body.decided_through = message.decided_through
+    body.is_behind = message.is_behind
+    body.last_orphan = message.last_orphan
     if message.is_syncing is not None:
-        to.heartbeat_ack.is_syncing = message.is_syncing
+        body.is_syncing = message.is_syncing
 
 
 def _read_heartbeat_ack(ballot: Ballot, ack: wire.HeartbeatAck) -> m.HeartbeatAck:
@@ -185,7 +214,6 @@ _ENCODERS: dict[type, Callable[[wire.Message, Any], object]] = {
     m.PrePromise: _pre_promise,
     m.Prepare: lambda to, x: to.prepare.CopyFrom(wire.Prepare(first=x.first)),
     m.Promise: _promise,
-    m.Accept: _accept,
     m.Accepted: lambda to, x: to.accepted.slots.extend(x.slots),
     m.Nack: lambda to, x: to.nack.promised.CopyFrom(_ballot(x.promised)),
     m.Heartbeat: _heartbeat,
@@ -201,12 +229,8 @@ _ENCODERS: dict[type, Callable[[wire.Message, Any], object]] = {
     s.OfferSnapshot: _offer,
     s.RequestChunk: lambda to, x: to.request_chunk.CopyFrom(wire.RequestChunk(digest=x.digest, offset=x.offset)),
     s.Chunk: lambda to, x: to.chunk.CopyFrom(wire.Chunk(digest=x.digest, offset=x.offset, data=x.data)),
-    r.ReadIndexRequest: lambda to, x: to.ask_read_point.CopyFrom(
-        wire.AskReadPoint(nonce=x.nonce, is_watched=x.is_watched)
-    ),
-    r.ReadIndexResponse: lambda to, x: to.read_point.CopyFrom(
-        wire.ReadPoint(nonce=x.nonce, slot=x.slot, decided=x.decided)
-    ),
+    r.ReadIndexRequest: _read_index_request,
+    r.ReadIndexResponse: _read_index_response,
     r.QuorumReadRequest: lambda to, x: to.ask_highest.CopyFrom(wire.AskHighest(nonce=x.nonce)),
     r.QuorumReadDeclined: lambda to, x: to.highest.CopyFrom(wire.Highest(nonce=x.nonce)),
 }

@@ -19,7 +19,7 @@ from ostraka_server.logging_setup import LogLimiter
 from ostraka_server.membership.directory import NodeRecord
 from ostraka_server.peers.connection import Handler, Incoming, Outgoing
 from ostraka_server.peers.dialing import Dialer, probe
-from ostraka_server.peers.frames import encode
+from ostraka_server.peers.frames import encode, message_fields, seal, sequence_field
 from ostraka_server.peers.rpc import Serve, ServeUnary
 from ostraka_server.peers.sockets import Listener, Sockets, TcpSockets
 from ostraka_server.wire.replica_pb2 import Frame, Report, Unary
@@ -153,13 +153,13 @@ class Peers:
             write = link.write
             for message, lane in zip(messages, lanes, strict=True):
                 if lane is not None:
-                    queue.add(lane, Frame(messages=(message,)))
+                    queue.add(lane, b"".join(message_fields([message])))
             queue.flush()  # This comes first, so that the other messages overtake only the lanes that are returned.
             self.frames_dropped += queue.drop_excess()
             messages = [message for message, lane in zip(messages, lanes, strict=True) if lane is None]
 
         for batch in batches_by_size(messages, len, MESSAGES_BYTES_MAX) if len(messages) > 1 else (messages,):
-            if batch and not write(encode(Frame(messages=batch, sequence=self.handler.sequence(node)))):
+            if batch and not write(seal(*message_fields(batch), sequence_field(self.handler.sequence(node)))):
                 self.frames_dropped += 1
         return queue.lanes
 

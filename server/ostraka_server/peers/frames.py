@@ -8,12 +8,14 @@ a reader that trusted a corrupt length could wait for hours for megabytes of dat
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from functools import lru_cache
 
 from google.protobuf.message import DecodeError
 from zlib_ng.zlib_ng import crc32
 
-from ostraka_server.wire.replica_pb2 import Frame
+from ostraka_server.wire.replica_pb2 import Fragment, Frame
+from ostraka_server.wire_fields import field_prefix
 
 FRAME_BYTES_MAX = 64 << 20
 """The maximum size of a frame.
@@ -23,7 +25,10 @@ It exceeds the largest Paxos promise and the largest log entry. A header with a 
 
 _DESCRIPTION = struct.Struct(">II")
 _CRC = struct.Struct(">I")
-HEADER_BYTES = _DESCRIPTION.size + _CRC.size
+_HEADER = struct.Struct(">III")
+HEADER_BYTES = _HEADER.size
+
+_MESSAGES = Frame.MESSAGES_FIELD_NUMBER
 
 
 class MalformedFrame(ValueError):
@@ -35,10 +40,36 @@ def encode(frame: Frame) -> bytes:
     return seal(frame.SerializeToString())
 
 
-def seal(body: bytes) -> bytes:
-    """Prepend the header to a serialized `wire.Frame`."""
-    assert len(body) <= FRAME_BYTES_MAX
-    return header(len(body), crc32(body)) + body
+def message_fields(messages: Iterable[bytes]) -> list[bytes]:
+    """Return the parts of a frame that has these replica messages."""
+    parts: list[bytes] = []
+    for message in messages:
+        parts += field_prefix(_MESSAGES, len(message)), message
+    return parts
+
+
+def fragment_field(lane: int, data: memoryview, *, is_last: bool) -> tuple[bytes | memoryview, ...]:
+    """Return the parts of a frame that has a fragment."""
+    head = Fragment(lane=lane, is_last=is_last).SerializeToString() + field_prefix(
+        Fragment.DATA_FIELD_NUMBER, len(data)
+    )
+    return field_prefix(Frame.FRAGMENT_FIELD_NUMBER, len(head) + len(data)), head, data
+
+
+@lru_cache(maxsize=16)
+def sequence_field(sequence: int) -> bytes:
+    """Return the part of a frame that has the log's sequence number."""
+    return Frame(sequence=sequence).SerializeToString()
+
+
+def seal(*parts: bytes | memoryview) -> bytes:
+    """Join the parts of a serialized `wire.Frame` and their header, with a single copy."""
+    checksum = 0
+    for part in parts:
+        checksum = crc32(part, checksum)
+    length = sum(map(len, parts))
+    assert length <= FRAME_BYTES_MAX
+    return b"".join((header(length, checksum), *parts))
 
 
 def header(length: int, checksum: int) -> bytes:
@@ -51,27 +82,40 @@ class FrameReader:
     """Reassembles frames from a byte stream that arrives in pieces of any size."""
 
     def __init__(self) -> None:
-        self._buffer = bytearray()
+        self._pieces: list[bytes] = []
+        """The start of an incomplete frame. The pieces are joined once, when the rest has arrived."""
+        self._missing_bytes = 0
 
     def feed(self, data: bytes) -> Iterator[Frame]:
         """Yield the frames that `data` completes. Raises MalformedFrame, after which the stream is unusable."""
-        self._buffer += data
-        while len(self._buffer) >= HEADER_BYTES:
-            length, checksum = _described(self._buffer)
-            end = HEADER_BYTES + length
-            if len(self._buffer) < end:
+        if self._pieces:
+            self._pieces.append(data)
+            self._missing_bytes -= len(data)
+            if self._missing_bytes > 0:
                 return
-            body = bytes(memoryview(self._buffer)[HEADER_BYTES:end])
-            del self._buffer[:end]
+            data = b"".join(self._pieces)
+            self._pieces.clear()
+
+        rest = memoryview(data)
+        while rest:
+            length, checksum = _described(rest) if len(rest) >= HEADER_BYTES else (0, 0)
+            end = HEADER_BYTES + length
+            if len(rest) < end:
+                self._pieces.append(bytes(rest))
+                self._missing_bytes = end - len(rest)
+                return
+
+            body = rest[HEADER_BYTES:end]
             if crc32(body) != checksum:
                 raise MalformedFrame("a frame's checksum does not match: check the network between the nodes")
             yield parse(body)
+            rest = rest[end:]
 
 
-def parse(body: bytes) -> Frame:
+def parse(body: bytes | memoryview) -> Frame:
     """Parse the body of a frame. Raises MalformedFrame."""
     try:
-        return Frame.FromString(body)
+        return Frame.FromString(body)  # type: ignore[arg-type]  # The stubs omit memoryview.
     except DecodeError as error:
         raise MalformedFrame("a frame's body is not a wire.Frame: check that the peer is an Ostraka node") from error
 
@@ -87,14 +131,13 @@ def other_protocol(data: bytes) -> str:
     return ""
 
 
-def _described(buffer: bytearray) -> tuple[int, int]:
+def _described(buffer: memoryview) -> tuple[int, int]:
     """Parse the header at the start of the buffer, and return the length and the checksum of the body."""
-    (checksum,) = _CRC.unpack_from(buffer, _DESCRIPTION.size)
-    if crc32(memoryview(buffer)[: _DESCRIPTION.size]) != checksum:
+    length, checksum, header_checksum = _HEADER.unpack_from(buffer)
+    if crc32(buffer[: _DESCRIPTION.size]) != header_checksum:
         raise MalformedFrame(
             "a frame header's checksum does not match: check that only Ostraka nodes connect to the replica port"
         )
-    length, checksum = _DESCRIPTION.unpack_from(buffer)
     if length > FRAME_BYTES_MAX:
         raise MalformedFrame(
             f"a frame claims {length} bytes, but the limit is {FRAME_BYTES_MAX}: check that the peer is an Ostraka node"

@@ -19,7 +19,15 @@ from typing import Protocol
 
 from ostraka.clock import Clock
 from ostraka_server.flow.fair_queue import FairQueue
-from ostraka_server.peers.frames import FRAME_BYTES_MAX, MalformedFrame, encode, parse, seal
+from ostraka_server.peers.frames import (
+    FRAME_BYTES_MAX,
+    MalformedFrame,
+    encode,
+    fragment_field,
+    parse,
+    seal,
+    sequence_field,
+)
 from ostraka_server.wire.replica_pb2 import Fragment, Frame
 
 SHARE_BYTES_MIN = 8 << 10
@@ -90,6 +98,8 @@ class SendQueue:
         self._sequence = sequence
         self._on_requests_sent = on_requests_sent
         self._lanes: dict[int, _Lane] = {}
+        self.lanes: Collection[int] = self._lanes.keys()
+        """The lanes in which data is waiting. The view is live."""
         self._turns = FairQueue[int]()
         """The next turn of each lane. A short turn, such as one small entry, precedes the full turns of busy lanes."""
         self._emptied_at: dict[int, float] = {}
@@ -98,11 +108,6 @@ class SendQueue:
     def backlog_bytes(self) -> int:
         """The bytes that wait for the link, here or on their way."""
         return self.queued_bytes + self.window.backlog_bytes
-
-    @property
-    def lanes(self) -> Collection[int]:
-        """The lanes in which data is waiting."""
-        return self._lanes.keys()
 
     def last_queued_at(self, lane: int) -> float:
         """Return the latest time at which data was waiting in a lane, or `-inf`."""
@@ -117,12 +122,11 @@ class SendQueue:
         if self.may_bypass(size):
             self.window.write(encode(frame))
         else:
-            self.add(lane, frame)
+            self.add(lane, frame.SerializeToString())
             self.flush()
 
-    def add(self, lane: int, frame: Frame) -> None:
-        """Queue a frame for the next `flush`."""
-        body = frame.SerializeToString()
+    def add(self, lane: int, body: bytes) -> None:
+        """Queue a serialized frame for the next `flush`."""
         queue = self._lanes.setdefault(lane, _Lane())
         queue.bodies.append(body)
         queue.size += len(body)
@@ -186,19 +190,18 @@ class SendQueue:
 
     def _next_frame(self, lane: int, queue: _Lane, room: int) -> bytes:
         body = queue.bodies[0]
-        frame = Frame(sequence=self._sequence())
+        sequence = sequence_field(self._sequence())
         if not queue.offset and (len(body) <= room or not self.may_fragment):
             self._release(queue, queue.bodies.popleft())
-            return seal(body + frame.SerializeToString())  # Protobuf merges concatenated messages.
+            return seal(body, sequence)
 
-        frame.fragment.lane = lane
-        frame.fragment.data = body[queue.offset : queue.offset + room]
+        data = memoryview(body)[queue.offset : queue.offset + room]
         queue.offset += room
-        if queue.offset >= len(body):
-            frame.fragment.is_last = True
+        is_last = queue.offset >= len(body)
+        if is_last:
             queue.offset = 0
             self._release(queue, queue.bodies.popleft())
-        return encode(frame)
+        return seal(*fragment_field(lane, data, is_last=is_last), sequence)
 
     def _release(self, queue: _Lane, body: bytes) -> None:
         queue.size -= len(body)
@@ -225,4 +228,4 @@ class Reassembler:
 
         del self._unfinished[fragment.lane]
         self._size -= len(body)
-        return parse(bytes(body))
+        return parse(memoryview(body))

@@ -42,6 +42,7 @@ from ostraka_server.values import NO_BALLOT, Entry
 from ostraka_server.wire.entry_pb2 import Entry as EntryPayload
 from ostraka_server.wire.entry_pb2 import Split
 from ostraka_server.wire.quota_pb2 import Metering
+from ostraka_server.wire_fields import field_prefix
 
 ENTRY_BYTES_MAX = 1 << 20
 """The command bytes in one entry. A larger command gets an entry of its own."""
@@ -68,6 +69,8 @@ BULK_LEASES_MAX = 16_384
 SUCCESSOR_TIMEOUTS = 2
 """The election timeouts for which a former leader waits for its slots (rule 6). The successor needs two heartbeats and
 three round trips to decide and announce them."""
+
+_COMMANDS_FIELD = EntryPayload.COMMANDS_FIELD_NUMBER
 
 _COMMAND_FRAME_BYTES = 6
 """The maximum overhead of one command in an entry."""
@@ -471,12 +474,15 @@ class Proposer:
             number=self._sequence,
             wall_ms=self._wall.unix_ms(),
             group_ms=group_ms,
-            commands=commands,
             split=split,
             marks_time=marks_time,
             metering=metering,
         )
-        payload = seal + entry.SerializeToString()
+        parts = [seal, entry.SerializeToString()]
+        for command in commands:
+            parts += field_prefix(_COMMANDS_FIELD, len(command)), command
+        payload = b"".join(parts)
+
         slot = self._replica.propose(payload, now)
         assert slot is not None, "the caller must check that the proposal window has room"
         self.writes.proposed(slot, payload, calls)
