@@ -140,9 +140,11 @@ class Thresholds(NamedTuple):
     """The size of the values after which one step of a conversion, a sweep or a scrub ends."""
     verified_bytes: int = 8 << 20
     """The size up to which a store is verified completely before it is used. A larger one is scrubbed afterwards."""
+    short_lived_bytes: int = 8 << 10
+    """Like `copied_bytes`, for a version that ends before its flush. A reference costs two more rows in this case."""
 
 
-SMALL_THRESHOLDS: Final = Thresholds(4, 8, 3, 16, 2048, 64 << 20)
+SMALL_THRESHOLDS: Final = Thresholds(4, 8, 3, 16, 2048, 64 << 20, 24)
 """Thresholds with which a store of a few keys does everything that a large one does."""
 
 

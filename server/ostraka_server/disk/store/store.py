@@ -465,8 +465,9 @@ class Store:
                     conversion.move_keys(connection, ledger, sorted(delta.changes), self._name)
                 self._end_conversion(ledger)
                 kv = read_state(connection, self._name)[1].kv
+                revision = 0 if state is None else state.revision
                 with self._scrub.following(connection, ledger, delta.changes) if self._scrub else nullcontext():
-                    ended = versions.write(connection, ledger, delta, self._factory.thresholds, self._name)
+                    ended = versions.write(connection, ledger, delta, revision, self._factory.thresholds, self._name)
             totals = Totals(
                 kv,
                 past.append(connection, ended.versions, before.past, self._name),

@@ -6,6 +6,8 @@ Any other is referenced, and the table `held` then keeps its row until compactio
 Rule 3: A referencing version has a negative version number. Its value is the row's id, size and value CRC.
 Rule 4: A flush assigns consecutive ids, so a part of the change log without a gap in its ids lacks no row. A gap can
 also be the result of a split, and only a scrub can distinguish that from damage.
+Rule 5: A large version that ends before its flush is stored as if it had been flushed in time. In `past`, SQLite would
+read the whole value for each comparison of keys.
 """
 
 from __future__ import annotations
@@ -13,13 +15,14 @@ from __future__ import annotations
 import sqlite3
 import struct
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing
 from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
 from zlib_ng.zlib_ng import crc32
 
+from ostraka._shared.batches import batches_by_size
 from ostraka_server.disk.store import key_index
 from ostraka_server.disk.store.blocks import REFERENCE
 from ostraka_server.disk.store.checksums import check_all, checked, sealed
@@ -53,6 +56,9 @@ LOG_BYTES_MAX = 256 << 10
 VERIFIED_IDS_MAX = 1024
 """The number of ids that one read examines if it verifies all their rows, including those that it does not return."""
 
+STATEMENT_BYTES_MAX: Final = 2 << 20
+"""The size of the values in one statement. SQLite copies all of them before it inserts the first."""
+
 _LEASE: Final = struct.Struct(">QI")
 
 
@@ -65,14 +71,53 @@ class Retired(NamedTuple):
     """The space that they keep in the table `version`."""
 
 
-def write(connection: sqlite3.Connection, ledger: Ledger, delta: Delta, thresholds: Thresholds, name: str) -> Retired:
-    """Write a delta's current rows, and return those that it has ended. Raises DamagedStore, sqlite3.Error."""
+def write(
+    connection: sqlite3.Connection,
+    ledger: Ledger,
+    delta: Delta,
+    stored_revision: int,
+    thresholds: Thresholds,
+    name: str,
+) -> Retired:
+    """Write the rows of a delta that follows `stored_revision`, and return those that it has ended.
+
+    Raises DamagedStore, sqlite3.Error.
+    """
     replaced = key_index.find(connection, ledger, sorted(delta.changes), name)
-    with_tail = sizes_with_tail(connection)
-    entries = []
+    short_lived = {
+        place: row_of(row[:END])
+        for place, row in enumerate(delta.past)
+        if stored_revision < row[MOD] < row[END] and row[1] is not STORED and len(row[1]) > thresholds.short_lived_bytes
+    }
 
     # The rows get their ids in revision order (rule 1).
-    for part in parts(sorted(filter(None, delta.changes.values()), key=itemgetter(MOD))):
+    rows = sorted([*short_lived.values(), *filter(None, delta.changes.values())], key=itemgetter(MOD))
+    entries = _append(connection, ledger, rows)
+
+    # Only current rows belong in the index. A restore can repeat a key and its revision, so those identify no row.
+    unindexed = {}
+    if short_lived:
+        entry_of = dict(zip(map(id, rows), entries, strict=True))
+        unindexed = {place: entry_of.pop(id(row)) for place, row in short_lived.items()}
+        entries = list(entry_of.values())
+
+    key_index.write(connection, ledger, sorted(entries, key=itemgetter(0)), replaced, thresholds)
+    return _retire(connection, ledger, delta, replaced, unindexed, thresholds, name)
+
+
+def _statements(rows: Sequence[Row]) -> Iterator[Sequence[Row]]:
+    for part in parts(rows):
+        if sum(map(len, map(itemgetter(1), part))) <= STATEMENT_BYTES_MAX:
+            yield part
+        else:
+            yield from batches_by_size(part, lambda row: len(row.value), STATEMENT_BYTES_MAX)
+
+
+def _append(connection: sqlite3.Connection, ledger: Ledger, rows: Sequence[Row]) -> list[tuple[Any, ...]]:
+    """Append rows to the table `version`, and return their entries for the key index."""
+    with_tail = sizes_with_tail(connection)
+    entries = []
+    for part in _statements(rows):
         cells = []
         tails = []
         for number, (row, cell) in enumerate(zip(part, sealed(part), strict=True), ledger.next_id):
@@ -90,9 +135,7 @@ def write(connection: sqlite3.Connection, ledger: Ledger, delta: Delta, threshol
         ledger.next_id += len(cells)
         ledger.versions += len(cells)
         ledger.version_sum += version_weights(cells)
-
-    key_index.write(connection, ledger, sorted(entries, key=itemgetter(0)), replaced, thresholds)
-    return _retire(connection, ledger, delta, replaced, thresholds, name)
+    return entries
 
 
 def _retire(
@@ -100,23 +143,34 @@ def _retire(
     ledger: Ledger,
     delta: Delta,
     replaced: dict[bytes, key_index.Entry],
+    short_lived: Mapping[int, tuple[Any, ...]],
     thresholds: Thresholds,
     name: str,
 ) -> Retired:
-    """Hold the `replaced` rows that the history will reference, and count the others as stale."""
+    """Hold the `replaced` rows that the history will reference, and count the others as stale.
+
+    `short_lived` has the entries of the versions of rule 5, by their index in `delta.past`.
+    """
     stored = list(delta.past)
     held = []
     span = ledger.log_span
+
+    def hold(place: int, number: int, size: int, value_crc: int) -> None:
+        key, _, created, modified, version, lease, ended = stored[place]
+        stored[place] = key, REFERENCE.pack(number, size, value_crc), created, modified, -version, lease, ended
+        held.append((number, ended, ROW_BYTES + len(key) + size))
+
     for place, row in enumerate(delta.past):
-        if (entry := replaced.get(row[0])) is None or entry[0] != row[MOD] or _has_other_value(entry, row):
+        if place in short_lived:
+            *_, value_crc, _, number, size = short_lived[place]
+            hold(place, number, size, value_crc)
+        elif (entry := replaced.get(row[0])) is None or entry[0] != row[MOD] or _has_other_value(entry, row):
             if row[1] is STORED:
                 raise DamagedStore(name, f"the row of the deleted key {row[0]!r:.80} is missing")
             if row[END] - row[MOD] > span:
                 span = row[END] - row[MOD]
         elif row[1] is STORED or entry.size > thresholds.copied_bytes:
-            reference = REFERENCE.pack(entry.id, entry.size, entry.value_crc)
-            stored[place] = row[0], reference, row[2], row[MOD], -row[4], row[5], row[END]
-            held.append((entry.id, row[END], ROW_BYTES + len(row[0]) + entry.size))
+            hold(place, entry.id, entry.size, entry.value_crc)
             del replaced[row[0]]
 
     # Only the rows that nothing references are left in `replaced`.
