@@ -288,10 +288,12 @@ class Registration:
         last_problem = ""
         while not (core.caller.is_closed or core.leasing.is_closed):
             try:
+                # After an outage, the repairs of all clients succeed together. Their watches are less urgent.
+                delay_s = core.ids.uniform(0, 2 * mean_max_s) if self._held.is_lost else 0.0
                 if self._needs_repair:
                     await core.caller.pause(core.clock.now() + backoff.pause_s(failures + 1, core.ids))
                     await self._repair()
-                await self._watch()
+                await self._watch(delay_s)
             except ClientClosed:
                 return
             except OstrakaError as error:
@@ -321,8 +323,8 @@ class Registration:
                 self._enter(_State.RESTORING)  # The lease alone does not show that the key exists.
                 raise
 
-    async def _watch(self) -> None:
-        """Wait until the lease or the key may need a repair."""
+    async def _watch(self, delay_s: float) -> None:
+        """Wait until the lease or the key may need a repair. The watch starts after `delay_s`, but misses nothing."""
         if self._needs_repair:
             return
 
@@ -332,6 +334,7 @@ class Registration:
         self._watching = interruptible()
         try:
             async with self._watching:
+                await core.caller.pause(core.clock.now() + delay_s)
                 async for event in watch:
                     if event.revision <= self._checked_revision:
                         continue

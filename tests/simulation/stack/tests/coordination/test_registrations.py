@@ -224,3 +224,20 @@ def test_clients_that_return_together_spread_a_few_requests_over_time():
         await asyncio.gather(*(each.close() for each in clients))
 
     run(scenario, size=1)
+
+
+@pytest.mark.deep
+def test_after_an_outage_the_keys_are_repaired_before_most_watches_start():
+    count = 50
+
+    async def scenario(cluster):
+        clients = [cluster.client() for _ in range(count)]
+        registrations = await asyncio.gather(*(registered(each, "a", f"s/{each.number}", 10) for each in clients))
+        await outage(cluster, 12)
+        with counting_requests(*clients) as requests:
+            await cluster.sleep(1)
+        assert requests["range"] < requests["txn"] / 2
+        await cluster.until(lambda: all(registrations), 10 / 3)  # The longest pause is one renewal interval.
+        await asyncio.gather(*(each.close() for each in clients))
+
+    run(scenario, size=1)
