@@ -113,8 +113,8 @@ class StatusResponse(_message.Message):
     feature_level: _builtins.int
     """The highest feature level that the node supports. 0 means level 4."""
     declines_shards: _builtins.bool
-    """True if automatic leader placement skips this node, because it is drained, its disk is full, or a leadership was
-    recently moved away from it manually.
+    """True if automatic leader placement skips this node, because it is drained, its disk is full or slow, or a
+    leadership was recently moved away from it manually.
     """
     trusts_any_name: _builtins.bool
     """True if the node uses TLS without the setting `tls.node_names`, so that any certificate of its CA counts as a node."""
@@ -1095,6 +1095,7 @@ class ShardPlacement(_message.Message):
     EPOCH_FIELD_NUMBER: _builtins.int
     LEADER_ELSEWHERE_FIELD_NUMBER: _builtins.int
     LEADER_PENDING_FIELD_NUMBER: _builtins.int
+    AVOIDED_LEADERS_FIELD_NUMBER: _builtins.int
     shard: _builtins.int
     """The shard, or 0 for the system group."""
     leader_node: _builtins.str
@@ -1118,6 +1119,12 @@ class ShardPlacement(_message.Message):
     def live_voters(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The voters that the responding node is in contact with."""
 
+    @_builtins.property
+    def avoided_leaders(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """One explanation for each voter that is avoided as the shard's leader, because it is slow or distant. Releases
+        before 0.7 send none.
+        """
+
     def __init__(
         self,
         *,
@@ -1131,10 +1138,11 @@ class ShardPlacement(_message.Message):
         epoch: _builtins.int = ...,
         leader_elsewhere: _builtins.str = ...,
         leader_pending: _builtins.bool = ...,
+        avoided_leaders: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocked", b"blocked", "bytes", b"bytes", "epoch", b"epoch", "leader_elsewhere", b"leader_elsewhere", "leader_node", b"leader_node", "leader_pending", b"leader_pending", "live_voters", b"live_voters", "shard", b"shard", "voters", b"voters", "wanted_voters", b"wanted_voters"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["avoided_leaders", b"avoided_leaders", "blocked", b"blocked", "bytes", b"bytes", "epoch", b"epoch", "leader_elsewhere", b"leader_elsewhere", "leader_node", b"leader_node", "leader_pending", b"leader_pending", "live_voters", b"live_voters", "shard", b"shard", "voters", b"voters", "wanted_voters", b"wanted_voters"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

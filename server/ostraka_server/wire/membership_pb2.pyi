@@ -211,6 +211,46 @@ class Notices(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class RoundTripUsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.int = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
+    class ManualTargetsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.int = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     REPLICAS_FIELD_NUMBER: _builtins.int
     DIRECTORY_VERSION_FIELD_NUMBER: _builtins.int
     FREE_BYTES_FIELD_NUMBER: _builtins.int
@@ -222,6 +262,10 @@ class Notices(_message.Message):
     MANUAL_TRANSFERS_FIELD_NUMBER: _builtins.int
     SPACE_FIELD_NUMBER: _builtins.int
     OBSERVATIONS_FIELD_NUMBER: _builtins.int
+    SYNC_US_FIELD_NUMBER: _builtins.int
+    HAS_SLOW_DISK_FIELD_NUMBER: _builtins.int
+    ROUND_TRIP_US_FIELD_NUMBER: _builtins.int
+    MANUAL_TARGETS_FIELD_NUMBER: _builtins.int
     directory_version: _builtins.int
     """The version of the node directory that the node uses."""
     free_bytes: _builtins.int
@@ -230,6 +274,13 @@ class Notices(_message.Message):
     """True if the node is too slow to lead, or was recently. Releases before 0.5 neither send nor read this hint."""
     is_stopping: _builtins.bool
     """True if the node is shutting down, and takes no leaderships. Releases before 0.6 neither send nor read this hint."""
+    sync_us: _builtins.int
+    """Releases before 0.7 neither send nor read the remaining hints.
+
+    The mean time of the recent syncs of the node's log, or 0 if it has not measured any yet.
+    """
+    has_slow_disk: _builtins.bool
+    """True if the cause of `is_slow` is the node's disk, and not a lack of CPU."""
     @_builtins.property
     def replicas(self) -> _containers.RepeatedCompositeFieldContainer[Global___Notice]: ...
     @_builtins.property
@@ -254,6 +305,14 @@ class Notices(_message.Message):
 
     @_builtins.property
     def observations(self) -> Global___Observations: ...
+    @_builtins.property
+    def round_trip_us(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
+        """The shortest recent round trip to each other node."""
+
+    @_builtins.property
+    def manual_targets(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
+        """The node that the operator chose for each shard of `manual_transfers`."""
+
     def __init__(
         self,
         *,
@@ -268,12 +327,18 @@ class Notices(_message.Message):
         manual_transfers: _abc.Iterable[_builtins.int] | None = ...,
         space: Global___SpaceReport | None = ...,
         observations: Global___Observations | None = ...,
+        sync_us: _builtins.int | None = ...,
+        has_slow_disk: _builtins.bool = ...,
+        round_trip_us: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
+        manual_targets: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["observations", b"observations", "space", b"space"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_sync_us", b"_sync_us", "observations", b"observations", "space", b"space", "sync_us", b"sync_us"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["directory_version", b"directory_version", "discards", b"discards", "free_bytes", b"free_bytes", "is_slow", b"is_slow", "is_stopping", b"is_stopping", "manual_transfers", b"manual_transfers", "moves", b"moves", "observations", b"observations", "planned_splits", b"planned_splits", "replicas", b"replicas", "space", b"space"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_sync_us", b"_sync_us", "directory_version", b"directory_version", "discards", b"discards", "free_bytes", b"free_bytes", "has_slow_disk", b"has_slow_disk", "is_slow", b"is_slow", "is_stopping", b"is_stopping", "manual_targets", b"manual_targets", "manual_transfers", b"manual_transfers", "moves", b"moves", "observations", b"observations", "planned_splits", b"planned_splits", "replicas", b"replicas", "round_trip_us", b"round_trip_us", "space", b"space", "sync_us", b"sync_us"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__sync_us: _TypeAlias = _typing.Literal["sync_us"]  # noqa: Y015
+    _WhichOneofArgType__sync_us: _TypeAlias = _typing.Literal["_sync_us", b"_sync_us"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__sync_us) -> _WhichOneofReturnType__sync_us | None: ...
 
 Global___Notices: _TypeAlias = Notices  # noqa: Y015
 
@@ -689,7 +754,7 @@ class Notice(_message.Message):
     held_revision: _builtins.int
     """Set by a leader that serves `Discard` requests: the oldest revision that a compaction hold may need, or 0 if none."""
     leader_waits_for: _builtins.str
-    """Set by a leader that delays its transfer to a preferred zone: the reason, in words for an operator."""
+    """Set by a leader that delays its transfer to a preferred zone or a nearer voter: the reason, in words for an operator."""
     @_builtins.property
     def voters(self) -> _containers.RepeatedCompositeFieldContainer[_entry_pb2.Voter]: ...
     @_builtins.property
