@@ -28,3 +28,15 @@ async def test_overdue_read_index_request_waits_for_the_sync(clock: VirtualClock
     await turns()
     assert rig.done.count("send ReadIndexRequest") == 2, "the request must be repeated after the sync"
     await rig.stop()
+
+
+@virtual_time
+async def test_the_time_of_a_large_sync_is_scaled_down(clock: VirtualClock) -> None:
+    rig = DriverRig(clock)
+    await rig.follow(b"")
+    rig.driver.take_sync_times()
+    with patch.object(rig.driver, "_flush_log", lambda: 0.2):
+        for slot, size in (2, 100), (3, 4 << 20):
+            await rig.hear(2, m.Accept(LEADER, (Entry(slot, LEADER, bytes(size)),), 0))
+    assert rig.driver.take_sync_times() == [0.2, 0.05]
+    await rig.stop()

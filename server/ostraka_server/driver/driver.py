@@ -43,6 +43,11 @@ LONG_DISK_WAIT_S = 0.05
 
 LONG_DISK_WAITS_MAX = 256
 
+ORDINARY_SYNC_BYTES = 1 << 20
+"""The time of a larger sync is scaled down to this size, so that a heavy load does not look like a slow disk."""
+
+SYNC_TIMES_MAX = 256
+
 UNBATCHED_GROUPS = 2
 """Heartbeats are batched only on a node with more groups than this. More groups require a split, and every release
 that supports splits also supports batched heartbeats."""
@@ -62,6 +67,7 @@ class Log(Protocol):
     def accept(self, group: int, slot: int, ballot: Ballot, payload: bytes) -> None: ...
     def decided(self, group: int, through: int) -> None: ...
     def flush(self) -> None: ...
+    def confirm(self) -> None: ...
     def read(self, group: int, first: int, through: int, max_bytes: int) -> Sequence[Entry]: ...
     def truncate(self, group: int, base: int) -> None: ...
 
@@ -109,6 +115,9 @@ class Driver:
         self.iteration_seconds = seconds()
         self.rejected_messages = 0
         self._long_disk_waits = deque[tuple[float, float]](maxlen=LONG_DISK_WAITS_MAX)
+        self._sync_times = deque[float](maxlen=SYNC_TIMES_MAX)
+        self._syncing_bytes = 0
+        self._wants_probe = False
         self.sync_seconds = seconds()
         self.sync_entries = quadrupling(1, 4096)
         self.sync_bytes = quadrupling(64, 16 << 20)
@@ -158,6 +167,18 @@ class Driver:
         now = self._clock.now()
         is_waiting = now - self.disk_busy_since >= LONG_DISK_WAIT_S
         return [*self._long_disk_waits, *[(self.disk_busy_since, now)] * is_waiting]
+
+    def take_sync_times(self) -> list[float]:
+        """Remove and return the seconds that the latest syncs took, each for at most `ORDINARY_SYNC_BYTES`."""
+        times = list(self._sync_times)
+        self._sync_times.clear()
+        return times
+
+    def probe_disk(self) -> None:
+        """Sync the log soon, only to measure the disk. Do nothing if the disk is already busy."""
+        if self.disk_busy_since == inf:
+            self._wants_probe = True
+            self._schedule.request_iteration()
 
     async def truncate_and_wait(self, group: int, base: int) -> None:
         """Remove a group's entries through `base` from the log, and return once the truncation is durable."""
@@ -220,6 +241,9 @@ class Driver:
         self._step_scans()
         if self._truncations:
             await self._truncate()
+        if self._wants_probe:
+            self._wants_probe = False
+            self._sync_times.append(await self._on_disk(self._probe_log))
         while self._log_jobs:
             work, done = self._log_jobs.pop(0)
             result = await self._on_disk(work)
@@ -246,6 +270,7 @@ class Driver:
         if must_sync:
             self.sync_entries.observe(entries)
             self.sync_bytes.observe(payload_bytes)
+            self._syncing_bytes = payload_bytes
         return must_sync
 
     async def _sync(self, steps: Steps) -> None:
@@ -262,7 +287,9 @@ class Driver:
                     group.apply_durable(ready)
             await self._wait_for_disk(syncing)
         finally:
-            self.sync_seconds.observe(await syncing)
+            sync_s = await syncing
+            self.sync_seconds.observe(sync_s)
+            self._sync_times.append(sync_s / max(1, self._syncing_bytes / ORDINARY_SYNC_BYTES))
 
     def _send(self, steps: Steps) -> None:
         """Send the messages that had to wait for the sync, and respond to fetches."""
@@ -322,6 +349,12 @@ class Driver:
         self._log.flush()
         return self._clock.now() - began
 
+    def _probe_log(self) -> float:
+        """Return the seconds that a minimal write and its sync take. This runs in the log's thread."""
+        began = self._clock.now()
+        self._log.confirm()
+        return self._clock.now() - began
+
     async def _on_disk(self, work: Callable[[], T]) -> T:
         working = self._start_on_disk(work)
         try:
@@ -336,7 +369,7 @@ class Driver:
         return working
 
     async def _wait_for_disk(self, working: asyncio.Future[T]) -> None:
-        """Keep heartbeats and range reads going until `working` is done, so that a slow disk deposes no leader."""
+        """Keep heartbeats and range reads going until `working` is done, so that a slow sync deposes no leader."""
         self.disk_busy_since = self._clock.now()
         schedule, silent_from = self._schedule, self.disk_busy_since + SLOW_DISK_S
         while not working.done():

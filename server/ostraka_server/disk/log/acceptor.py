@@ -192,6 +192,12 @@ class AcceptorLog:
             with self._fail_on_error("writing"):
                 self._append_all()
 
+    def confirm(self) -> None:
+        """Mark the last batch as durable. This takes one write and one sync, but no space. Raises LogFailed."""
+        self._check_not_failed()
+        with self._fail_on_error("writing"):
+            self._confirm_last()
+
     def read(self, group: int, first: int, through: int, max_bytes: int) -> list[Entry]:
         """Return the durable entries in [first, through], stopping at the first gap or damaged entry.
 
@@ -287,11 +293,14 @@ class AcceptorLog:
                 with self._fail_on_error("closing"):
                     if self.pending or self._has_decided:
                         self._append_all()
-                    self._segment.confirm(self._last, [1 - self._last.sequence % 2])
+                    self._confirm_last()
         finally:
             self._failure = self._failure or "the acceptor log is closed and can no longer be used"
             self._segment.file.close()
             self._reader.close()
+
+    def _confirm_last(self) -> None:
+        self._segment.confirm(self._last, [1 - self._last.sequence % 2])
 
     def _check_repair(self, group: int, slot: int, payload: bytes) -> None:
         faulty = self._reader.faulty_slot(group, slot)
