@@ -258,8 +258,9 @@ async def slow_leader(clock, script):
         await clock.sleep(seconds + script.fails())
 
     replicas = Mock(groups={}, lacks_space=lambda: False)
+    replicas.disk.speed.is_slow = False
     roster = Mock(directory=Mock(node=lambda _: None, in_state=lambda _: [], leader_zones=()))
-    board = Mock(manual_transfers={})
+    board = Mock(manual_transfers={}, current=list)
     balancer = LeaderBalancer(replicas, Mock(), roster, board, Mock(now=clock.now, sleep=sleep), 1.0, 30.0)
     with patch.object(balancer, "_stay_slow") as stays_slow, suppress(asyncio.CancelledError):
         await balancer.run()

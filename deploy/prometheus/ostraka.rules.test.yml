@@ -352,6 +352,7 @@ tests:
       - {series: 'ostraka_certificate_expiry_timestamp_seconds{job="ostraka", instance="n1"}', values: "86400x80"}
       - {series: 'ostraka_problem{job="ostraka", instance="n1", kind="disk_full"}', values: "0x9 1x70"}
       - {series: 'ostraka_problem{job="ostraka", instance="n1", kind="disk_hung"}', values: "0x9 1x70"}
+      - {series: 'ostraka_problem{job="ostraka", instance="n1", kind="disk_slow"}', values: "0x9 1x70"}
       - {series: 'ostraka_problem{job="ostraka", instance="n1", kind="limit_reached"}', values: "0x9 1x70"}
       - {series: 'ostraka_problem{job="ostraka", instance="n1", kind="clock_offset"}', values: "0x9 1x70"}
       - {series: 'ostraka_problem{job="ostraka", instance="n1", kind="majority_in_one_zone"}', values: "0x9 1x70"}
@@ -366,6 +367,7 @@ tests:
         exp_samples:
           - {labels: '{alertname="OstrakaDiskFull"}', value: 1}
           - {labels: '{alertname="OstrakaDiskHung"}', value: 1}
+          - {labels: '{alertname="OstrakaDiskSlow"}', value: 1}
           - {labels: '{alertname="OstrakaLimitReached"}', value: 1}
           - {labels: '{alertname="OstrakaClockOffset"}', value: 1}
           - {labels: '{alertname="OstrakaMajorityInOneZone"}', value: 1}

@@ -205,6 +205,16 @@ groups:
           description: "The node sends its clients to the other voters. Check its volume and the kernel log, or replace the node."
           runbook: "docs/runbook.md#ostrakadiskhung"
 
+      - alert: OstrakaDiskSlow
+        expr: ostraka_problem{kind="disk_slow"} == 1
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The disk of {{ $labels.instance }} is much slower than those of the other nodes"
+          description: "The node gives up its leaderships. Check whether its volume is throttled, shared or failing."
+          runbook: "docs/runbook.md#ostrakadiskslow"
+
       - alert: OstrakaDiskFilling
         expr: >-
           predict_linear(instance:ostraka_disk_free_bytes:max1h[6h], 24 * 3600) < ostraka_disk_reserve_bytes

@@ -65,16 +65,20 @@ class Admin:
 
     async def transfer_leader(self, request: pb.TransferLeaderRequest, timeout_s: float) -> pb.TransferLeaderResponse:
         """Make the requested node the leader of a shard, and return once it leads."""
-        if (number := self.group_to_transfer(request)) is None:
+        number = self.group_to_transfer(request)
+        node = self._roster.directory.occupants[request.node]
+        if number is None:  # The node leads already, but may be about to transfer the shard.
+            self._balancer.announce_manual_transfer(request.shard, node.id)
             return pb.TransferLeaderResponse()
-        group, node = self._local.groups[number], self._roster.directory.occupants[request.node]
+
+        group = self._local.groups[number]
         target = node.replica_in(group.id)
         active = self._roster.directory.in_state(State.ACTIVE)
         eligible = [each for each in active if each.replica_in(group.id) in group.voters and not each.is_drained]
         if node not in eligible:
             raise RequestFailed(errors.not_a_voter(request.node, request.shard, sorted(each.name for each in eligible)))
         is_balanced = group.id != SYSTEM_GROUP and not self._table.has_one_shard and target != group.replica.id
-        self._balancer.announce_manual_transfer(group.id)  # The target must know of it before it leads.
+        self._balancer.announce_manual_transfer(group.id, node.id)  # The target must know of it before it leads.
         failure = await transfer(group, target, self._clock, self._clock.now() + TIMEOUT_FRACTION * timeout_s)
         if failure not in (None, TransferFailure.UNCONFIRMED):
             self._balancer.withdraw_manual_transfer(group.id)

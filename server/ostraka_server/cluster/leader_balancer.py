@@ -1,4 +1,4 @@
-"""Moves shard leaders to the preferred zones, balances them, and takes them off a drained, full or slow node.
+"""Moves shard leaders to the best-ranked voters, balances them, and takes them off a drained, full or slow node.
 
 Each node decides only about the groups that it leads. DESIGN.md lists the rules.
 """
@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
+from collections.abc import Iterator
 from math import inf
 from typing import NamedTuple
 
@@ -15,11 +16,12 @@ from ostraka.transport import STATUS, Transport, TransportError
 from ostraka.v1.cluster_pb2 import StatusRequest
 from ostraka_server.gateway.routing import SYSTEM_GROUP
 from ostraka_server.hosting.replicas import Replicas
-from ostraka_server.logging_setup import fields
+from ostraka_server.levels import Level
+from ostraka_server.logging_setup import LogLimiter, fields
 from ostraka_server.membership.directory import NodeId, NodeRecord, State
-from ostraka_server.membership.notices import NoticeBoard
+from ostraka_server.membership.notices import ManualTransfer, NoticeBoard, Slowness
 from ostraka_server.membership.roster import Roster
-from ostraka_server.membership.successors import why_unfit
+from ostraka_server.membership.successors import Ranking, rank_as_leader
 from ostraka_server.paxos.leadership import Leadership
 from ostraka_server.placement import explanations
 from ostraka_server.shard.group import Group
@@ -27,7 +29,7 @@ from ostraka_server.shard.transfer import transfer
 
 CHECK_INTERVAL_S = 1.0
 """The time between two checks of the leader balance. Each check transfers at most one leadership, unless the
-node is drained or the leaderships go to a better zone."""
+node is drained or the leaderships go to a better location."""
 
 COOLDOWN_S = 60.0
 """A node transfers the same shard at most once in this time. It also declines shards for this long after an operator
@@ -38,6 +40,10 @@ DRAINED_S = 3600.0
 
 DECLINED_S = 10.0
 """The time before a node that has declined a shard's leadership, or has failed to take over, is offered another."""
+
+SETTLING_S = 5.0
+"""How long a leader must be distant before it transfers a shard. The first round trips of a link can be too long, and
+the notice of a manual transfer can be late."""
 
 LATE_CHECKS = 2
 """A node is too slow to lead if this many consecutive periodic checks start more than half an election timeout late."""
@@ -88,13 +94,19 @@ class LeaderBalancer:
         self._late_checks_tolerated = LATE_CHECKS
         self._slow_s = SLOW_S
         self._slow_until = -inf
+        self._slow_cause = Slowness.CPU
+        self._log_limiter = LogLimiter(clock)
+        self._settled_at: dict[int, float] = {}
+        """When each shard of which this node is a distant leader may be transferred."""
+        self._placed_here = set[int]()
+        """The shards that an operator has transferred to this node, and that no other node has led since."""
         self._transfers: dict[int, tuple[float, NodeId]] = {}
         """When and to which node each shard was last transferred."""
         self._led_since: dict[Group, float] = {}
         self._declines: dict[str, tuple[float, str]] = {}
         """When and why each node last failed to take over a leadership."""
         self._silent_at: dict[NodeId, float] = {}
-        """When each node in a better zone last failed to acknowledge heartbeats."""
+        """When each node in a better location last failed to acknowledge heartbeats."""
         self._warned_about = set[str]()
         self._drained_at = -inf
         self._is_fully_drained = False
@@ -105,7 +117,8 @@ class LeaderBalancer:
     def declines_shards(self) -> bool:
         """Whether other nodes must not transfer leadership to this node automatically."""
         until = self._drained_at + (DRAINED_S if self._is_fully_drained and not self._zones else COOLDOWN_S)
-        return self._must_leave or self._replicas.is_stopping or self._clock.now() < until
+        is_unable = self._must_leave or self._replicas.is_stopping or self._replicas.disk.speed.is_slow
+        return is_unable or self._clock.now() < until
 
     @property
     def _is_drained(self) -> bool:
@@ -120,14 +133,13 @@ class LeaderBalancer:
         """Record that an operator has transferred a shard's leadership away from this node."""
         self._drained_at, self._is_fully_drained = self._clock.now(), True
 
-    def announce_manual_transfer(self, group: int) -> None:
-        """Ask the next leader of a shard not to undo an operator's transfer for the sake of the preferred zones."""
-        if self._zones:
-            self._board.manual_transfers[group] = self._clock.now()
-            self._board.on_news()
+    def announce_manual_transfer(self, group: int, target: NodeId) -> None:
+        """Ask the next leader of a shard not to undo an operator's transfer for the sake of a better location."""
+        self._board.manual_transfers[group] = ManualTransfer(self._clock.now(), target)
+        self._board.on_news()
 
     def withdraw_manual_transfer(self, group: int) -> None:
-        """Make the preferred zones apply to a shard again."""
+        """Stop announcing a transfer that has failed or is no longer recent."""
         self._board.manual_transfers.pop(group, None)
 
     def _adopt_preference(self) -> None:
@@ -146,20 +158,19 @@ class LeaderBalancer:
         while True:
             due = self._clock.now() + CHECK_INTERVAL_S
             await self._clock.sleep(CHECK_INTERVAL_S)
+            self._track_manual_transfers(due)
             if (late_s := self._clock.now() - due) > self._election_timeout_s / 2:
                 self._handle_late_check(late_s)
                 continue
             self._late_checks, self._late_checks_tolerated = 0, LATE_CHECKS
-            self._board.is_slow = self._clock.now() < self._slow_until
+            if self._replicas.disk.speed.is_slow and self._handle_slow_disk():
+                continue
+
+            self._board.slowness = self._slow_cause if self._clock.now() < self._slow_until else None
             shards = [group for number, group in groups.items() if number != SYSTEM_GROUP]
             self._led_since = {group: self._led_since.get(group, due) for group in shards if group.leads}
             self._is_fully_drained = self._is_fully_drained and not self._led_since
-            for number, at in list(self._board.manual_transfers.items()):
-                if due >= at + COOLDOWN_S:
-                    self.withdraw_manual_transfer(number)
-
-            if self._zones:
-                await self._follow_preference()
+            await self._improve_locations()
 
             may_move = self._must_leave or not self._table.has_one_shard
             if self._is_drained:
@@ -167,46 +178,71 @@ class LeaderBalancer:
             elif may_move and (move := self._choose(groups[SYSTEM_GROUP])) is not None:
                 await self._offer(*move)
 
-    async def _follow_preference(self) -> None:
-        """Transfer each shard that can have a leader in a better zone, and publish why the others must wait."""
+    def _track_manual_transfers(self, now: float) -> None:
+        """Expire this node's announcements, and remember the shards that an operator has transferred to it."""
+        for number, announced in list(self._board.manual_transfers.items()):
+            if now >= announced.at + COOLDOWN_S:
+                self.withdraw_manual_transfer(number)
+
+        own = self._roster.own.id
+        for _, notices in self._board.current():
+            self._placed_here.update(number for number, target in notices.manual_targets.items() if target == own)
+        for number in list(self._placed_here):
+            group = self._replicas.groups.get(number)
+            if group is None or group.replica.leader not in (None, own):
+                self._placed_here.remove(number)
+
+    async def _improve_locations(self) -> None:
+        """Transfer each shard that can have a leader in a better location, and publish why the others must wait."""
         waits_for = {}
+        settled_at = self._settled_at
+        self._settled_at = {}
         for group in self._led_since:
             lead = group.replica.leadership
             if lead is None or not lead.serving:
                 continue
 
-            choice = self._choose_in_better_zone(group, lead)
-            if isinstance(choice, str):
-                waits_for[group.id] = choice
-            else:
+            ranking = self._ranking(group)
+            if ranking.ranks[self._roster.own.id].is_distant:
+                self._settled_at[group.id] = settled_at.get(group.id, self._clock.now() + SETTLING_S)
+
+            choice = self._choose_better_location(group, lead, ranking)
+            if not isinstance(choice, str):
                 await self._offer(group, choice.id)
+            elif choice:
+                waits_for[group.id] = choice
         self._board.leader_waits_for = waits_for
 
-    def _choose_in_better_zone(self, group: Group, lead: Leadership) -> NodeRecord | str:
+    def _choose_better_location(self, group: Group, lead: Leadership, ranking: Ranking) -> NodeRecord | str:
         """Return the node that should take over a shard now, or else the reason for a delay.
 
         The reason is empty if `placement/leaders.py` can explain the leader's location without it.
         """
         board = self._board
         directory = self._roster.directory
-        own_rank = self._rank(self._roster.own)
-        better = [node for node in directory.admitted if node.id in group.voters and self._rank(node) < own_rank]
+        ranks = ranking.ranks
+        own = ranks[self._roster.own.id]
+        better = [node for node in directory.admitted if node.id in ranks and ranks[node.id].location < own.location]
         for node in better:
             if not lead.reaches(node.id, self._clock.now()):  # Notices do not reveal an outage of a few seconds.
                 self._silent_at[node.id] = self._clock.now()
 
-        fit = [n for n in better if not why_unfit(n, board.of_node(n.id), board.of_replica(n.id, group.id))]
+        fit = [node for node in better if not ranks[node.id].is_unfit]
         if not fit or directory.paused:
             return ""
-        if any(group.id in notices.manual_transfers for _, notices in board.current()):
-            return "an operator transferred the leadership less than a minute ago"
 
-        ready = [node for node in fit if not self._why_not_yet(node, lead)]
+        delays = {}
+        for node in fit:
+            exemption = (
+                self._why_zone_waits(group) if ranks[node.id].zone < own.zone else self._why_distance_waits(group)
+            )
+            delays[node.id] = exemption or self._why_not_yet(node, lead, ranking)
+        ready = [node for node in fit if not delays[node.id]]
         if not ready:
-            return self._why_not_yet(min(fit, key=self._rank), lead)
+            return delays[min(delays, key=lambda node: ranks[node].location)]
 
         led = self._count_leaders()
-        target = min(ready, key=lambda node: (self._rank(node), led[node.name]))
+        target = min(ready, key=lambda node: (ranks[node.id], led[node.name]))
         if why := self._why_kept(group, lead, target.id):
             return why
 
@@ -214,14 +250,30 @@ class LeaderBalancer:
         notices = board.of_node(target.id)
         return target if notices is not None and notices.directory_version == directory.version else ""
 
-    def _why_not_yet(self, node: NodeRecord, lead: Leadership) -> str:
-        """Return why a fit voter in a better zone must wait for a shard's leadership, or ""."""
+    def _why_zone_waits(self, group: Group) -> str:
+        """Return why the preferred zones do not apply to a shard now, or ""."""
+        if any(group.id in notices.manual_transfers for _, notices in self._board.current()):
+            return "an operator transferred the leadership less than a minute ago"
+        return ""
+
+    def _why_distance_waits(self, group: Group) -> str:
+        """Return why this node keeps a shard of which it is a distant leader, or ""."""
+        if group.id in self._placed_here:
+            return "an operator transferred the leadership to it"
+        if group.machine.level < Level.NEAR_LEADERS:
+            return "the upgrade to 0.7 is not finished"
+        if self._clock.now() < self._settled_at[group.id]:
+            return "the round trips are being confirmed, which takes a few seconds"
+        return ""
+
+    def _why_not_yet(self, node: NodeRecord, lead: Leadership, ranking: Ranking) -> str:
+        """Return why a fit voter in a better location must wait for a shard's leadership, or ""."""
         now = self._clock.now()
         was_silent = now < self._silent_at.get(node.id, -inf) + self._stable_after_s
         if was_silent or node.id in self._board.observations.unstable:
             return explanations.unstable(node.name)
-        if self._is_slow(node.id):
-            return f"node {node.name} was recently too slow to lead: check whether it has enough CPU"
+        if why := ranking.why_avoided(node.id):
+            return why
         if lead.is_behind(node.id):
             return f"node {node.name} is catching up"
         if not lead.is_responsive(node.id, now):
@@ -233,7 +285,7 @@ class LeaderBalancer:
     def _why_kept(self, group: Group, lead: Leadership, preferred: NodeId | None = None) -> str:
         """Return why this node keeps a leadership for now unless it must transfer all of them, or "".
 
-        `preferred` is a target in a better zone. A recent transfer to another node does not delay it.
+        `preferred` is a target in a better location. A recent transfer to another node does not delay it.
         """
         now = self._clock.now()
 
@@ -254,8 +306,8 @@ class LeaderBalancer:
         at, why = self._declines.get(node.name, (-inf, ""))
         return why if self._clock.now() < at + DECLINED_S else ""
 
-    def _rank(self, node: NodeRecord) -> int:
-        return self._roster.directory.zone_rank(self._roster.contact(node).zone)
+    def _ranking(self, group: Group) -> Ranking:
+        return rank_as_leader(self._roster, self._board, group.id, group.replica.others)
 
     def _count_leaders(self) -> Counter[str | None]:
         return Counter(self._table.leader_of(shard.group) for shard in self._table.layout.shards)
@@ -273,6 +325,8 @@ class LeaderBalancer:
         decline = await self._reason_to_decline(node)
         if not group.leads or target not in group.successors() or zones != self._zones:  # These may have changed.
             return
+        if not self._must_leave and self._may_be_slow(target):
+            return
         if decline is None:
             now = self._clock.now()
             self._transfers[group.id] = now, target
@@ -289,6 +343,11 @@ class LeaderBalancer:
             )
         self._declines[node] = self._clock.now(), decline.why
 
+    def _may_be_slow(self, node: NodeId) -> bool:
+        """Return whether a node is slow, or has just started and has yet to measure its disk."""
+        notices = self._board.of_node(node)
+        return notices is not None and (notices.is_slow or (notices.HasField("sync_us") and not notices.sync_us))
+
     async def _reason_to_decline(self, node: str) -> _Decline | None:
         """Request the node's status, and return why it must not lead another shard now, or None."""
         address = self._roster.client_addresses[node]
@@ -298,17 +357,18 @@ class LeaderBalancer:
             return _Decline(f"the status request failed: {failed}")
         if status.declines_shards:
             return _Decline(
-                "it is drained or stopping, its disk is full, or an operator recently transferred a shard away from it"
+                "it is drained or stopping, its disk is full or slow, or an operator recently transferred a shard "
+                "away from it"
             )
         return None if status.ready or self._must_leave else _Decline("it is not ready", is_expected=True)
 
     def _handle_late_check(self, late_s: float) -> None:
         """Report that this node is slow. If it stays slow, yield its leaderships to the nodes that are not."""
         self._late_checks += 1
-        self._board.is_slow = True  # The others must know this before they decide, in case all nodes are slow.
+        self._board.slowness = Slowness.CPU  # The others must know this before they decide, in case all are slow.
         self._board.on_news()
         if self._late_checks >= LATE_CHECKS:
-            self._stay_slow()
+            self._stay_slow(Slowness.CPU)
 
         # The attempts back off, because a node of a release before 0.5 does not report that it is slow.
         if self._late_checks >= self._late_checks_tolerated and (yielded := self._yield_leaderships()):
@@ -316,26 +376,58 @@ class LeaderBalancer:
             what = "this node is too slow to lead and is giving up leadership: check whether it has enough CPU"
             log.warning(what, extra=fields(behind_ms=round(1000 * late_s), groups=yielded))
 
-    def _stay_slow(self) -> None:
+    def _handle_slow_disk(self) -> bool:
+        """Yield the leaderships that can do without this node's disk, and return whether there are any."""
+        self._stay_slow(Slowness.DISK)
+        yielded = self._yield_leaderships()
+        what = "this node is too slow to lead and is giving up leadership: check its disk"
+        if yielded and self._log_limiter.is_due(what):
+            log.warning(what, extra=fields(sync_ms=round(1000 * self._replicas.disk.speed.typical_s), groups=yielded))
+        return yielded > 0
+
+    def _stay_slow(self, cause: Slowness) -> None:
         """Take no leaderships for a while. This node will seem fast without its load, and the next leader slow."""
         now = self._clock.now()
         if now >= self._slow_until:
             is_relapse = now < self._slow_until + SLOW_MAX_S
             self._slow_s = min(2 * self._slow_s, SLOW_MAX_S) if is_relapse else SLOW_S
         self._slow_until = now + self._slow_s
+        self._slow_cause = cause
+        self._board.slowness = cause
 
     def _yield_leaderships(self) -> int:
         """Ask other nodes to take over the groups that this node leads, and return the number of those groups."""
-        faster = [node for node in self._roster.directory.in_state(State.ACTIVE) if not self._is_slow(node.id)]
         yielded = 0
         for number, group in self._replicas.groups.items():
-            if (leadership := group.replica.leadership) is not None:
-                candidates = {node.replica_in(number) for node in faster}.intersection(group.successors())
-                yielded += leadership.yield_leadership(candidates)
+            lead = group.replica.leadership
+            if lead is None:
+                continue
+
+            ranking = self._ranking(group)
+            ranks = {node.replica_in(number): ranking.ranks[node.id] for node in self._relievers(group, lead, ranking)}
+            best = [replica for replica, rank in ranks.items() if rank == min(ranks.values())]
+            yielded += lead.yield_leadership(ranks, best)
         return yielded
 
-    def _is_slow(self, node: int) -> bool:
-        return (notices := self._board.of_node(node)) is not None and notices.is_slow
+    def _relievers(self, group: Group, lead: Leadership, ranking: Ranking) -> Iterator[NodeRecord]:
+        """Yield the voters that would lead a group better than this slow node."""
+        disk = self._replicas.disk.speed
+        others = [each for node, each in ranking.voters.items() if node != self._roster.own.id]
+        reached = [each for each in others if lead.reaches(each.node.replica_in(group.id), self._clock.now())]
+        sound = {each.node.id for each in reached if each.notices is None or disk.is_slower_than(each.notices.sync_us)}
+        for each in others:
+            rank = ranking.ranks[each.node.id]
+            if each.notices is None:  # Releases before 0.3 send none.
+                is_able = each.node.state is State.ACTIVE
+                supporters = sound
+            else:
+                is_able = not rank.is_unfit and not rank.is_slow
+                supporters = sound.difference(each.notices.observations.unreachable)
+
+            # An election that needs a promise from a slow disk may never finish, and would not speed up any write.
+            needs_slow_disk = disk.is_slow and len(supporters) < group.replica.quorum
+            if is_able and not needs_slow_disk:
+                yield each.node
 
     def _has_diverged(self, node: int, group: int) -> bool:
         return (notice := self._board.of_replica(node, group)) is not None and notice.diverged
@@ -348,10 +440,6 @@ class LeaderBalancer:
             return None
 
         willing = [n for n in directory.in_state(State.ACTIVE) if not n.is_drained and not self._why_declined(n)]
-        if not must_leave:
-            own_rank = self._rank(self._roster.own)
-            willing = [node for node in willing if self._rank(node) == own_rank and not self._is_slow(node.id)]
-
         led = self._count_leaders()
         now = self._clock.now()
         own = sorted(self._led_since, key=self._led_since.__getitem__)
@@ -360,11 +448,18 @@ class LeaderBalancer:
             if lead is None or not lead.serving or (not must_leave and self._why_kept(group, lead)):
                 continue
 
-            sound = (node for node in willing if not self._has_diverged(node.id, group.id))
-            costs = {node.replica_in(group.id): (self._rank(node), led[node.name]) for node in sound}
+            ranks = self._ranking(group).ranks
+            targets = [node for node in willing if node.id in ranks and not self._has_diverged(node.id, group.id)]
+            if not must_leave:
+                less_busy = [node for node in targets if led[node.name] + 2 <= led[group.leader_node]]
+                targets = [node for node in less_busy if ranks[node.id].may_share_with(ranks[self._roster.own.id])]
+            if not targets:
+                continue
+
+            costs = {node.replica_in(group.id): (ranks[node.id], led[node.name]) for node in targets}
             eligible = [other for other in group.successors() if other in costs]
             responsive = [other for other in eligible if lead.is_responsive(other, now) and not lead.is_behind(other)]
             target = min(responsive, key=costs.__getitem__, default=None)
-            if target is not None and (must_leave or led[group.voters[target]] + 2 <= led[group.leader_node]):
+            if target is not None:
                 return group, target
         return None

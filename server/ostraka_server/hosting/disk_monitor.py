@@ -1,4 +1,4 @@
-"""Keeps a full or hung disk from harming more than it must. "Disk failures" in DESIGN.md has the rules."""
+"""Keeps a full, slow or hung disk from harming more than it must. "Disk failures" in DESIGN.md has the rules."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from ostraka_server.disk.log import AcceptorLog
 from ostraka_server.driver.driver import SLOW_DISK_S, Driver
 from ostraka_server.gateway.local import Shortage
 from ostraka_server.hosting.delete_space import delete_bytes
+from ostraka_server.hosting.disk_speed import DiskSpeed
 from ostraka_server.hosting.hosted_group import HostedGroup
 from ostraka_server.hosting.space_recovery import SpaceRecovery
 from ostraka_server.membership.notices import NoticeBoard
@@ -51,6 +52,7 @@ class DiskMonitor:
         self._board = board
         self._log_limit_s = SLOW_DISK_S + config.paxos.election_timeout_ms / 1000
         self.recovery = SpaceRecovery(config, hosted, reserve, log, clock, roster=roster, board=board)
+        self.speed = DiskSpeed()
         self._full_nodes: set[str] = set()
         self._nodes_with_space: set[str] = set()
         self.log_hangs = self.store_hangs = False
@@ -82,6 +84,7 @@ class DiskMonitor:
             checked_at = self._clock.now()
             await self._clock.sleep(CHECK_INTERVAL_S)
             self._check_progress(checked_at)
+            self._check_speed()
             self._check_space()
 
     def _check_progress(self, checked_at: float) -> None:
@@ -97,6 +100,15 @@ class DiskMonitor:
                 group.stall()
             else:
                 group.resume()
+
+    def _check_speed(self) -> None:
+        others = [notices for node, notices in self._board.current() if node != self._roster.own.id]
+        others_s = [each.sync_us / 1e6 if each.sync_us else None for each in others]
+        self.speed.check(self._driver.take_sync_times(), others_s, self._clock.now())
+
+        # A write to a full disk can fail, which would stop the node.
+        if self.speed.needs_probe and self._reserve.free_bytes >= self._reserve.floor_bytes:
+            self._driver.probe_disk()
 
     def _check_space(self) -> None:
         names = self._roster.names

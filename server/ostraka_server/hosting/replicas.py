@@ -43,7 +43,8 @@ from ostraka_server.levels import UnknownLevel
 from ostraka_server.logging_setup import fields
 from ostraka_server.machine import Caches, ChildShard
 from ostraka_server.membership.directory import NodeRecord
-from ostraka_server.membership.notices import NoticeBoard
+from ostraka_server.membership.distances import ShortestRoundTrips
+from ostraka_server.membership.notices import NoticeBoard, Slowness
 from ostraka_server.membership.roster import Roster
 from ostraka_server.membership.successors import rank_successors
 from ostraka_server.paxos.formation import Announcement, members_of
@@ -99,6 +100,7 @@ class Replicas:
         self._storage = storage
         self._clock = clock
         self._round_trip_to = round_trip_to
+        self._round_trips = ShortestRoundTrips(round_trip_to)
         self._log_runner = storage.runner("log")
         self._store_runner = TimedRunner(storage.runner("store"), clock)
         self.reserve = DiskReserve(
@@ -191,6 +193,7 @@ class Replicas:
         """Return the current state of all replicas on this node, to be sent to the other nodes."""
         revisions = {shard.group: shard.revision for shard in self.local.table.layout.shards}
         waits_for = self._mover.waits_for
+        slowness = Slowness.DISK if self.disk.speed.is_suspected else self._board.slowness
         notices = Notices(
             replicas=[
                 notice_of(hosted, revisions.get(number, 0), waits_for.get(number, ""), self._learners(hosted.group))
@@ -203,6 +206,11 @@ class Replicas:
             space=self.disk.recovery.copies.report(),
             is_stopping=self.is_stopping,
             manual_transfers=self._board.manual_transfers.keys(),
+            manual_targets={group: each.target for group, each in self._board.manual_transfers.items()},
+            is_slow=slowness is not None,
+            has_slow_disk=slowness is Slowness.DISK,
+            sync_us=self.disk.speed.published_us,
+            round_trip_us=self._round_trips.measure(self._roster.directory.occupants.values(), self._clock.now()),
         )
         if delays := self._board.leader_waits_for:
             for notice in notices.replicas:

@@ -7,6 +7,7 @@ on them. Each node sends the notices of all its replicas with every report (`sta
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from enum import Enum, auto
 from typing import NamedTuple
 
 from ostraka.clock import Clock
@@ -18,6 +19,20 @@ EXPIRY_S = 3.5
 
 FIRST_NOTICES_S = 2.0
 """How long after opening its groups a node may still lack the first notices of a running node."""
+
+
+class Slowness(Enum):
+    """Why a node is too slow to lead."""
+
+    CPU = auto()
+    DISK = auto()
+
+
+class ManualTransfer(NamedTuple):
+    """When an operator transferred the leadership of a shard, and to which node."""
+
+    at: float
+    target: NodeId
 
 
 class _Posted(NamedTuple):
@@ -36,12 +51,12 @@ class NoticeBoard:
         """The moves that this node requests with its own notices. Only the leader of the system group sets any."""
         self.observations = Observations()
         """What this node has observed about the other nodes, which it sends with its notices."""
-        self.is_slow = False
-        """Whether this node is too slow to lead, or was recently. It sends that with its notices."""
+        self.slowness: Slowness | None = None
+        """Why this node is too slow to lead, or was recently. It sends that with its notices."""
         self.leader_waits_for: Mapping[int, str] = {}
-        """Why this node has not transferred each shard to a fit voter in a better zone yet, for its notices."""
-        self.manual_transfers: dict[int, float] = {}
-        """When an operator recently transferred each shard away from this node. Its notices name those shards."""
+        """Why this node has not transferred each shard to a fit voter in a better location yet, for its notices."""
+        self.manual_transfers: dict[int, ManualTransfer] = {}
+        """The operators' recent transfers that this node has executed, by shard. Its notices name them."""
         self.on_news: Callable[[], object] = lambda: None
         """Call this when one of this node's notices or its `requested_moves` has changed, to send them promptly."""
         self._clock = clock

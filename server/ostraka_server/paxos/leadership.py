@@ -405,18 +405,18 @@ class Leadership:
         self.send_heartbeats(now, ready)
         return True
 
-    def yield_leadership(self, candidates: Collection[ReplicaId]) -> bool:
+    def yield_leadership(self, candidates: Collection[ReplicaId], best: Collection[ReplicaId] = ()) -> bool:
         """Ask one of `candidates` to start an election without pausing proposals. Return False if none is suitable.
 
-        This is for a leader that is too slow for a regular transfer. It picks the most advanced, and then the fastest,
-        of the followers that it has not tried yet. It keeps leading until that follower's ballot deposes it. The
-        message is sent with the driver's next iteration or with the next heartbeat.
+        This is for a leader that is too slow for a regular transfer. Of the followers that it has not tried yet, it
+        prefers those in `best`, then the most advanced, and then the fastest. It keeps leading until that follower's
+        ballot deposes it. The message is sent with the driver's next iteration or with the next heartbeat.
         """
         acks = {other: each for other, each in self._acks.items() if other in candidates and not self.is_behind(other)}
         if self._successors_tried >= acks.keys():
             self._successors_tried.clear()
 
-        ranked = [(ack.decided_through, ack.nonce, -at, other) for other, (ack, at) in acks.items()]
+        ranked = [(other in best, ack.decided_through, ack.nonce, -at, other) for other, (ack, at) in acks.items()]
         if untried := [each for each in ranked if each[-1] not in self._successors_tried]:
             self._successor = max(untried)[-1]
             self._successors_tried.add(self._successor)

@@ -1,11 +1,11 @@
-"""Compares the leaders of shards with the preferred zones. `cluster/leader_balancer.py` moves them."""
+"""Explains where the leaders of shards are. `cluster/leader_balancer.py` moves them."""
 
 from __future__ import annotations
 
 from typing import NamedTuple
 
 from ostraka_server.membership.directory import Directory, State
-from ostraka_server.membership.successors import why_unfit
+from ostraka_server.membership.successors import Candidate, Ranking, why_unfit
 from ostraka_server.placement.view import SYSTEM_GROUP, GroupView, View
 
 
@@ -32,6 +32,25 @@ def displacement(view: View, group: GroupView) -> Displacement:
         if obstacle not in causes:
             causes.append(obstacle)
     return Displacement("; ".join(causes))
+
+
+def avoided_leaders(view: View, group: GroupView) -> list[str]:
+    """Describe each voter of a shard that is too slow or too distant to lead."""
+    if group.number == SYSTEM_GROUP:
+        return []
+
+    nodes = sorted(view.records(group.voters), key=lambda node: node.name)
+    voters = [Candidate(node, node.contact.zone, view.live.get(node.id), group.replicas.get(node.id)) for node in nodes]
+    ranking = Ranking(view.directory, voters, group.leader)
+    reasons = []
+    for node, rank in ranking.ranks.items():
+        why = ranking.why_avoided(node)
+        if node == group.leader and rank.is_distant:
+            delay = view.suspension if view.directory.paused else group.newest.leader_waits_for
+            why += f"; it still leads, because {delay}" if delay else "; the leader is about to move"
+        if why:
+            reasons.append(why)
+    return reasons
 
 
 def obstacle_to_first_zone(view: View, group: GroupView) -> str:

@@ -12,7 +12,7 @@ from ostraka_server.cluster.survey import describe_moves
 from ostraka_server.membership.directory import NodeId, NodeRecord, State
 from ostraka_server.membership.roster import Applicant
 from ostraka_server.placement.explanations import LOST_NODES, NO_REPLICA, no_quorum
-from ostraka_server.placement.leaders import displacement
+from ostraka_server.placement.leaders import avoided_leaders, displacement
 from ostraka_server.placement.moves import PlannedMove, is_settled
 from ostraka_server.placement.planner import plan
 from ostraka_server.placement.view import SYSTEM_GROUP, GroupView, View, add_progress
@@ -113,6 +113,7 @@ def _describe_shards(view: View, moves: Sequence[PlannedMove], reachable: set[No
                 epoch=group.epoch,
                 leader_elsewhere=displaced.why,
                 leader_pending=displaced.is_pending,
+                avoided_leaders=avoided_leaders(view, group),
             )
         )
     names = set(view.names(reachable))

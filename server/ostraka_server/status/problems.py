@@ -64,6 +64,7 @@ class Kind(StrEnum):
 
     DISK_FULL = auto()
     DISK_HUNG = auto()
+    DISK_SLOW = auto()
     NOT_CATCHING_UP = auto()
     CLOCK_OFFSET = auto()
     MAJORITY_IN_ONE_ZONE = auto()
@@ -82,8 +83,9 @@ class Kind(StrEnum):
     SPLIT_THRESHOLD_LOW = auto()
 
     def problem(self, message: str, summary: str, instance: bytes | str = "") -> Finding:
-        """Build a problem of this kind. Only a full or hung disk makes the cluster degraded."""
-        return Finding(self, message, summary, instance, warning=self not in (Kind.DISK_FULL, Kind.DISK_HUNG))
+        """Build a problem of this kind. Only a full, hung or slow disk makes the cluster degraded."""
+        degrades = self in (Kind.DISK_FULL, Kind.DISK_HUNG, Kind.DISK_SLOW)
+        return Finding(self, message, summary, instance, warning=not degrades)
 
 
 OF_THE_CLUSTER = frozenset(
@@ -170,6 +172,13 @@ def of_disk(node: str, replicas: Replicas) -> Iterator[Finding]:
             f"The disk of {node} hangs: a write to {'its log' if disk.log_hangs else 'a store'} has not returned. "
             "Check its volume and the kernel log, or run `ostraka node replace` if the disk has failed.",
             f"the disk of {node} was hanging",
+        )
+    if disk.speed.is_slow:
+        yield Kind.DISK_SLOW.problem(
+            f"The disk of {node} is slow: a sync takes {1000 * disk.speed.typical_s:,.0f} ms, compared with "
+            f"{1000 * disk.speed.majority_s:,.1f} ms on a majority of the nodes. Check whether its volume is "
+            "throttled, shared or failing.",
+            f"the disk of {node} was slow",
         )
 
 

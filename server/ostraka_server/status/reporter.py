@@ -128,7 +128,6 @@ class Reporter:
         notices = self._notices()
         notices.moves.extend(self._board.requested_moves)
         notices.observations.CopyFrom(self._board.observations)
-        notices.is_slow = self._board.is_slow
         self._board.post(self._roster.own.id, notices)
         own = self._roster.own
         voting = (each for each in notices.replicas if each.has_store and _names(each.voters, own, each.group))

@@ -97,6 +97,12 @@ def test_only_the_given_settings_are_sent(command: Command, cluster: FakeCluster
     ]
 
 
+def test_slow_and_distant_voters_are_listed(command: Command, cluster: FakeCluster) -> None:
+    cluster.membership.report.shards[1].avoided_leaders.extend(["n2 is slow", "n3 is distant"])
+    lines = command("placement").out.decode().splitlines()
+    assert lines[-3:] == ["Avoided as leaders:", "  shard 1: n2 is slow", "  shard 1: n3 is distant"]
+
+
 def test_the_preferred_zones_are_set_explained_and_cleared(command: Command, cluster: FakeCluster) -> None:
     cluster.membership.entry("n1").zone = "east"
     outcome = command("placement", "--prefer-leaders", "east, west")

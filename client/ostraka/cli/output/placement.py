@@ -136,9 +136,18 @@ def sections(report: NodesResponse) -> Iterator[tuple[str, list[str]]]:
         + obstacles([move for move in report.moves if not move.running and not move.blocked]),
         "Blocked": [f"{groups_named(shards)}: {why}" for why, shards in _blocked(report).items()],
         "Leaders elsewhere": displaced_leaders(report.shards),
+        "Avoided as leaders": _avoided_leaders(report.shards),
         "No automatic moves": [report.suspended] if report.suspended else [],
     }
     yield from ((heading, lines) for heading, lines in found.items() if lines)
+
+
+def _avoided_leaders(shards: Sequence[ShardPlacement]) -> list[str]:
+    affected: dict[str, list[int]] = {}
+    for shard in shards:
+        for why in shard.avoided_leaders:
+            affected.setdefault(why, []).append(shard.shard)
+    return [f"{groups_named(numbers)}: {why}" for why, numbers in affected.items()]
 
 
 def _postponed_repairs(report: NodesResponse) -> Iterator[str]:

@@ -104,7 +104,7 @@ def _report(found: Survey, replicas: bool, links: bool) -> Report:
     drained = {node.node for node in found.report.nodes if node.drained}
     for node, _, response in found.nodes:
         if not isinstance(response, OstrakaError) and response.declines_shards and node not in drained:
-            yield Note(f"{node} takes no shards: its disk is full, or its shards were transferred manually")
+            yield Note(f"{node} takes no shards: its disk is full or slow, or its shards were transferred manually")
     if links:
         yield from _links_report(found)
 
