@@ -107,6 +107,7 @@ PARTS = (
     _simulation("access", "seeds", 200),
     _simulation("links", "seeds", 100),
     _simulation("regions", "seeds", 100),
+    _simulation("leaders", "seeds", 100),
     _simulation("functions", "seeds", 200),
     Part(
         "moments",

@@ -9,6 +9,7 @@ from tests.simulation.stack.injectors.withheld_plans import Withholding
 from tests.simulation.stack.tiers.access import AccessTier
 from tests.simulation.stack.tiers.contention import ContentionTier
 from tests.simulation.stack.tiers.functions import FunctionsTier
+from tests.simulation.stack.tiers.leaders import LeadersTier
 from tests.simulation.stack.tiers.links import LinksTier
 from tests.simulation.stack.tiers.load_balancing import SpreadTier
 from tests.simulation.stack.tiers.members import MembersTier
@@ -38,6 +39,7 @@ TIERS: dict[str, Tier[Any]] = {
         AccessTier(),
         LinksTier(),
         RegionsTier(),
+        LeadersTier(),
     )
 }
 

@@ -145,8 +145,8 @@ class Health:
     def _recovers_at(self, node: Host) -> float:
         """Return the time until which a running node is slow, has a full disk, or has a clock with a wrong rate."""
         process, now = node.process, self._cluster.now
-        if (slowness := max(node.disk.slowness.values(), default=1.0)) > 1.0:
-            return now + LONGEST_WORK * WORK_S * slowness
+        if (slowness := max(node.disk.slowness.values(), default=1.0)) > 1.0 or node.disk.sync_s:
+            return now + LONGEST_WORK * WORK_S * slowness + node.disk.sync_s
         if (hung_until := max(node.disk.hung_until.values(), default=0.0)) > now:
             return hung_until + CHECK_INTERVAL_S
         is_slow = process.busy_s > FULL_SPEED_S or process._busy_until > now + BACKLOG_S

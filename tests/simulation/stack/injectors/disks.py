@@ -56,6 +56,7 @@ class DiskInjectors:
         """End all I/O errors, slowness and lack of space. Damaged data stays damaged."""
         for host in (*self._scene.hosts, *self._scene.cluster.retired):
             host.disk.slowness.clear()
+            host.disk.sync_s = 0.0
             host.disk.seconds_per_byte = 0.0
             host.disk.hung_until.clear()
             host.disk.fill(PLENTY)

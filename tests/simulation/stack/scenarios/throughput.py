@@ -44,7 +44,7 @@ def measure(nodes: int, shards: int = SHARDS, seed: int = 1) -> Result:
         client = await sharded(cluster, keys[1:])
         await asyncio.gather(*(client.put(key, "") for key in keys))  # This opens the client's sessions.
         for host in cluster.nodes:
-            host.disk.transfer_s = _meter(host)
+            host.disk.transfer_s = meter(host)
         start = cluster.now + WARM_UP_S
         callers = (Random(f"{seed} caller {number}") for number in range(CALLERS_PER_NODE * nodes))
         counts = await asyncio.gather(*(_put(cluster, client, keys, random, start) for random in callers))
@@ -54,7 +54,7 @@ def measure(nodes: int, shards: int = SHARDS, seed: int = 1) -> Result:
     return results[0]
 
 
-def _meter(host: Host) -> Callable[[], float]:
+def meter(host: Host) -> Callable[[], float]:
     """Return a function that returns how long the disk needs for the entries that were logged since its last call."""
     logged = host.up.replicas.driver.sync_bytes
     charged = logged.total

@@ -49,6 +49,8 @@ class Disk:
         self.known_peers = self.checks = self.access = self.events = ""
         self.free_bytes = PLENTY
         self.slowness: dict[str, float] = {}
+        self.sync_s = 0.0
+        """The time that is added to each operation on the log, as on a throttled volume."""
         self.seconds_per_byte = 0.0
         """The time for copying or verifying one byte of a store. It lets a small shard stand for a large one."""
         self.hung_until: dict[str, float] = {}

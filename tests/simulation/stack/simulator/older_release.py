@@ -1,6 +1,7 @@
 """Makes a node behave like a release that supports only the first feature level.
 
 Such a release announces no levels, ignores those of its peers, and rejects entries and stores of a higher level.
+It neither sends nor reads the hints about disks and distances.
 """
 
 from __future__ import annotations
@@ -19,15 +20,17 @@ from ostraka_server.wire.replica_pb2 import Hello
 from tests.simulation.violation import Violation
 
 _FIELDS = ("feature_level", "cluster_level", "asked_level")
+_HINTS = ("sync_us", "has_slow_disk", "round_trip_us", "manual_targets")
 
 
 def silence(node: Node) -> None:
-    """Remove the feature levels from the handshakes of a node that has not started yet."""
+    """Remove the feature levels and the newer hints from the messages of a node that has not started yet."""
     handshake: Any = node.handshake
     handshake.levels.known[node.config.node] = Known(Level.FIRST, 0.0)
     handshake.hello = partial(_without_levels, handshake.hello)
     on_hello = handshake.on_hello
     handshake.on_hello = lambda hello: on_hello(_without_levels(partial(_copy, hello)))
+    node.board.listeners.append(_remove_hints)  # A node posts its own notices before it sends them.
 
 
 def forbid_higher_levels(node: str, groups: Mapping[int, Group]) -> None:
@@ -37,6 +40,11 @@ def forbid_higher_levels(node: str, groups: Mapping[int, Group]) -> None:
             raise _reached(node, group, group.machine.level)
         followed: Any = group
         followed.applier._apply = partial(_applied, followed.applier._apply, node, group)
+
+
+def _remove_hints(sender: int, notices: Any) -> None:
+    for field in _HINTS:
+        notices.ClearField(field)
 
 
 def _without_levels(made: Callable[[], Hello]) -> Hello:

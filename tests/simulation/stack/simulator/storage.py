@@ -23,6 +23,10 @@ from tests.simulation.trace import Trace
 
 T = TypeVar("T")
 
+TIMED_WORK = "Driver._flush_log", "Driver._probe_log"
+TIMED_FROM_S = 0.01
+"""This work returns its own duration, but runs in an instant. The runner supplies a duration from this length on."""
+
 WORK_S = 0.0005
 """The mean duration of blocking work on a disk that is not slowed down."""
 
@@ -212,11 +216,14 @@ class ProcessRunner:
         storage = self._storage
         done: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         duration = storage.random.expovariate(1 / WORK_S) * storage.disk.slowness.get(self._name, 1.0)
+        if self._name == "log":
+            duration += storage.disk.sync_s
         begin = max(storage.timeline.now, self._busy_until, storage.disk.hung_until.get(self._name, 0.0))
         if self._name == "loading":
             begin += storage.disk.scan_s * storage.random.uniform(1, 2)
         end = self._busy_until = begin + duration
-        storage.timeline.at(begin + duration * storage.random.random(), partial(self._work, work, done, end))
+        perform = partial(self._work, work, done, storage.timeline.now, end)
+        storage.timeline.at(begin + duration * storage.random.random(), perform)
         return await done
 
     def has_advanced(self) -> bool:
@@ -226,13 +233,13 @@ class ProcessRunner:
     def close(self) -> None:
         """Do nothing, because there is no thread to stop."""
 
-    def _work(self, work: Callable[[], T], done: asyncio.Future[T], end: float) -> None:
+    def _work(self, work: Callable[[], T], done: asyncio.Future[T], began: float, end: float) -> None:
         storage = self._storage
         if not storage.process.alive or storage.host.boundary(f"before {_name(work)}"):
             return
         storage.doing = _name(work)
         storage.charged_s = 0.0
-        notify: Callable[[], Any]
+        notify: partial[Any]
         try:
             if storage.disk.free_bytes <= 0 and self._name == "store":
                 raise DiskFull("database or disk is full")
@@ -249,6 +256,8 @@ class ProcessRunner:
         if self._name == "log":
             end += storage.disk.transfer_s()
         end += storage.charged_s
+        if notify.func is resolve and _name(work) in TIMED_WORK and end - began >= TIMED_FROM_S:
+            notify = partial(resolve, done, end - began)
         self._busy_until = max(self._busy_until, end)
         storage.timeline.at(end, partial(storage.process.happen, self._name, notify))
 

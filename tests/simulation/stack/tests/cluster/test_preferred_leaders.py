@@ -10,6 +10,7 @@ from ostraka.errors import ChangeIncomplete, InvalidRequest, NotUpgraded
 from ostraka_server.cluster import leader_balancer
 from ostraka_server.config import Placement
 from ostraka_server.gateway.routing import SYSTEM_GROUP
+from tests.simulation.stack.helpers.leaders import assert_no_election, leaders
 from tests.simulation.stack.helpers.placement import move, outsiders, sharded
 from tests.simulation.stack.scenarios import recovery
 from tests.simulation.stack.simulator.cluster import Cluster, run
@@ -27,14 +28,6 @@ def short_cooldown(monkeypatch):
     monkeypatch.setattr(leader_balancer, "COOLDOWN_S", COOLDOWN_S)
 
 
-def leaders(cluster):
-    return [cluster.leader_of(number) for number in cluster.group_numbers if number != SYSTEM_GROUP]
-
-
-def ballots(cluster):
-    return [max(group.replica.ballot for group in cluster.groups(number)) for number in cluster.group_numbers]
-
-
 async def prefer(client, *hosts):
     return await client.prefer_leaders([host.config.zone for host in hosts], wait_timeout=8.0)
 
@@ -45,12 +38,6 @@ async def led_by(cluster, host, within_s):
 
 async def reason(client):
     return (await client.nodes()).shards[1].leader_elsewhere
-
-
-async def assert_no_election(cluster, seconds):
-    before = ballots(cluster)
-    await cluster.sleep(seconds)
-    assert ballots(cluster) == before
 
 
 @pytest.mark.deep

@@ -1,0 +1,158 @@
+"""A disk that stays slower than the others costs its node the leadership, and no other slowness of disks does."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from ostraka._health.verdict import Health
+from ostraka.cli.survey import survey
+from ostraka_server.cluster import leader_balancer
+from ostraka_server.status.overview import Overview
+from tests.simulation.stack.helpers.leaders import assert_no_election, avoided, ballots, leaders
+from tests.simulation.stack.helpers.placement import sharded
+from tests.simulation.stack.scenarios import throughput
+from tests.simulation.stack.simulator.cluster import run
+
+pytestmark = pytest.mark.simulation
+
+
+async def write(cluster, client, seconds):
+    end = cluster.now + seconds
+    while cluster.now < end:
+        await client.put("a", "value")
+        await cluster.sleep(0.3)
+
+
+async def verdict(cluster):
+    return (await survey(cluster.client(), lambda: 2.0)).verdict()
+
+
+@pytest.mark.scaled
+@pytest.mark.parametrize(("sync_s", "size"), [(2.0, 3), (0.15, 3), (2.9, 3), (2.0, 5)])
+def test_the_leader_moves_in_time_keeps_its_locks_and_names_the_disk(sync_s, size, caplog):
+    async def scenario(cluster):
+        client = await sharded(cluster)
+        slow = cluster.must_lead
+        async with client.lock("nightly", 10):  # The end of the block raises if the lock was lost.
+            await write(cluster, client, 3.0)
+            slow.disk.sync_s = sync_s
+            writing = asyncio.ensure_future(write(cluster, client, 20.0))
+            await cluster.until(lambda: cluster.leader not in (None, slow), 15.0)
+            await writing
+
+        began = cluster.now
+        await client.put("a", "fast")
+        assert cluster.now - began < 0.1
+
+        named = f"The disk of {slow.name} is slow"
+        found = await verdict(cluster)
+        assert found.health is Health.DEGRADED and named in str(found)
+        host = cluster.must_lead
+        page = await host.process.start(Overview(host.up.node.status, host.up.node.rpcs, host.process.clock).document())
+        assert named in str(page["problems"])
+        assert str(await client.events()).count(named) == 1
+        assert f"the disk of node {slow.name} is slow" in await avoided(client)
+        slow.disk.sync_s = 0.0
+
+    run(scenario, size=size)
+    assert "check its disk" in caplog.text and "CPU" not in caplog.text
+
+
+@pytest.mark.deep
+@pytest.mark.parametrize("attraction", ["counts", "preference"])
+@pytest.mark.parametrize("restarts", [False, True])
+def test_leaders_return_only_after_the_recovery_even_without_traffic(attraction, restarts, monkeypatch):
+    monkeypatch.setattr(leader_balancer, "SLOW_S", 3.0)
+    monkeypatch.setattr(leader_balancer, "COOLDOWN_S", 3.0)
+
+    async def scenario(cluster):
+        client = await sharded(cluster, "bcd")
+        await cluster.sleep(5.0)
+        slow = cluster.must_lead
+        if attraction == "preference":
+            await client.prefer_leaders(slow.config.zone)
+        slow.disk.sync_s = 0.2
+        await client.put("a", "the only write")
+        await cluster.sleep(15.0)
+        assert slow not in leaders(cluster)
+        if restarts:
+            slow.kill()
+            slow.start()
+        await assert_no_election(cluster, 40.0)
+
+        slow.disk.sync_s = 0.0
+        await cluster.until(lambda: slow in leaders(cluster), 25.0)
+        assert (await verdict(cluster)).health is Health.HEALTHY
+        assert f"the disk of {slow.name} was slow" in str(await client.events())
+
+    run(scenario, zones=3)
+
+
+@pytest.mark.deep
+@pytest.mark.parametrize("case", ["all disks", "one sync", "a follower", "a node is down", "a link is down"])
+def test_the_leader_stays_if_another_one_would_not_help(case):
+    async def scenario(cluster):
+        client = await sharded(cluster)
+        leader = cluster.must_lead
+        one, other = cluster.followers
+        ballot = leader.up.group.replica.ballot
+        if case == "a node is down":
+            one.kill()
+        elif case == "a link is down":
+            cluster.wires.isolate([one.number], [other.number], 40.0)
+        await cluster.sleep(3.0)
+
+        for host in {"all disks": cluster.nodes, "a follower": [one]}.get(case, [leader]):
+            host.disk.sync_s = 2.0
+        await client.put("a", "slow")
+        if case == "one sync":
+            leader.disk.sync_s = 0.0
+        await write(cluster, client, 25.0)
+
+        for host in cluster.nodes:
+            host.disk.sync_s = 0.0
+        await cluster.sleep(5.0)
+        assert cluster.must_lead.up.group.replica.ballot == ballot
+        if case in ("all disks", "one sync"):
+            assert "is slow" not in str(await client.events())
+
+    run(scenario)
+
+
+@pytest.mark.deep
+def test_a_recovered_disk_completes_the_quorum_that_replaces_the_next_slow_leader():
+    async def scenario(cluster):
+        client = await sharded(cluster)
+        seen = []
+        for _ in range(3):
+            seen.append(cluster.must_lead)
+            seen[-1].disk.sync_s = 0.3
+            await write(cluster, client, 15.0)
+            seen[-1].disk.sync_s = 0.0
+        assert len(set(seen)) == 3
+        assert cluster.leader is seen[-1], "slowness that follows the leader must not keep circling"
+
+    run(scenario)
+
+
+@pytest.mark.deep
+def test_a_load_that_saturates_all_disks_moves_no_leader(monkeypatch):
+    monkeypatch.setattr(throughput, "DISK_BYTES_PER_S", 100_000)
+
+    async def scenario(cluster):
+        client = await sharded(cluster)
+        before = ballots(cluster)
+        for host in cluster.nodes:
+            host.disk.transfer_s = throughput.meter(host)
+
+        async def saturate(key):
+            for _ in range(30):
+                await client.put(key, bytes(10_000))
+
+        await asyncio.gather(*map(saturate, "abcdefgh"))
+        assert cluster.must_lead.up.replicas.disk.speed.typical_s > 0.1
+        assert ballots(cluster) == before
+
+    run(scenario)
