@@ -211,7 +211,7 @@ groups:
           severity: warning
         annotations:
           summary: "The disk of {{ $labels.instance }} is much slower than those of the other nodes"
-          description: "The node gives up its leaderships. Check whether its volume is throttled, shared or failing."
+          description: "The node transfers its leaderships. Check whether its volume is throttled, shared or failing."
           runbook: "docs/runbook.md#ostrakadiskslow"
 
       - alert: OstrakaDiskFilling

@@ -15,7 +15,7 @@ from ostraka_server.wire.membership_pb2 import Notice, Notices
 
 
 class Candidate(NamedTuple):
-    """What is known about one voter of a group."""
+    """One voter of a group, with its latest notices."""
 
     node: NodeRecord
     zone: str
