@@ -106,9 +106,15 @@ class DiskMonitor:
         others_s = [each.sync_us / 1e6 if each.sync_us else None for each in others]
         self.speed.check(self._driver.take_sync_times(), others_s, self._clock.now())
 
-        # A write to a full disk can fail, which would stop the node.
-        if self.speed.needs_probe and self._reserve.free_bytes >= self._reserve.floor_bytes:
+        if self.speed.needs_probe and self._may_probe():
             self._driver.probe_disk()
+
+    def _may_probe(self) -> bool:
+        # A write to a full disk can fail, which would stop the node.
+        has_space = self._reserve.free_bytes >= self._reserve.floor_bytes
+
+        # An election measures the disk anyway, and must not wait for a probe.
+        return has_space and any(group.replica.leader is not None for group in self._driver.groups.values())
 
     def _check_space(self) -> None:
         names = self._roster.names
