@@ -64,7 +64,7 @@ def test_every_message_survives_a_round_trip(kind: type) -> None:
 def test_every_body_on_the_wire_has_a_message() -> None:
     bodies = {field.name for field in wire.Message.DESCRIPTOR.oneofs_by_name["body"].fields}
     assert bodies == codec._DECODERS.keys() | {"beats", "errand", "errand_done"}  # See `peers/legacy.py`.
-    assert set(KINDS) == codec._ENCODERS.keys()
+    assert set(KINDS) == codec._ENCODERS.keys() | {m.Accept}
 
 
 @pytest.mark.parametrize("kind", [m.Heartbeat, m.HeartbeatAck])

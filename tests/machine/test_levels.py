@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
+import struct
+from functools import partial
+from hashlib import blake2b
+
 import pytest
+from xxhash import xxh3_128
 
 from ostraka_server.levels import HIGHEST, Level
 from ostraka_server.machine import Machine, UnknownEntry
@@ -71,3 +76,11 @@ def test_the_level_is_in_the_state_that_is_flushed(level: int) -> None:
     flush(machine, base)
     assert base.state == MachineState(1, 1, machine.digest, level)
     assert Machine(base, base.state).level == level
+
+
+@pytest.mark.parametrize(("level", "hash_of"), [(13, partial(blake2b, digest_size=16)), (14, xxh3_128)])
+def test_the_level_before_an_entry_selects_the_hash_of_the_digest(level, hash_of) -> None:
+    raising = entry(level=level)
+    first = blake2b(after().digest + struct.pack("<QcI", 1, b"L", level), digest_size=16).digest()
+    assert after(raising).digest == first
+    assert after(raising, b"").digest == hash_of(first + struct.pack("<Q", 2)).digest()
