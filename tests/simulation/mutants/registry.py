@@ -41,7 +41,7 @@ from tests.simulation.stack.scenarios import deletions
 from tests.simulation.stack.scenarios.lost_commits import leave_coordinators_in_doubt, lose_responses_to_commits
 from tests.simulation.stack.scenarios.missed_split import crash_after_the_parents_snapshot
 from tests.simulation.stack.scenarios.moving_token import evade_a_function
-from tests.simulation.stack.scenarios.overlapping_reads import read_after_each_write
+from tests.simulation.stack.scenarios.overlapping_reads import read_after_each_write, replace_the_leader_between_rounds
 from tests.simulation.stack.scenarios.resent_increments import resend_increments
 from tests.simulation.stack.scenarios.slow_child import seal_before_the_copy
 from tests.simulation.stack.scenarios.unsynced_snapshot import power_loss_after_a_snapshot
@@ -236,7 +236,9 @@ MUTANTS: dict[str, Mutant] = {
     "reads wait forever": _around(None, "C12 P14", {Fault.PARTITION}, bookkeeping.reads_wait_forever),
     "unknown without retry": _around(None, "C12", {Fault.CRASH, Fault.PARTITION}, bookkeeping.unknown_without_retry),
     "reads without read index": _around(None, "P10", {Fault.PARTITION, Fault.PAUSE}, node.reads_without_read_index),
-    "ack confirms later rounds": _mutant(None, "P10", {Fault.PAUSE, Fault.TRANSFER}, serving.ack_confirms_later_rounds),
+    "ack confirms later rounds": Mutant(
+        frozenset({"P10"}), serving.ack_confirms_later_rounds, tier="regions", script=replace_the_leader_between_rounds
+    ),
     "rounds outlive their ballot": _mutant(None, "P10", {Fault.PAUSE, Fault.TRANSFER}, serving.rounds_outlive_ballot),
     "response confirms later requests": Mutant(
         frozenset({"P10"}), serving.response_confirms_later_requests, tier="regions", script=read_after_each_write

@@ -1,9 +1,11 @@
-"""A distant follower has several requests for a read index in flight whenever a write is acknowledged."""
+"""Reads whose requests for a read index overlap, with a write that is acknowledged between them."""
 
 from __future__ import annotations
 
 import asyncio
 
+from ostraka_server.gateway.routing import FIRST_GROUP
+from ostraka_server.paxos.messages import TakeOver
 from tests.simulation.stack.simulator.cluster import Cluster, run
 from tests.simulation.stack.simulator.sites import Distance
 from tests.simulation.violation import Violation
@@ -31,3 +33,33 @@ def read_after_each_write(seed: int) -> None:
             await earlier
 
     run(scenario, seed=seed, distance=Distance(0.12), zones=3)
+
+
+def replace_the_leader_between_rounds(seed: int) -> None:
+    """Raise `Violation` if the delayed acknowledgement of a round lets a replaced leader serve a later read."""
+
+    async def scenario(cluster: Cluster) -> None:
+        leader = cluster.must_lead
+        successor = cluster.followers[0]
+        reader = cluster.client_through(leader, near=leader)
+        writer = cluster.client_through(successor, near=successor)
+        await writer.put("key", "old")
+        await reader.get("key")
+        await cluster.sleep(2)  # The nodes measure their round trips.
+
+        # The followers acknowledge the first round, but the leader receives nothing from them for a while.
+        cluster.wires.lines.clog([(each.number, leader.number) for each in cluster.followers], cluster.now + 0.35)
+        earlier = asyncio.ensure_future(reader.get("key"))
+        await cluster.sleep(0.08)
+
+        group = successor.up.replicas.groups[FIRST_GROUP]
+        group.receive(group.replica.leader, TakeOver(group.replica.ballot))
+        successor.process.happen("take over", lambda: successor.up.replicas.driver.wake(group))
+        await cluster.until(lambda: group.replica.serving, 0.2)
+        await writer.put("key", "new")
+
+        if (await reader.get("key")).value != b"new":
+            raise Violation("P10", "a replaced leader has served a get that began after its successor's write")
+        await earlier
+
+    run(scenario, seed=seed, distance=Distance(0.02), zones=3)
