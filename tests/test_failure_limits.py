@@ -350,7 +350,7 @@ WITHOUT_ROW = {
     """,
     "It is not the time of a failure.": """
         compaction._leads_since compaction._time_unknown_since connection._idle_since driver.disk_busy_since
-        runner.stuck_since
+        policies.distant_since runner.stuck_since
     """,
     "It needs a cluster, and has a test below.": "worker.ACK_RETRIES_MAX worker.STUCK_HANDLERS_MAX",
 }

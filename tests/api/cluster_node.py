@@ -110,7 +110,7 @@ class ClusterNode:
         balancer: Any = Fake(
             declines_shards=False,
             drain=lambda: None,
-            announce_manual_transfer=lambda group: None,
+            announce_manual_transfer=lambda group, node: None,
             withdraw_manual_transfer=lambda group: None,
         )
         unused: Any = None

@@ -80,7 +80,8 @@ def test_the_level_is_in_the_state_that_is_flushed(level: int) -> None:
 
 @pytest.mark.parametrize(("level", "hash_of"), [(13, partial(blake2b, digest_size=16)), (14, xxh3_128)])
 def test_the_level_before_an_entry_selects_the_hash_of_the_digest(level, hash_of) -> None:
+    before = after(RAISE).digest
     raising = entry(level=level)
-    first = blake2b(after().digest + struct.pack("<QcI", 1, b"L", level), digest_size=16).digest()
-    assert after(raising).digest == first
-    assert after(raising, b"").digest == hash_of(first + struct.pack("<Q", 2)).digest()
+    raised = blake2b(before + struct.pack("<QcI", 2, b"L", level), digest_size=16).digest()
+    assert after(RAISE, raising).digest == raised
+    assert after(RAISE, raising, b"").digest == hash_of(raised + struct.pack("<Q", 3)).digest()

@@ -199,7 +199,8 @@ class Batcher:
         """Wait until every batch has ended. Close the caller first, which ends them."""
         gets = self._gets, self._leader_gets, self._unconfirmed_gets
         writes = *self._writes.values(), self._renewals
-        for queue in (self._puts, *gets, *writes, self._txns, self._cross_shard_txns):
+        queues: list[_Queue[Any, Any]] = [self._puts, *gets, *writes, self._txns, self._cross_shard_txns]
+        for queue in queues:
             await queue.close()
 
     async def _put_alone(self, key: bytes, value: bytes, timeout: float) -> PutResult:

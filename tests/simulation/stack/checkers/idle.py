@@ -82,7 +82,7 @@ KEPT: Mapping[str, Set[str]] = {
     "coordination.scatter.CallTasks": set(),
     "peers.send_queue.Reassembler": set(),
     # in clients, and between nodes
-    "_calls.batcher.Batcher": set(),
+    "_calls.batcher.Batcher": {"_writes"},  # It has the queues, which the next row covers.
     "_calls.batcher._Queue": {"_lane_top"},
     "_calls.writer.Sessions": {"_current", "_registrations", "_closed"},
     "_calls.writer.Writer": set(),

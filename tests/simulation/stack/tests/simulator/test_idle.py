@@ -40,6 +40,7 @@ NOT_IN_TABLES = {
         "gateway.feeds.inbox.Inbox._size_bytes",
         "gateway.pacing._Backlog.operations",
         "gateway.pacing._Backlog.size",
+        "peers.frames.FrameReader._missing_bytes",
         "peers.send_queue._Lane.size",
         "shard.reservations.queues._Queue.readers",
         "shard.reservations.queues._Queue.writers",
