@@ -467,21 +467,25 @@ class Proposer:
         metering: Metering | None = None,
     ) -> int:
         self._sequence += 1
-        entry = EntryPayload(
+        head = EntryPayload(
             format=level or self._applier.machine.level,
             proposer=self._replica.id,
             round=self._replica.ballot.round,
             number=self._sequence,
+        )
+        tail = EntryPayload(
             wall_ms=self._wall.unix_ms(),
             group_ms=group_ms,
             split=split,
             marks_time=marks_time,
             metering=metering,
         )
-        parts = [seal, entry.SerializeToString()]
+
+        # The commands are copied only once, and keep their place among the fields.
+        parts = [seal, head.SerializeToString()]
         for command in commands:
             parts += field_prefix(_COMMANDS_FIELD, len(command)), command
-        payload = b"".join(parts)
+        payload = b"".join((*parts, tail.SerializeToString()))
 
         slot = self._replica.propose(payload, now)
         assert slot is not None, "the caller must check that the proposal window has room"
