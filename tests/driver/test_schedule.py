@@ -46,7 +46,7 @@ async def test_a_deadline_that_is_set_during_the_sleep_ends_it(clock):
     schedule, group = Schedule(clock), new_group()
     sleeping = asyncio.create_task(schedule.sleep(inf))
     await turns()
-    schedule.set_timer_for(group)
+    schedule.set_timer_for(group, group.deadline)
     await sleeping
     assert schedule.start_iteration(clock.now()) == [group] and clock.now() == group.deadline
 

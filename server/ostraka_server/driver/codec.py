@@ -127,7 +127,11 @@ def _ballot(ballot: Ballot) -> wire.Ballot:
 
 
 def _read_ballot(ballot: wire.Ballot) -> Ballot:
-    return Ballot(ballot.epoch, ballot.round, ballot.replica)
+    return _shared_ballot(ballot.epoch, ballot.round, ballot.replica)
+
+
+_shared_ballot = lru_cache(maxsize=4096)(Ballot)
+"""Ballots rarely change, and finding one is cheaper than constructing it."""
 
 
 def _slots(entries: Iterable[Entry]) -> list[wire.Slot]:

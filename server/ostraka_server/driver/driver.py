@@ -202,7 +202,7 @@ class Driver:
         """
         self._post_to(group, to, message)
         if isinstance(message, ReadIndexRequest):
-            self._schedule.set_timer_for(group)  # The request has a timeout.
+            self._schedule.set_timer_for(group, group.read_index.timeout_at)
         if self._outbox.batches_heartbeats and isinstance(message, ReadIndexMessage):
             self._outbox.send_soon()
         else:

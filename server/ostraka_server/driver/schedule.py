@@ -71,10 +71,11 @@ class Schedule:
         """Read the group's consensus deadline again."""
         self._consensus_deadlines[group] = group.replica.deadline
 
-    def set_timer_for(self, group: Group) -> None:
-        """Read a group's deadlines again and set the driver's timer, which may be sleeping past the new deadline."""
-        self.update(group)
-        self._set_timer(self._deadlines[group])
+    def set_timer_for(self, group: Group, deadline: float) -> None:
+        """Give a group another deadline, and set the driver's timer, which may be sleeping past it."""
+        if deadline < self._deadlines.get(group, inf):
+            self._deadlines[group] = deadline
+        self._set_timer(deadline)
 
     def due_and_idle(self, now: float) -> list[Group]:
         """Return the groups that have reached their deadline but have no input."""

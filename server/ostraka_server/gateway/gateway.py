@@ -323,7 +323,7 @@ class Gateway:
         rejection = self.rejection
         if rejection is None:
             limit = self._admission.check_node(first_bytes)
-            if limit is None and self._floods(caller):
+            if limit is None and self._pacer.full_backlogs and self._floods(caller):
                 limit = "share of calls_in_flight_max or calls_in_flight_bytes_max for this connection"
             if limit is None or any(map(contains_urgent, commands)):
                 return None
@@ -338,7 +338,7 @@ class Gateway:
 
     def _floods(self, caller: Caller) -> bool:
         """Return whether a caller's commands are not worth decoding, because its backlog is full."""
-        if not (self._pacer.full_backlogs and caller.peer in self._pacer.full_backlogs):
+        if caller.peer not in self._pacer.full_backlogs:
             return False
         return self._table.has_one_shard or self._admission.is_flooded(self._clock.now())
 
@@ -376,7 +376,7 @@ class Gateway:
         shard = target if isinstance(target, int) and not call.is_cross_shard else SEVERAL_SHARDS
         counter: CallCounter
         priority = call.spec.priority(call.request)
-        if Priority.URGENT in priority:
+        if priority is not Priority.NORMAL and Priority.URGENT in priority:
             urgent = self._renewals if priority is Priority.RENEWAL else self._urgent
             counter = urgent
             limit = urgent.check(size_bytes)
@@ -490,7 +490,8 @@ class Gateway:
 
     @property
     def _table(self) -> RoutingTable:
-        return self._backend.shards.table
+        assert self.backend is not None, "no call is accepted before `open`"
+        return self.backend.shards.table
 
     def _locate(self, call: Call) -> Target:
         layout, spec = self._table.layout, call.spec

@@ -32,7 +32,7 @@ from ostraka_server.shard.budgets import ApplyBudget, MemoryBudget
 from ostraka_server.shard.checkpoint.holds import Holds
 from ostraka_server.shard.proposals import Proposer
 from ostraka_server.shard.reads.local_reads import LocalReads
-from ostraka_server.shard.reads.read_index import ReadIndex, ReadIndexMessage
+from ostraka_server.shard.reads.read_index import ReadIndex, ReadIndexMessage, ReadIndexResponse
 from ostraka_server.shard.request_sample import RequestSample
 from ostraka_server.shard.reservations.memory import ReservedMemory
 from ostraka_server.shard.reservations.reservations import Reservations
@@ -387,9 +387,13 @@ class Group:
         """Handle a ReadIndex request or response. Usually this needs no iteration of the driver."""
         reads = self.read_index
         is_handled = reads.receive(sender, message, self._clock.now())
-        self._serve_reads()
-        self.proposer.hurry()  # The sender's reads may depend on a lazy write.
-        if not is_handled or (reads.pending.has_queued and not reads.request_from_leader(self._clock.now())):
+        if isinstance(message, ReadIndexResponse):
+            self._serve_reads()
+            if is_handled and reads.pending.has_queued:
+                is_handled = reads.request_from_leader(self._clock.now())
+        else:
+            self.proposer.hurry()  # The sender's reads may depend on a lazy write.
+        if not is_handled:
             self._host.wake()
 
     def receive_ack(self, sender: ReplicaId, ack: HeartbeatAck, now: float) -> None:

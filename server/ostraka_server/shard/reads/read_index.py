@@ -52,7 +52,7 @@ WATCHER_S = 2.5 * WATCHED_INTERVAL_S
 """A follower counts as serving watches for this long after it has said so."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)  # A frozen class takes three times as long to construct.
 class ReadIndexRequest:
     """A follower's request for the current read index."""
 
@@ -62,7 +62,7 @@ class ReadIndexRequest:
     """Whether the follower serves watches, and therefore needs to learn of each decision immediately."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)  # A frozen class takes three times as long to construct.
 class ReadIndexResponse:
     """The leader's response to the read index request with the same ballot and nonce."""
 
@@ -261,7 +261,11 @@ class PendingReads:
         for confirmed in map(self._confirmed.pop, ready):
             if confirmed.requested_at > self._fresh.requested_at or self._fresh.slot > applied_slot:
                 self._fresh = confirmed
-        return self._take(lambda _, number: number in ready) if ready else []
+
+        calls = [call for call, number in self._calls.items() if number in ready] if ready else []
+        for call in calls:
+            self._calls.remove(call)
+        return calls
 
     def as_of(self, applied_slot: int) -> float:
         """Return a time before which every acknowledged write is in the state at `applied_slot`, or `-inf`.
@@ -328,6 +332,11 @@ class ReadIndex:
         if next_at == -inf:  # Nothing is in flight, so the group is awake or waits for a leader.
             return inf
         return min(next_at, self._outgoing.deadline)
+
+    @property
+    def timeout_at(self) -> float:
+        """The time at which the oldest request of a follower times out."""
+        return self._outgoing.deadline
 
     def _next_request_at(self) -> float:
         """Return the earliest time for the next request or round, unless a response arrives first (rule 4)."""

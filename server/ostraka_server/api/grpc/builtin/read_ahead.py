@@ -13,6 +13,9 @@ if TYPE_CHECKING:
 READ_AHEAD_S: Final = 0.5
 """A window holds what the handler reads in about this time. It therefore grows if the round trip is shorter."""
 
+COUNTED_BYTES_MIN: Final = 4096
+"""Smaller messages are counted together, because they rarely change the window."""
+
 FREE_SHARE: Final = 8
 """A stream gets at most an eighth of the memory that the other streams have left, which is 8 MiB by default."""
 
@@ -20,17 +23,22 @@ FREE_SHARE: Final = 8
 class ReadAhead:
     """The part of one stream's window that exceeds `AHEAD_BYTES_MAX`."""
 
-    __slots__ = ("_read_bytes", "_server", "extra_bytes")
+    __slots__ = ("_read_bytes", "_server", "_uncounted_bytes", "extra_bytes")
 
     def __init__(self, server: BuiltinServer) -> None:
         self.extra_bytes = 0
         self._server = server
+        self._uncounted_bytes = 0
         self._read_bytes = DecayingRate(READ_AHEAD_S, server.clock.now())
 
     def count(self, size: int, *, granted_bytes: int) -> None:
         """Record that a message was read. The client has been allowed `granted_bytes` more, which cannot be revoked."""
+        self._uncounted_bytes += size
+        if self._uncounted_bytes < COUNTED_BYTES_MIN and not self.extra_bytes:
+            return
         server = self._server
-        self._read_bytes.add(size, server.clock.now())
+        self._read_bytes.add(self._uncounted_bytes, server.clock.now())
+        self._uncounted_bytes = 0
 
         recent_bytes = self._read_bytes.per_period
         wanted = int(recent_bytes) if 2 * recent_bytes > AHEAD_BYTES_MAX else 0

@@ -383,11 +383,12 @@ class Rpc(Metered):
             self._read_ahead = ReadAhead(self._connection.server)
         self._read_ahead.count(size, granted_bytes=len(self._buffer) + self._stream.window)
 
+        if not self._buffer:  # The next read opens the window.
+            return
         if len(self._buffer) > self.ahead_bytes:  # The stream has used a window that was meant for single requests.
             self._http.narrow()
             self._connection.flush_soon()
-        if self._buffer:  # Otherwise the next read opens the window.
-            self._open_window(self.ahead_bytes)
+        self._open_window(self.ahead_bytes)
 
     async def _receive_message(self, *, is_only: bool) -> bool:
         """Wait until the buffer starts with a whole message. Return False if the client has sent its last one."""
