@@ -95,8 +95,11 @@ def test_a_writer_that_saturates_the_link_is_not_rejected_and_delays_others_brie
         large, small = await connect(cluster), await connect(cluster)
         idle_s = await duration_s(cluster, small(b"small", b""))
 
+        # The send window of an idle link needs two more round trips for the first megabyte.
+        slow_start_s = 2 * idle_s
         writing = asyncio.create_task(duration_s(cluster, load(large, 20, 500_000)))
         await cluster.sleep(0.01)
+        assert await duration_s(cluster, small(b"small", b"")) < 2 * idle_s + 0.2 + slow_start_s
         while not writing.done():
             assert await duration_s(cluster, small(b"small", b"")) < 2 * idle_s + 0.2
 
