@@ -117,7 +117,9 @@ def test_an_outage_appears_afterwards_with_its_real_times(size: int, keeps_leade
             host.start()
         events = await reader.news(10.0)
         for host in victims:
-            assert story(events, host) == ["node_down", "node_started", "node_up"]
+            # A node records its own start, and another node its return, at nearly the same time.
+            first, *later = story(events, host)
+            assert (first, sorted(later)) == ("node_down", ["node_started", "node_up"])
         lost, found = of_kind(events, "shard_unavailable"), of_kind(events, "shard_available")
         assert sorted(n for each in lost for n in each.shards) == sorted(n for e in found for n in e.shards) == [0, 1]
         assert all(abs(each.time_ms - killed_ms) < 3000 for each in (*lost, *of_kind(events, "node_down")))

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import pytest
 
 from tests.simulation.mutants.registry import MUTANTS
@@ -12,14 +14,14 @@ from tests.simulation.violation import Violation
 pytestmark = pytest.mark.simulation
 
 
-def run_with(change):
+def run_with(change, seed=0):
     async def scenario(cluster: Cluster) -> None:
         operator = cluster.client()
         await operator.split("m")
         await operator.close()
         await expiry.check(cluster, change, cluster.random)
 
-    return run(scenario)
+    return run(scenario, seed=seed)
 
 
 @pytest.mark.scaled
@@ -31,6 +33,7 @@ def test_leases_expire_on_time(change):
 @pytest.mark.scaled
 @pytest.mark.parametrize("change", [expiry.transfer, expiry.election])
 def test_the_check_detects_a_leader_that_does_not_start_its_lease_clock(change):
+    # The bug has no effect in a run in which anything else makes the new leader take a step.
     with MUTANTS["lease clock not started"].alive(), pytest.raises(Violation) as raised:
-        run_with(change)
+        list(map(partial(run_with, change), range(4)))
     assert raised.value.invariant == "L9"

@@ -1,6 +1,7 @@
 """Every kind of write is audited, and is applied once if a retry overlaps it. `helpers/every_write.py` has them."""
 
 import asyncio
+from copy import deepcopy
 from dataclasses import replace
 from functools import cache
 from unittest.mock import patch
@@ -90,6 +91,16 @@ def deduplicated(cluster):
     return sum(max(each.machine.repeats for each in cluster.groups(number)) for number in cluster.group_numbers)
 
 
+def without_leader(reply):
+    """Return a copy of a reply that does not name the leader, which the balancer may move between two attempts."""
+    reply = deepcopy(reply)
+    result = getattr(reply, reply.WhichOneof("result"))
+    if hasattr(result, "header"):
+        result.header.ClearField("node")
+        result.header.ClearField("ballot_round")
+    return reply
+
+
 async def overlap(cluster, command, step):
     """Send a write and its retry. If `step` names a step of two-phase commit, the retry starts when that is delayed."""
     if step and not spans_shards(command):
@@ -112,7 +123,7 @@ async def overlap(cluster, command, step):
     with patch.object(Run, "_send", send_late):
         first, second = await asyncio.gather(succeed(cluster, command), retry())
 
-    assert first == second, command
+    assert without_leader(first) == without_leader(second), command
     assert deduplicated(cluster) > before, command  # Some writes change nothing visible if they are applied twice.
     return first
 
