@@ -85,6 +85,7 @@ def test_each_blocking_call_counts_once(export):
         client.put("a", "text", if_absent=True)
         client.put_many({"b": "", "c": ""})
         client.get_many(["b", "c"])
+        list(client.ls("none/"))
         client.delete_many(["b", "c"])
         client.transact(lambda tx: tx.put("b", tx.get("a").value))
         with pytest.raises(ostraka.NotACounter), client.lock("door", timeout=600):
@@ -92,7 +93,18 @@ def test_each_blocking_call_counts_once(export):
         with pytest.raises(ostraka.NotUpgraded):
             client.access.whoami()
 
-    succeeded = "put", "put_many", "get_many", "delete_many", "transact", "get", "txn", "lock_acquire", "lock_release"
+    succeeded = (
+        "ls",
+        "put",
+        "put_many",
+        "get_many",
+        "delete_many",
+        "transact",
+        "get",
+        "txn",
+        "lock_acquire",
+        "lock_release",
+    )
     failed = {"increment NotACounter": 1, "whoami NotUpgraded": 1}
     assert calls(registry) == {f"{each} ok": 1 for each in succeeded} | failed
 

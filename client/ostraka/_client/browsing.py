@@ -86,7 +86,10 @@ class _ClientSource:
 
     def __init__(self, client: HasCore, timeout: Duration | None) -> None:
         self._client = client
-        self._timeout_s = core_of(client).seconds(timeout)
+        core = core_of(client)
+        self._timeout_s = core.seconds(timeout)
+        if core.meter.recorders:
+            core.meter.instrument(self)
 
     @traced("history")
     async def read(self, command: Command) -> Reply:

@@ -166,7 +166,7 @@ class _Factors(NamedTuple):
 
 @dataclass(slots=True)
 class _History:
-    """What is known about one endpoint beyond its recent reads."""
+    """The measurements of one endpoint that outlast its recent reads."""
 
     picks: int = 0
     reads_at_last_pick: int = 0

@@ -1081,7 +1081,7 @@ class ClientMethods(Wrapper[aio.Client]):
             ttl: The number of seconds for which the key outlives a crash, from 0.1 seconds to 366 days.
 
         Returns:
-            The registration. With asyncio, the key is written when you the registration or enter its block.
+            The registration. With asyncio, the key is written when it is awaited or its block is entered.
 
         Raises:
             ValueError: `ttl` is out of range.
