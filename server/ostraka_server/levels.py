@@ -133,8 +133,10 @@ class Level(IntEnum):
 
     ACKNOWLEDGED_BYTES = 14
     """A node that supports this level acknowledges marks and reassembles responses, whatever the cluster's level is."""
+
     BOUNDED_COUNTERS = 14
     """Increments with bounds, whose failure a session saves even if the transaction spans shards."""
+
     NEAR_LEADERS = 14
     """A distant leader transfers its shards. An older node would move them back, and conceal a manual transfer."""
 
