@@ -32,5 +32,5 @@ def overwrite(connection: sqlite3.Connection, key: bytes, row: Row | None) -> No
             write_state(connection, state, totals._replace(kv=write_rows(connection, {key: row}, totals.kv, NAME)))
         else:
             conversion.move_keys(connection, ledger, [key], NAME)
-            versions.write(connection, ledger, Delta({key: row}, (), {}, state), Thresholds(), NAME)
+            versions.write(connection, ledger, Delta({key: row}, (), {}, state), state.revision, Thresholds(), NAME)
             write_ledger(connection, ledger)

@@ -5,6 +5,7 @@ from unittest.mock import patch
 
 from ostraka._calls.batcher import Batcher
 from ostraka._leases.validity import HeldLease
+from ostraka._shared.priorities import Priority
 from ostraka_server.machine.lease.lessor import Lessor
 from ostraka_server.machine.lease.locks import Lock, Locks
 from ostraka_server.shard.proposals import PendingWrites
@@ -56,7 +57,7 @@ def renewal_shares_a_batch():
     """An explicit renewal shares a batch with writes of data, as in release 0.5."""
 
     async def renew(self, command, key, timeout):
-        return await self._writes.call((key, command), key, timeout)
+        return await self._writes[Priority.NORMAL].call((key, command), key, timeout)
 
     return [patch.object(Batcher, "renew", renew)]
 

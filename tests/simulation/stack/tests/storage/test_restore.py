@@ -304,12 +304,14 @@ def test_of_two_concurrent_restores_exactly_one_happens(file: Path, tmp_path: Pa
 @pytest.mark.scaled
 @pytest.mark.parametrize("lost_by", ["reader", "importer"])
 def test_a_cluster_whose_rows_differ_from_the_cut_stays_closed(file: Path, lost_by: str) -> None:
-    batches = restore_import._batches
+    batches = restore_import.batches_by_size
 
     async def scenario(cluster: Cluster) -> None:
         without_a_row = {
             "reader": patch.object(BackupReader, "pages", lambda *_: iter([ROWS[1:]])),
-            "importer": patch.object(restore_import, "_batches", lambda rows, size: batches([*rows][1:], size)),
+            "importer": patch.object(
+                restore_import, "batches_by_size", lambda rows, *rest: batches([*rows][1:], *rest)
+            ),
         }[lost_by]
         with without_a_row, pytest.raises(RestoreIncomplete, match="differ from those of the backup"):
             await restore_into(cluster, file)
