@@ -152,8 +152,8 @@ def _leased_puts(message: Message) -> Iterator[LeasedPutRequest]:
 class _RecordingDigest(StateDigest):
     """A state digest that also records what it hashes."""
 
-    def __init__(self, decided: DecidedChanges, previous: bytes, slot: int) -> None:
-        super().__init__(previous, slot)
+    def __init__(self, decided: DecidedChanges, previous: bytes, slot: int, level: int) -> None:
+        super().__init__(previous, slot, level)
         self._decided = decided
         self._effects = _Effects(previous, decided.stamp())
 

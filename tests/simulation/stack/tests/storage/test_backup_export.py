@@ -152,7 +152,11 @@ def test_only_a_range_with_a_wrong_row_is_read_again(back_up, monkeypatch):
         return [row._replace(value=b"wrong") if row.key == KEYS[15] else row for row in rows], unread
 
     monkeypatch.setattr(Store, "read_located", with_wrong_value)
-    assert back_up() == KEYS[10:20]
+    again = back_up()
+
+    # A range has about 10 keys. Its bounds depend on the state of the replica that has summed it.
+    first = KEYS.index(again[0])
+    assert KEYS[15] in again and again in (KEYS[first : first + 10], KEYS[first : first + 11])
 
 
 def test_ranges_that_are_too_large_are_read_in_key_order(back_up, monkeypatch):
