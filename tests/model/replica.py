@@ -70,7 +70,9 @@ class Replica:
         if call.spec is TTL:
             return _outcome(builder.to_lease_read(call, self.machine, _BALLOT_ROUND, time_ms=0, now=0.0))
         if call.spec is RANGE and needs_scan(call.parsed.range):
-            return _outcome(self._walked(call, builder))
+            reply = self._walked(call, builder)
+            reply.ClearField("written_unix_ms")  # The tests of `history` cover this approximate time.
+            return _outcome(reply)
         return _outcome(builder.to_read(call, self.machine, _BALLOT_ROUND))
 
     def _walked(self, call: Call, builder: ReplyBuilder) -> Reply:
