@@ -128,8 +128,8 @@ class Level(IntEnum):
     RELEASE_0_7 = 14
     """The level that all features of release 0.7 share. Each feature adds its own name for it."""
 
-    FAST_HASHES = 14
-    """XXH3 for the state digest, after the entry that raises the level, and for the payloads in new log segments."""
+    FAST_STATE_DIGEST = 14
+    """The state digest is XXH3 instead of BLAKE2b, from the entry after the one that raises the level."""
 
     ACKNOWLEDGED_BYTES = 14
     """A node that supports this level acknowledges marks and reassembles responses, whatever the cluster's level is."""

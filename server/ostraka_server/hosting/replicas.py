@@ -39,7 +39,7 @@ from ostraka_server.hosting.split_preparation import SplitPreparation
 from ostraka_server.hosting.stragglers import Stragglers
 from ostraka_server.hosting.tombstones import freeze, is_tombstone, skip_to
 from ostraka_server.hosting.verification import Verifier, choose_deferred
-from ostraka_server.levels import Level, UnknownLevel
+from ostraka_server.levels import UnknownLevel
 from ostraka_server.logging_setup import fields
 from ostraka_server.machine import Caches, ChildShard
 from ostraka_server.membership.directory import NodeRecord
@@ -114,7 +114,6 @@ class Replicas:
         self.cluster = cluster_id(members.members)
         self.log = open_log(config, self.cluster, storage, must_exist=True)
         self.driver = Driver(log=self.log, log_runner=self._log_runner, transport=transport, clock=clock)
-        self.log.may_use_xxh3 = self._has_fast_hashes
         self._parts = self._share(config, wall, random)
         self.hosted: dict[int, HostedGroup] = {}
         self.digest_checks: dict[int, DigestCheck] = {}
@@ -145,10 +144,6 @@ class Replicas:
         self.driver.for_each_group(lambda group: group.listeners.append(self._send_news))
         self.expired_clients = ExpiredClients(self._end_reservations, self._send_news)
         self.driver.for_each_group(self._report_expired_clients)
-
-    def _has_fast_hashes(self) -> bool:
-        """Return whether any replica has the level, which rules out a downgrade. This runs in the log's thread."""
-        return any(group.machine.level >= Level.FAST_HASHES for group in tuple(self.driver.groups.values()))
 
     def _share(self, config: Config, wall: WallClock, random: Random) -> NodeParts:
         """Create the threads, caches and budgets that all replicas share."""

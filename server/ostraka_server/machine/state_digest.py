@@ -47,7 +47,7 @@ class StateDigest:
         """Begin an entry. `level` is the shard's feature level before it, which is the same on all replicas."""
         start = _SLOT.pack(previous, slot)
         # The hash guards against accidents, and need not be cryptographic.
-        self._hash = xxh3_128(start) if level >= Level.FAST_HASHES else blake2b(start, digest_size=DIGEST_BYTES)
+        self._hash = xxh3_128(start) if level >= Level.FAST_STATE_DIGEST else blake2b(start, digest_size=DIGEST_BYTES)
 
     def put(self, row: Row) -> None:
         key, value, create_revision, mod_revision, version, _lease = row

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from ostraka_server.disk.log import AcceptorLog, EntryDamaged, LogConfig, LogFailed, LogRefused, RecoveredGroup
-from ostraka_server.disk.log.format import MAX_GROUPS, MAX_RECORDS, SECTOR, unpack_identity
+from ostraka_server.disk.log.format import MAX_GROUPS, MAX_RECORDS
 from ostraka_server.values import Entry
 from tests.disk.log.memory import MemoryDirectory
 from tests.disk.log.workload import OWNER, SMALL, reopen
@@ -274,24 +274,10 @@ def test_log_of_another_node_is_rejected_and_names_its_owner() -> None:
 def test_another_format_is_rejected_and_names_its_version(monkeypatch: pytest.MonkeyPatch) -> None:
     directory = MemoryDirectory()
     with monkeypatch.context() as patched:
-        patched.setattr("ostraka_server.disk.log.acceptor.SHA_VERSION", 9)
+        patched.setattr("ostraka_server.disk.log.format.FORMAT_VERSION", 9)
         reopen(directory).close()
     with pytest.raises(LogRefused, match="format version 9"):
         reopen(directory)
-
-
-def test_only_new_segments_get_the_new_format_and_both_are_read() -> None:
-    directory = MemoryDirectory()
-    written = []
-    for segments, is_allowed in (2, False), (3, True), (4, False):
-        log = AcceptorLog.open(directory, OWNER, SMALL)
-        log.may_use_xxh3 = is_allowed.__bool__
-        while log.segments < segments:
-            written += entries(len(written) + 1)
-            log.accept(1, *written[-1])
-            log.flush()
-    assert [unpack_identity(directory.open(name).read(0, SECTOR)).version for name in directory.list()] == [2, 2, 3, 3]
-    assert reopen(directory).recovered[1].entries == written
 
 
 def test_log_that_must_exist_is_not_recreated() -> None:

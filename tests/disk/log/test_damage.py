@@ -30,10 +30,9 @@ FIRST, SECOND = "0000000001.segment", "0000000002.segment"
 
 @pytest.fixture(scope="module")
 def written() -> tuple[MemoryDirectory, Contents]:
-    """A log with a segment of each format that lost power after its last flush. The second one has a few batches."""
+    """A log with two segments that lost power after its last flush. The second segment has a few batches."""
     directory, workload = MemoryDirectory(), Workload(Random(3))
     log = reopen(directory)
-    log.may_use_xxh3 = lambda: True
     while len(directory.list()) < 2 or log.sequence % 4:
         workload.flush(log)
     directory.crash(Random(0))

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from random import Random
 
 from ostraka_server.disk.log import AcceptorLog, FaultySlot, LogConfig
-from ostraka_server.disk.log.format import BLOCK, has_hash
+from ostraka_server.disk.log.format import BLOCK, digest
 from ostraka_server.values import Ballot
 from tests.disk.log.memory import MemoryDirectory
 
@@ -38,7 +38,7 @@ class Contents:
         for group, slots in faulty.items():
             for slot, ballot, payload_hash in slots:
                 accepted, payload = rest.slots[group].pop(slot)
-                assert accepted == ballot and has_hash(payload, payload_hash)
+                assert (accepted, digest(payload)) == (ballot, payload_hash)
         return rest
 
 

@@ -6,7 +6,7 @@ call is running, including a `flush` in an executor.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from math import ceil
@@ -21,14 +21,11 @@ from ostraka_server.disk.log.format import (
     MAX_GROUPS,
     MAX_RECORDS,
     OWNER_BYTES_MAX,
-    SHA_VERSION,
     UNFINISHED,
-    XXH3_VERSION,
     GroupState,
     Identity,
     digest,
     first_manifest,
-    has_hash,
     pack_name,
     pack_state,
     segment_name,
@@ -92,8 +89,6 @@ class AcceptorLog:
         self._has_promise = False
         self._has_decided = False
         self._failure: str | None = None
-        self.may_use_xxh3: Callable[[], bool] = lambda: False
-        """Returns whether a new segment may have a format that releases before 0.7 reject. A flush calls it."""
         self.recovered_sequence = found.last.sequence
         """The number of synced writes that the log had completed in its lifetime when it was opened."""
         self.recovered: Mapping[int, RecoveredGroup] = {group: self.recover(group) for group in self._states}
@@ -309,7 +304,7 @@ class AcceptorLog:
 
     def _check_repair(self, group: int, slot: int, payload: bytes) -> None:
         faulty = self._reader.faulty_slot(group, slot)
-        if faulty is not None and slot <= self._states[group].decided_through and not has_hash(payload, faulty.hash):
+        if faulty is not None and slot <= self._states[group].decided_through and digest(payload) != faulty.hash:
             raise LogRefused(
                 f"group {group}, slot {slot}: the entry that another replica sent as a repair differs from the entry "
                 "that was decided here. The replicas disagree: stop all nodes and preserve their data directories"
@@ -366,7 +361,7 @@ class AcceptorLog:
         if not self._segment.has_room(batch_bytes(records, len(self._packed))):
             self._roll()
         states = b"".join(self._packed.values()) if is_last else self._states_so_far()
-        batch = seal(records, states, self._segment.start, self._last, self._oldest, self._segment.version)
+        batch = seal(records, states, self._segment.start, self._last, self._oldest)
         self._segment.append(batch)
         self._last = batch.manifest
         self._reader.note(self._last)
@@ -391,8 +386,7 @@ class AcceptorLog:
     def _roll(self) -> None:
         last = self._last
         first = first_manifest(last.segment + 1, self._oldest, last.sequence, last.chain, self._states_so_far())
-        version = XXH3_VERSION if self.may_use_xxh3() else self._segment.version
-        identity = Identity(first.segment, self._config.segment_bytes, self._owner, version)
+        identity = Identity(first.segment, self._config.segment_bytes, self._owner)
         segment = create_segment(self._directory, identity, first, self._config.blank_ahead_bytes)
         self._segment.file.close()
         self._segment, self._last = segment, first
@@ -432,7 +426,7 @@ class AcceptorLog:
 
 def _begin(directory: Directory, owner: bytes, config: LogConfig) -> Recovered:
     first = first_manifest(FIRST_SEGMENT, FIRST_SEGMENT, 0, digest(b"ostraka log" + owner), b"")
-    identity = Identity(FIRST_SEGMENT, config.segment_bytes, owner, SHA_VERSION)
+    identity = Identity(FIRST_SEGMENT, config.segment_bytes, owner)
     return Recovered(create_segment(directory, identity, first, config.blank_ahead_bytes), first, Reader(directory))
 
 

@@ -57,12 +57,12 @@ def batch_bytes(pending: Sequence[Pending], groups: int) -> int:
     return align(records, SECTOR) + align(manifest_bytes(groups, len(pending)), SECTOR)
 
 
-def seal(pending: Sequence[Pending], states: bytes, start: int, last: Manifest, oldest: int, version: int) -> Sealed:
+def seal(pending: Sequence[Pending], states: bytes, start: int, last: Manifest, oldest: int) -> Sealed:
     """Encode the batch of log records that follows `last`, at offset `start` of the same segment.
 
-    `states` is the encoded state of all groups, and `version` the format version of the segment.
+    `states` is the encoded state of all groups.
     """
-    headers = [pack_header(name, payload, version) for name, payload in pending]
+    headers = [pack_header(name, payload) for name, payload in pending]
     listed = b"".join(headers)
     records = [part for header, (_, payload) in zip(headers, pending, strict=True) for part in (header, payload)]
     records_bytes = sum(map(len, records))

@@ -17,14 +17,10 @@ import zlib
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from xxhash import xxh3_128_digest
-
 from ostraka_server.disk.log.errors import LogRefused
 from ostraka_server.values import NO_BALLOT, Ballot
 
-SHA_VERSION = 2
-XXH3_VERSION = 3
-"""The format versions of a segment, which differ only in the hash of the payloads. Releases before 0.7 reject 3."""
+FORMAT_VERSION = 2
 
 SECTOR = 512
 """The unit that a disk writes atomically."""
@@ -69,16 +65,11 @@ def align(offset: int, unit: int) -> int:
 
 
 def digest(data: bytes | memoryview) -> bytes:
-    """Return the 16-byte hash of `data` that is used for the hash chain of the log, and for payloads in version 2.
+    """Return the 16-byte hash of `data` that is used for payloads and for the hash chain of the log.
 
     It is a truncated SHA-256, which is faster than BLAKE2b on CPUs that have SHA instructions.
     """
     return hashlib.sha256(data).digest()[:HASH_BYTES]
-
-
-def has_hash(payload: bytes | memoryview, expected: bytes) -> bool:
-    """Return whether a payload has this hash in either format version, so that readers need not know the version."""
-    return xxh3_128_digest(payload) == expected or digest(payload) == expected
 
 
 def blank_sector(chain: bytes) -> bytes:
@@ -124,10 +115,9 @@ class Identity(NamedTuple):
     number: int
     size: int
     owner: bytes
-    version: int
 
     def pack(self) -> bytes:
-        version = _FORMAT.pack(_SEGMENT_MAGIC, self.version)
+        version = _FORMAT.pack(_SEGMENT_MAGIC, FORMAT_VERSION)
         body = _IDENTITY.pack(self.number, self.size, len(self.owner), self.owner)
         return version + _CRC.pack(zlib.crc32(version)) + body + _CRC.pack(zlib.crc32(body))
 
@@ -143,14 +133,14 @@ def unpack_identity(data: bytes) -> Identity:
     magic, number = _FORMAT.unpack(version)
     if magic != _SEGMENT_MAGIC:
         raise Unreadable(0, IDENTITY_BYTES)
-    if number not in (SHA_VERSION, XXH3_VERSION):
+    if number != FORMAT_VERSION:
         raise LogRefused(
-            f"the acceptor log has format version {number}, but this release supports only versions "
-            f"{SHA_VERSION} and {XXH3_VERSION}: run the release of Ostraka that wrote it"
+            f"the acceptor log has format version {number}, but this release supports only version {FORMAT_VERSION}: "
+            "run the release of Ostraka that wrote it"
         )
     _check_identity(body, data[body_at + _IDENTITY.size : IDENTITY_BYTES])
     segment, size, length, owner = _IDENTITY.unpack(body)
-    return Identity(segment, size, owner[:length], number)
+    return Identity(segment, size, owner[:length])
 
 
 def _check_identity(data: bytes, stored: bytes) -> None:
@@ -183,10 +173,9 @@ def unpack_name(name: bytes) -> tuple[int, int]:
     return group, slot
 
 
-def pack_header(name: bytes, payload: bytes, version: int = SHA_VERSION) -> bytes:
+def pack_header(name: bytes, payload: bytes) -> bytes:
     """Encode the header of a log record."""
-    payload_hash = digest(payload) if version == SHA_VERSION else xxh3_128_digest(payload)
-    header = _UNSIGNED.pack(ENTRY, len(payload), name, payload_hash)
+    header = _UNSIGNED.pack(ENTRY, len(payload), name, digest(payload))
     return header + _CRC.pack(zlib.crc32(header))
 
 
@@ -225,7 +214,7 @@ def unpack_headers(data: bytes | memoryview) -> list[Record]:
 def payload_at(data: memoryview, at: int, record: Record) -> memoryview:
     """Verify and return the payload of the record whose header is at offset `at`. Raises Unreadable."""
     payload = data[at + HEADER_BYTES : at + record.size]
-    if len(payload) != record.length or not has_hash(payload, record.hash):
+    if len(payload) != record.length or digest(payload) != record.hash:
         raise Unreadable(at, record.size)
     return payload
 

@@ -166,7 +166,7 @@ def _settle(file: File, found: _OpenSegment, content: _Content, blank_ahead: int
     marked as clean. The newest mark is replaced last, so that a valid mark survives another power loss.
     """
     last = content.last
-    segment = Segment(file, found.identity, found.first.chain, last.end, blank_ahead)
+    segment = Segment(file, found.identity.size, found.first.chain, last.end, blank_ahead)
     file.write(last.start, content.image.data[last.start : last.end])
     file.sync()
     newest = max(found.marks, key=lambda copy: found.marks[copy].sequence)

@@ -66,15 +66,14 @@ class Segment:
     Every OSError propagates, and the segment must not be used after one.
     """
 
-    def __init__(self, file: File, identity: Identity, chain: bytes, end: int, blank_ahead: int) -> None:
+    def __init__(self, file: File, size: int, chain: bytes, end: int, blank_ahead: int) -> None:
         """Wrap an open log segment file for appending.
 
         `chain` is the first value of the segment's hash chain. `end` is the end of its last batch, and later bytes are
         ignored.
         """
         self.file = file
-        self.size = identity.size
-        self.version = identity.version
+        self.size = size
         self.start = align(end, BLOCK)
         """The offset in the segment file at which the next batch of log records will be written."""
         self._blank = blank_sector(chain)
@@ -125,7 +124,7 @@ def create_segment(directory: Directory, identity: Identity, first: Manifest, bl
     """
     name = segment_name(identity.number)
     file = directory.create(name + UNFINISHED, identity.size)
-    segment = Segment(file, identity, first.chain, DATA_AT, blank_ahead)
+    segment = Segment(file, identity.size, first.chain, DATA_AT, blank_ahead)
     file.write(0, identity.pack())
     for at in (START_AT, *MARKS_AT):
         file.write(at, first.pack())
