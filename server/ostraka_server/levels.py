@@ -129,7 +129,7 @@ class Level(IntEnum):
     """The level that all features of release 0.7 share. Each feature adds its own name for it."""
 
     FAST_STATE_DIGEST = 14
-    """The state digest is XXH3 instead of BLAKE2b, from the entry after the one that raises the level."""
+    """The state digest hashes the effects with XXH64, from the entry after the one that raises the level."""
 
     ACKNOWLEDGED_BYTES = 14
     """A node that supports this level acknowledges marks and reassembles responses, whatever the cluster's level is."""

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import struct
-from functools import partial
 from hashlib import blake2b
 
 import pytest
-from xxhash import xxh3_128
+from xxhash import xxh64
 
 from ostraka_server.levels import HIGHEST, Level
 from ostraka_server.machine import Machine, UnknownEntry
@@ -78,10 +77,13 @@ def test_the_level_is_in_the_state_that_is_flushed(level: int) -> None:
     assert Machine(base, base.state).level == level
 
 
-@pytest.mark.parametrize(("level", "hash_of"), [(13, partial(blake2b, digest_size=16)), (14, xxh3_128)])
-def test_the_level_before_an_entry_selects_the_hash_of_the_digest(level, hash_of) -> None:
+@pytest.mark.parametrize(("level", "no_effects"), [(13, b""), (14, xxh64().digest())], ids=["13", "14"])
+def test_the_level_before_an_entry_selects_the_hash_of_the_digest(level, no_effects) -> None:
     before = after(RAISE).digest
     raising = entry(level=level)
     raised = blake2b(before + struct.pack("<QcI", 2, b"L", level), digest_size=16).digest()
     assert after(RAISE, raising).digest == raised
-    assert after(RAISE, raising, b"").digest == hash_of(raised + struct.pack("<Q", 3)).digest()
+    assert (
+        after(RAISE, raising, b"").digest
+        == blake2b(raised + struct.pack("<Q", 3) + no_effects, digest_size=16).digest()
+    )

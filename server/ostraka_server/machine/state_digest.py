@@ -7,7 +7,7 @@ from hashlib import blake2b
 from itertools import chain
 from struct import Struct, pack
 
-from xxhash import xxh3_128
+from xxhash import xxh64
 
 from ostraka.v1 import common_pb2
 from ostraka_server.epochs import Configuration
@@ -45,9 +45,10 @@ class StateDigest:
 
     def __init__(self, previous: bytes, slot: int, level: int) -> None:
         """Begin an entry. `level` is the shard's feature level before it, which is the same on all replicas."""
-        start = _SLOT.pack(previous, slot)
-        # The hash guards against accidents, and need not be cryptographic.
-        self._hash = xxh3_128(start) if level >= Level.FAST_STATE_DIGEST else blake2b(start, digest_size=DIGEST_BYTES)
+        self._chain = blake2b(_SLOT.pack(previous, slot), digest_size=DIGEST_BYTES)
+        # The hash of the effects guards against accidents, and need not be cryptographic. XXH3 is faster on its own,
+        # but it uses AVX-512, after which some Xeons lower their clock rate for all other code too.
+        self._hash = xxh64() if level >= Level.FAST_STATE_DIGEST else self._chain
 
     def put(self, row: Row) -> None:
         key, value, create_revision, mod_revision, version, _lease = row
@@ -148,4 +149,8 @@ class StateDigest:
 
     def value(self) -> bytes:
         """Return the 16-byte hash of the shard's history, including the effects of the current log entry."""
-        return self._hash.digest()
+        if self._hash is self._chain:
+            return self._chain.digest()
+        chain_with_effects = self._chain.copy()
+        chain_with_effects.update(self._hash.digest())
+        return chain_with_effects.digest()
