@@ -8,6 +8,7 @@ from ostraka.v1.common_pb2 import OVERLOADED
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka_server.calls.call import Call, Caller
 from ostraka_server.config import Limits
+from ostraka_server.flow.budget import COST_MAX
 from ostraka_server.gateway.admission import Admission
 from ostraka_server.gateway.distances import ROUND_TRIP_S_MAX, network_time_s
 from ostraka_server.gateway.pacing import RUNNING_CALLS_MIN, WINDOW_BYTES_MIN, Pacer
@@ -158,3 +159,18 @@ async def test_calls_that_end_while_they_wait_never_start(clock: VirtualClock) -
 def test_the_network_time_covers_the_leader_and_its_nearest_majority(leader, round_trips, expected_s) -> None:
     shard = ShardDescriptor(FIRST_LAYOUT.shards[0], 1, ("n1", "n2", "n3"), leader)
     assert network_time_s("n1", shard, round_trips.get) == expected_s
+
+
+@virtual_time
+async def test_a_backlog_of_calls_that_end_immediately_is_spread_over_iterations(clock: VirtualClock) -> None:
+    """Such calls never fill the window, for example if a full disk rejects them all."""
+    node = Node(clock)
+    node.submit("a", count=WINDOW_CALLS)
+    node.submit("b", put(), count=2 * COST_MAX)
+    node.pacer._start = lambda call: call.respond(Reply())
+
+    node.running[0].respond(Reply())
+    await turns(1)
+    assert node.pacer.waiting == COST_MAX
+    await turns(1)
+    assert node.pacer.waiting == 0
