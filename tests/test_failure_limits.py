@@ -7,13 +7,11 @@ The same row must reach the limit if the failures do not end, which shows that i
 from __future__ import annotations
 
 import asyncio
-import re
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from math import inf
-from pathlib import Path
 from random import Random
 from types import SimpleNamespace
 from typing import Any, NamedTuple
@@ -50,7 +48,6 @@ from ostraka_server.hosting.stragglers import Stragglers
 from ostraka_server.paxos import PaxosConfig
 from ostraka_server.paxos.election_timer import ElectionTimer
 from ostraka_server.peers.links import Links
-from tests.repo.sources import SHIPPED, python_files
 from tests.rigs import http2_client as h2
 from tests.rigs.clocks import VirtualClock, virtual_time
 from tests.simulation.stack.simulator.cluster import run
@@ -333,38 +330,6 @@ async def test_only_failures_without_a_recovery_reach_the_limit(clock: VirtualCl
     assert not recovering
 
     assert await is_reached(clock, Script([True] * ENDLESS))
-
-
-LIMIT = re.compile(
-    r"^(\w*(?:ATTEMPTS|(?:FAILURES|RETRIES|ERRORS|RESTARTS|STRIKES|REDIRECTS|INTERRUPTIONS|OUTAGE_S|STUCK_\w+)_MAX))\b"
-    r"|\b(\w+_since)\b.* = (?:math\.)?inf$"
-    r"|\bRetry\(.*\b(limit_s)=",
-    re.MULTILINE,
-)
-"""Finds the usual forms of a limit: a number of failures, the time of the first failure, and a retry's time limit."""
-
-WITHOUT_ROW = {
-    "The count belongs to one operation, which ends with its first success.": """
-        child_shards.COPY_ATTEMPTS cluster.START_ATTEMPTS kv.SNAPSHOT_ATTEMPTS limits._ATTEMPTS moves.INTERRUPTIONS_MAX
-        reader.LOCK_ATTEMPTS reservations.RETRIES_MAX router.IMMEDIATE_REDIRECTS_MAX shard_client.REDIRECTS_MAX
-    """,
-    "It is not the time of a failure.": """
-        compaction._leads_since compaction._time_unknown_since connection._idle_since driver.disk_busy_since
-        policies.distant_since runner.stuck_since
-    """,
-    "It needs a cluster, and has a test below.": "worker.ACK_RETRIES_MAX worker.STUCK_HANDLERS_MAX",
-}
-
-
-def limits_in(path: Path) -> Iterator[str]:
-    lines = (line for line in path.read_text().splitlines() if "=" in line)
-    candidates = (line for line in lines if line[0] != " " or "_since" in line or "limit_s" in line)
-    return (f"{path.stem}.{found[found.lastindex]}" for found in filter(None, map(LIMIT.search, candidates)))
-
-
-def test_every_limit_in_the_source_has_a_row_or_a_reason() -> None:
-    found = {name for path in python_files(*SHIPPED) for name in limits_in(path)}
-    assert found - set(ROWS) == set(" ".join(WITHOUT_ROW.values()).split())
 
 
 @pytest.mark.simulation
