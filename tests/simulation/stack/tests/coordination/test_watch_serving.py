@@ -126,6 +126,7 @@ def test_a_compaction_refreshes_an_idle_watcher_and_spares_one_that_continues_fr
     async def scenario(cluster: Cluster) -> None:
         client, host = cluster.client(), cluster.followers[0]
         start = (await client.put("other", "0")).revision
+        await cluster.sleep(0.5)  # A follower that lacks the revision would forward the request, and buffer nothing.
         idle = Poll(cluster, host, start)
         await cluster.sleep(0.5)
         revision = [(await client.put("other", value)).revision for value in "123"][-1]
@@ -135,7 +136,7 @@ def test_a_compaction_refreshes_an_idle_watcher_and_spares_one_that_continues_fr
         for rejected in (Poll(cluster, host, start), Poll(cluster, cluster.must_lead, start, continuing=True)):
             assert (await rejected.reply()).error.detail.reason == COMPACTED
 
-    run(scenario, seed=2)  # With some seeds, the continuing request is rejected as compacted.
+    run(scenario)
 
 
 @pytest.mark.deep
