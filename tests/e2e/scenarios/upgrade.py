@@ -9,6 +9,7 @@ not know the new feature level must refuse to start.
 import asyncio
 import filecmp
 import json
+import random
 import re
 import signal
 import sys
@@ -51,14 +52,21 @@ async def rolls(directory, old_level, rounds, callers, records_max=None, *, shor
             mixed = _MixedCluster(cluster, client, runs, directory)
             assert await mixed.releases() == {RELEASES[old_level]}
             await mixed.ostraka(old, "load", str(directory / "cities.jsonl"))
+            large_values = _LargeValues(client)
             for number, release in enumerate((TODAY, old) * rounds):
                 before = mixed.snapshots()
-                async with callers_of_both_releases(cluster, str(number), callers, old, reports, pause_s):
+                async with (
+                    callers_of_both_releases(cluster, str(number), callers, old, reports, pause_s),
+                    large_values.written(),
+                ):
                     await mixed.switch_to(release, by_snapshot=short_log)
                     await mixed.check_cities(release)
                 await replicas_agree(cluster, client)
                 assert mixed.snapshots() > before or not short_log, "no node installed a snapshot"
-            async with callers_of_both_releases(cluster, "last", callers, old, reports, pause_s):
+            async with (
+                callers_of_both_releases(cluster, "last", callers, old, reports, pause_s),
+                large_values.written(),
+            ):
                 await mixed.switch_to(TODAY)
                 await mixed.finish(old, old_level)
                 await mixed.check_cities(old)
@@ -90,6 +98,41 @@ async def every_release_rolls(directory):
         RELEASES[level]: await rolls_through_snapshots(directory / f"level-{level}", level)
         for level in releases.RELEASED
     }
+
+
+class _LargeValues:
+    """Overwrites a large value in bursts, so that most versions end before they are flushed."""
+
+    KEY = "!large"
+
+    def __init__(self, client):
+        self._client = client
+        self._values = {}
+        self._random = random.Random(0)
+
+    @asynccontextmanager
+    async def written(self):
+        """Write during the block. Then read the versions of this block and of the previous one."""
+        earlier = self._values
+        self._values = {}
+        has_ended = asyncio.Event()
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._write(has_ended))
+            yield
+            has_ended.set()
+
+        assert self._values
+        for revision, value in (earlier | self._values).items():
+            found = await self._client.get(self.KEY, revision=revision, timeout=30)
+            assert found.value == value
+
+    async def _write(self, has_ended):
+        while not has_ended.is_set():
+            for _ in range(3):
+                value = self._random.randbytes(50_000)
+                result = await self._client.put(self.KEY, value, timeout=30)
+                self._values[result.revision] = value
+            await asyncio.sleep(1)
 
 
 class _MixedCluster:
