@@ -62,7 +62,8 @@ The size before the split is no measure, because the load adds history to both s
 """
 
 
-async def _fill(cluster: Cluster, keys: int) -> None:
+async def fill(cluster: Cluster, keys: int) -> None:
+    """Put the keys in random order, and show the progress."""
     began = perf_counter()
 
     def items() -> Iterator[tuple[str, bytes]]:
@@ -249,7 +250,7 @@ def _measure(name: str, site: Site, puts_per_s: int) -> Sample:
 
 
 def main() -> None:
-    run_rows("large_shard", __doc__, 10_000_000, _fill, list(ROWS), _measure)
+    run_rows("large_shard", __doc__, 10_000_000, fill, list(ROWS), _measure)
 
 
 if __name__ == "__main__":

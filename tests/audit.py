@@ -53,7 +53,7 @@ PLAIN = int | float | str | bytes | bool | None | array | Set
 
 def machine_differences(machine: Machine) -> list[str]:
     """Return the differences for a state machine that is not being flushed. It must not be used afterwards."""
-    base: Any = machine._layers._base
+    base: Any = machine._layers.base
     delta = machine.begin_flush()
     records = base.records() | (delta.records if delta else {})
     stored = {name: record for name, record in records.items() if record is not None}

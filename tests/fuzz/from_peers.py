@@ -79,7 +79,9 @@ def decoders(traffic: Traffic) -> list[Decoder]:
         ),
         Decoder("seal", ("epochs:next_configuration",), _seal, [encode_seal(1, {1: "n1", 2: "n2"})], shape=Entry),
         Decoder(
-            "decided command", ("machine.machine:Machine._execute", "shard.budgets:_deletes_ranges"), _decided,
+            "decided command",
+            ("machine.machine:Machine._execute", "machine.machine:Machine.prefetch", "shard.budgets:_deletes_ranges"),
+            _decided,
             traffic.samples("command"), shape=Command,
         ),
         Decoder(
@@ -151,6 +153,7 @@ def _entry(payload: bytes) -> None:
     for machine in (first, second):
         apply(machine, entry(put(b"a", b"1"), put(b"b", b"2"), put(b"key 1", b"3")))
     flush(first, base)
+    base.is_cold = True
     assert apply(first, payload) == apply(second, payload)
     assert (first.revision, first.digest) == (second.revision, second.digest)
 

@@ -38,6 +38,8 @@ class DictBase:
         self.all_records: dict[bytes, bytes] = {}
         self.state: MachineState = EMPTY_STATE
         self.gets: list[bytes] = []
+        self.is_cold = False
+        self.prefetched: list[bytes] = []
         self.scans_open = self.rows_read = 0
 
     def get(self, key: bytes) -> Row | None:
@@ -117,6 +119,9 @@ class DictBase:
 
     def find(self, keys: Sequence[bytes], leases: LeaseIds) -> Sequence[Row]:
         return with_leases((self.rows[key]._replace(value=b"") for key in keys if key in self.rows), leases)
+
+    def prefetch(self, keys: Sequence[bytes]) -> None:
+        self.prefetched += keys
 
     def value_sizes(self, keys: Sequence[bytes]) -> dict[bytes, int]:
         return {key: len(self.rows[key].value) for key in keys}

@@ -104,7 +104,7 @@ def test_hypothesis_finds_no_difference_from_the_model() -> None:
 
 
 def _count_without_the_flushing_layer(layers: Any, start: bytes, end: bytes | None) -> int:
-    return int(layers._base.count(start, end)[0] + layers._active.added(start, end))
+    return int(layers.base.count(start, end)[0] + layers._active.added(start, end))
 
 
 def _begin_flush_that_forgets_deletes(begin_flush: Callable[..., Overlay]) -> Callable[..., Overlay]:

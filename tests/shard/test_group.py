@@ -15,7 +15,7 @@ from ostraka_server.wire.entry_pb2 import Entry as EntryPayload
 from tests.machine.bases import DictBase, flush
 from tests.machine.commands import entry as entry_of
 from tests.machine.commands import txn
-from tests.shard.calls import RecordedCall, delete, get, local_get, put
+from tests.shard.calls import RecordedCall, delete, get, get_many, local_get, put
 from tests.shard.script import Script, new_group
 
 
@@ -198,6 +198,24 @@ def test_read_is_served_once_a_quorum_confirms_its_read_index() -> None:
     assert not call.replies
     script.acknowledge()
     assert call.reply.HasField("get")
+
+
+@pytest.mark.parametrize("is_cold", [False, True])
+def test_a_cold_store_prefetches_the_keys_of_a_batch_that_are_not_in_memory(is_cold: bool) -> None:
+    base = DictBase()
+    base.is_cold = is_cold
+    script = Script(new_group(base=base))
+    script.lead()
+
+    script.group.submit(RecordedCall(put(b"a")))
+    submitted(script, RecordedCall(txn(then=[put(b"b")])))
+    script.accept()
+    assert base.prefetched == ([b"a", b"b"] if is_cold else [])
+
+    script.group.submit(RecordedCall(get(b"c")))
+    submitted(script, RecordedCall(get_many(b"a", b"d")))
+    script.acknowledge()
+    assert base.prefetched == ([b"a", b"b", b"c", b"d"] if is_cold else [])
 
 
 def test_read_only_transaction_uses_no_slot() -> None:

@@ -5,7 +5,7 @@ Every result follows from the payloads of slots 1, 2, 3, ... in that order. DESI
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, cast
 
 from google.protobuf.message import DecodeError
@@ -39,6 +39,7 @@ from ostraka_server.commands.results import (
     UpdateResult,
     without_leases,
 )
+from ostraka_server.commands.spans import KEYS
 from ostraka_server.commands.spec import CommandSpec, CrossShard
 from ostraka_server.commands.txn_validation import needs_leases
 from ostraka_server.commands.validation import check_update
@@ -313,6 +314,8 @@ class Machine:
                 entry.group_ms, self._revision, digest, has_commands=bool(entry.commands)
             )
 
+        if self._layers.base.is_cold:
+            self.prefetch(entry.commands)
         results: list[Result] = []
         for data in entry.commands:
             outcome = self._execute(data, digest)
@@ -612,6 +615,22 @@ class Machine:
     def _discard_history(self, revision: int) -> None:
         self._history.compact(revision, revision, keep_changes=True)
         self._times.prune(revision)
+
+    @property
+    def is_cold(self) -> bool:
+        """Whether recent lookups have waited for the disk, so that `prefetch` is worth its cost."""
+        return self._layers.base.is_cold
+
+    def prefetch(self, commands: Iterable[bytes]) -> None:
+        """Prepare for the lookups of the single keys that serialized commands name. This changes no result."""
+        keys: list[bytes] = []
+        for data in commands:
+            try:
+                spec, request = table.request_in(Command.FromString(data))
+            except DecodeError:
+                continue  # Its execution rejects it.
+            keys += [span.start for span in spec.spans(request) if span.namespace is KEYS and span.is_single]
+        self._layers.prefetch(keys)
 
     def get(self, key: bytes) -> Row | None:
         """Return the current row (value, revisions, version and lease) of `key`, or None if the key does not exist."""

@@ -715,7 +715,11 @@ class Group:
             self._resume_postponed()
         if self._waits.blocked.is_announced:
             self._resume_unblocked()
-        for call in self.read_index.pending.take_ready(machine.applied_slot):
+
+        ready = self.read_index.pending.take_ready(machine.applied_slot)
+        if ready and machine.is_cold:
+            machine.prefetch(call.command for call in ready)
+        for call in ready:
             self._read_or_reroute(call)
 
     def _resume_postponed(self) -> None:

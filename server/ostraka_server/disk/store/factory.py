@@ -12,6 +12,7 @@ from typing import NamedTuple, Protocol
 from ostraka_server import file_system
 from ostraka_server.disk.store.layout import SMALL_THRESHOLDS, Thresholds
 from ostraka_server.disk.store.pinning import PinnedImage, SharedFile
+from ostraka_server.disk.store.prefetching import Prefetcher
 from ostraka_server.disk.store.snapshot import SYNC_BYTES, FileImage, Image, MemoryImage, ReadableImage, syncing_pieces
 from ostraka_server.disk.store.statements import PROGRESS_INSTRUCTIONS
 
@@ -70,6 +71,9 @@ class ConnectionFactory(Protocol):
 
     def connect(self) -> Connections:
         """Open a writer and a reader connection to the store's SQLite database. Raises sqlite3.Error."""
+
+    def prefetcher(self) -> Prefetcher | None:
+        """Return a prefetcher for the store, or None if the store is not on a disk."""
 
     def committed(self, writer: sqlite3.Connection) -> None:
         """Run a WAL checkpoint if the WAL has grown too long. Call this after each commit. Raises sqlite3.Error."""
@@ -167,6 +171,9 @@ class FileFactory:
         except BaseException:
             writer.close()
             raise
+
+    def prefetcher(self) -> Prefetcher:
+        return Prefetcher(self._connect_reader)
 
     def _connect_writer(self) -> sqlite3.Connection:
         # The statements of a flush depend on its number of rows and are rarely reused, so the cache is small.
@@ -332,6 +339,9 @@ class MemoryFactory:
         self._saved = saved
         self._connection: sqlite3.Connection | None = None
         self.name = name
+
+    def prefetcher(self) -> None:
+        return None
 
     def connect(self) -> Connections:
         connection = sqlite3.connect(":memory:", isolation_level=None)

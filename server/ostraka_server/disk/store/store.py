@@ -37,6 +37,7 @@ from ostraka_server.disk.store.factory import ConnectionFactory, Connections
 from ostraka_server.disk.store.flush import delete_outside, write_records, write_rows
 from ostraka_server.disk.store.history_sizes import HistorySizes, parts_of_blocks
 from ostraka_server.disk.store.layout import Ledger, read_ledger, write_ledger
+from ostraka_server.disk.store.prefetching import LOOKUPS_PER_SAMPLE
 from ostraka_server.disk.store.schema import (
     STATE,
     Owner,
@@ -123,6 +124,10 @@ class Store:
         """The most disk space that a flush has needed for rewriting the recent tier and merging it, as an estimate."""
         self.page_bytes = 0
         """The size of the file's pages."""
+        self.is_cold = False
+        """Whether recent lookups have waited for the disk, so that `prefetch` is worth its cost."""
+        self._prefetcher = factory.prefetcher()
+        self._lookups = 0
         self._ledger: Ledger | None = None
         self._tables = queries.INLINE
         self._choosing_tables = threading.Lock()
@@ -218,8 +223,20 @@ class Store:
 
     def get(self, key: bytes) -> Row | None:
         """Return the current row of `key`, or None if the key does not exist."""
-        row = self._one(queries.point, {"key": key})
+        self._lookups += 1
+        if self._lookups % LOOKUPS_PER_SAMPLE or self._prefetcher is None:
+            row = self._one(queries.point, {"key": key})
+        else:
+            with self._prefetcher.observing():
+                row = self._one(queries.point, {"key": key})
+            self.is_cold = self._prefetcher.is_cold
         return None if row is None else checked(row, self._name)
+
+    def prefetch(self, keys: Sequence[bytes]) -> None:
+        """Load the pages that `get` needs for these keys in parallel."""
+        if self._prefetcher is not None:
+            self._prefetcher.load(queries.point(self._tables), keys)
+            self.is_cold = self._prefetcher.is_cold
 
     def find(self, keys: Sequence[bytes], leases: LeaseIds) -> Sequence[Row]:
         """Return the current rows of those `keys` that exist, without values and with the lease ids in `leases`."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import chain, islice
 
@@ -39,7 +39,8 @@ class Layers:
     """
 
     def __init__(self, base: Base, cache: Cache, now: Callable[[], float] = float) -> None:
-        self._base = base
+        self.base = base
+        """The checkpoint."""
         self._now = now
         self._cache = cache
         self.leases: dict[bytes, int] = {}
@@ -56,12 +57,7 @@ class Layers:
 
     def rebase(self, base: Base) -> None:
         """Read rows from `base` from now on. It must have the same contents as the checkpoint that it replaces."""
-        self._base = base
-
-    @property
-    def base(self) -> Base:
-        """The checkpoint."""
-        return self._base
+        self.base = base
 
     def keep_leases(self) -> None:
         """Let the rows that end from now on keep their lease ids."""
@@ -100,7 +96,7 @@ class Layers:
         rows: dict[bytes, Row | None] = {}
         for overlay in reversed(self.overlays()):
             rows.update({key: overlay.rows[key] for key in keys if key in overlay.rows})
-        rows.update({row[0]: row for row in self._base.find([key for key in keys if key not in rows], self.leases)})
+        rows.update({row[0]: row for row in self.base.find([key for key in keys if key not in rows], self.leases)})
         return [row for row in map(rows.get, keys) if row is not None]
 
     def value_bytes(self, keys: Sequence[bytes]) -> int:
@@ -108,16 +104,16 @@ class Layers:
         sizes: dict[bytes, int] = {}
         for overlay in reversed(self.overlays()):
             sizes.update({key: len(row[1]) for key in keys if (row := overlay.rows.get(key)) is not None})
-        return sum(sizes.values()) + sum(self._base.value_sizes([key for key in keys if key not in sizes]).values())
+        return sum(sizes.values()) + sum(self.base.value_sizes([key for key in keys if key not in sizes]).values())
 
     def value_of(self, version: PastFields) -> bytes:
         """Return the value of an overlay's old version that is not compacted, from the checkpoint if it is `STORED`."""
         if version[1] is not STORED:
             return version[1]
         # A search at an earlier revision would read a block of every run since that revision.
-        row = self._base.get_at(version[0], version[END] - 1)
+        row = self.base.get_at(version[0], version[END] - 1)
         if row is None or row[MOD] != version[MOD]:
-            raise self._base.missing(version[0])
+            raise self.base.missing(version[0])
         return row[1]
 
     def _with_value(self, overlay: Overlay, row: Row | None) -> Row | None:
@@ -134,6 +130,13 @@ class Layers:
         row = self._active.rows.get(key, UNKNOWN)
         return self._below(key) if row is UNKNOWN else row
 
+    def prefetch(self, keys: Iterable[bytes]) -> None:
+        """Let the checkpoint prepare for the lookups of those keys that are not in memory."""
+        missing = {key for key in keys if self._cache.get(key) is UNKNOWN}
+        for overlay in self.overlays():
+            missing = missing.difference(overlay.rows)
+        self.base.prefetch(sorted(missing))
+
     def _below(self, key: bytes) -> Row | None:
         """Return the row of a key that the topmost layer of unflushed changes does not contain."""
         row: Row | Unknown | None = UNKNOWN
@@ -142,7 +145,7 @@ class Layers:
         if row is UNKNOWN:
             row = self._cache.get(key)
         if row is UNKNOWN:
-            row = self._base.get(key)
+            row = self.base.get(key)
             if row is not None and key in self.leases:
                 row = row._replace(lease=self.leases[key])
             self._cache.put(key, row)
@@ -157,7 +160,7 @@ class Layers:
         # Old versions are stored with their lease ids, but the current one is not.
         if key in self.leases and (row := self.get(key)) is not None and row.mod_revision <= revision:
             return row
-        return self._base.get_at(key, revision)
+        return self.base.get_at(key, revision)
 
     def leased(self, row: Row) -> Row:
         """Add the lease id to a row that the checkpoint lists as current, even if a recent change has replaced it."""
@@ -221,7 +224,7 @@ class Layers:
         only in the checkpoint's history are missing. `RowsAt` adds them.
         """
         # A stored row whose lease has changed gets a wrong lease id here, but an overlay hides that row.
-        stored = self._base.scan(start, end, values=values, descending=descending, leases=self.leases, through=revision)
+        stored = self.base.scan(start, end, values=values, descending=descending, leases=self.leases, through=revision)
         with stored as batches:
             for overlay in reversed(self.overlays()):
                 changes = overlay.scan(start, end, revision, descending=descending)
@@ -234,12 +237,12 @@ class Layers:
 
     def count(self, start: bytes, end: bytes | None) -> int:
         """Count the keys in `[start, end)`."""
-        count, slot = self._base.count(start, end)
+        count, slot = self.base.count(start, end)
         return count + self._added(start, end, None, slot)
 
     def count_at(self, start: bytes, end: bytes | None, revision: int) -> tuple[int, int]:
         """Count the rows that `scan` finds at `revision`. Also return the revision by which the missing ones ended."""
-        count, state = self._base.count_written(start, end, revision)
+        count, state = self.base.count_written(start, end, revision)
         return count + self._added(start, end, revision, state.applied_slot), state.revision
 
     def sum_at(self, start: bytes, end: bytes | None, revision: int | None) -> tuple[RowSum, int]:
@@ -264,7 +267,7 @@ class Layers:
 
         hidden = [key for key in changes if key not in unread]
         rows = [row for key in hidden if (row := changes[key]) is not None]
-        stored, state = self._base.sum_written(start, end, revision, hidden, self.leases)
+        stored, state = self.base.sum_written(start, end, revision, hidden, self.leases)
         return stored.plus(RowSum(len(rows), row_sum.sum_rows(rows) + correction)), state
 
     def _added(self, start: bytes, end: bytes | None, revision: int | None, stored_slot: int) -> int:
@@ -281,7 +284,7 @@ class Layers:
         overlays = self.overlays()
         if not all(overlay.index_some() for overlay in overlays):
             return None
-        edge, keys, size, changes = self._base.window(
+        edge, keys, size, changes = self.base.window(
             start, end, keys_max, bytes_max, values=values, descending=descending
         )
         limit = min(keys_max, WINDOW_CHANGES_MAX)

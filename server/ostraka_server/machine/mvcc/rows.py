@@ -82,6 +82,12 @@ class Base(Protocol):
     call sees one consistent checkpoint. An exception leaves the machine unusable and stops the node.
     """
 
+    is_cold: bool
+    """Whether recent lookups have waited for the disk, so that `prefetch` is worth its cost."""
+
+    def prefetch(self, keys: Sequence[bytes]) -> None:
+        """Prepare for a `get` of each key. This changes no result."""
+
     def get(self, key: bytes) -> Row | None:
         """The row of `key`, if it exists."""
 

@@ -1,0 +1,74 @@
+"""Loads the pages of many keys in parallel, while a store is *cold*, which means that its lookups wait for the disk.
+
+A disk serves several reads in the time of one, but the event loop looks up one key after another. The threads here only
+fill the operating system's page cache. Their rows are discarded, so no result can depend on them.
+"""
+
+from __future__ import annotations
+
+import resource
+import sqlite3
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager, suppress
+from functools import partial
+
+from ostraka_server.disk.store.errors import UNDERLYING
+
+LOOKUPS_PER_SAMPLE = 32
+"""One of this many lookups is observed, because that costs two system calls."""
+
+COLD_BATCHES = 16
+"""A store counts as warm again after this many batches in a row without a read from the disk."""
+
+THREADS_MAX = 8
+KEYS_PER_THREAD_MIN = 4
+"""A thread and its connection cost about as much as one read from the disk."""
+
+# Only Linux counts the reads of each thread. Elsewhere, other threads can make a warm store appear cold.
+_COUNTED = getattr(resource, "RUSAGE_THREAD", resource.RUSAGE_SELF)
+
+
+def blocks_read() -> int:
+    """Return the number of blocks that the current thread has read from a disk, and not from the page cache."""
+    return resource.getrusage(_COUNTED).ru_inblock
+
+
+class Prefetcher:
+    """Notices that one store is cold, and loads its pages. No thread or connection outlasts a call."""
+
+    def __init__(self, connect: Callable[[], sqlite3.Connection]) -> None:
+        """Create the prefetcher of a warm store. `connect` opens a read-only connection for the calling thread."""
+        self._connect = connect
+        self._cold_batches = 0
+
+    @property
+    def is_cold(self) -> bool:
+        """Whether a recent lookup has read from the disk."""
+        return self._cold_batches > 0
+
+    @contextmanager
+    def observing(self) -> Iterator[None]:
+        """Count the store as cold if the lookups in the block read from the disk."""
+        blocks_before = blocks_read()
+        yield
+        if blocks_read() > blocks_before:
+            self._cold_batches = COLD_BATCHES
+
+    def load(self, query: str, keys: Sequence[bytes]) -> None:
+        """Run a query with each key as its parameter `:key`, and wait for all. A small batch is skipped."""
+        self._cold_batches -= 1
+        threads = min(THREADS_MAX, len(keys) // KEYS_PER_THREAD_MIN)
+        if threads < 2:
+            return
+
+        shares = [keys[first::threads] for first in range(threads)]
+        # RuntimeError means that the system allows no more threads. The lookups are then only slower.
+        with suppress(RuntimeError), ThreadPoolExecutor(threads, "prefetch") as pool:
+            list(pool.map(partial(self._look_up, query), shares))
+
+    def _look_up(self, query: str, keys: Sequence[bytes]) -> None:
+        # The real lookup follows, and reports any damage.
+        with suppress(*UNDERLYING), closing(self._connect()) as connection, self.observing():
+            for key in keys:
+                connection.execute(query, {"key": key}).fetchall()

@@ -1,0 +1,71 @@
+"""A store looks up batches of keys in parallel while its lookups read from the disk, and only then."""
+
+import sqlite3
+import threading
+from contextlib import closing
+from itertools import count
+
+import pytest
+
+from ostraka_server.disk.store import FileFactory, MemoryFactory, Owner, Store, prefetching
+from ostraka_server.disk.store.prefetching import COLD_BATCHES, LOOKUPS_PER_SAMPLE, THREADS_MAX, Prefetcher
+
+OWNER = Owner(cluster="1", node="n1", group=1)
+KEYS = [b"%03d" % number for number in range(100)]
+
+
+def is_cold_after_lookups(store):
+    for key in KEYS[:LOOKUPS_PER_SAMPLE]:
+        store.get(key)
+    return store.is_cold
+
+
+def is_cold_after_batches(store):
+    for _ in range(COLD_BATCHES):
+        store.prefetch(KEYS[:8])
+    return store.is_cold
+
+
+def test_a_store_is_cold_for_as_long_as_it_reads_from_the_disk(tmp_path, monkeypatch):
+    with closing(Store.open(FileFactory(tmp_path / "store"), OWNER)) as store:
+        monkeypatch.setattr(prefetching, "blocks_read", lambda: 7)
+        assert not is_cold_after_lookups(store)
+
+        monkeypatch.setattr(prefetching, "blocks_read", count().__next__)
+        assert is_cold_after_lookups(store)
+        assert is_cold_after_batches(store)
+
+        monkeypatch.setattr(prefetching, "blocks_read", lambda: 7)
+        assert not is_cold_after_batches(store)
+
+
+def test_a_simulated_store_does_not_depend_on_the_real_disk(monkeypatch):
+    monkeypatch.setattr(prefetching, "blocks_read", count().__next__)
+    with closing(Store.open(MemoryFactory(), OWNER)) as store:
+        assert not is_cold_after_lookups(store)
+
+
+def test_all_threads_run_together_and_look_up_each_key_once():
+    together = threading.Barrier(THREADS_MAX, timeout=60)
+    seen = []
+
+    def connect():
+        together.wait()
+        connection = sqlite3.connect(":memory:")
+        connection.create_function("see", 1, seen.append)
+        return connection
+
+    Prefetcher(connect).load("SELECT see(:key)", KEYS)
+    assert sorted(seen) == KEYS
+
+
+@pytest.mark.parametrize(("keys", "connections"), [(7, 0), (8, 2), (100, THREADS_MAX)])
+def test_a_thread_needs_several_keys_and_its_failure_is_ignored(keys, connections):
+    attempts = []
+
+    def connect():
+        attempts.append(None)
+        raise sqlite3.OperationalError("unable to open database file")
+
+    Prefetcher(connect).load("SELECT :key", KEYS[:keys])
+    assert len(attempts) == connections
