@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from ostraka.cli.manual import Manual, Section
+from ostraka.cli.word_forms import forms_of
 
 EXCERPT_CHARACTERS: Final = 100
 LEADING_CHARACTERS: Final = 30
@@ -44,45 +45,58 @@ def words_of(query: str) -> list[str]:
 
 
 def search(manual: Manual, words: Sequence[str]) -> list[Match]:
-    """Return the sections that contain all words, also as parts of longer ones. The best match is first."""
+    """Return the sections that contain all words, inflected or as parts of longer ones. The best match is first."""
+    patterns = [_pattern(word) for word in words]
     found = []
     for page in manual.pages.values():
         for section in page.sections():
             title = _plain(section.title)
             body = _plain(section.body)
             text = f"{title}\n{body}".lower()
-            if all(word in text for word in words):
-                match = Match(section.reference, title, _excerpt(body, words))
-                found.append((_relevance(page.name, section, text, words), match))
+            if all(re.search(pattern, text) for pattern in patterns):
+                match = Match(section.reference, title, _excerpt(body, patterns))
+                found.append((_relevance(page.name, section, text, patterns), match))
 
     found.sort(key=lambda pair: pair[0], reverse=True)
     return [match for _, match in found]
+
+
+def _pattern(word: str) -> str:
+    """Return a regular expression for a word. Its other forms match only whole words, so "rating" misses "operate"."""
+    forms = "|".join(map(re.escape, sorted(forms_of(word))))
+    return rf"(?:(?<![a-z])(?:{forms})(?![a-z])|{re.escape(word)})"
 
 
 def _plain(markdown: str) -> str:
     return _MARKUP.sub("", _LINK.sub(r"\1", markdown))
 
 
-def _relevance(page: str, section: Section, text: str, words: Sequence[str]) -> _Relevance:
+def _relevance(page: str, section: Section, text: str, patterns: Sequence[str]) -> _Relevance:
     # Only the start of a word counts, so that "lease" does not favor the sections about releases.
-    starts = [rf"(?<![a-z]){re.escape(word)}" for word in words]
+    starts = [rf"(?<![a-z]){pattern}" for pattern in patterns]
     return _Relevance(
         is_current=page not in _PAST_RELEASES,
         words_in_title=sum(bool(re.search(start, section.title.lower())) for start in starts),
         has_phrase=bool(re.search(r"\W+".join(starts), text)),
-        whole_words=sum(bool(re.search(rf"{start}s?(?![a-z])", text)) for start in starts),
+        whole_words=sum(bool(re.search(rf"{start}(?![a-z])", text)) for start in starts),
         occurrences=sum(len(re.findall(start, text)) for start in starts),
     )
 
 
-def _excerpt(body: str, words: Sequence[str]) -> str:
+def _excerpt(body: str, patterns: Sequence[str]) -> str:
     """Return the first line that has the most words, shortened around the first of them."""
     lines = [" ".join(line.split()).strip("| ") for line in body.splitlines() if line.strip()]
-    line = max(lines, key=lambda each: sum(word in each.lower() for word in words), default="")
-    first = min((line.lower().index(word) for word in words if word in line.lower()), default=0)
+    line = max(lines, key=lambda each: len(_offsets(each, patterns)), default="")
+    first = min(_offsets(line, patterns), default=0)
 
     wanted_start = max(0, min(first - LEADING_CHARACTERS, len(line) - EXCERPT_CHARACTERS))
     start = line.rfind(" ", 0, wanted_start) + 1
     end = line.find(" ", wanted_start + EXCERPT_CHARACTERS)
     excerpt = line[start:] if end < 0 else f"{line[start:end]} ..."
     return f"... {excerpt}" if start else excerpt
+
+
+def _offsets(line: str, patterns: Sequence[str]) -> list[int]:
+    """Return the offset of the first match of each pattern that occurs in the line."""
+    matches = (re.search(pattern, line.lower()) for pattern in patterns)
+    return [match.start() for match in matches if match]

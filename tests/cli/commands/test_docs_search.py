@@ -36,6 +36,37 @@ def test_words_are_literal_and_a_long_line_is_shortened_around_them(search):
     assert len(match["excerpt"]) < 120
 
 
+@pytest.mark.parametrize(
+    "forms",
+    ["bounds bounded", "fence fencing fenced", "retry retries retried", "watches watching", "stops stopped"],
+)
+def test_each_form_of_a_word_finds_the_others(search, tmp_path, forms):
+    (tmp_path / "docs" / "c.md").write_text("".join(f"# C\nFirst.\n{form}\n" for form in forms.split()))
+    for form in forms.split():
+        matches = json.loads(search(form, "--json").out)["matches"]
+        assert [each["excerpt"] for each in matches] == forms.split()
+
+
+def test_a_word_does_not_find_unrelated_words_with_the_same_letters(search, tmp_path):
+    (tmp_path / "docs" / "c.md").write_text("# C\nleast not str read operate")
+    assert {search(word).code for word in ("leases", "notes", "string", "ready", "rating")} == {1}
+
+
+@pytest.mark.deep
+@pytest.mark.parametrize(
+    ("query", "section"),
+    [
+        ("bounded counter", "clients#keep-a-counter-within-bounds"),
+        ("registering services", "service-discovery"),
+        ("deregister", "service-discovery#deregister-an-instance"),
+        ("deregistering", "service-discovery#deregister-an-instance"),
+    ],
+)
+def test_a_search_in_the_words_of_a_user_finds_the_guide_first(ostraka, query, section):
+    matches = json.loads(ostraka("docs", "--search", query, "--json").out)["matches"]
+    assert matches[0]["section"].startswith(section)
+
+
 def test_only_a_terminal_gets_a_shortened_list(search, monkeypatch):
     monkeypatch.setattr(docs, "TERMINAL_MATCHES", 2)
     assert len(search("disk").out.splitlines()) == 1 + 5

@@ -36,8 +36,8 @@ def docs(session: Session, page: str | None, query: str | None) -> None:
 
     A terminal shows the formatted page, in the pager that the variable PAGER names. A pipe or a file receives Markdown.
 
-    A search ignores case, and lists the best matches first. A terminal shows the first 15, and a pipe receives all of
-    them. The exit code is 1 if nothing matches.
+    A search ignores case and the endings -s, -ed and -ing, and lists the best matches first. A terminal shows the first
+    15, and a pipe receives all of them. The exit code is 1 if nothing matches.
 
     \b
     Examples:
