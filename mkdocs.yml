@@ -70,104 +70,104 @@ plugins:
 nav:
   - Start:
       - Overview: README.md
-      - choosing.md
-      - installation.md
-      - getting-started.md
-      - migration.md
+      - start/choosing.md
+      - start/installation.md
+      - start/getting-started.md
+      - start/migration.md
   - Develop:
       - Read and write:
-          - clients.md
-          - typed-values.md
-          - command-line.md
-          - finding-keys.md
-          - data-browser.md
-          - transactions.md
-          - watches.md
-          - leases.md
-          - application-settings.md
+          - develop/clients.md
+          - develop/typed-values.md
+          - develop/command-line.md
+          - develop/finding-keys.md
+          - develop/data-browser.md
+          - develop/transactions.md
+          - develop/watches.md
+          - develop/leases.md
+          - develop/application-settings.md
       - Coordinate:
-          - service-discovery.md
-          - locks.md
-          - recipes.md
-          - queues.md
-          - lock-command.md
+          - develop/service-discovery.md
+          - develop/locks.md
+          - develop/recipes.md
+          - develop/queues.md
+          - develop/lock-command.md
       - Frameworks:
-          - fastapi.md
-          - django.md
-          - celery.md
-          - rate-limits.md
+          - develop/fastapi.md
+          - develop/django.md
+          - develop/celery.md
+          - develop/rate-limits.md
       - Integrate:
-          - processes.md
-          - balancing.md
-          - testing-applications.md
-          - other-languages.md
-          - etcd.md
-          - etcd-access.md
-          - etcd-migration.md
+          - develop/processes.md
+          - develop/balancing.md
+          - develop/testing-applications.md
+          - develop/other-languages.md
+          - develop/etcd.md
+          - develop/etcd-access.md
+          - develop/etcd-migration.md
           - Examples: examples/README.md
   - Operate:
       - Set up:
           - deploy/README.md
-          - tls.md
-          - access.md
-          - security.md
-          - proxies.md
-          - capacity.md
-          - zones.md
+          - operate/tls.md
+          - operate/access.md
+          - operate/security.md
+          - operate/proxies.md
+          - operate/capacity.md
+          - operate/zones.md
       - Run:
-          - operations.md
-          - verify.md
-          - events.md
-          - top.md
-          - nodes.md
-          - scaling.md
-          - quotas.md
-          - upgrading.md
+          - operate/operations.md
+          - operate/verify.md
+          - operate/events.md
+          - operate/top.md
+          - operate/nodes.md
+          - operate/scaling.md
+          - operate/quotas.md
+          - operate/upgrading.md
       - Recover:
-          - backup.md
-          - recovery.md
-          - runbook.md
+          - operate/backup.md
+          - operate/recovery.md
+          - operate/runbook.md
   - Concepts:
-      - concepts.md
-      - shards.md
-      - guarantees.md
-      - performance.md
+      - concepts/concepts.md
+      - concepts/shards.md
+      - concepts/guarantees.md
+      - concepts/performance.md
   - Reference:
       - Python API:
-          - Overview: api.md
-          - api-client.md
-          - api-typed.md
-          - api-transactions.md
-          - api-watches.md
-          - api-locks.md
-          - api-recipes.md
-          - api-queues.md
-          - api-asyncio.md
-          - errors.md
-          - api-errors.md
-          - api-testing.md
-          - api-integrations.md
-          - api-admin.md
-          - api-backups.md
+          - Overview: reference/api.md
+          - reference/api-client.md
+          - reference/api-typed.md
+          - reference/api-transactions.md
+          - reference/api-watches.md
+          - reference/api-locks.md
+          - reference/api-recipes.md
+          - reference/api-queues.md
+          - reference/api-asyncio.md
+          - reference/errors.md
+          - reference/api-errors.md
+          - reference/api-testing.md
+          - reference/api-integrations.md
+          - reference/api-admin.md
+          - reference/api-backups.md
       - Cluster:
-          - commands.md
-          - configuration.md
-          - limits.md
-          - permissions.md
-          - threat-model.md
-          - metrics.md
-          - diagnostics.md
-          - storage.md
-          - backup-format.md
-          - glossary.md
+          - reference/commands.md
+          - reference/configuration.md
+          - reference/limits.md
+          - reference/permissions.md
+          - reference/threat-model.md
+          - reference/metrics.md
+          - reference/diagnostics.md
+          - reference/storage.md
+          - reference/backup-format.md
+          - reference/glossary.md
       - Other clients:
-          - grpc-services.md
+          - reference/grpc-services.md
           - gRPC API: proto/ostraka/v1/README.md
-          - differences-from-etcd.md
+          - reference/differences-from-etcd.md
       - Releases:
           - CHANGELOG.md
-          - older-releases.md
+          - reference/older-releases.md
   - Contribute:
       - CONTRIBUTING.md
       - ARCHITECTURE.md
-      - testing.md
+      - contribute/testing.md

@@ -1,6 +1,6 @@
 """Plots each node's share of the reads while one of three nodes is first throttled and later killed.
 
-Example: python -m bench.balance_plot docs/balancing.svg
+Example: python -m bench.balance_plot docs/images/balancing.svg
 """
 
 from __future__ import annotations

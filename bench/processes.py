@@ -87,7 +87,7 @@ def _work(pipe: Connection, *arguments: Any) -> None:
 
 
 def tune_gc() -> None:
-    """Exclude the imported modules from garbage collection, as docs/performance.md advises users of the SDK to do.
+    """Exclude the imported modules from garbage collection, as docs/concepts/performance.md advises.
 
     With hundreds of requests in flight, Python would scan them many times per second, using 10% of the CPU time.
     """

@@ -1,4 +1,4 @@
-"""Generates the command reference in docs/commands.md from the help texts of `ostraka`."""
+"""Generates the command reference in docs/reference/commands.md from the help texts of `ostraka`."""
 
 from __future__ import annotations
 

@@ -14,7 +14,7 @@ FILE = ROOT / "deploy" / "grafana" / "ostraka.json"
 AT_A_GLANCE: Line = (
     Number(
         "Alerts",
-        "The number of alerts that are firing for this cluster. docs/runbook.md explains each alert.",
+        "The number of alerts that are firing for this cluster. docs/operate/runbook.md explains each alert.",
         'count(ALERTS{job="$job", alertname=~"Ostraka.+", alertstate="firing"}) or vector(0)',
         unit="short",
         colors={0: "green", 1: "red"},
@@ -85,7 +85,7 @@ AT_A_GLANCE: Line = (
 EVENTS: Line = (
     Periods(
         "Alert history",
-        "The periods in which each alert was firing. docs/runbook.md explains each alert.",
+        "The periods in which each alert was firing. docs/operate/runbook.md explains each alert.",
         {
             "{{alertname}} {{instance}} {{group}}": "max by (alertname, instance, group) "
             '(ALERTS{job="$job", alertname=~"Ostraka.+", alertstate="firing"})'
@@ -121,7 +121,7 @@ CALLS: Line = (
     ),
     Graph(
         "Errors",
-        "Errors per second, by reason; see docs/errors.md. The SDK retries requests that were not applied.",
+        "Errors per second, by reason; see docs/reference/errors.md. The SDK retries requests that were not applied.",
         {"{{reason}}": 'sum by (reason) (rate(ostraka_operations_refused_total{job="$job"}[$__rate_interval])) > 0'},
         unit="ops",
     ),
@@ -341,7 +341,7 @@ NODES: Line = (
     ),
     Graph(
         "Memory",
-        "The resident memory of each node. docs/limits.md gives the upper bound.",
+        "The resident memory of each node. docs/reference/limits.md gives the upper bound.",
         {"{{instance}}": 'process_resident_memory_bytes{job="$job"}'},
         unit="bytes",
     ),

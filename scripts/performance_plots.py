@@ -1,4 +1,4 @@
-"""The plots of docs/performance.md, which are drawn from the stored results. They are narrow enough for a phone."""
+"""Draws the plots of docs/concepts/performance.md from the stored results. They are narrow enough for a phone."""
 
 from __future__ import annotations
 

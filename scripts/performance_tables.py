@@ -67,7 +67,7 @@ def _with_rounds(result: Result, *tables: str) -> str:
 
 
 def _picture(plot: Plot, *_: Result) -> str:
-    return f"![{plot.description}]({plot.file})"
+    return f"![{plot.description}](../images/{plot.file})"
 
 
 def _provenance(*results: Result) -> str:

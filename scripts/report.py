@@ -1,4 +1,4 @@
-"""Runs the benchmarks, and updates the tables and plots in docs/performance.md, docs/capacity.md and the README.
+"""Runs the benchmarks, and updates the tables and plots in the manual and the README.
 
 Without names, all benchmarks run except large-shard and many-leases, which take longer than the others together.
 The parts deployments, site-values, site-copies and round-trips need root.
@@ -26,8 +26,12 @@ from scripts.parts import Part
 from scripts.results import Result
 
 RESULTS = ROOT / "bench" / "results"
-PAGE = "docs/performance.md"
-OTHER_PAGES = {"headlines": "README.md", "large-shard": "docs/capacity.md", "many-leases": "docs/capacity.md"}
+PAGE = "docs/concepts/performance.md"
+OTHER_PAGES = {
+    "headlines": "README.md",
+    "large-shard": "docs/operate/capacity.md",
+    "many-leases": "docs/operate/capacity.md",
+}
 
 PARTS = (
     Part("deployments", "bench.sites.deployments", "Compares puts and gets across zones and regions with etcd."),
@@ -90,13 +94,13 @@ def _measure(selected: Sequence[Part]) -> list[str]:
 def _render() -> None:
     for block in BLOCKS:
         block.write()
-    performance_plots.write_all(Result.read_all(RESULTS), (ROOT / PAGE).parent)
+    performance_plots.write_all(Result.read_all(RESULTS), ROOT / "docs" / "images")
 
 
 def _commit() -> str:
     """Return the commit that is measured. Uncommitted results and generated tables do not mark it as dirty."""
     generated = {
-        f":!{path}" for path in (RESULTS.relative_to(ROOT), "docs/*.svg", *(block.document for block in BLOCKS))
+        f":!{path}" for path in (RESULTS.relative_to(ROOT), "docs/images/*.svg", *(block.document for block in BLOCKS))
     }
     changes = _git("status", "--porcelain", "--", ".", *generated)
     return _git("rev-parse", "--short=12", "HEAD") + "-dirty" * bool(changes)

@@ -1,8 +1,8 @@
 """Retakes the screenshots of the status page and the data browser.
 
-    .venv/bin/python -m scripts.screenshot         # docs/status-page.png: three nodes under a light load
-    .venv/bin/python -m scripts.screenshot --map   # docs/shard-map.png: nine nodes that repair the loss of one
-    .venv/bin/python -m scripts.screenshot --data  # docs/data-browser.png: a JSON value and its history
+    .venv/bin/python -m scripts.screenshot         # docs/images/status-page.png: three nodes under a light load
+    .venv/bin/python -m scripts.screenshot --map   # docs/images/shard-map.png: nine nodes that repair the loss of one
+    .venv/bin/python -m scripts.screenshot --data  # docs/images/data-browser.png: a JSON value and its history
 
 The script starts a temporary cluster on free ports, and captures the page in headless Chromium. `make tools` installs
 Chromium.
@@ -30,16 +30,16 @@ from tests.e2e.harness import configured, tool, until
 from tests.e2e.member import environment
 from tests.e2e.tools.browser import browser
 
-PICTURE = ROOT / "docs" / "status-page.png"
+PICTURE = ROOT / "docs" / "images" / "status-page.png"
 WIDTH = 1200
 PREFIXES = ("accounts/", "orders/", "sessions/", "users/")
 """The load uses one shard for each prefix."""
 LOAD_SECONDS = 60
 """Long enough to draw the charts of the page, which gain a point every 5 seconds."""
 
-DATA_PICTURE = ROOT / "docs" / "data-browser.png"
+DATA_PICTURE = ROOT / "docs" / "images" / "data-browser.png"
 
-MAP_PICTURE = ROOT / "docs" / "shard-map.png"
+MAP_PICTURE = ROOT / "docs" / "images" / "shard-map.png"
 MAP_NODES, MAP_ZONES, MAP_SHARDS = 9, 3, 100
 MAP_SETTINGS = "[placement]\nreplicas = 3\ndead_after_ms = 20000\n"
 MAP_TIMEOUT_S = 600

@@ -1,4 +1,4 @@
-"""docs/metrics.md lists exactly the metrics that a node exports, with their types, labels and help texts."""
+"""docs/reference/metrics.md lists exactly the metrics that a node exports, with their types, labels and help texts."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from tests.node.exposed_metrics import exposed
 from tests.repo.sources import ROOT
 
-DOCUMENT = (ROOT / "docs" / "metrics.md").read_text()
+DOCUMENT = (ROOT / "docs" / "reference" / "metrics.md").read_text()
 ROWS = re.findall(r"^(\| `\w+` \| (?:gauge|counter|histogram) \|.*?\|.*?\|) (.*) \|$", DOCUMENT, flags=re.MULTILINE)
 """The table rows, each split into the columns that the node exports and the hand-written advice."""
 

@@ -12,7 +12,7 @@ image:
 # The number of nodes: 1, or 3 to 40. Before you lower it, remove the nodes from the cluster.
 replicas: 3
 
-# Further settings of the nodes, by their names in docs/configuration.md, such as `history.age_ms: 6h`.
+# Further settings of the nodes, by their names in docs/reference/configuration.md, such as `history.age_ms: 6h`.
 settings: {}
 
 # The volume of each node. Kubernetes cannot change these values in an existing StatefulSet: see "Enlarge a volume".

@@ -1,4 +1,4 @@
-# Recording and alerting rules for Ostraka clusters. docs/runbook.md explains how to respond to each alert, and docs/metrics.md
+# Recording and alerting rules for Ostraka clusters. docs/operate/runbook.md explains how to respond to each alert, and docs/reference/metrics.md
 # explains the metrics.
 #
 # Severity `critical` means that requests are failing or data is at risk, and needs an immediate response. Severity `warning` means
@@ -48,7 +48,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot be scraped"
           description: "The node is down or unresponsive. Each shard keeps serving while a majority of its voters is up."
-          runbook: "docs/runbook.md#ostrakanodedown"
+          runbook: "docs/operate/runbook.md#ostrakanodedown"
 
       # Service discovery drops the target of a pod that is deleted or cannot be scheduled. `up` is then absent instead of 0.
       - alert: OstrakaNodeMissing
@@ -61,7 +61,7 @@ groups:
         annotations:
           summary: "Prometheus has no target for {{ $value }} of the nodes of {{ $labels.job }}"
           description: "A pod was deleted or cannot be scheduled, or the scrape configuration omits a node."
-          runbook: "docs/runbook.md#ostrakanodemissing"
+          runbook: "docs/operate/runbook.md#ostrakanodemissing"
 
       # The first part names each cluster that had targets in the past day. The second part needs no history, but has no job label.
       - alert: OstrakaClusterMissing
@@ -74,7 +74,7 @@ groups:
         annotations:
           summary: 'Prometheus has no targets for {{ or $labels.job "any Ostraka cluster" }}'
           description: "All pods are gone, or service discovery does not find them. No other alert can fire for this cluster."
-          runbook: "docs/runbook.md#ostrakaclustermissing"
+          runbook: "docs/operate/runbook.md#ostrakaclustermissing"
 
       - alert: OstrakaNodeNotReady
         expr: ostraka_ready == 0
@@ -84,7 +84,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is running but not ready"
           description: "The node lacks a link to another node, a leader or a store. Its /readyz endpoint gives the reason."
-          runbook: "docs/runbook.md#ostrakanodenotready"
+          runbook: "docs/operate/runbook.md#ostrakanodenotready"
 
       # The first part counts the voters of each group. The second part covers earlier releases, in which every node votes.
       - alert: OstrakaNoQuorum
@@ -102,7 +102,7 @@ groups:
         annotations:
           summary: "{{ $labels.job }} has lost its quorum"
           description: "No majority of a group's voters is connected, so writes and linearizable reads fail. Start the nodes that are down, or repair the network."
-          runbook: "docs/runbook.md#ostrakanoquorum"
+          runbook: "docs/operate/runbook.md#ostrakanoquorum"
 
       # The delay exceeds a reboot, and leaves automatic repair 10 minutes after the default placement.dead_after_ms.
       # `min` disregards the view of a node that is cut off.
@@ -114,7 +114,7 @@ groups:
         annotations:
           summary: "{{ $value }} of the groups of {{ $labels.job }} lack a voter"
           description: "Automatic repair has not restored the voters within 15 minutes. `ostraka placement` shows its progress, or what blocks it."
-          runbook: "docs/runbook.md#ostrakaunderreplicated"
+          runbook: "docs/operate/runbook.md#ostrakaunderreplicated"
 
       - alert: OstrakaMoveBlocked
         expr: max by (job) (ostraka_moves_blocked) > 0
@@ -124,7 +124,7 @@ groups:
         annotations:
           summary: "{{ $value }} of the groups of {{ $labels.job }} cannot move"
           description: "A node has to return, or an operator has to act. `ostraka placement` and the status page give the reason."
-          runbook: "docs/runbook.md#ostrakamoveblocked"
+          runbook: "docs/operate/runbook.md#ostrakamoveblocked"
 
       # A move that fails is abandoned and tried again, so it need not count as blocked.
       - alert: OstrakaMovesStalled
@@ -138,7 +138,7 @@ groups:
         annotations:
           summary: "Moves in {{ $labels.job }} start, but make no progress"
           description: "No data has been copied and no voter has changed for 20 minutes. `ostraka placement` shows what the moves wait for."
-          runbook: "docs/runbook.md#ostrakamovesstalled"
+          runbook: "docs/operate/runbook.md#ostrakamovesstalled"
 
       - alert: OstrakaPlacementPaused
         expr: max by (job) (ostraka_placement_paused) == 1
@@ -148,7 +148,7 @@ groups:
         annotations:
           summary: "Automatic placement in {{ $labels.job }} has been paused for 4 hours"
           description: "The replicas of a failed node are not rebuilt. Run `ostraka placement --resume`."
-          runbook: "docs/runbook.md#ostrakaplacementpaused"
+          runbook: "docs/operate/runbook.md#ostrakaplacementpaused"
 
       # Only a node with a replica exports ostraka_group_leader. The second part covers a group whose replicas are all down.
       - alert: OstrakaNoLeader
@@ -159,7 +159,7 @@ groups:
         annotations:
           summary: "Group {{ $labels.group }} of {{ $labels.job }} has no leader"
           description: "Requests to this group wait and then fail. Check that a majority of its voters is up and connected (ostraka_group_live_voters)."
-          runbook: "docs/runbook.md#ostrakanoleader"
+          runbook: "docs/operate/runbook.md#ostrakanoleader"
 
       - alert: OstrakaLeaderUnstable
         expr: job_group:ostraka_group_leaders:increase15m > 4
@@ -169,7 +169,7 @@ groups:
         annotations:
           summary: "The leader of group {{ $labels.group }} of {{ $labels.job }} changes frequently"
           description: "Likely causes are overload, slow disks (ostraka_log_sync_seconds) and an unreliable network. Each change pauses requests for about a second."
-          runbook: "docs/runbook.md#ostrakaleaderunstable"
+          runbook: "docs/operate/runbook.md#ostrakaleaderunstable"
 
       - alert: OstrakaDiskLow
         expr: >-
@@ -181,7 +181,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has {{ $value | humanize1024 }}B of free disk space"
           description: "New data is rejected when free space falls below ostraka_disk_reserve_bytes. Free some space, enlarge the disk, or add a node."
-          runbook: "docs/runbook.md#ostrakadisklow"
+          runbook: "docs/operate/runbook.md#ostrakadisklow"
 
       - alert: OstrakaDiskFull
         expr: >-
@@ -192,7 +192,7 @@ groups:
         annotations:
           summary: "Free disk space on {{ $labels.instance }} is below the reserve"
           description: "Shards without a majority that has space reject new data. Enlarge the disk, or delete keys and then run `ostraka compact`."
-          runbook: "docs/runbook.md#ostrakadiskfull"
+          runbook: "docs/operate/runbook.md#ostrakadiskfull"
 
       - alert: OstrakaDiskHung
         expr: ostraka_problem{kind="disk_hung"} == 1
@@ -202,7 +202,7 @@ groups:
         annotations:
           summary: "The disk of {{ $labels.instance }} does not complete writes"
           description: "The node sends its clients to the other voters. Check its volume and the kernel log, or replace the node."
-          runbook: "docs/runbook.md#ostrakadiskhung"
+          runbook: "docs/operate/runbook.md#ostrakadiskhung"
 
       - alert: OstrakaDiskSlow
         expr: ostraka_problem{kind="disk_slow"} == 1
@@ -212,7 +212,7 @@ groups:
         annotations:
           summary: "The disk of {{ $labels.instance }} is much slower than those of the other nodes"
           description: "The node transfers its leaderships. Check whether its volume is throttled, shared or failing."
-          runbook: "docs/runbook.md#ostrakadiskslow"
+          runbook: "docs/operate/runbook.md#ostrakadiskslow"
 
       - alert: OstrakaDiskFilling
         expr: >-
@@ -225,7 +225,7 @@ groups:
         annotations:
           summary: "The disk of {{ $labels.instance }} will be full within a day at the current rate"
           description: "The data, its history or other files on that disk are growing."
-          runbook: "docs/runbook.md#ostrakadiskfilling"
+          runbook: "docs/operate/runbook.md#ostrakadiskfilling"
 
       # This alert and the next one ignore the learners of shards, which have no store while they copy one for a move.
       - alert: OstrakaReplicaLost
@@ -236,7 +236,7 @@ groups:
         annotations:
           summary: "The replica of group {{ $labels.group }} on {{ $labels.instance }} has no store"
           description: "The replica is waiting for a snapshot. Check the node's log and ostraka_snapshot_received_bytes_total."
-          runbook: "docs/runbook.md#ostrakareplicalost"
+          runbook: "docs/operate/runbook.md#ostrakareplicalost"
 
       - alert: OstrakaReplicaLagging
         expr: >-
@@ -249,7 +249,7 @@ groups:
         annotations:
           summary: "The replica of group {{ $labels.group }} on {{ $labels.instance }} is over a minute behind"
           description: "Until it has caught up, the failure of another node can stall the group. Check its disk and network."
-          runbook: "docs/runbook.md#ostrakareplicalagging"
+          runbook: "docs/operate/runbook.md#ostrakareplicalagging"
 
       - alert: OstrakaReplicaDiverged
         expr: max by (job, group, member) (ostraka_group_replica_diverged) == 1
@@ -258,7 +258,7 @@ groups:
         annotations:
           summary: "The replica of group {{ $labels.group }} on {{ $labels.member }} has diverged"
           description: "Its state differs from that of other replicas, so it may return wrong data. Run `ostraka check` to see whether it is being repaired."
-          runbook: "docs/runbook.md#ostrakareplicadiverged"
+          runbook: "docs/operate/runbook.md#ostrakareplicadiverged"
 
       - alert: OstrakaReplicaRepaired
         expr: increase(ostraka_group_repairs_total[1d]) > 0
@@ -267,7 +267,7 @@ groups:
         annotations:
           summary: "The replica of group {{ $labels.group }} on {{ $labels.instance }} had diverged and was rebuilt"
           description: "The data is repaired, but the cause remains. Test the host's memory and disk."
-          runbook: "docs/runbook.md#ostrakareplicarepaired"
+          runbook: "docs/operate/runbook.md#ostrakareplicarepaired"
 
       # The threshold is three times the default of check.interval_ms. The second part gives a new group the same time.
       - alert: OstrakaReplicasNotCompared
@@ -280,7 +280,7 @@ groups:
         annotations:
           summary: "The replicas of group {{ $labels.group }} of {{ $labels.job }} have not been compared for three days"
           description: "A wrong row on one replica would go unnoticed. Run `ostraka check`, which reports why a replica cannot be checked."
-          runbook: "docs/runbook.md#ostrakareplicasnotcompared"
+          runbook: "docs/operate/runbook.md#ostrakareplicasnotcompared"
 
       - alert: OstrakaDamageFound
         expr: >-
@@ -292,7 +292,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} found corrupt data"
           description: "The other replicas repair the data, but the cause remains. Replace the disk, and check the memory and the network."
-          runbook: "docs/runbook.md#ostrakadamagefound"
+          runbook: "docs/operate/runbook.md#ostrakadamagefound"
 
       - alert: OstrakaDamageNotRepaired
         expr: ostraka_log_faulty_slots > 0
@@ -302,7 +302,7 @@ groups:
         annotations:
           summary: "{{ $value }} corrupt log entries of group {{ $labels.group }} on {{ $labels.instance }} have not been repaired"
           description: "Check that the other nodes are up. Do not change any node's data directory."
-          runbook: "docs/runbook.md#ostrakadamagenotrepaired"
+          runbook: "docs/operate/runbook.md#ostrakadamagenotrepaired"
 
       - alert: OstrakaOverloaded
         expr: sum by (job, instance) (rate(ostraka_operations_refused_total{reason="OVERLOADED"}[1m])) > 0
@@ -311,8 +311,8 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} rejects {{ $value | humanize }} requests/s"
-          description: "The load exceeds the node's capacity, or its disk is almost full. docs/limits.md lists the limits."
-          runbook: "docs/runbook.md#ostrakaoverloaded"
+          description: "The load exceeds the node's capacity, or its disk is almost full. docs/reference/limits.md lists the limits."
+          runbook: "docs/operate/runbook.md#ostrakaoverloaded"
 
       - alert: OstrakaCallsFailing
         expr: job:ostraka_operations_failed:ratio_rate5m > 0.05
@@ -322,7 +322,7 @@ groups:
         annotations:
           summary: "{{ $value | humanizePercentage }} of the requests to {{ $labels.job }} fail"
           description: "The cluster cannot execute these requests. ostraka_operations_refused_total shows the reasons."
-          runbook: "docs/runbook.md#ostrakacallsfailing"
+          runbook: "docs/operate/runbook.md#ostrakacallsfailing"
 
       # A request at a follower can take four round trips, and the histogram has no bound between 0.5 s and 1 s.
       - alert: OstrakaSlowCalls
@@ -337,7 +337,7 @@ groups:
         annotations:
           summary: "The p99 latency of {{ $labels.operation }} requests to {{ $labels.job }} is {{ $value | humanizeDuration }}"
           description: "Likely causes are slow disks, a node that is short of CPU, and leader changes."
-          runbook: "docs/runbook.md#ostrakaslowcalls"
+          runbook: "docs/operate/runbook.md#ostrakaslowcalls"
 
       - alert: OstrakaSlowSync
         expr: instance:ostraka_log_sync_seconds:p99_rate5m > 0.5
@@ -347,7 +347,7 @@ groups:
         annotations:
           summary: "The p99 latency of log syncs on {{ $labels.instance }} is {{ $value | humanizeDuration }}"
           description: "Every write waits for the disks of a majority. Check whether another program uses this disk."
-          runbook: "docs/runbook.md#ostrakaslowsync"
+          runbook: "docs/operate/runbook.md#ostrakaslowsync"
 
       - alert: OstrakaTransactionStuck
         expr: ostraka_transactions_oldest_seconds > 10
@@ -357,7 +357,7 @@ groups:
         annotations:
           summary: "A cross-shard transaction on {{ $labels.instance }} has been unfinished for {{ $value | humanizeDuration }}"
           description: "Other requests for its keys are blocked. `ostraka txns` lists its shards; one of them probably has no leader."
-          runbook: "docs/runbook.md#ostrakatransactionstuck"
+          runbook: "docs/operate/runbook.md#ostrakatransactionstuck"
 
       - alert: OstrakaLockWaiters
         expr: >-
@@ -370,7 +370,7 @@ groups:
         annotations:
           summary: "{{ $value }} clients are waiting for locks in group {{ $labels.group }} of {{ $labels.job }}, and the number is growing"
           description: "A holder is stuck or holds its lock for too long. `ostraka locks` shows which one."
-          runbook: "docs/runbook.md#ostrakalockwaiters"
+          runbook: "docs/operate/runbook.md#ostrakalockwaiters"
 
       - alert: OstrakaLimitReached
         expr: ostraka_problem{kind="limit_reached"} == 1
@@ -380,7 +380,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is rejecting connections, streams, watches or RPCs"
           description: "`ostraka health` names the limit. Raise it, or spread the clients over more nodes."
-          runbook: "docs/runbook.md#ostrakalimitreached"
+          runbook: "docs/operate/runbook.md#ostrakalimitreached"
 
       - alert: OstrakaQuotaNearlyReached
         expr: >-
@@ -391,7 +391,7 @@ groups:
         annotations:
           summary: "The prefix {{ $labels.prefix }} uses {{ $value | humanizePercentage }} of its quota"
           description: "Writes that add data will be rejected at 100 %. Delete keys, or raise the quota with `ostraka quota set`."
-          runbook: "docs/runbook.md#ostrakaquotanearlyreached"
+          runbook: "docs/operate/runbook.md#ostrakaquotanearlyreached"
 
       - alert: OstrakaQuotaExceeded
         expr: >-
@@ -403,7 +403,7 @@ groups:
         annotations:
           summary: "The prefix {{ $labels.prefix }} has reached its quota"
           description: "Writes that add data to it are rejected. Delete keys, or raise the quota with `ostraka quota set`."
-          runbook: "docs/runbook.md#ostrakaquotaexceeded"
+          runbook: "docs/operate/runbook.md#ostrakaquotaexceeded"
 
       - alert: OstrakaQueueBacklog
         expr: max by (job, queue) (ostraka_queue_oldest_ready_age_seconds) > 600
@@ -413,7 +413,7 @@ groups:
         annotations:
           summary: "A job of the queue {{ $labels.queue }} has waited {{ $value | humanizeDuration }} for a worker"
           description: "The workers have stopped, or are too few. `ostraka queue list` shows the ready and running jobs."
-          runbook: "docs/runbook.md#ostrakaqueuebacklog"
+          runbook: "docs/operate/runbook.md#ostrakaqueuebacklog"
 
       - alert: OstrakaClockOffset
         expr: ostraka_problem{kind="clock_offset"} == 1
@@ -423,7 +423,7 @@ groups:
         annotations:
           summary: "The clock of {{ $labels.instance }} differs from those of the other nodes"
           description: "Reads by time and the expiry of tokens depend on the clocks. Synchronize them with NTP."
-          runbook: "docs/runbook.md#ostrakaclockoffset"
+          runbook: "docs/operate/runbook.md#ostrakaclockoffset"
 
       # The delay leaves placement time to spread the replicas.
       - alert: OstrakaMajorityInOneZone
@@ -434,7 +434,7 @@ groups:
         annotations:
           summary: "The loss of one zone would cost {{ $labels.job }} a quorum"
           description: "`ostraka health` names the zone and the shards. Run nodes in at least three zones."
-          runbook: "docs/runbook.md#ostrakamajorityinonezone"
+          runbook: "docs/operate/runbook.md#ostrakamajorityinonezone"
 
       - alert: OstrakaNotCatchingUp
         expr: ostraka_problem{kind="not_catching_up"} == 1
@@ -444,7 +444,7 @@ groups:
         annotations:
           summary: "A replica on {{ $labels.instance }} cannot catch up"
           description: "`ostraka health` names the shard and the reason: disk space, or more writes than the node can apply."
-          runbook: "docs/runbook.md#ostrakanotcatchingup"
+          runbook: "docs/operate/runbook.md#ostrakanotcatchingup"
 
       - alert: OstrakaShardsRunningOut
         expr: max by (job) (ostraka_problem{kind="shards_running_out"}) == 1
@@ -454,7 +454,7 @@ groups:
         annotations:
           summary: "{{ $labels.job }} has used at least 96 of its 128 shards"
           description: "Automatic splits are slow, and stop at 112 shards. Raise the thresholds, or restore a backup with fewer shards."
-          runbook: "docs/runbook.md#ostrakashardsrunningout"
+          runbook: "docs/operate/runbook.md#ostrakashardsrunningout"
 
       # There is no delay, because the splits that the setting causes cannot be undone.
       - alert: OstrakaSplitThresholdLow
@@ -464,7 +464,7 @@ groups:
         annotations:
           summary: "split.above_bytes is below 1 MiB on {{ $labels.instance }}"
           description: "The unit is probably missing, so even tiny shards are split. Correct the setting and restart the node."
-          runbook: "docs/runbook.md#ostrakasplitthresholdlow"
+          runbook: "docs/operate/runbook.md#ostrakasplitthresholdlow"
 
       - alert: OstrakaCertificateExpiring
         expr: >-
@@ -481,7 +481,7 @@ groups:
         annotations:
           summary: "The certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
           description: "After that, neither clients nor other nodes can connect to the node. Renew the certificate; no restart is needed."
-          runbook: "docs/runbook.md#ostrakacertificateexpiring"
+          runbook: "docs/operate/runbook.md#ostrakacertificateexpiring"
 
       - alert: OstrakaCaExpiring
         expr: ostraka_problem{kind="ca_expiring"} == 1
@@ -491,7 +491,7 @@ groups:
         annotations:
           summary: "A CA that {{ $labels.instance }} depends on is near its expiry"
           description: "Every certificate that it has signed then becomes invalid. `ostraka health` names the CA and the time."
-          runbook: "docs/runbook.md#ostrakacaexpiring"
+          runbook: "docs/operate/runbook.md#ostrakacaexpiring"
 
       - alert: OstrakaClientCertificateExpiring
         expr: ostraka_problem{kind="client_certificate_expiring"} == 1
@@ -501,7 +501,7 @@ groups:
         annotations:
           summary: "A client of {{ $labels.instance }} has a certificate that is near its expiry"
           description: "After that, the client cannot connect. The node's log names it."
-          runbook: "docs/runbook.md#ostrakaclientcertificateexpiring"
+          runbook: "docs/operate/runbook.md#ostrakaclientcertificateexpiring"
 
       - alert: OstrakaMemoryLow
         expr: ostraka_problem{kind="memory_low"} == 1
@@ -511,7 +511,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has less than 1 GiB of memory"
           description: "The node may be killed under load. Raise its memory limit, and restart it."
-          runbook: "docs/runbook.md#ostrakamemorylow"
+          runbook: "docs/operate/runbook.md#ostrakamemorylow"
 
       # The delay leaves time for a rolling upgrade.
       - alert: OstrakaReleasesDiffer
@@ -522,7 +522,7 @@ groups:
         annotations:
           summary: "The nodes of {{ $labels.job }} have run different releases for 2 hours"
           description: "An upgrade has stopped halfway. `ostraka upgrade` shows the release of each node."
-          runbook: "docs/runbook.md#ostrakareleasesdiffer"
+          runbook: "docs/operate/runbook.md#ostrakareleasesdiffer"
 
       # The delay exceeds the default of upgrade.finish_after_ms.
       - alert: OstrakaUpgradeUnfinished
@@ -533,7 +533,7 @@ groups:
         annotations:
           summary: "The upgrade of {{ $labels.job }} has not been finished"
           description: "The features of the new release are not available. Run `ostraka upgrade --finish`."
-          runbook: "docs/runbook.md#ostrakaupgradeunfinished"
+          runbook: "docs/operate/runbook.md#ostrakaupgradeunfinished"
 
       # The threshold allows for one backup a day, as in deploy/systemd and deploy/kubernetes, that takes up to two hours.
       - alert: OstrakaBackupOld
@@ -544,7 +544,7 @@ groups:
         annotations:
           summary: "The last backup of {{ $labels.job }} is {{ $value | humanizeDuration }} old"
           description: "A restore would lose all writes since then. Read the log of the backup job."
-          runbook: "docs/runbook.md#ostrakabackupold"
+          runbook: "docs/operate/runbook.md#ostrakabackupold"
 
       # The second part gives a new cluster 26 hours. Unlike `for`, it does not start again when Prometheus or the cluster was down.
       - alert: OstrakaNeverBackedUp
@@ -557,7 +557,7 @@ groups:
         annotations:
           summary: "{{ $labels.job }} has never been backed up"
           description: "Replication does not protect against an accidental delete or the loss of all nodes. Schedule `ostraka backup create`."
-          runbook: "docs/runbook.md#ostrakaneverbackedup"
+          runbook: "docs/operate/runbook.md#ostrakaneverbackedup"
 
       - alert: OstrakaAccessStale
         expr: ostraka_access_stale == 1
@@ -567,7 +567,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} rejects clients because its users and roles may be outdated"
           description: "The node cannot reach a majority of the system group's voters, or its replica of the system group is behind. `/readyz` gives the reason."
-          runbook: "docs/runbook.md#ostrakaaccessstale"
+          runbook: "docs/operate/runbook.md#ostrakaaccessstale"
 
       # `for` is longer than the range, so that a short burst, such as an operator's mistake, does not fire the alert.
       - alert: OstrakaAccessDenials
@@ -582,7 +582,7 @@ groups:
         annotations:
           summary: "{{ $labels.job }} keeps denying requests, currently {{ $value | humanize }} per second"
           description: "An application lacks a permission or a valid token, or someone is probing the cluster. The audit log names the caller."
-          runbook: "docs/runbook.md#ostrakaaccessdenials"
+          runbook: "docs/operate/runbook.md#ostrakaaccessdenials"
 
       - alert: OstrakaTokenExpiring
         expr: >-
@@ -595,4 +595,4 @@ groups:
         annotations:
           summary: "An access token of {{ $labels.job }} expires in {{ $value | humanizeDuration }}"
           description: "After that, its application is rejected. `ostraka token list` shows the token. Replace it, and then revoke it."
-          runbook: "docs/runbook.md#ostrakatokenexpiring"
+          runbook: "docs/operate/runbook.md#ostrakatokenexpiring"

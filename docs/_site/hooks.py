@@ -73,16 +73,18 @@ def on_page_markdown(markdown, page, config, files):
 
 
 def _boost(page):
-    if _GENERATED.fullmatch(page.file.src_uri):
+    if _GENERATED.fullmatch(Path(page.file.src_uri).name):
         return GENERATED_BOOST
     # The last ancestor is the tab of the navigation. The designs of the examples and of the chart have none.
     return SECTION_BOOSTS.get(page.ancestors[-1].title, GUIDE_BOOST) if page.ancestors else GENERATED_BOOST
 
 
 def _relinked(prose, page, files):
+    base = getattr(page.file, "link_base", (DOCS / page.file.src_uri).parent)
+
     def replace(link):
         text, target, anchor = link.groups("")
-        path = Path(os.path.normpath(getattr(page.file, "link_base", DOCS) / target))
+        path = Path(os.path.normpath(base / target))
         if not path.exists():
             raise PluginError(f"{page.file.src_uri}: the link to {target} is broken")
         if files.get_file_from_path(_page_of(path)) is None:

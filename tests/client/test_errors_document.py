@@ -1,4 +1,4 @@
-"""docs/errors.md matches `ostraka.errors`. The option `--rewrite` generates the part after its marker."""
+"""docs/reference/errors.md matches `ostraka.errors`. The option `--rewrite` generates the part after its marker."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from ostraka.errors import TABLE, AnswerLost, OstrakaError, OutcomeUnknown, Perm
 from ostraka.v1 import common_pb2 as pb
 from tests.repo.sources import ROOT
 
-DOCUMENT = ROOT / "docs" / "errors.md"
+DOCUMENT = ROOT / "docs" / "reference" / "errors.md"
 MARK = "<!-- From here on written by `pytest tests/client/test_errors_document.py --rewrite` -->\n"
 
 
@@ -19,8 +19,10 @@ BRANCHES: tuple[type[OstrakaError], ...] = (Retryable, Permanent, OutcomeUnknown
 TABLE_HEAD = """
 ## What a server's answer becomes
 
-The SDK chooses the exception from the `reason` in the server's error detail. If there is no reason, it uses the gRPC
-status. Any other response raises `ServerFault`. A [proxy's own response](proxies.md) always counts as UNAVAILABLE.
+The SDK chooses the exception from the `reason` in the server's error detail.
+If there is no reason, it uses the gRPC status.
+Any other response raises `ServerFault`.
+A [proxy's own response](../operate/proxies.md) always counts as UNAVAILABLE.
 
 | Reason | gRPC status | Exception | Exception if a write may have been applied |
 |---|---|---|---|

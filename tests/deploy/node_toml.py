@@ -17,7 +17,7 @@ WIDTH = 120
 
 HEAD = """\
 # Example configuration for Ostraka node n1 on host db1, in a cluster of three nodes.
-# Commented-out settings show their default values. docs/configuration.md explains the format.
+# Commented-out settings show their default values. docs/reference/configuration.md explains the format.
 # This file is generated from the settings: pytest tests/deploy/test_node_toml.py --rewrite
 """
 GIVEN = {

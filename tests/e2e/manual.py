@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import re
 
-from tests.repo.sources import ROOT
+from ostraka.cli.manual import Manual
 
 
 def blocks(page: str, language: str) -> list[str]:
     """Return the code blocks of a page that have this language."""
-    return re.findall(rf"```{language}\n(.*?)```", (ROOT / "docs" / f"{page}.md").read_text(), flags=re.DOTALL)
+    return re.findall(rf"```{language}\n(.*?)```", Manual().pages[page].text(), flags=re.DOTALL)
 
 
 def block_with(page: str, text: str) -> str:

@@ -1,4 +1,4 @@
-"""An import reads a real etcd. The test of docs/etcd-migration.md runs the whole command."""
+"""An import reads a real etcd. The test of docs/develop/etcd-migration.md runs the whole command."""
 
 from __future__ import annotations
 

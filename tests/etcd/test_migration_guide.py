@@ -1,4 +1,4 @@
-"""The examples of docs/etcd-migration.md that need certificates or etcdutl. test_readme.py runs the others."""
+"""The examples of docs/develop/etcd-migration.md that need certificates or etcdutl. test_readme.py runs the others."""
 
 from __future__ import annotations
 

@@ -18,7 +18,7 @@ _ONLY_ASYNCIO = {"Scan", "Balancer", "DEFAULT_HOST", "DEFAULT_PORT", "DEFAULT_TI
 
 def directives() -> list[tuple[str, str]]:
     """Return the path of each object whose docstring `make docs` inserts, with the file name of its page."""
-    pages = sorted((ROOT / "docs").glob("api-*.md"))
+    pages = sorted((ROOT / "docs").rglob("api-*.md"))
     return [(path, page.name) for page in pages for path in _DIRECTIVE.findall(page.read_text())]
 
 

@@ -18,7 +18,7 @@ UNITS = {"ms": {"h": 3_600_000, "min": 60_000, "s": 1000, "ms": 1}, "bytes": {"M
 COMMON_RULES = re.compile(
     r" Port 0 selects a free port\.| Required if \w+ is 0\.0\.0\.0 or \[::]\.| Write \S+ or, in the file, a list\."
 )
-"""The sentences that the help repeats for several settings, and that docs/configuration.md states once."""
+"""The sentences that the help repeats for several settings, and that docs/reference/configuration.md states once."""
 
 
 def exits() -> str:
@@ -27,7 +27,7 @@ def exits() -> str:
 
 
 def is_limit(setting: Setting) -> bool:
-    """Whether a request can exceed the setting. docs/limits.md lists these, and docs/configuration.md the others."""
+    """Whether a request can exceed the setting. limits.md lists these, and configuration.md the others."""
     return setting.key.startswith("limits.") and setting.key != "limits.bite_rows"
 
 
@@ -73,8 +73,8 @@ def asyncio_classes() -> str:
 
 
 BLOCKS = (
-    Block("asyncio", "docs/api-asyncio.md", asyncio_classes),
-    Block("exits", "docs/command-line.md", exits),
-    Block("settings", "docs/configuration.md", settings),
-    Block("commands", "docs/commands.md", commands),
+    Block("asyncio", "docs/reference/api-asyncio.md", asyncio_classes),
+    Block("exits", "docs/develop/command-line.md", exits),
+    Block("settings", "docs/reference/configuration.md", settings),
+    Block("commands", "docs/reference/commands.md", commands),
 )

@@ -17,7 +17,7 @@ from tests.repo import sources
 
 DOCUMENTS = {
     sources.name(path): path.read_text()
-    for path in (*sorted(sources.ROOT.glob("*.md")), *sorted((sources.ROOT / "docs").glob("*.md")))
+    for path in (*sorted(sources.ROOT.glob("*.md")), *sorted((sources.ROOT / "docs").rglob("*.md")))
 }
 """The text of the top-level documents and of the manual, by path."""
 INDEX = "docs/README.md"

@@ -1,4 +1,4 @@
-"""The values in the tables of docs/limits.md match the code.
+"""The values in the tables of docs/reference/limits.md match the code.
 
 The page lists only the limits that users can reach. An internal bound needs no entry there or here.
 """
@@ -78,7 +78,7 @@ FIXED_LIMITS = {
 
 def documented() -> dict[str, int]:
     """Return the value of each table row that starts with a name, in bytes, in milliseconds or as a count."""
-    page = (sources.ROOT / "docs" / "limits.md").read_text()
+    page = (sources.ROOT / "docs" / "reference" / "limits.md").read_text()
     rows = re.findall(r"^\| `([\w.]+)` \| (\d[^|]*) \|", page, re.MULTILINE)
     return {name: _number(name.lower(), text.replace(",", "")) for name, text in rows}
 

@@ -14,7 +14,7 @@ from hatchling.builders.wheel import WheelBuilder
 from ostraka.cli.manual import Manual, NotInManual
 from tests.repo import sources
 
-REFERENCE = re.compile(r"`ostraka\s+docs\s+([a-z][\w#.-]*)`|(?<![\w/])(docs/[\w-]+\.md(?:#[\w-]+)?)")
+REFERENCE = re.compile(r"`ostraka\s+docs\s+([a-z][\w#.-]*)`|(?<![\w/])(docs/[\w/-]+\.md(?:#[\w-]+)?)")
 """A command that shows a page, or the path of a page."""
 
 

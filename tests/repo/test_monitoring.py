@@ -29,7 +29,7 @@ def test_each_alert_has_its_entry_in_the_runbook() -> None:
 
 def test_each_alert_links_to_its_entry() -> None:
     links = {name: alert["annotations"]["runbook"] for name, alert in ALERTS.items()}
-    assert links == {name: f"docs/runbook.md#{name.lower()}" for name in ALERTS}
+    assert links == {name: f"docs/operate/runbook.md#{name.lower()}" for name in ALERTS}
 
 
 def test_the_entries_of_critical_alerts_say_so() -> None:

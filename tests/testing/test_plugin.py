@@ -11,7 +11,7 @@ from tests.testing.projects import run as run
 
 pytestmark = pytest.mark.e2e
 
-GUIDE = (ROOT / "docs" / "testing-applications.md").read_text()
+GUIDE = (ROOT / "docs" / "develop" / "testing-applications.md").read_text()
 EXAMPLES = re.findall(r"```python\n(.*?)```", GUIDE, flags=re.DOTALL)
 ONE_NODE = """
 import pytest

@@ -138,5 +138,5 @@ def test_release_0_3_verifies_a_backup_with_confirmations(tmp_path):
 
 
 def test_the_documented_queries_return_rows(stored):
-    (examples,) = re.findall(r"```sql\n(.*?);\n```", (ROOT / "docs/backup-format.md").read_text(), re.DOTALL)
+    (examples,) = re.findall(r"```sql\n(.*?);\n```", (ROOT / "docs/reference/backup-format.md").read_text(), re.DOTALL)
     assert [len(sql(stored[0], example)) for example in examples.split(";\n")] == [2, 1, 1, 2, 8]

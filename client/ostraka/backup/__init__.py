@@ -1,1 +1,1 @@
-"""Creates, reads and restores backups. A backup is a SQLite database; see `DESIGN.md` and `docs/backup-format.md`."""
+"""Creates, reads and restores backups, which are SQLite files. See `DESIGN.md` and `docs/reference/backup-format.md`."""

@@ -1,4 +1,4 @@
-"""The format of a backup file: its tables and views, and its checksums. `docs/backup-format.md` specifies both."""
+"""The tables, views and checksums of a backup file. `docs/reference/backup-format.md` specifies them."""
 
 from __future__ import annotations
 

@@ -110,7 +110,7 @@ class Manual:
             shipped = _PACKAGE / "_manual"
             root = shipped if shipped.is_dir() else _PACKAGE.parents[1]
 
-        paths = {path.stem.lower(): path for path in (root / "docs").glob("*.md")}
+        paths = {path.stem.lower(): path for path in (root / "docs").rglob("*.md")}
         if not paths:
             raise NotInManual(
                 "this installation has no manual: install Ostraka again from a complete copy of its source"
@@ -119,7 +119,7 @@ class Manual:
         self.pages = {name: Page(name, paths[name]) for name in sorted(paths)}
 
     def look_up(self, reference: str) -> tuple[Page, str]:
-        """Return the page and the text for a reference such as `tls` or `docs/tls.md#create-certificates`.
+        """Return the page and the text for a reference such as `tls` or `docs/operate/tls.md#create-certificates`.
 
         Punctuation that was copied together with the reference is ignored. Raises NotInManual.
         """
@@ -136,7 +136,7 @@ class Manual:
 
 
 def _name_of(path: str) -> str:
-    """Return the name of the page at a path, which may be relative to any other page."""
+    """Return the name of the page at a path, whatever its folder. Releases up to 0.6 had no folders."""
     path = path.lower().replace("\\", "/").rstrip("/").removesuffix(".md")
     if path.endswith("deploy/readme"):
         return "deploy"

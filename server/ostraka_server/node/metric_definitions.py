@@ -1,11 +1,11 @@
-"""Defines the type, name, description and source of every metric. docs/metrics.md explains how to interpret them.
+"""Defines the type, name, description and source of every metric. docs/reference/metrics.md explains them.
 
 Names include the unit. Counters end in `_total` and start at 0 with the process. Label values are constants, node
 names, group numbers, the prefixes of quotas and a bounded number of queue names. The `grpc_server_*` metrics match
 those of Go's gRPC servers, so that existing dashboards work.
 
 To add a metric, keep a plain counter or a `Histogram` in the object that it describes, add a line to that object's
-table below, and add a row to docs/metrics.md. A new table must also be passed to `Metrics.show` at the end.
+table below, and add a row to docs/reference/metrics.md. A new table must also be passed to `Metrics.show` at the end.
 """
 
 from __future__ import annotations

@@ -16,6 +16,7 @@ from tests.cli.fakes import Runner
 from tests.repo.api_reference import directives
 from tests.repo.sources import ROOT
 
+LIMITS = "docs/reference/limits.md"
 GUIDE = """\
 # Guide
 
@@ -47,15 +48,15 @@ def test_without_a_page_it_lists_the_pages_with_their_titles(ostraka: Runner) ->
     listed = ostraka("docs")
     rows = dict(line.split(maxsplit=1) for line in listed.out.decode().splitlines()[1:])
     assert listed.code == 0 and rows["command-line"] == "The command line"
-    assert rows.keys() == {path.stem.lower() for path in ROOT.glob("docs/*.md")} | {"deploy", "changelog"}
+    assert rows.keys() == {path.stem.lower() for path in ROOT.glob("docs/**/*.md")} | {"deploy", "changelog"}
     assert {each["page"]: each["title"] for each in json.loads(ostraka("docs", "--json").out)["pages"]} == rows
 
 
 @pytest.mark.parametrize(
     ("typed", "source"),
     [
-        *((each, "docs/limits.md") for each in ("limits", "Limits", "limits.md", "docs/limits.md", "limits#")),
-        *((each, "docs/limits.md") for each in ("../docs/limits.md", "(docs/limits.md).", "docs\\limits.md")),
+        *((each, LIMITS) for each in ("limits", "Limits", "limits.md", "docs/limits.md", "limits#", LIMITS)),
+        *((each, LIMITS) for each in ("../docs/limits.md", "(docs/limits.md).", "docs\\limits.md")),
         *((each, "deploy/README.md") for each in ("deploy", "../deploy/README.md")),
         *((each, "CHANGELOG.md") for each in ("changelog", "../CHANGELOG.md")),
         ("README.md", "docs/README.md"),
@@ -139,7 +140,7 @@ def test_a_terminal_shows_a_long_page_rendered_in_the_pager(
     assert ostraka("docs", "command-line") == (0, b"", b"")
     (text,) = map(click.unstyle, paged)
     assert "Exit codes" in text and "## " not in text and "```" not in text and "<!--" not in text
-    assert "(commands.md)" in text
+    assert "(../reference/commands.md)" in text
 
 
 def test_a_narrow_terminal_neither_cuts_a_name_nor_breaks_a_command(

@@ -44,14 +44,14 @@ def test_a_kept_store_replaces_the_earlier_one_and_can_be_read_with_sqlite(tmp_p
 
 
 def test_the_query_in_the_manual_lists_the_rows_of_the_earlier_layout(tmp_path: Path) -> None:
-    manual = (Path(__file__).parents[3] / "docs" / "storage.md").read_text()
+    manual = (Path(__file__).parents[3] / "docs" / "reference" / "storage.md").read_text()
     (query,) = re.findall(r"group-1\.db\.kept '([^']*FROM kv[^']*)'", manual)
     with closing(sqlite3.connect(filled(tmp_path / "group-1.db", b"value").name)) as kept:
         assert kept.execute(query).fetchall() == [("key", "value", 2)]
 
 
 def test_the_query_in_the_manual_lists_the_current_rows_of_the_indexed_layout(tmp_path: Path) -> None:
-    manual = (Path(__file__).parents[3] / "docs" / "storage.md").read_text()
+    manual = (Path(__file__).parents[3] / "docs" / "reference" / "storage.md").read_text()
     (query,) = re.findall(r"group-1\.db\.kept '([^']*FROM version[^']*)'", manual)
     factory, with_tail = FileFactory(tmp_path / "group-1.db"), "x" * 5000 + "end"
     factory.thresholds = Thresholds(one_tier_rows=2)

@@ -330,7 +330,7 @@ def test_the_time_limit_and_sigterm_work_under_gevent(python):
 
 @pytest.mark.long
 def test_the_first_example_of_the_manual_is_a_permanent_worker(python, client):  # noqa: F811
-    example = (ROOT / "docs" / "queues.md").read_text().split("```")[1].removeprefix("py\n")
+    example = (ROOT / "docs" / "develop" / "queues.md").read_text().split("```")[1].removeprefix("py\n")
     assert len(example.splitlines()) < 10
     with python("-c", example) as process:
         for address in ("ada@example.com", "grace@example.com"):

@@ -33,7 +33,9 @@ QUEUE_WORKERS = {"fastapi": "shop.py", "django": "worker.py"}
 
 @pytest.mark.parametrize("framework", ["django", "fastapi"])
 def test_the_guide_shows_the_files_of_the_example_and_begins_with_the_program(framework):
-    blocks = re.findall(r"```py\n(.*?)```", (ROOT / "docs" / f"{framework}.md").read_text(), flags=re.DOTALL)
+    blocks = re.findall(
+        r"```py\n(.*?)```", (ROOT / "docs" / "develop" / f"{framework}.md").read_text(), flags=re.DOTALL
+    )
     directory = ROOT / "examples" / f"{framework}_shop"
     files = {path.name: path.read_text().split('"""\n\n', 1)[1] for path in directory.glob("*.py")}
     assert sorted(blocks) == sorted(files.values()) and blocks[0] == files["shop.py"]

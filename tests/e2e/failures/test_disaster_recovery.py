@@ -1,4 +1,4 @@
-"""The commands of docs/recovery.md work on real clusters, and print the output that the guide shows."""
+"""The commands of docs/operate/recovery.md work on real clusters, and print the output that the guide shows."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.repo.sources import ROOT
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
-GUIDE = (ROOT / "docs" / "recovery.md").read_text().partition("\n## Recover from a lost quorum\n")[0]
+GUIDE = (ROOT / "docs" / "operate" / "recovery.md").read_text().partition("\n## Recover from a lost quorum\n")[0]
 """The guide without its last section, which test_recovery.py follows."""
 TIMEOUT_S = 60
 

@@ -1,4 +1,4 @@
-"""The commands of docs/recovery.md recover a real cluster that has lost two of its three nodes."""
+"""The commands of docs/operate/recovery.md recover a real cluster that has lost two of its three nodes."""
 
 import asyncio
 import json
@@ -16,7 +16,9 @@ from tests.e2e.scenarios.membership import SETTINGS, Operator, exits_as_removed
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
 GUIDE = (
-    (Path(__file__).parents[3] / "docs" / "recovery.md").read_text().partition("\n## Recover from a lost quorum\n")[2]
+    (Path(__file__).parents[3] / "docs" / "operate" / "recovery.md")
+    .read_text()
+    .partition("\n## Recover from a lost quorum\n")[2]
 )
 EXAMPLE_ID = "3f9a1c07be"
 

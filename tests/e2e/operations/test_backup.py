@@ -22,7 +22,9 @@ pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
 KEYS = 3000
 TIMEOUT_S = 60
-DOCUMENTED_QUERIES = re.findall(r"```sql\n(.*?)```", (ROOT / "docs" / "backup-format.md").read_text(), re.DOTALL)
+DOCUMENTED_QUERIES = re.findall(
+    r"```sql\n(.*?)```", (ROOT / "docs" / "reference" / "backup-format.md").read_text(), re.DOTALL
+)
 
 
 def ostraka(cluster: Cluster) -> str:

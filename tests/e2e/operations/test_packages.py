@@ -41,7 +41,7 @@ NODE = (
     CLI | GRPC_SERVICES | CRYPTOGRAPHY | {"h11", "prometheus-client", "sortedcontainers", "uvloop", "xxhash", "zlib-ng"}
 )
 
-MANUAL = (":(glob)docs/*.md", "deploy/README.md", "CHANGELOG.md")
+MANUAL = (":(glob)docs/**/*.md", "deploy/README.md", "CHANGELOG.md")
 
 WRONG_PROGRAM = """\
 from ostraka import Client
@@ -111,7 +111,7 @@ def test_the_guide_installs_from_a_git_url(tmp_path: Path) -> None:
     for command in ("init", "add --all", "commit --no-gpg-sign --message=export"):
         output(*git, *command.split())
 
-    guide = (ROOT / "docs" / "installation.md").read_text()
+    guide = (ROOT / "docs" / "start" / "installation.md").read_text()
     (block,) = re.findall(r"```text\n(.*?)```", guide, flags=re.DOTALL)
     script = block.replace("URL", f"file://localhost{tmp_path}/clone") + "venv/bin/ostraka version"
     script = script.replace("python3 ", f"{sys.executable} ")  # The downloaded wheels are for this Python.
@@ -122,7 +122,7 @@ def test_the_guide_installs_from_a_git_url(tmp_path: Path) -> None:
 
 
 def test_the_installed_command_shows_the_manual_without_a_checkout(cli: Environment, tmp_path: Path) -> None:
-    for page, source in (("limits", "docs/limits.md"), ("deploy", "deploy/README.md")):
+    for page, source in (("limits", "docs/reference/limits.md"), ("deploy", "deploy/README.md")):
         shown = output("env", "-C", str(tmp_path), *cli.command("ostraka"), "docs", page)
         assert shown == (ROOT / source).read_text()
 

@@ -29,7 +29,7 @@ BEGIN = ["make run", "make test"]
 KILLS_A_NODE = "getting-started.md"
 """This page runs last, because other pages have commands that need every node."""
 README = ROOT / "README.md"
-ETCD_GUIDES = sorted((ROOT / "docs").glob("etcd*.md"))
+ETCD_GUIDES = sorted((ROOT / "docs").rglob("etcd*.md"))
 
 
 def test_output_blocks_are_attached_to_their_examples() -> None:
@@ -81,13 +81,17 @@ def test_output_is_compared_by_whole_lines_in_order(expected: str, matches: bool
 def test_the_readme_begins_with_the_two_commands() -> None:
     first = examples(README.read_text())[0]
     assert (first.language, [line.partition("#")[0].strip() for line in first.code.splitlines()]) == ("sh", BEGIN)
-    assert _pages()
+
+
+def test_the_pages_with_examples_are_found() -> None:
+    assert _pages()[-1].name == KILLS_A_NODE
+    assert ETCD_GUIDES
 
 
 def _pages() -> list[Path]:
     """Return the pages that have examples for the cluster of `make run`, in the order in which they must run."""
     guides = sorted(
-        {*(ROOT / "docs").glob("*.md")} - {*ETCD_GUIDES}, key=lambda page: (page.name == KILLS_A_NODE, page)
+        {*(ROOT / "docs").rglob("*.md")} - {*ETCD_GUIDES}, key=lambda page: (page.name == KILLS_A_NODE, page.name)
     )
     return [page for page in (README, ROOT / "client" / "README.md", *guides) if examples(page.read_text())]
 

@@ -62,7 +62,7 @@ def test_no_page_loads_anything_from_the_network() -> None:
 def described() -> Counter[str]:
     """The number of headings in the API reference for each object."""
     heading = re.compile(r'<h\d id="(ostraka[\w.]+)"')
-    return Counter(path for page in SITE.glob("api-*.html") for path in heading.findall(page.read_text()))
+    return Counter(path for page in SITE.glob("reference/api-*.html") for path in heading.findall(page.read_text()))
 
 
 @pytest.mark.parametrize("module", MODULES)

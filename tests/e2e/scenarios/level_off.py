@@ -30,7 +30,7 @@ VALUE = bytes(50_000)
 VALUES_IN_FLIGHT = 8
 TIMEOUT_S = 60.0
 
-# These figures are from docs/capacity.md and docs/limits.md.
+# These figures are from docs/operate/capacity.md and docs/reference/limits.md.
 MEMORY_MIB_MAX = 955
 EXTRA_SEGMENTS = 2
 WRITE_AHEAD_MIB = 128

@@ -48,7 +48,7 @@ RECOVERED_MIN, RECOVERED_MAX = 0.95, 2.0
 They allow for the machine's noise, but not for any lasting effect of the overload.
 """
 NODE_MIB_MAX = 859
-"""The total in docs/limits.md, "Memory of a node", without what this load does not have.
+"""The total in docs/reference/limits.md, "Memory of a node", without what this load does not have.
 
 That is stored responses, a hanging disk, and the headroom for the entries of leases.
 """

@@ -195,7 +195,7 @@ class _MixedCluster:
             await self._until_caught_up(member)
 
     async def _until_caught_up(self, member):
-        """Wait as docs/upgrading.md says for an earlier release, which reports ready before it has caught up."""
+        """Wait as docs/operate/upgrading.md says for an earlier release, which reports ready before it is current."""
 
         async def applied(node):
             return {each.group: each.applied_slot for each in (await self._client.status(node.endpoint)).replicas}

@@ -12,7 +12,7 @@ import yaml
 from tests.e2e.tools.prometheus import OFFERED
 from tests.repo.sources import ROOT
 
-RUNBOOK = (ROOT / "docs" / "runbook.md").read_text()
+RUNBOOK = (ROOT / "docs" / "operate" / "runbook.md").read_text()
 DASHBOARD: dict[str, Any] = json.loads((ROOT / "deploy" / "grafana" / "ostraka.json").read_text())
 RULES: list[dict[str, Any]] = [
     rule for group in yaml.safe_load((OFFERED / "ostraka.rules.yml").read_text())["groups"] for rule in group["rules"]

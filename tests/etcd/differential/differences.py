@@ -1,4 +1,4 @@
-"""The accepted differences between Ostraka and etcd 3.4. docs/differences-from-etcd.md describes them for users.
+"""The accepted differences between Ostraka and etcd 3.4. docs/reference/differences-from-etcd.md describes them.
 
 Three more differences depend on the state of the store, so the runner avoids them:
 

@@ -31,7 +31,7 @@ def _complete(context: click.Context, parameter: click.Parameter, typed: str) ->
 def docs(session: Session, page: str | None, query: str | None) -> None:
     """Show a page of the manual, list its pages, or search it.
 
-    PAGE is a name such as `limits`, or the target of a link such as `limits.md` or `docs/limits.md`. Append `#` and an
+    PAGE is a name such as `limits`, or the target of a link such as `../reference/limits.md`. Append `#` and an
     anchor to show only that section. The manual is part of the installation, so this needs no cluster and no network.
 
     A terminal shows the formatted page, in the pager that the variable PAGER names. A pipe or a file receives Markdown.

@@ -1,4 +1,4 @@
-"""The `etcd_*` series describe the pinned shard, and docs/metrics.md lists them."""
+"""The `etcd_*` series describe the pinned shard, and docs/reference/metrics.md lists them."""
 
 from __future__ import annotations
 
@@ -46,7 +46,9 @@ def test_the_series_follow_the_leader_and_the_disk_of_the_pinned_shard() -> None
         assert before[HAS_LEADER] and before["etcd_disk_wal_fsync_duration_seconds_count"]
         assert 0 < before[SIZE] < before[QUOTA]
         assert 'grpc_service="etcdserverpb.KV"' in text and "ostraka" not in text
-        documented = re.findall(r"^\| `(etcd_\w+)`", (ROOT / "docs" / "metrics.md").read_text(), re.MULTILINE)
+        documented = re.findall(
+            r"^\| `(etcd_\w+)`", (ROOT / "docs" / "reference" / "metrics.md").read_text(), re.MULTILINE
+        )
         assert documented == re.findall(r"# TYPE (etcd_\w+)", text)
 
         leader.kill()
