@@ -47,25 +47,6 @@ plugins:
   - search:
       separator: '[\s\-.,:/()]+'
   - offline
-  - mkdocstrings:
-      handlers:
-        python:
-          paths: [client]
-          options:
-            extensions: [docs/_site/docstrings.py]
-            docstring_section_style: list
-            # A docstring may describe several parameters in one entry, such as "start, end".
-            docstring_options: { warn_unknown_params: false, warn_missing_types: false, returns_multiple_items: false }
-            filters: ["!^_"]
-            heading_level: 3 # The pages group the objects under headings of level 2.
-            inherited_members: true
-            separate_signature: true
-            show_bases: false
-            show_root_heading: true
-            show_signature_annotations: true
-            show_source: false
-            signature_crossrefs: true
-            line_length: 100
 
 nav:
   - Start:
@@ -144,7 +125,6 @@ nav:
           - reference/api-queues.md
           - reference/api-asyncio.md
           - reference/errors.md
-          - reference/api-errors.md
           - reference/api-testing.md
           - reference/api-integrations.md
           - reference/api-admin.md
@@ -154,12 +134,10 @@ nav:
           - reference/configuration.md
           - reference/limits.md
           - reference/permissions.md
-          - reference/threat-model.md
           - reference/metrics.md
           - reference/diagnostics.md
           - reference/storage.md
           - reference/backup-format.md
-          - reference/glossary.md
       - Other clients:
           - reference/grpc-services.md
           - gRPC API: proto/ostraka/v1/README.md

@@ -10,7 +10,7 @@ import click
 
 from ostraka.cli.app import COMMANDS
 from ostraka.cli.app import ostraka as group
-from scripts.documents import table
+from scripts.documents import sentence_per_line, table
 
 SETTINGS = "serve"
 """The command whose options are the node settings. They are documented in separate tables."""
@@ -53,7 +53,7 @@ def _paragraphs(help_text: str, usage: str) -> Iterator[str]:
     for paragraph in re.split(r"\n\s*\n|\n(?=\x08\n)", inspect.cleandoc(help_text)):
         lines = [line.strip() for line in paragraph.split("\n")]
         if lines[0] != "\b":
-            yield " ".join(lines)
+            yield sentence_per_line(" ".join(lines))
             continue
 
         title, *block = paragraph.split("\n")[1:]

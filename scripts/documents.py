@@ -2,11 +2,18 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
+from itertools import pairwise
 from pathlib import Path
 
+from markdown_it import MarkdownIt
+
 ROOT = Path(__file__).parent.parent
+
+_BLOCK_PARSER = MarkdownIt().enable("table").disable("inline")
+_CODE_OR_SENTENCE_END = re.compile(r'(`[^`]*`)|(?<=[^.][.?]) (?=[A-Z`"])')
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,3 +46,19 @@ def table(head: Sequence[str], rows: Iterable[Iterable[str]]) -> str:
     lines = [[name.removesuffix(":") for name in head], *([cell.replace("|", "/") for cell in row] for row in rows)]
     first, *others = (f"| {' | '.join(line)} |" for line in lines)
     return "\n".join((first, f"|{rules}|", *others))
+
+
+def sentence_per_line(markdown: str) -> str:
+    """Break the paragraphs and list items of a text after each sentence, and nowhere else."""
+    lines = markdown.split("\n")
+    tokens = _BLOCK_PARSER.parse(markdown)
+
+    # The last paragraph is replaced first, so that the line numbers of the others stay valid.
+    for opening, content in reversed(list(pairwise(tokens))):
+        if opening.type == "paragraph_open" and opening.map:
+            first, end = opening.map
+            wrapped = [line.strip() for line in content.content.split("\n")]
+            marker = lines[first].rstrip().removesuffix(wrapped[0])
+            sentences = _CODE_OR_SENTENCE_END.sub(lambda found: found[1] or "\n", " ".join(wrapped))
+            lines[first:end] = [marker + sentences.replace("\n", "\n" + " " * len(marker))]
+    return "\n".join(lines)

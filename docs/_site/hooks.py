@@ -16,7 +16,7 @@ GUIDE_BOOST = 10
 SECTION_BOOSTS = {"Reference": 1, "Contribute": 0.1}
 GENERATED_BOOST = 0.1
 """The factors for the search score of a page. A guide ranks first, even if a reference has the word in a heading."""
-_GENERATED = re.compile(r"api-.*|commands\.md|configuration\.md|metrics\.md|CHANGELOG\.md")
+_GENERATED = re.compile(r"api-.*|errors\.md|commands\.md|configuration\.md|metrics\.md|CHANGELOG\.md")
 """The pages that consist mostly of docstrings or help texts, and the changelog, which mentions every feature."""
 _FENCE = re.compile(r"(^ *```.*?^ *```$)", flags=re.DOTALL | re.MULTILINE)
 _LINK = re.compile(r"\[([^\[\]]+)\]\(([^):#\s]+)(#[^)\s]*)?\)")

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import re
+from pathlib import Path
 from types import ModuleType
 
-from tests.repo.sources import ROOT
-
-_DIRECTIVE = re.compile(r"^::: (\S+)", flags=re.MULTILINE)
+from scripts.api_reference import blocks
 
 _BLOCKING_NAMES = {"TypedScan": "TypedRows"}
 """The asyncio classes whose blocking counterpart has another name."""
@@ -16,10 +14,9 @@ _ONLY_ASYNCIO = {"Scan", "Balancer", "DEFAULT_HOST", "DEFAULT_PORT", "DEFAULT_TI
 """The names in `ostraka.aio` that have no blocking counterpart with the same methods."""
 
 
-def directives() -> list[tuple[str, str]]:
-    """Return the path of each object whose docstring `make docs` inserts, with the file name of its page."""
-    pages = sorted((ROOT / "docs").rglob("api-*.md"))
-    return [(path, page.name) for page in pages for path in _DIRECTIVE.findall(page.read_text())]
+def described_objects() -> list[tuple[str, str]]:
+    """Return the path of each object that has a generated block, with the file name of its page."""
+    return [(block.name, Path(block.document).name) for block in blocks()]
 
 
 def exported(module: ModuleType) -> dict[str, object]:

@@ -8,6 +8,8 @@ from itertools import groupby
 
 from ostraka import aio
 from ostraka.cli.exits import MEANINGS
+from ostraka.errors import TABLE, AnswerLost, OutcomeUnknown
+from ostraka.v1.common_pb2 import Reason
 from ostraka_server.config import Config
 from ostraka_server.config.settings import Setting
 from scripts.commands import commands
@@ -24,6 +26,16 @@ COMMON_RULES = re.compile(
 def exits() -> str:
     """Render the exit codes of the command line."""
     return table(("exit code:", "meaning"), [(str(int(code)), meaning) for code, meaning in MEANINGS.items()])
+
+
+def reasons() -> str:
+    """Render the exceptions that the SDK raises for each error of a server."""
+    rows = []
+    for reason, status, kind in TABLE:
+        unknown = kind if kind.refusal or kind is AnswerLost else OutcomeUnknown
+        name = Reason.Name(reason) if reason else ""
+        rows.append((name, status.name if status else "", f"`{kind.__name__}`", f"`{unknown.__name__}`"))
+    return table(("Reason", "gRPC status", "Exception", "Exception if a write may have been applied"), rows)
 
 
 def is_limit(setting: Setting) -> bool:
@@ -60,7 +72,7 @@ def _default(setting: Setting) -> str:
 
 def asyncio_classes() -> str:
     """Render the asyncio classes, each with a link to its description and the methods that are not awaited."""
-    pages = dict(api_reference.directives())
+    pages = dict(api_reference.described_objects())
     rows = []
     for name, cls in api_reference.exported(aio).items():
         if not inspect.isclass(cls):
@@ -68,12 +80,14 @@ def asyncio_classes() -> str:
         described = api_reference.described_as(f"ostraka.aio.{name}")
         methods = [each for each in api_reference.members(cls) if callable(getattr(cls, each))]
         plain = [f"`{each}`" for each in methods if not inspect.iscoroutinefunction(getattr(cls, each))]
-        rows.append((f"[`aio.{name}`]({pages[described]}#{described})", ", ".join(plain) or "None"))
+        anchor = described.replace(".", "").lower()
+        rows.append((f"[`aio.{name}`]({pages[described]}#{anchor})", ", ".join(plain) or "None"))
     return table(("Class", "Methods that are not coroutines"), rows)
 
 
 BLOCKS = (
     Block("asyncio", "docs/reference/api-asyncio.md", asyncio_classes),
+    Block("reasons", "docs/reference/errors.md", reasons),
     Block("exits", "docs/develop/command-line.md", exits),
     Block("settings", "docs/reference/configuration.md", settings),
     Block("commands", "docs/reference/commands.md", commands),

@@ -10,13 +10,13 @@ import pytest
 import ostraka
 from tests.repo import api_reference
 
-PAGES = dict(api_reference.directives())
+PAGES = dict(api_reference.described_objects())
 
 
 @pytest.mark.parametrize("module", ["ostraka", "ostraka.aio", "ostraka.txn", "ostraka.testing"])
 def test_every_exported_name_is_described(module: str) -> None:
     names = api_reference.exported(importlib.import_module(module))
-    # One directive describes all exceptions.
+    # tests/client/test_errors_document.py checks the exceptions.
     paths = {f"{module}.{name}" for name in names if name not in ostraka.errors.__all__}
     assert set(map(api_reference.described_as, paths)) - PAGES.keys() == set()
 
@@ -27,5 +27,5 @@ def test_every_method_of_the_client_is_described() -> None:
 
 
 def test_nothing_is_described_twice() -> None:
-    counts = Counter(path for path, _ in api_reference.directives())
+    counts = Counter(path for path, _ in api_reference.described_objects())
     assert [path for path, count in counts.items() if count > 1] == []

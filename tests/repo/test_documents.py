@@ -89,8 +89,7 @@ def anchors(text: str) -> set[str]:
 
 def broken_links(document: Path) -> Iterator[str]:
     for link, target, anchor in links(document):
-        is_heading = anchor and not anchor.startswith("ostraka.")  # `make docs` checks the anchors of the API.
-        if not target.exists() or (is_heading and anchor not in anchors(target.read_text())):
+        if not target.exists() or (anchor and anchor not in anchors(target.read_text())):
             yield f"the link to {link} is broken"
 
 

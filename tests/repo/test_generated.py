@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from scripts import report
-from scripts.documents import ROOT, Block
+from scripts import api_reference, report
+from scripts.documents import ROOT, Block, sentence_per_line
 from tests.repo import reference
 
 BLOCKS = (*reference.BLOCKS, *report.BLOCKS)
@@ -17,6 +17,17 @@ def test_a_block_is_up_to_date(block: Block, request: pytest.FixtureRequest) -> 
         block.write()
     text = (ROOT / block.document).read_text()
     assert block.put_into(text) == text, "run this test with --rewrite"
+
+
+@pytest.mark.broad
+def test_the_api_reference_is_up_to_date(request: pytest.FixtureRequest) -> None:
+    for block in api_reference.blocks():
+        test_a_block_is_up_to_date(block, request)
+
+
+def test_generated_prose_has_one_sentence_per_line() -> None:
+    code = "\n\n```py\na  # One. Two.\nb\n```"
+    assert sentence_per_line("- One\n    `a. B`. Two." + code) == "- One `a. B`.\n  Two." + code
 
 
 def test_a_block_replaces_the_text_between_its_markers() -> None:

@@ -7,6 +7,7 @@ import shutil
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
+from zipfile import ZipFile
 
 import pytest
 from hatchling.builders.wheel import WheelBuilder
@@ -16,6 +17,8 @@ from tests.repo import sources
 
 REFERENCE = re.compile(r"`ostraka\s+docs\s+([a-z][\w#.-]*)`|(?<![\w/])(docs/[\w/-]+\.md(?:#[\w-]+)?)")
 """A command that shows a page, or the path of a page."""
+
+RELEASED_WHEELS = sorted(sources.ROOT.glob("tests/upgrade/level-*/*.whl"))
 
 
 @pytest.fixture(scope="module")
@@ -45,6 +48,42 @@ def test_the_wheel_has_the_same_pages_as_a_checkout(shipped: Manual) -> None:
 def test_every_page_and_section_that_a_message_names_is_in_the_wheel(shipped: Manual) -> None:
     monitoring = [*sources.ROOT.glob("deploy/prometheus/*.yml"), *sources.ROOT.glob("deploy/grafana/*.json")]
     sources.check_each([*sources.python_files(*sources.SHIPPED), *monitoring], partial(broken_references, shipped))
+
+
+def test_no_two_pages_have_the_same_name() -> None:
+    assert set(sources.ROOT.glob("docs/**/*.md")) <= {page.path for page in Manual().pages.values()}
+
+
+def released_references() -> set[str]:
+    """Return the pages of all releases, the references in their messages, and the links of their alerts."""
+    references = set()
+    for path in RELEASED_WHEELS:
+        with ZipFile(path) as wheel:
+            for name in wheel.namelist():
+                if name.endswith(".py"):
+                    references |= {command or page for command, page in REFERENCE.findall(wheel.read(name).decode())}
+                elif name.startswith("ostraka/_manual/"):
+                    references |= {name.removeprefix("ostraka/_manual/"), Path(name).stem}
+
+                # A wheel has no alert rules, but its runbook has a section for each of them.
+                if name.endswith("/runbook.md"):
+                    alerts = re.findall(r"(?m)^#+ (Ostraka\w+)$", wheel.read(name).decode())
+                    references |= {f"docs/runbook.md#{alert.lower()}" for alert in alerts}
+    return references
+
+
+@pytest.mark.deep
+def test_a_built_wheel_has_every_page_and_section_that_a_release_names(tmp_path: Path) -> None:
+    (built,) = WheelBuilder(str(sources.ROOT)).build(directory=str(tmp_path), versions=["standard"])
+    with ZipFile(built) as wheel:
+        wheel.extractall(tmp_path)
+    manual = Manual(tmp_path / "ostraka" / "_manual")
+
+    references = released_references()
+    assert {"glossary", "docs/runbook.md#ostrakanoquorum", "commands#details-of-watch"} <= references
+    for reference in references:
+        _, text = manual.look_up(reference)
+        assert text.startswith("#"), reference
 
 
 def test_a_missing_page_or_section_is_reported(shipped: Manual, tmp_path: Path) -> None:

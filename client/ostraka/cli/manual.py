@@ -14,19 +14,30 @@ from difflib import get_close_matches
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from ostraka.cli.docstrings import describe
-
 _PACKAGE: Final = Path(__file__).resolve().parents[1]
 
 _OUTSIDE_DOCS: Final = {"deploy": "deploy/README.md", "changelog": "CHANGELOG.md"}
 """The pages that are not in `docs/`, by name. `pyproject.toml` lists the same files for the wheel and the sdist."""
 
+_MOVED: Final = {
+    "api-errors": "errors",
+    "api-errors#exceptions": "errors",
+    "api-errors#ostrakaerrors": "errors",
+    "errors#what-a-servers-answer-becomes": "errors#error-reasons-and-grpc-status-codes",
+    "glossary": "concepts#glossary",
+    "operations#read-the-rows-of-a-discarded-replica": "storage#read-the-rows-of-a-discarded-replica",
+    "operations#readiness": "diagnostics#readiness",
+    "performance#round-trips": "zones#what-each-operation-costs",
+    "threat-model": "security#threat-model",
+}
+"""The current place of pages and sections of earlier releases, whose messages and users still name them."""
+
 _SUGGESTIONS_MAX: Final = 3
 
 _HEADING: Final = re.compile(r"(#{1,6}) +(.*)")
 _API_NAME: Final = re.compile(r"ostraka(\.\w+)+")
-_API_DIRECTIVE: Final = re.compile(r"^::: (\S+)((?:\n {4}.*)*)", re.MULTILINE)
-"""The place where `make docs` inserts the docstrings of an object, with its options."""
+_MARKER: Final = re.compile(r"^<!--.*-->\n", re.MULTILINE)
+"""The start or end of generated text."""
 
 
 class NotInManual(Exception):
@@ -57,24 +68,23 @@ class Page:
 
     def title(self) -> str:
         """Return the text of the page's first heading."""
-        headings = _headings(self.path.read_text(encoding="utf-8").splitlines())
+        headings = _headings(self._lines())
         return headings[0].title if headings else self.name
 
     def text(self) -> str:
-        """Return the page. For a page of the API reference, this imports the objects and inserts their docstrings."""
-        source = self.path.read_text(encoding="utf-8")
-        return _API_DIRECTIVE.sub(lambda directive: describe(directive[1], directive[2]) + "\n", source)
+        """Return the Markdown of the page."""
+        return self.path.read_text(encoding="utf-8")
 
     def sections(self) -> list[Section]:
         """Return all sections in order. The reference of the first one is the name of the page."""
-        lines = self.text().splitlines(keepends=True)
+        lines = self._lines()
         headings = _headings(lines)
         ends = [*(each.line for each in headings), len(lines)][1:]
 
         sections = []
         for heading, end in zip(headings, ends, strict=True):
             name = heading.title.strip("`")
-            is_api_name = _API_NAME.fullmatch(name) and _anchor_of(name) == heading.anchor
+            is_api_name = _API_NAME.fullmatch(name)
             anchor = name if is_api_name else heading.anchor  # Such a name is hard to read without its dots.
             reference = self.name if heading is headings[0] else f"{self.name}#{anchor}"
             sections.append(Section(reference, heading.title, "".join(lines[heading.line + 1 : end])))
@@ -82,10 +92,13 @@ class Page:
 
     def section(self, anchor: str) -> str:
         """Return the section that has this anchor or heading, with its subsections. Raises NotInManual."""
-        lines = self.text().splitlines(keepends=True)
+        lines = self._lines()
         headings = _headings(lines)
 
-        first = next((each for each in headings if each.anchor == _anchor_of(anchor)), None)
+        # The exact heading has priority, because `Queue.stats` and `QueueStats` yield the same anchor.
+        matching = [each for each in headings if each.title == anchor]
+        matching += [each for each in headings if each.anchor == _anchor_of(anchor)]
+        first = next(iter(matching), None)
         if first is None:
             similar = _similar(_anchor_of(anchor), (each.anchor for each in headings))
             raise NotInManual(
@@ -95,6 +108,9 @@ class Page:
 
         ends = (each.line for each in headings if each.line > first.line and each.level <= first.level)
         return "".join(lines[first.line : next(ends, len(lines))]).rstrip() + "\n"
+
+    def _lines(self) -> list[str]:
+        return _MARKER.sub("", self.text()).splitlines(keepends=True)
 
 
 class Manual:
@@ -124,7 +140,7 @@ class Manual:
         Punctuation that was copied together with the reference is ignored. Raises NotInManual.
         """
         path, _, anchor = reference.strip().lstrip("(`'\"").rstrip(".,;:)`'\"").partition("#")
-        name = _name_of(path)
+        name, anchor = _current_place(_name_of(path), anchor)
         if name not in self.pages:
             raise NotInManual(
                 f"the manual has no page {path!r}.{_suggestion(_similar(name, self.pages))} "
@@ -141,6 +157,18 @@ def _name_of(path: str) -> str:
     if path.endswith("deploy/readme"):
         return "deploy"
     return path.rpartition("/")[2]
+
+
+def _current_place(name: str, anchor: str) -> tuple[str, str]:
+    """Return the page and the anchor to which a reference leads today."""
+    moved_section = _MOVED.get(f"{name}#{_anchor_of(anchor)}")
+    if moved_section:
+        name, _, anchor = moved_section.partition("#")
+        return name, anchor
+
+    # The sections of a merged page have kept their anchors.
+    name, _, top = _MOVED.get(name, name).partition("#")
+    return name, anchor or top
 
 
 def _headings(lines: Iterable[str]) -> list[_Heading]:

@@ -13,7 +13,7 @@ import pytest
 from ostraka.cli.manual import Manual, NotInManual
 from ostraka.cli.output import markdown
 from tests.cli.fakes import Runner
-from tests.repo.api_reference import directives
+from tests.repo.api_reference import described_objects
 from tests.repo.sources import ROOT
 
 LIMITS = "docs/reference/limits.md"
@@ -104,33 +104,45 @@ def test_an_installation_without_the_manual_says_so(tmp_path: Path) -> None:
 
 
 def test_the_api_reference_describes_every_object() -> None:
-    text = "".join(page.text() for name, page in Manual().pages.items() if name.startswith("api-"))
-    assert [path for path, _ in directives() if not re.search(rf"(?m)^### {path}\n\n[^#\n]", text)] == []
-    assert re.findall(r":::|options: \{|needs a package that|.* at 0x.*|Alias for field|\b_clock:", text) == []
+    text = "".join(page.text() for name, page in Manual().pages.items() if name.startswith(("api-", "errors")))
+    assert [path for path, _ in described_objects() if not re.search(rf"(?m)^### {path}\n\n[^#\n]", text)] == []
+    assert re.findall(r":::| at 0x|Alias for field|\b_clock:", text) == []
 
 
 @pytest.mark.parametrize(
     ("reference", "expected"),
     [
-        ("api-client#ostraka.Client.put", "```python\nput(\n    key: Bytes,\n"),
+        ("api-client#ostraka.Client.put", "```py\ndef put(\n    key: Bytes,\n"),
         ("api-client#ostraka.Client.ttl", "**Args:**\n\n- `key`: The key.\n"),
         ("api-client#ostraka.Client", "- `endpoints`: "),
         ("api-client#ostraka.KeyValue.version", "The number of puts since the key was created."),
-        ("api-asyncio#ostraka.aio.Scan", "```python\nscan = client.range("),
-        ("api-asyncio#ostraka.aio.Scan.page", "async page() -> list[KeyValue]"),
+        ("api-asyncio#ostraka.aio.Scan", "```py\nscan = client.range("),
+        ("api-asyncio#ostraka.aio.Scan.page", "async def page() -> list[KeyValue]"),
         ("api-asyncio#ostraka.aio.Scan.revision", "The revision that the scan reads"),
-        ("api-errors", "#### ostraka.errors.Compacted\n"),
+        ("api-errors", "### ostraka.errors.Compacted\n"),
+        ("api-errors#ostraka.errors.Compacted", "class Compacted(Permanent)"),
+        ("api-client#ostrakakeyvalueversion", "version: int"),
+        ("api-queues#ostraka.QueueStats", "### ostraka.QueueStats\n"),
     ],
 )
 def test_the_api_reference_shows_signatures_and_docstrings(ostraka: Runner, reference: str, expected: str) -> None:
     assert expected in ostraka("docs", reference).out.decode()
 
 
-def test_a_missing_extra_hides_only_its_own_objects(ostraka: Runner, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delattr("ostraka.integrations.celery", raising=False)
-    monkeypatch.setitem(sys.modules, "ostraka.integrations.celery", None)
-    shown = ostraka("docs", "api-integrations")
-    assert (shown.code, shown.out.count(b"needs a package that is not installed")) == (0, 1)
+@pytest.mark.parametrize(
+    ("former", "heading"),
+    [
+        ("glossary", "## Glossary"),
+        ("docs/threat-model.md", "## Threat model"),
+        ("threat-model#what-is-trusted", "### What is trusted"),
+        ("operations#Readiness", "## Readiness"),
+        ("errors#what-a-servers-answer-becomes", "## Error reasons and gRPC status codes"),
+    ],
+)
+def test_the_former_name_of_a_page_or_section_shows_its_text(ostraka: Runner, former: str, heading: str) -> None:
+    shown = ostraka("docs", former).out.decode()
+    assert shown.splitlines()[0] == heading
+    assert "<!--" not in shown
 
 
 def test_a_terminal_shows_a_long_page_rendered_in_the_pager(

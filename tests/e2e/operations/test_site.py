@@ -61,8 +61,8 @@ def test_no_page_loads_anything_from_the_network() -> None:
 @pytest.fixture(scope="module")
 def described() -> Counter[str]:
     """The number of headings in the API reference for each object."""
-    heading = re.compile(r'<h\d id="(ostraka[\w.]+)"')
-    return Counter(path for page in SITE.glob("reference/api-*.html") for path in heading.findall(page.read_text()))
+    heading = re.compile(r'<h\d id="[^"]*">(ostraka\.[\w.]+)<')
+    return Counter(path for page in SITE.glob("reference/*.html") for path in heading.findall(page.read_text()))
 
 
 @pytest.mark.parametrize("module", MODULES)
