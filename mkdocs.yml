@@ -30,6 +30,7 @@ validation:
   unrecognized_links: warn
   anchors: warn
 not_in_nav: |
+  /bench/
   /deploy/
   /examples/
   /proto/

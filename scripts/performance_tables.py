@@ -25,6 +25,7 @@ from scripts.results import Result, Results
 Cell = Callable[[Rounds], str]
 
 CLIENT_KINDS = {"sdk": "The SDK's stream", "watch": "Two `Watch` RPCs"}
+TRANSFER_SIDES = {"One shard": ONE_SHARD, "Two shards": TWO_SHARDS, "etcd": ETCD}
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,13 +93,12 @@ def _python_table(title: str, result: Result, cell: Cell) -> str:
     return table((title, *headings), python_clients.matrix(result.loads, cell))
 
 
-def _python_ratios(result: Result) -> str:
-    return _python_table("Ostraka's rate divided by etcd's", result, python_clients.ratio_cell)
-
-
 def _python_clients(result: Result) -> str:
-    rates = _python_table("Median calls/s, Ostraka / etcd", result, partial(python_clients.medians_cell, RATE))
-    return _with_rounds(result, _python_ratios(result), rates)
+    return _with_rounds(result, _python_table("Ostraka's rate divided by etcd's", result, python_clients.ratio_cell))
+
+
+def _python_rates(result: Result) -> str:
+    return _python_table("Median calls/s, Ostraka / etcd", result, partial(python_clients.medians_cell, RATE))
 
 
 def _unary(result: Result) -> str:
@@ -142,15 +142,18 @@ def _transactions(result: Result) -> str:
 
 
 def _transfers(result: Result) -> str:
-    sides = {"One shard": ONE_SHARD, "Two shards": TWO_SHARDS, "etcd": ETCD}
-    rates = {f"{name}, per second": _figure(side, RATE) for name, side in sides.items()}
-    runs = {f"{name}, runs per commit": _figure(side, RUNS) for name, side in sides.items()}
+    rates = {f"{name}, per second": _figure(side, RATE) for name, side in TRANSFER_SIDES.items()}
     failed = ", ".join(
         f"{sum(sum(rounds[side][FAILED]) for rounds in result.loads.values()):.0f} with {side}"
-        for side in sides.values()
+        for side in TRANSFER_SIDES.values()
     )
-    tables = [_by_load("Load", result.loads, columns) for columns in (rates, runs)]
-    return _with_rounds(result, *tables, f"Transfers that failed, in all rounds together: {failed}.")
+    by_load = _by_load("Load", result.loads, rates)
+    return _with_rounds(result, by_load, f"Transfers that failed, in all rounds together: {failed}.")
+
+
+def _transfer_runs(result: Result) -> str:
+    columns = {f"{name}, runs per commit": _figure(side, RUNS) for name, side in TRANSFER_SIDES.items()}
+    return _by_load("Load", result.loads, columns)
 
 
 def _link(link: Link) -> str:
@@ -195,15 +198,22 @@ def _deployments(result: Result) -> str:
     return f"{_with_rounds(result, _by_load('Ostraka / etcd', result.loads, columns))} {_tcp(result)}"
 
 
-def _site_values(result: Result) -> str:
-    loads = {
+def _large_puts(result: Result) -> dict[str, Rounds]:
+    return {
         f"{load.callers} callers, {load.value_bytes // 1000} kB, {_link(load.link)}": result.loads[name]
         for name, load in site_values.PUTS.items()
     }
+
+
+def _site_values(result: Result) -> str:
     rates = {f"{side}, MB/s": _figure(side, site_values.THROUGHPUT) for side in (OSTRAKA, ETCD)}
     rates["Ratio"] = _ratio(OSTRAKA, ETCD, site_values.THROUGHPUT)
+    return f"{_with_rounds(result, _by_load('Load', _large_puts(result), rates))} {_tcp(result)}"
+
+
+def _site_side_effects(result: Result) -> str:
     errors = {"Failed puts": _totals(value_clients.FAILED), "Rejected attempts": _totals(site_values.REJECTED)}
-    return _with_rounds(result, _by_load("Load", loads, rates), _side_effects(result, loads, errors))
+    return _side_effects(result, _large_puts(result), errors)
 
 
 def _site_copies(result: Result) -> str:
@@ -289,7 +299,7 @@ def _backup(result: Result) -> str:
 def _large_shard(result: Result) -> str:
     def cell(row: str, *figures: str) -> str:
         if row not in result.loads or not result.loads[row][OSTRAKA].keys() >= set(figures):
-            return "not measured"
+            return ""
         return number(max(result.loads[row][OSTRAKA][figure][0] for figure in figures))
 
     seconds, waits = operations.SECONDS, (steady_load.GET, steady_load.RENEWAL)
@@ -314,10 +324,11 @@ def _large_shard(result: Result) -> str:
         ("`ostraka backup create`", cell("backup", seconds)),
         ("`ostraka restore`, without load", cell("restore", seconds)),
     )
+    measured = [(title, time) for title, time in rows if time]
     running = [rounds[OSTRAKA] for row, rounds in result.loads.items() if row not in ("restart", "restore")]
     lost = sum(figures[steady_load.LOCKS_LOST][0] for figures in running)
     return (
-        f"{table((f'{result.setup[large_shard.KEYS]:,} keys', 'Time (s):'), rows)}\n\n"
+        f"{table((f'{result.setup[large_shard.KEYS]:,} keys', 'Time (s):'), measured)}\n\n"
         f"Locks lost while the nodes were running: {lost:.0f}. {_measured_once(result)}"
     )
 
@@ -343,19 +354,21 @@ def _many_leases(result: Result) -> str:
 
 def _measured_once(result: Result) -> str:
     module = result.part.replace("-", "_")
-    return f"Measured once on {result.date} with `python -m bench.{module}` at `{result.commit}`, on {result.machine}."
+    return f"Measured once on {result.date} with `python -m bench.{module}`, on {result.machine}."
 
 
-def _headlines(python: Result, failover: Result) -> str:
-    killed = failover.loads[next(iter(FAULTS))]
-    return (
-        f"{_python_ratios(python)}\n\n"
-        f"These are medians and ranges of {python.setup['rounds']} rounds against etcd {python.versions[ETCD]} and its "
-        "Python clients, which send one RPC per call. Ostraka's SDK combines concurrent calls into one message. "
-        "A ratio is unclear if the rounds disagree on which is faster. "
-        f"When the leader was killed, writes paused for {spread(killed[OSTRAKA][PAUSE])} s, and in etcd for "
-        f"{spread(killed[ETCD][PAUSE])} s."
+def _headlines(python: Result, sites: Result, failover: Result) -> str:
+    def row(title: str, rounds: Rounds, unit: str, figure: str = RATE) -> tuple[str, ...]:
+        return title, *(f"{number(median(rounds[side][figure]))} {unit}" for side in (OSTRAKA, ETCD))
+
+    rows = (
+        row("One caller writes, one request at a time", python.loads["Put, 1 thread"], "puts/s"),
+        row("100 asyncio tasks write", python.loads["Put, 100 asyncio tasks"], "puts/s"),
+        row("100 asyncio tasks read", python.loads["Get, 100 asyncio tasks"], "gets/s"),
+        row("100 tasks write 50 kB values across emulated zones", sites.loads["Zones, 2 ms, 50 kB"], "puts/s"),
+        row("Pause in writes when the leader is killed", failover.loads[next(iter(FAULTS))], "s", PAUSE),
     )
+    return table(("Load", "Ostraka:", f"etcd {python.versions[ETCD]}:"), rows)
 
 
 _TABLES = {
@@ -381,7 +394,10 @@ _TABLES = {
 }
 
 BLOCKS = {
-    "headlines": Content(_headlines, ("python-clients", "failover")),
+    "headlines": Content(_headlines, ("python-clients", "deployments", "failover")),
+    "python-rates": Content(_python_rates, ("python-clients",)),
+    "transfer-runs": Content(_transfer_runs, ("transfers",)),
+    "site-side-effects": Content(_site_side_effects, ("site-values",)),
     "provenance": Content(_provenance, None),
     **{plot.file: Content(partial(_picture, plot), plot.parts) for plot in PLOTS},
     **{part: Content(show, (part,)) for part, show in _TABLES.items()},

@@ -21,16 +21,32 @@ from functools import partial
 
 from bench import machine
 from scripts import parts, performance_plots, performance_tables
-from scripts.documents import ROOT, Block
+from scripts.documents import ROOT, Block, sentence_per_line
 from scripts.parts import Part
 from scripts.results import Result
 
 RESULTS = ROOT / "bench" / "results"
 PAGE = "docs/concepts/performance.md"
+DETAILS_PAGE = "bench/results/README.md"
+DETAILS = (
+    "python-rates",
+    "transfer-runs",
+    "queues",
+    "watches",
+    "watch-costs",
+    "many-clients",
+    "balance",
+    "backup",
+    "round-trips",
+    "site-side-effects",
+    "site-copies",
+)
+"""The blocks that few users need for a decision."""
 OTHER_PAGES = {
     "headlines": "README.md",
     "large-shard": "docs/operate/capacity.md",
     "many-leases": "docs/operate/capacity.md",
+    **dict.fromkeys(DETAILS, DETAILS_PAGE),
 }
 
 PARTS = (
@@ -57,7 +73,7 @@ PARTS = (
 
 
 def _render_block(name: str) -> str:
-    return performance_tables.BLOCKS[name].render(Result.read_all(RESULTS))
+    return sentence_per_line(performance_tables.BLOCKS[name].render(Result.read_all(RESULTS)))
 
 
 BLOCKS = tuple(

@@ -9,7 +9,15 @@ from mkdocs.structure.files import File
 
 DOCS = Path(__file__).resolve().parents[1]
 ROOT = DOCS.parent
-PUBLISHED = ("ARCHITECTURE.md", "CHANGELOG.md", "CONTRIBUTING.md", "deploy", "examples", "proto")
+PUBLISHED = (
+    "ARCHITECTURE.md",
+    "CHANGELOG.md",
+    "CONTRIBUTING.md",
+    "bench/results/README.md",
+    "deploy",
+    "examples",
+    "proto",
+)
 """The files and directories outside docs/ that get pages. A link to any other file becomes plain text."""
 UNSEARCHED = "---\nsearch:\n  exclude: true\n---\n"
 GUIDE_BOOST = 10

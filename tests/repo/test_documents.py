@@ -95,7 +95,7 @@ def broken_links(document: Path) -> Iterator[str]:
 
 @pytest.mark.deep
 def test_no_link_is_broken() -> None:
-    sources.check_each((sources.ROOT / name for name in DOCUMENTS), broken_links)
+    sources.check_each((sources.ROOT / name for name in (*DOCUMENTS, report.DETAILS_PAGE)), broken_links)
 
 
 def test_the_package_index_shows_a_text_without_links_into_the_repository() -> None:
