@@ -16,6 +16,8 @@ import pytest
 from tests.e2e.commands import output, run
 from tests.e2e.foreground import endpoints, in_foreground
 from tests.e2e.member import environment
+from tests.e2e.reader import activated, examples, follow
+from tests.e2e.tools.network import private_network
 from tests.e2e.tools.packages import ISOLATED, Built, Environment, build, export, tracked, wheel_of
 from tests.repo.sources import ROOT
 
@@ -117,8 +119,21 @@ def test_the_guide_installs_from_a_git_url(tmp_path: Path) -> None:
     script = script.replace("python3 ", f"{sys.executable} ")  # The downloaded wheels are for this Python.
     assert output(*ISOLATED, "env", "-C", str(tmp_path), "bash", "-euc", script).endswith(f"ostraka {VERSION}\n")
 
-    # The README's tour stores a typed value, which needs an extra.
-    output(*ISOLATED, str(tmp_path / "venv" / "bin" / "python"), "-c", "import pydantic")
+    (tmp_path / ".venv").symlink_to("venv")
+    follow_the_tour(tmp_path)
+
+
+def test_the_tour_works_from_a_wheel(built: Built, tmp_path: Path) -> None:
+    Environment(tmp_path / ".venv", built.wheel, "[server,cli,pydantic]")
+    follow_the_tour(tmp_path)
+
+
+def follow_the_tour(directory: Path) -> None:
+    """Run the README's examples outside a checkout, with the package that is installed in `directory`/.venv."""
+    with private_network() as network:
+        within = [*network, *ISOLATED]
+        with in_foreground([*within, "ostraka", "dev"], directory, activated(directory)):
+            follow(examples((ROOT / "README.md").read_text()), directory, within)
 
 
 def test_the_installed_command_shows_the_manual_without_a_checkout(cli: Environment, tmp_path: Path) -> None:

@@ -83,6 +83,11 @@ def test_the_readme_begins_with_the_two_commands() -> None:
     assert (first.language, [line.partition("#")[0].strip() for line in first.code.splitlines()]) == ("sh", BEGIN)
 
 
+def test_every_example_of_the_tour_shows_its_result_and_needs_no_checkout() -> None:
+    _, *tour = examples(README.read_text())
+    assert [each.code for each in tour if not each.output or ".venv" in each.code] == []
+
+
 def test_the_pages_with_examples_are_found() -> None:
     assert _pages()[-1].name == KILLS_A_NODE
     assert ETCD_GUIDES
