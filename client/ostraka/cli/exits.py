@@ -33,7 +33,7 @@ MEANINGS = {
     Exit.REFUSED: "not applied: the request was rejected, and retrying it will not help",
     Exit.UNKNOWN: "no response to a write: it may or may not have been applied; the message says so if it was",
     Exit.NOT_INSTALLED: "an optional dependency is missing; the message shows how to install it",
-    Exit.DEGRADED: "`ostraka health` found a problem, but every shard has a leader; or old backups were not deleted",
+    Exit.DEGRADED: "`ostraka health`: the cluster is degraded; `ostraka backup rotate`: old backups were not deleted",
     Exit.CONDITION_FALSE: "not applied: the condition of a write, such as --if-absent or --min, was false",
     Exit.DIVERGED: "`ostraka check` or a backup found replicas that differ",
     Exit.VIOLATED: "`ostraka verify` found a violation of a guarantee",
