@@ -2,12 +2,20 @@
 
 from __future__ import annotations
 
+import json
 import re
 import sqlite3
+import subprocess
+import sys
 from contextlib import closing
 from pathlib import Path
 
+import pytest
+
+from ostraka.cli.formats.records import record_of
+from ostraka.cli.manual import Manual
 from ostraka_server.disk.store import FileFactory, Store
+from ostraka_server.disk.store.export import records
 from ostraka_server.disk.store.layout import Thresholds
 from ostraka_server.levels import Level
 from ostraka_server.values import Delta, MachineState, Row
@@ -43,16 +51,23 @@ def test_a_kept_store_replaces_the_earlier_one_and_can_be_read_with_sqlite(tmp_p
         assert kept.execute("SELECT key, value FROM kv ORDER BY key").fetchall() == [(b"key", b"second")]
 
 
-def test_the_query_in_the_manual_lists_the_rows_of_the_earlier_layout(tmp_path: Path) -> None:
-    manual = (Path(__file__).parents[3] / "docs" / "reference" / "storage.md").read_text()
-    (query,) = re.findall(r"group-1\.db\.kept '([^']*FROM kv[^']*)'", manual)
-    with closing(sqlite3.connect(filled(tmp_path / "group-1.db", b"value").name)) as kept:
-        assert kept.execute(query).fetchall() == [("key", "value", 2)]
+@pytest.mark.deep
+def test_the_command_in_the_manual_prints_rows_that_can_be_loaded(tmp_path: Path) -> None:
+    (arguments,) = re.findall(r"python (-m .*\.kept) >", Manual().pages["storage"].text())
+    command = [sys.executable, *arguments.split()]
+    missing = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
+    assert missing.returncode == 2 and "cannot read group-1.db.kept" in missing.stderr
+
+    filled(tmp_path / "group-1.db", b"\xff").set_aside("kept")
+    assert record_of(json.loads(subprocess.check_output(command, cwd=tmp_path))) == (b"key", b"\xff")
 
 
-def test_the_query_in_the_manual_lists_the_current_rows_of_the_indexed_layout(tmp_path: Path) -> None:
-    manual = (Path(__file__).parents[3] / "docs" / "reference" / "storage.md").read_text()
-    (query,) = re.findall(r"group-1\.db\.kept '([^']*FROM version[^']*)'", manual)
+def test_the_export_lists_the_rows_of_the_earlier_layout(tmp_path: Path) -> None:
+    filled(tmp_path / "group-1.db", b"value")
+    assert list(records(tmp_path / "group-1.db")) == [{"key": "key", "value": "value", "mod_revision": 2}]
+
+
+def test_the_export_lists_the_current_rows_of_the_indexed_layout(tmp_path: Path) -> None:
     factory, with_tail = FileFactory(tmp_path / "group-1.db"), "x" * 5000 + "end"
     factory.thresholds = Thresholds(one_tier_rows=2)
     values = {b"deleted": b"", b"empty": b"", b"long": with_tail.encode(), b"replaced": b"old"}
@@ -62,8 +77,8 @@ def test_the_query_in_the_manual_lists_the_current_rows_of_the_indexed_layout(tm
         store.write(Delta(first, (), {}, MachineState(1, 2, b"digest", Level.INDEXED_STORE)))
         past = [(*first[key], 3) for key in second]
         store.write(Delta(second, past, {}, MachineState(2, 3, b"digest", Level.INDEXED_STORE)))
-    with closing(sqlite3.connect(factory.name)) as kept:
-        assert kept.execute(query).fetchall() == [("empty", "", 2), ("long", with_tail, 2), ("replaced", "new", 3)]
+    rows = [tuple(record.values()) for record in records(tmp_path / "group-1.db")]
+    assert rows == [("empty", "", 2), ("long", with_tail, 2), ("replaced", "new", 3)]
 
 
 def test_a_store_from_a_snapshot_has_only_the_metadata_that_release_0_1_knows(tmp_path: Path) -> None:

@@ -1,0 +1,57 @@
+"""Prints the keys and values of a discarded store (group-N.db.kept) as JSON lines, which `ostraka load` accepts.
+
+It does not change the store. It verifies no checksums, so that a wrong row does not hide the others.
+"""
+
+from __future__ import annotations
+
+import argparse
+import base64
+import json
+import signal
+import sqlite3
+import sys
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+from ostraka_server.disk.store import queries
+
+
+def records(path: Path) -> Iterator[dict[str, object]]:
+    """Yield the current rows of a store of any layout in key order. Raises sqlite3.Error if it cannot be read."""
+    with closing(sqlite3.connect(f"{path.resolve().as_uri()}?mode=ro", uri=True)) as connection:
+        is_indexed = connection.execute("SELECT 1 FROM sqlite_schema WHERE name = 'recent'").fetchone()
+        tables = queries.CONVERTING if is_indexed else queries.INLINE
+        query = queries.rows(tables, "TRUE", values=True, descending=False)
+
+        for key, value, _, mod_revision, _, _, crc in connection.execute(query):
+            if crc != queries.HIDDEN:
+                yield {**_field("key", key), **_field("value", value), "mod_revision": mod_revision}
+
+
+def _field(name: str, data: bytes | None) -> dict[str, str | None]:
+    if data is None:  # The store is damaged, and its index names a value that does not exist.
+        return {name: None}
+    try:
+        return {name: data.decode()}
+    except UnicodeDecodeError:
+        return {f"{name}_base64": base64.b64encode(data).decode()}
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="python -m ostraka_server.disk.store.export", description=__doc__)
+    parser.add_argument("file", type=Path)
+    path = parser.parse_args().file
+
+    signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # End without a traceback if the output is piped to `head`.
+    try:
+        for record in records(path):
+            line = json.dumps(record, ensure_ascii=False, separators=(",", ":"))
+            sys.stdout.buffer.write(f"{line}\n".encode())
+    except sqlite3.Error as error:
+        parser.error(f"cannot read {path}: {error}. Name a file group-N.db.kept, and run this as the node's user.")
+
+
+if __name__ == "__main__":
+    main()
