@@ -33,7 +33,7 @@ def test_each_alert_links_to_its_entry() -> None:
 
 
 def test_the_entries_of_critical_alerts_say_so() -> None:
-    marked = re.findall(r"^## (\w+)\n\n\*Critical\.\* ", RUNBOOK, flags=re.MULTILINE)
+    marked = re.findall(r"^## (\w+)\n\n\*Critical\.\*$", RUNBOOK, flags=re.MULTILINE)
     assert marked == [name for name, alert in ALERTS.items() if alert["labels"]["severity"] == "critical"]
 
 
