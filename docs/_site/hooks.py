@@ -80,6 +80,17 @@ def on_page_markdown(markdown, page, config, files):
     return "".join(parts)
 
 
+def on_page_content(html, page, config, files):
+    """Shorten the dotted names of the API in the table of contents, which would cut off their ends."""
+    entries = list(page.toc)
+    while entries:
+        entry = entries.pop()
+        entries.extend(entry.children)
+        if entry.title.startswith("ostraka."):
+            entry.title = entry.title.rpartition(".")[2]
+    return html
+
+
 def _boost(page):
     if _GENERATED.fullmatch(Path(page.file.src_uri).name):
         return GENERATED_BOOST

@@ -1,1 +1,1 @@
-"""Creates, reads and restores backups, which are SQLite files. See `DESIGN.md` and `docs/reference/backup-format.md`."""
+"""Creates, reads and restores backups in SQLite files. See `DESIGN.md` and `docs/reference/backup-format.md`."""
