@@ -7,6 +7,7 @@ from ostraka_server.disk.store import MemoryFactory, Owner, Store
 from ostraka_server.disk.store.layout import Thresholds
 from ostraka_server.levels import HIGHEST
 from ostraka_server.machine import Cache, ChangeQuery, Machine, ScanBudget
+from ostraka_server.machine.mvcc import change_scan
 from ostraka_server.values import EMPTY_STATE, Row
 from ostraka_server.wire.entry_pb2 import Entry
 from tests.machine.bases import apply
@@ -14,6 +15,7 @@ from tests.machine.commands import delete, put, puts, txn
 from tests.machine.txn.staging import GROUP, LEADER, attempt, leased, resolve, stage
 
 TTL_MS = 1000
+ALWAYS, NEVER = 1 << 40, -1
 
 
 class Replica:
@@ -73,6 +75,12 @@ def large_replica(level=HIGHEST, now=float):
     factory = MemoryFactory()
     factory.thresholds = Thresholds()
     return Replica(level=level, factory=factory, now=now)
+
+
+def allow_by_key(monkeypatch, rows):
+    """Set the work after which a scan continues by revision."""
+    monkeypatch.setattr(change_scan, "BY_KEY_ROWS_MIN", rows)
+    monkeypatch.setattr(change_scan, "BY_KEY_ROWS_MAX", rows)
 
 
 def numbered(count):

@@ -18,7 +18,18 @@ from ostraka_server.machine.mvcc import change_scan
 from ostraka_server.machine.mvcc.change_scan import ChangeScan
 from ostraka_server.values import Row
 from tests.machine.commands import compact, delete, put
-from tests.machine.mvcc.change_model import TTL_MS, Replica, Workload, all_changes, grant, large_replica, numbered
+from tests.machine.mvcc.change_model import (
+    ALWAYS,
+    NEVER,
+    TTL_MS,
+    Replica,
+    Workload,
+    all_changes,
+    allow_by_key,
+    grant,
+    large_replica,
+    numbered,
+)
 from tests.machine.txn.staging import leased
 
 KEYS = [b"\0", b"a", b"a\0", b"a\0\0", b"ab", b"b", b"c", b"d", b"e", b"f", b"g", b"\xff"]
@@ -84,15 +95,6 @@ def scan_page(random, replica, workload, query, bytes_max):
         assert machine.check_changes(query.after) is None
         if (page := scan.advance(ScanBudget(step_rows))) is not None:
             return page
-
-
-def allow_by_key(monkeypatch, rows):
-    """Set the work after which a scan continues by revision."""
-    monkeypatch.setattr(change_scan, "BY_KEY_ROWS_MIN", rows)
-    monkeypatch.setattr(change_scan, "BY_KEY_ROWS_MAX", rows)
-
-
-ALWAYS, NEVER = 1 << 40, -1
 
 
 @pytest.mark.scaled
