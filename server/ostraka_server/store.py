@@ -1,28 +1,33 @@
-"""`python -m ostraka_server.store FILE` verifies a store that is not in use, and prints its applied slot or an
-error."""
+"""`python -m ostraka_server.store FILE` verifies a store, and prints its applied slot or an error."""
 
 from __future__ import annotations
 
 import argparse
 import sqlite3
 import sys
+from contextlib import closing
+from itertools import groupby
 from pathlib import Path
 
-from ostraka_server.disk.store.errors import DamagedStore, StoreError, named
-from ostraka_server.disk.store.verification import DAMAGED, FAILED, SOUND, verify
+from ostraka_server.disk.store.errors import DamagedStore, StoreError, translating_errors
+from ostraka_server.disk.store.schema import read_applied_slot
+from ostraka_server.disk.store.scrubbing import DAMAGED, FAILED, PROGRESS_PREFIX, SOUND
+from ostraka_server.disk.store.verification import Checks, verify_in_steps
 
 
 def main() -> int:
     """Run the command and return its exit code."""
     parser = argparse.ArgumentParser(
         prog="python -m ostraka_server.store",
-        description="Verify the checksums of a store file that no node is using, and print its applied slot.",
+        description="Verify the checksums of a store file, and print its applied slot.",
     )
     parser.add_argument("file", type=Path)
     parser.add_argument("--ignore-wal", action="store_true", help="read only the file itself, and take no locks")
+    parser.add_argument("--progress", action="store_true", help="print the share that is done as it grows")
+    parser.add_argument("--checks", type=int, default=Checks.ALL.value, help=argparse.SUPPRESS)
     arguments = parser.parse_args()
     try:
-        slot = _verify(arguments.file, ignores_wal=arguments.ignore_wal)
+        slot = _verify(arguments)
     except DamagedStore as error:
         sys.stderr.write(f"{error.detail}\n")
         return DAMAGED
@@ -33,15 +38,17 @@ def main() -> int:
     return SOUND
 
 
-def _verify(path: Path, *, ignores_wal: bool) -> int:
-    try:
-        connection = sqlite3.connect(f"{path.resolve().as_uri()}?mode=ro&immutable={ignores_wal:d}", uri=True)
-    except sqlite3.Error as error:
-        raise named(str(path), error) from error
-    try:
-        return verify(connection, str(path))
-    finally:
-        connection.close()
+def _verify(arguments: argparse.Namespace) -> int:
+    name = str(arguments.file)
+    uri = f"{arguments.file.resolve().as_uri()}?mode=ro&immutable={arguments.ignore_wal:d}"
+    with translating_errors(name), closing(sqlite3.connect(uri, uri=True)) as connection:
+        steps = verify_in_steps(connection, name, Checks(arguments.checks))
+        # All reports together fit in a pipe, so the transaction never waits for their reader.
+        for share, _ in groupby(round(each, 3) for each in steps):
+            if arguments.progress:
+                sys.stdout.write(f"{PROGRESS_PREFIX}{share}\n")
+                sys.stdout.flush()
+        return read_applied_slot(connection, name)
 
 
 if __name__ == "__main__":

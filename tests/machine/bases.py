@@ -153,7 +153,7 @@ class DictBase:
         return False
 
     is_measuring = False
-    is_checking = False
+    scrub_progress = None
 
     def measure(self) -> bool:
         return False

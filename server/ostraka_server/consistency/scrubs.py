@@ -36,7 +36,8 @@ class Scrubber:
             if not hosted.store.is_scrubbing:
                 return ScrubReplicaResponse(state=ScrubReplicaResponse.VERIFIED, progress=1.0)
             if self._clock.now() >= deadline:
-                return ScrubReplicaResponse(state=ScrubReplicaResponse.RUNNING, progress=hosted.store.scrub_progress)
+                progress = hosted.store.scrub_progress or 0.0
+                return ScrubReplicaResponse(state=ScrubReplicaResponse.RUNNING, progress=progress)
             await self._clock.sleep(POLL_S)
         return ScrubReplicaResponse(state=ScrubReplicaResponse.UNABLE)
 

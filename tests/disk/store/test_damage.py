@@ -24,7 +24,7 @@ from ostraka_server.disk.store import (
     verify_snapshot,
 )
 from ostraka_server.disk.store.factory import PAGE_BYTES
-from ostraka_server.disk.store.verification import verify_file
+from ostraka_server.disk.store.scrubbing import verify_file
 from ostraka_server.values import Delta, MachineState, Row
 from tests.disk.store.filled_stores import OWNER
 from tests.disk.store.histories import History
@@ -288,7 +288,7 @@ def test_file_is_verified_by_a_separate_program(tmp_path: Path) -> None:
     store.close()
     command = (sys.executable, "-m", "ostraka_server.store", str(path))
     assert subprocess.run(command, capture_output=True, text=True, check=True).stdout == "1\n"
-    assert verify_file(path) == 1
+    verify_file(path)
     with sqlite3.connect(path) as connection:
         connection.execute("UPDATE state SET kv_rows = kv_rows + 1")
     connection.close()
@@ -309,4 +309,4 @@ def test_modules_in_the_working_directory_do_not_affect_verification(
     (tmp_path / "argparse.py").write_text("raise SystemExit('not the library')")
     monkeypatch.setenv("PYTHONPATH", os.pathsep.join(map(os.path.abspath, sys.path)))
     monkeypatch.chdir(tmp_path)
-    assert verify_file(path) == 1
+    verify_file(path)

@@ -243,14 +243,4 @@ def test_other_damage_to_a_large_store_is_found_by_reads_and_by_the_scrub(model,
     with pytest.raises(DamagedStore):
         list(map(store.get, model.history.keys))
     with pytest.raises(DamagedStore):
-        list(iter(lambda: store.scrub(7), False))
-
-
-@pytest.mark.scaled
-def test_a_scrub_of_an_intact_store_succeeds_between_flushes_and_sweeps(model):
-    model.factory.thresholds = SMALL_THRESHOLDS._replace(verified_bytes=0)
-    model.store.begin_scrub()
-    while model.store.scrub(3):
-        model.flush(3)
-        model.store.sweep(model.history.revision, b"", b"", 9)
-    assert not model.store.is_scrubbing
+        list(iter(store.scrub, False))

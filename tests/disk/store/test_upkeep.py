@@ -1,6 +1,5 @@
 """The space that a store's upkeep needs, and what happens if it meets a full disk or damage."""
 
-import sqlite3
 from contextlib import closing
 
 import pytest
@@ -52,21 +51,3 @@ def test_a_sweep_does_not_mistake_a_row_with_a_corrupted_key_for_garbage(monkeyp
         store.delete_outside(b"", b"5", 2000)
         with pytest.raises(DamagedStore):
             store.sweep(2, b"", b"5", 100)
-
-
-@pytest.mark.deep
-def test_a_scrub_accounts_for_a_sweep_whose_wal_checkpoint_has_failed(monkeypatch):
-    def fail(writer):
-        error = sqlite3.OperationalError("database or disk is full")
-        error.sqlite_errorcode = sqlite3.SQLITE_FULL
-        raise error
-
-    factory = MemoryFactory()
-    with closing(filled(factory)) as store:
-        store.begin_scrub(even_if_small=True)
-        store.delete_outside(b"5", b"", 2000)
-        monkeypatch.setattr(factory, "committed", fail)
-        with pytest.raises(DiskFull):
-            store.sweep(2, b"5", b"", 100)
-        while store.scrub(1000):
-            pass

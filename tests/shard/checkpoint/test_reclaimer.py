@@ -7,12 +7,11 @@ from collections.abc import Iterator
 
 import pytest
 
-from ostraka_server.disk.store import DamagedStore, DiskFull
+from ostraka_server.disk.store import DamagedStore, DiskFull, VerificationInterrupted
 from ostraka_server.machine import Machine
 from ostraka_server.shard.checkpoint.flusher import Flusher
 from ostraka_server.shard.checkpoint.reclaimer import (
     BATCH_S,
-    BLOCK_ROWS,
     PAUSE_S,
     RETRY_S,
     TRIM_INTERVAL_S,
@@ -34,7 +33,6 @@ class GarbageBase(DictBase):
         self.left = 3
         self.reclaims: list[int] = []
         self.sizes: list[int] = []
-        self.scrubbed_rows: list[int] = []
         self.failure: Exception | None = None
         self.slack_steps = 0
         self.is_disk_full = False
@@ -60,11 +58,12 @@ class GarbageBase(DictBase):
         self.conversion_steps -= 1
         return self.is_converting
 
-    def scrub(self, rows_max: int) -> bool:
+    def scrub(self) -> bool:
+        self.scrub_progress = None
         if self.failure is not None:
             raise self.failure
         self.scrub_steps -= 1
-        self.scrubbed_rows.append(rows_max)
+        self.scrub_progress = 0.5 if self.is_scrubbing else None
         return self.is_scrubbing
 
     @property
@@ -214,25 +213,37 @@ def test_batches_grow_while_they_are_fast_and_shrink_when_they_are_slow(compacte
     scenario()
 
 
-@pytest.mark.parametrize(("is_checking", "steps", "blocks"), [(False, 1, 1), (True, 4, URGENT_BLOCKS_MIN)])
-def test_a_scrub_for_a_check_has_short_pauses_and_keeps_large_steps_on_a_busy_node(is_checking, steps, blocks) -> None:
-    @virtual_time
-    async def scenario(clock: VirtualClock) -> None:
-        rig = ReclaimedGroup(clock)
-        rig.base.scrub_steps = 1000
-        rig.base.is_checking = is_checking
-        await clock.sleep(3.5 * PAUSE_S)
-        assert len(rig.base.scrubbed_rows) == steps
+@virtual_time
+async def test_an_interrupted_scrub_gives_up_its_turn_and_is_repeated_with_backoff(clock: VirtualClock) -> None:
+    queue: list[Reclaimer] = []
+    first, second = ReclaimedGroup(clock, queue), ReclaimedGroup(clock, queue)
+    first.base.scrub_steps = second.base.scrub_steps = 3
+    first.base.failure = VerificationInterrupted("it", "it was killed")
+    await clock.sleep(8.0)
+    assert not second.base.is_scrubbing
 
-        for _ in range(10):
-            rig.runner.gate.clear()
-            await clock.sleep(4 * BATCH_S)
-            rig.runner.gate.set()
-            await turns(20)
-        assert rig.base.scrubbed_rows[-1] == blocks * BLOCK_ROWS
-        await rig.stop()
+    first.base.failure = None
+    await clock.sleep(6.0)
+    assert first.base.scrub_steps == 3
+    await clock.sleep(2.0)
+    assert not first.base.is_scrubbing and not first.group.lost
+    await first.stop()
+    await second.stop()
 
-    scenario()
+
+@virtual_time
+async def test_a_trim_waits_for_a_running_scrub_unless_the_disk_is_low(clock: VirtualClock) -> None:
+    rig = ReclaimedGroup(clock)
+    rig.base.scrub_steps = 1000
+    await clock.sleep(1.0)
+    rig.base.slack_steps = 1
+    await clock.sleep(1.0)
+    assert rig.base.has_slack
+
+    rig.reclaimer.conserve_space(is_low=True, is_full=False)
+    await clock.sleep(1.0)
+    assert not rig.base.has_slack
+    await rig.stop()
 
 
 def test_damage_found_by_a_batch_loses_the_store(compacted: pytest.MonkeyPatch) -> None:

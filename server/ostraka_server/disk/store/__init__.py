@@ -1,6 +1,13 @@
 """Stores checkpoints of a group's state in SQLite. `Store` is the entry point, and DESIGN.md explains the design."""
 
-from ostraka_server.disk.store.errors import DamagedStore, DiskFull, ForeignStore, StoreError, UnknownStore
+from ostraka_server.disk.store.errors import (
+    DamagedStore,
+    DiskFull,
+    ForeignStore,
+    StoreError,
+    UnknownStore,
+    VerificationInterrupted,
+)
 from ostraka_server.disk.store.factory import ConnectionFactory, Connections, FileFactory, MemoryFactory
 from ostraka_server.disk.store.history_sizes import HistoryPart
 from ostraka_server.disk.store.schema import Owner, check_sqlite
@@ -33,6 +40,7 @@ __all__ = [
     "Store",
     "StoreError",
     "UnknownStore",
+    "VerificationInterrupted",
     "check_sqlite",
     "child_bytes",
     "complete",

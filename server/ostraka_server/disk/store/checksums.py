@@ -45,7 +45,8 @@ COLUMNS: Final = "key, value, create_revision, mod_revision, version, value_crc,
 KEY_COLUMNS: Final = COLUMNS.replace("value,", "x'',", 1)
 """The SQL column list for a keys-only read of the table `kv`. It selects an empty value instead of the stored one."""
 
-_NUMBERS: Final = Struct(">qqqI").pack
+pack_numbers: Final = Struct(">qqqI").pack
+"""Encodes the numbers that a row's CRC covers after its key."""
 
 
 def sealed(rows: Iterable[Row]) -> list[tuple[Any, ...]]:
@@ -59,7 +60,7 @@ def checked(row: Sequence[Any], name: str, *, with_value: bool = True) -> Row:
     """Verify a row from the store `name`, and return it without its CRCs. Raises DamagedStore."""
     key, value, *numbers, value_crc, crc = row
     try:
-        intact = crc == crc32(_NUMBERS(*numbers, value_crc), crc32(key))
+        intact = crc == crc32(pack_numbers(*numbers, value_crc), crc32(key))
         if intact and (not with_value or crc32(value) == value_crc):
             return row_of((key, value, *numbers, 0))
     except (TypeError, struct.error):  # Corruption can also change the type of a column value.
@@ -107,7 +108,7 @@ def check_order(places: Sequence[Any], name: str) -> None:
 
 
 def _crcs(keys: Iterable[bytes], numbers: Iterable[Iterable[int]], value_crcs: Iterable[int]) -> Iterator[int]:
-    return map(crc32, map(_NUMBERS, *numbers, value_crcs), map(crc32, keys))
+    return map(crc32, map(pack_numbers, *numbers, value_crcs), map(crc32, keys))
 
 
 RECORD: Final = "name, value, crc"

@@ -40,6 +40,13 @@ class DiskFull(StoreError):
     """Raised if a shard's SQLite store cannot be written for lack of space. The store stays intact."""
 
 
+class VerificationInterrupted(StoreError):
+    """Raised if a verification has ended without a result. The store stays usable."""
+
+    def __init__(self, name: str, why: str) -> None:
+        super().__init__(f"the verification of {name} was interrupted, because {why}")
+
+
 class UnknownStore(StoreError):
     """Raised if a SQLite database is not an Ostraka store, or has a format that this release does not support."""
 

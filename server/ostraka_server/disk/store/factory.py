@@ -13,8 +13,10 @@ from ostraka_server import file_system
 from ostraka_server.disk.store.layout import SMALL_THRESHOLDS, Thresholds
 from ostraka_server.disk.store.pinning import PinnedImage, SharedFile
 from ostraka_server.disk.store.prefetching import Prefetcher
+from ostraka_server.disk.store.scrubbing import in_subprocess
 from ostraka_server.disk.store.snapshot import SYNC_BYTES, FileImage, Image, MemoryImage, ReadableImage, syncing_pieces
 from ostraka_server.disk.store.statements import PROGRESS_INSTRUCTIONS
+from ostraka_server.disk.store.verification import Checks, Progress, verify_in_steps
 
 PAGE_BYTES = 8192
 """The SQLite page size of new store files, in bytes.
@@ -95,6 +97,9 @@ class ConnectionFactory(Protocol):
 
         Raises sqlite3.Error, OSError.
         """
+
+    def verify(self, checks: Checks) -> Progress:
+        """Verify the content that is committed at the first step. The store may be written between the steps."""
 
     def pin(self) -> ReadableImage:
         """Return the store's content without copying it (`pinning.py`). Call this after `shrink`. Raises OSError."""
@@ -237,6 +242,9 @@ class FileFactory:
             connection.execute("VACUUM INTO ?", (str(image.path),))
         return image
 
+    def verify(self, checks: Checks) -> Progress:
+        return in_subprocess(self._path, checks)
+
     def pin(self) -> PinnedImage:
         self._file = self._file or SharedFile(self._path)
         try:
@@ -373,6 +381,10 @@ class MemoryFactory:
 
     def copy(self) -> MemoryImage:
         return MemoryImage(self.serialize(), name=self.name)
+
+    def verify(self, checks: Checks) -> Progress:
+        with closing(MemoryImage(self.serialize(), name=self.name).open()) as copy:
+            yield from verify_in_steps(copy, self.name, checks, step_rows=16)  # Even a small store takes several steps.
 
     def pin(self) -> MemoryImage:
         return self.copy()

@@ -137,7 +137,7 @@ class Thresholds(NamedTuple):
     copied_bytes: int = 1024
     """The size up to which a replaced value is copied into the history. A larger one is referenced."""
     step_bytes: int = 4 << 20
-    """The size of the values after which one step of a conversion, a sweep or a scrub ends."""
+    """The size of the values after which one step of a conversion or a sweep ends."""
     verified_bytes: int = 8 << 20
     """The size up to which a store is verified completely before it is used. A larger one is scrubbed afterwards."""
     short_lived_bytes: int = 8 << 10

@@ -15,7 +15,8 @@ from ostraka_server.disk.store import halving
 from ostraka_server.disk.store.checksums import RECORD, checked_record
 from ostraka_server.disk.store.errors import UNDERLYING, DamagedStore, named, translating_errors
 from ostraka_server.disk.store.schema import Owner, adopt, read_applied_slot
-from ostraka_server.disk.store.verification import verify, verify_file
+from ostraka_server.disk.store.scrubbing import verify_file
+from ostraka_server.disk.store.verification import verify
 
 SYNC_BYTES = 8 << 20
 """A copy of a store is synced after each piece of this size, because one large sync would delay the log's syncs."""

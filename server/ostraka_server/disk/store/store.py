@@ -5,8 +5,7 @@ from __future__ import annotations
 import sqlite3
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager, nullcontext
-from copy import copy
+from contextlib import closing, contextmanager
 from dataclasses import replace
 from functools import partial
 from itertools import chain, cycle
@@ -56,7 +55,7 @@ from ostraka_server.disk.store.schema import (
 from ostraka_server.disk.store.scrubbing import Scrub
 from ostraka_server.disk.store.snapshot import ReadableImage
 from ostraka_server.disk.store.statements import key_in_range, parts, reading, transaction
-from ostraka_server.disk.store.verification import verify, verify_records
+from ostraka_server.disk.store.verification import Checks, verify, verify_records
 from ostraka_server.levels import Level
 from ostraka_server.runner import with_pauses
 from ostraka_server.values import (
@@ -85,6 +84,9 @@ BATCH_BYTES = 256 << 10
 
 CACHE_KIB_MIN, CACHE_KIB_MAX = 2000, 32_000
 """The limits on the reader's page cache. Between them, it has one byte for each key."""
+
+SCRUB_WAL_BYTES = 256 << 20
+"""The size to which a scrub may let the WAL grow. For a larger store, the limit is the size of the store."""
 
 _SIZES = "page_count", "freelist_count", "page_size"
 
@@ -136,7 +138,7 @@ class Store:
         self._merge_from = b""
         self._repacking: tuple[int, PastCursor] | None = None
         """The compaction revision at which the repacking of a run began, and its progress."""
-        self._scrub: Scrub | None = None
+        self._scrub = Scrub(factory.name, factory.verify)
 
     @classmethod
     def open(cls, factory: ConnectionFactory, owner: Owner, *, verified: bool = False) -> Self:
@@ -483,8 +485,7 @@ class Store:
                 self._end_conversion(ledger)
                 kv = read_state(connection, self._name)[1].kv
                 revision = 0 if state is None else state.revision
-                with self._scrub.following(connection, ledger, delta.changes) if self._scrub else nullcontext():
-                    ended = versions.write(connection, ledger, delta, revision, self._factory.thresholds, self._name)
+                ended = versions.write(connection, ledger, delta, revision, self._factory.thresholds, self._name)
             totals = Totals(
                 kv,
                 past.append(connection, ended.versions, before.past, self._name),
@@ -553,32 +554,32 @@ class Store:
         follow, unless it replaces an unfinished scrub.
         """
         if self._ledger is not None and (even_if_small or self._is_large):
-            verifies_index = self.is_scrubbing or not for_check
-            self._scrub = Scrub(self._ledger, self._name, verifies_index=verifies_index, sums_index=for_check)
+            self._scrub.request(Checks.VALUES | (Checks.INDEX_TOTALS if for_check else Checks.INDEX_ROWS))
 
     @property
     def is_scrubbing(self) -> bool:
         """Whether `scrub` has more rows to verify."""
-        return self._scrub is not None
+        return bool(self._scrub.pending)
 
     @property
-    def is_checking(self) -> bool:
-        """Whether a scrub `for_check` is in progress."""
-        scrub = self._scrub  # The writer's thread may reset it.
-        return scrub is not None and scrub.sums_index
+    def scrub_progress(self) -> float | None:
+        """The approximate share of its rows that the scrub has verified, or None if it is not running."""
+        return self._scrub.progress
 
-    @property
-    def scrub_progress(self) -> float:
-        """The approximate share of its rows that `scrub` has verified."""
-        scrub = self._scrub  # The writer's thread may reset it.
-        return 1.0 if scrub is None else scrub.progress
-
-    def scrub(self, rows_max: int) -> bool:
-        """Verify up to `rows_max` rows, and return whether more remain."""
-        with translating_errors(self._name):
-            if self._scrub and not self._scrub.step(self._writer, rows_max, self._factory.thresholds.step_bytes):
-                self._scrub = None
+    def scrub(self) -> bool:
+        """Start or poll the scrub, and return whether more rows remain. After VerificationInterrupted, it restarts."""
+        if self.is_scrubbing:
+            with translating_errors(self._name):
+                self._scrub.step()
         return self.is_scrubbing
+
+    def _limit_scrub(self) -> None:
+        """Interrupt the scrub if its read transaction keeps too much in the WAL (S9)."""
+        factory = self._factory
+        if factory.is_short_of_space and factory.wal_size > factory.slack_allowed:
+            self._scrub.interrupt("the disk is low: free some disk space")
+        elif factory.wal_size > max(SCRUB_WAL_BYTES, _used_bytes(self._writer)):
+            self._scrub.interrupt("the writes meanwhile took too much disk space: reduce the write load")
 
     @property
     def _is_large(self) -> bool:
@@ -635,17 +636,12 @@ class Store:
         begins = not self._ledger.sweep_from and self._is_sweep_due(compact_revision)
         if self._ledger.sweep_from is None and not begins:
             return False
-        scrub, ledger = copy(self._scrub), None
-        try:
-            with self._removing_garbage(), self._changing() as ledger:
-                assert ledger is not None
-                if begins:
-                    sweeping.begin(self._writer, ledger, compact_revision)
-                keys, thresholds = (start, end), self._factory.thresholds
-                sweeping.step(self._writer, ledger, compact_revision, keys, rows_max, thresholds, scrub, self._name)
-        finally:
-            if ledger is self._ledger:  # The transaction has committed, even if the WAL checkpoint after it has failed.
-                self._scrub = scrub
+        with self._removing_garbage(), self._changing() as ledger:
+            assert ledger is not None
+            if begins:
+                sweeping.begin(self._writer, ledger, compact_revision)
+            keys, thresholds = (start, end), self._factory.thresholds
+            sweeping.step(self._writer, ledger, compact_revision, keys, rows_max, thresholds, self._name)
         return True
 
     def _is_sweep_due(self, compact_revision: int) -> bool:
@@ -694,6 +690,7 @@ class Store:
 
         Return whether another step should follow. On a full disk the step has no effect and False is returned, while
         `has_slack` stays set."""
+        self._scrub.interrupt("the store must return its unused space: free some disk space")
         with translating_errors(self._name), ignoring_full_disk():
             trimming.trim(self._writer, self._factory, pages_max)
             self.slack_bytes = trimming.slack_bytes(self._writer, self._factory)
@@ -705,6 +702,7 @@ class Store:
 
         Until the image is removed, writes accumulate in the WAL file and `checkpoint` returns None. Raises OSError.
         """
+        self._scrub.interrupt("a snapshot needs the store's file")
         with translating_errors(self._name), ignoring_full_disk():
             return self._factory.pin() if self._factory.shrink(self._writer) else None
         return None
@@ -728,6 +726,8 @@ class Store:
 
     def _committed(self) -> None:
         with translating_errors(self._name):
+            if self.is_scrubbing:
+                self._limit_scrub()
             self._factory.committed(self._writer)
             self._refresh()
 
@@ -757,6 +757,8 @@ class Store:
 
         Return None if an open read transaction prevented the sync.
         """
+        if self._factory.is_short_of_space:
+            self._scrub.interrupt("the log must be truncated: free some disk space")
         with translating_errors(self._name):
             state, _ = read_state(self._writer, self._name)
             durable = self._factory.save(self._writer)
@@ -774,6 +776,7 @@ class Store:
 
     def close_writer(self) -> None:
         """Close the store's write connection, after `close_reader`. This may block on disk I/O."""
+        self._scrub.interrupt("the store was closed")
         self._writer.close()
 
     @contextmanager

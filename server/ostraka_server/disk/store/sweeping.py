@@ -16,7 +16,6 @@ from typing import Any, Final
 from ostraka_server.disk.store.checksums import check_all
 from ostraka_server.disk.store.history_sizes import BUCKET_BITS
 from ostraka_server.disk.store.layout import CHECKED_NUMBERS, HELD_WEIGHT, VERSION_WEIGHT, Ledger, Thresholds
-from ostraka_server.disk.store.scrubbing import Scrub
 from ostraka_server.disk.store.statements import first_within, select_columns, whole_number
 
 GARBAGE_SHARE: Final = 1 / 8
@@ -56,7 +55,6 @@ def step(
     keys: tuple[bytes, bytes],
     rows_max: int,
     thresholds: Thresholds,
-    scrub: Scrub | None,
     name: str,
 ) -> None:
     """Sweep up to `rows_max` rows of a shard that has the range `keys`. Raises DamagedStore, sqlite3.Error."""
@@ -79,8 +77,6 @@ def step(
     check_all([names, names, *numbers], name, with_value=False)
     ledger.versions -= len(ids)
     ledger.version_sum -= sum(weights)
-    if scrub is not None:
-        scrub.forget(ids, weights)
     chosen = f"id IN ({', '.join(map(str, ids))})"
     ledger.held_sum -= whole_number(
         connection, f"SELECT coalesce(sum({HELD_WEIGHT}), 0) FROM held WHERE {chosen}", name

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import sqlite3
-import subprocess
-import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Generator, Iterator, Mapping, Sequence
 from contextlib import closing
-from pathlib import Path
+from enum import Flag, auto
+from itertools import accumulate, chain
 from typing import Any
 
 from ostraka_server.disk.store import blocks, key_index
@@ -21,31 +20,74 @@ from ostraka_server.disk.store.checksums import (
     checked_record,
     record_crc,
 )
-from ostraka_server.disk.store.errors import UNDERLYING, DamagedStore, StoreError, named
-from ostraka_server.disk.store.layout import HELD_WEIGHT, Ledger, Thresholds, read_ledger
-from ostraka_server.disk.store.schema import Totals, read_state
-from ostraka_server.disk.store.scrubbing import Scrub
-from ostraka_server.disk.store.statements import whole_number
+from ostraka_server.disk.store.errors import DamagedStore, translating_errors
+from ostraka_server.disk.store.layout import HELD_WEIGHT, Ledger, read_ledger
+from ostraka_server.disk.store.row_scans import RowScanner
+from ostraka_server.disk.store.schema import Totals, read_applied_slot, read_state
+from ostraka_server.disk.store.statements import reading, whole_number
 
-SOUND, FAILED, DAMAGED = 0, 1, 2
-"""The exit codes of the subprocess that verifies a store: it is intact, could not be checked, or is damaged."""
+Progress = Generator[float, None, None]
+"""A verification that yields the share of its work that is done. It ends without an error if the store is intact."""
 
-_SCRUBBED_ROWS = 4096
+_STEP_ROWS = 2048
+
+
+class Checks(Flag):
+    """The parts of a verification."""
+
+    COMMON_TABLES = auto()
+    """The rows and the totals of `kv`, `past` and `record`, which every layout has."""
+    INDEX_TOTALS = auto()
+    INDEX_ROWS = auto()
+    VALUES = auto()
+    ALL = COMMON_TABLES | INDEX_TOTALS | INDEX_ROWS | VALUES
 
 
 def verify(connection: sqlite3.Connection, name: str, *, scrubs: bool = True) -> int:
     """Verify all checksums in the store `name`, and return the last log slot that it includes.
 
     Without `scrubs`, only the totals of the key index are checked, and the values of the indexed layout are not read.
-    The store must not be written during the verification. Raises DamagedStore, StoreError.
+    A large store needs that, because a step keeps its values in memory. Raises DamagedStore, StoreError.
     """
-    try:
-        state, totals = read_state(connection, name)
-        found = Totals(_current(connection, name), _past(connection, name), _records(connection, name))
-        if (ledger := read_ledger(connection, name)) is not None:
-            _indexed(connection, ledger, name, scrubs=scrubs)
-    except UNDERLYING as error:
-        raise named(name, error) from error
+    checks = Checks.ALL if scrubs else Checks.COMMON_TABLES | Checks.INDEX_TOTALS
+    for _ in verify_in_steps(connection, name, checks, in_sql=False):
+        pass
+    with translating_errors(name):
+        return read_applied_slot(connection, name)
+
+
+def verify_in_steps(
+    connection: sqlite3.Connection, name: str, checks: Checks, *, in_sql: bool = True, step_rows: int = _STEP_ROWS
+) -> Progress:
+    """Verify a store in one read transaction. Another connection may write. Raises DamagedStore, StoreError."""
+    yield 0.0  # The subprocess must report before it can find any damage.
+    with translating_errors(name), reading(connection):
+        if Checks.COMMON_TABLES in checks:
+            _common_tables(connection, name)
+        ledger = read_ledger(connection, name)
+        if ledger is None:
+            if Checks.COMMON_TABLES not in checks:  # Only a store with the indexed layout is scrubbed.
+                raise DamagedStore(name, "the ledger is missing")
+            return
+        if Checks.INDEX_TOTALS in checks:
+            _index_totals(connection, ledger, name)
+
+        scanner = RowScanner(connection, name, step_rows, in_sql=in_sql)
+        scans = []
+        expected_rows = 0
+        if Checks.INDEX_ROWS in checks:
+            scans += [scanner.tier("recent"), scanner.tier("settled")]
+            expected_rows += ledger.keys + ledger.recent_rows
+        if Checks.VALUES in checks:
+            scans.append(scanner.versions(ledger))
+            expected_rows += ledger.versions
+        for rows in accumulate(chain(*scans)):
+            yield rows / max(1, rows, expected_rows)
+
+
+def _common_tables(connection: sqlite3.Connection, name: str) -> None:
+    _, totals = read_state(connection, name)
+    found = Totals(_current(connection, name), _past(connection, name), _records(connection, name))
     for table, expected, have in zip(Totals._fields, totals, found, strict=True):
         if have != expected:
             what = (
@@ -53,7 +95,6 @@ def verify(connection: sqlite3.Connection, name: str, *, scrubs: bool = True) ->
                 f"expected {expected.rows} rows with a known checksum, found {have.rows}"
             )
             raise DamagedStore(name, what)
-    return 0 if state is None else state.applied_slot
 
 
 def verify_records(
@@ -73,31 +114,12 @@ def verify_records(
         raise DamagedStore(name, "the table record has missing, extra or outdated rows")
 
 
-def verify_file(path: Path, *, ignores_wal: bool = False) -> int:
-    """Verify a store's file in a subprocess, and return the last log slot that it includes.
-
-    Any thread may call this. A subprocess is used because a thread would compete with the event loop for the GIL and
-    wait up to 5 ms for each row. Raises DamagedStore, StoreError, OSError.
-    """
-    command = (sys.executable, "-P", "-m", "ostraka_server.store", *["--ignore-wal"] * ignores_wal, str(path))
-    done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
-    if done.returncode == SOUND:
-        return int(done.stdout)
-    said = done.stderr.strip()
-    if done.returncode == DAMAGED:
-        raise DamagedStore(str(path), said)
-    raise StoreError(f"{path} could not be verified (exit status {done.returncode}): {said}")
-
-
-def _indexed(connection: sqlite3.Connection, ledger: Ledger, name: str, *, scrubs: bool) -> None:
+def _index_totals(connection: sqlite3.Connection, ledger: Ledger, name: str) -> None:
     if key_index.summarize(connection, b"", None, name) != key_index.summary_of(ledger):
         raise DamagedStore(name, "the key index has missing, extra, outdated or changed rows")
     for table, total, expected in (("recent", "1", ledger.recent_rows), ("held", HELD_WEIGHT, ledger.held_sum)):
         if whole_number(connection, f"SELECT coalesce(sum({total}), 0) FROM {table}", name) != expected:
             raise DamagedStore(name, f"the table {table} has missing, extra or outdated rows")
-    scrub = Scrub(ledger, name)
-    while scrubs and scrub.step(connection, _SCRUBBED_ROWS, Thresholds().step_bytes):
-        pass
 
 
 def _current(connection: sqlite3.Connection, name: str) -> Total:

@@ -58,8 +58,8 @@ class Checkpoint(Protocol):
     def convert(self, rows_max: int) -> bool:
         """Move up to `rows_max` rows to the indexed layout. Return whether more remain."""
 
-    def scrub(self, rows_max: int) -> bool:
-        """Verify up to `rows_max` rows that were not verified when the store was opened. Return whether more remain."""
+    def scrub(self) -> bool:
+        """Start or poll the verification of the store. Return whether more rows remain."""
 
     def measure(self) -> bool:
         """Count some of the history from before the store was opened. Return whether more remains."""
@@ -77,8 +77,8 @@ class Checkpoint(Protocol):
         """Whether `scrub` has work to do."""
 
     @property
-    def is_checking(self) -> bool:
-        """Whether `ostraka check` has requested that work."""
+    def scrub_progress(self) -> float | None:
+        """The share of that work that is done, or None if it is not running."""
 
     def trim(self, pages_max: int) -> bool:
         """Return up to `pages_max` unused pages of the store to the file system. Return whether to call this again."""

@@ -10,8 +10,9 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 
-from ostraka.clock import Clock
-from ostraka_server.disk.store import DamagedStore, DiskFull
+from ostraka._shared.waiting import Backoff
+from ostraka.clock import Clock, Timer
+from ostraka_server.disk.store import DamagedStore, DiskFull, VerificationInterrupted
 from ostraka_server.logging_setup import fields
 from ostraka_server.metrics.histogram import seconds
 from ostraka_server.runner import Runner
@@ -25,7 +26,7 @@ Steps start small and grow while they are fast. A block holds 64 small rows, or 
 """
 
 URGENT_BLOCKS_MIN = 32
-"""The minimum size of a step that frees space on a low disk, or that `ostraka check` waits for.
+"""The minimum size of a step that frees space on a low disk.
 
 On a busy node, even a small step is slow, because it waits for the GIL. Smaller steps would make almost no progress.
 """
@@ -34,7 +35,7 @@ SWEEP_BLOCKS_MAX = 512
 """The maximum size of a step of a sweep. It visits the whole store, so its steps must fill `BATCH_S`."""
 
 BLOCK_ROWS = 64
-"""How many rows a step may delete, sweep, convert or scrub in place of one block of old row versions."""
+"""How many rows a step may delete, sweep or convert in place of one block of old row versions."""
 
 BLOCK_PAGES = 32
 """How many free SQLite pages a step may release in place of deleting one block of old row versions."""
@@ -45,8 +46,11 @@ BATCH_S = 0.04
 PAUSE_S = 0.01
 """The pause between two steps. It is short, because the steps run mostly inside SQLite, which releases the GIL."""
 
-SCRUB_PAUSE_S = 0.04
-"""The additional pause after a step of a scrub that nobody waits for. It holds the GIL while it computes CRCs."""
+SCRUB_PAUSE_S = 0.05
+"""The pause between two polls of a scrub, which runs in a subprocess."""
+
+SCRUB_BACKOFF = Backoff(1.0, 600.0)
+"""The pauses before an interrupted scrub starts again."""
 
 TRIM_INTERVAL_S = 15.0
 """The minimum time between two trims, which return a store's unused space to the file system.
@@ -91,6 +95,8 @@ class Reclaimer:
         self._blocks: dict[str, int] = {}
         """The size of the next step of each kind."""
         self._trimmed_at = clock.now() - TRIM_INTERVAL_S
+        self._scrub_interruptions = 0
+        self._scrub_retry: Timer | None = None
         self.batch_seconds = seconds()
 
     async def run(self) -> None:
@@ -110,6 +116,8 @@ class Reclaimer:
                 self._is_swept = False
         finally:
             self._leave_queue()
+            if self._scrub_retry is not None:
+                self._scrub_retry.cancel()
 
     def conserve_space(self, *, is_low: bool, is_full: bool) -> None:
         """Record the state of the disk. On a low one, any garbage is worth removing. A full one stops a conversion."""
@@ -180,7 +188,8 @@ class Reclaimer:
     async def _step(self, store: Checkpoint) -> float:
         """Run `_batch` without its error handling. Trimming is late, because it moves pages that may yet be freed."""
         may_convert = store.is_converting and not self._is_disk_full
-        if not (self._may_write and (may_convert or store.is_scrubbing)):
+        may_scrub = store.is_scrubbing and self._scrub_retry is None
+        if not (self._may_write and (may_convert or may_scrub)):
             self._leave_queue()
         elif self not in self._queue:
             self._queue.append(self)
@@ -191,6 +200,9 @@ class Reclaimer:
             return PAUSE_S
         if await self._reclaim(store):
             return PAUSE_S
+        # A sweep would fill the WAL that a running scrub retains, and a trim would interrupt that scrub.
+        if store.scrub_progress is not None and not self._is_disk_low:
+            return await self._scrub(store)
         # A low disk cannot wait for the end of a sweep, which takes minutes in a large store.
         if (self._is_disk_low and await self._trim(store)) or await self._sweep(store):
             return PAUSE_S
@@ -201,8 +213,7 @@ class Reclaimer:
         if await self._trim(store):
             return PAUSE_S
         if has_turn:
-            await self._scrub(store)
-            return PAUSE_S if store.is_checking else PAUSE_S + SCRUB_PAUSE_S
+            return await self._scrub(store)
         return 0.0
 
     def _leave_queue(self) -> None:
@@ -271,9 +282,22 @@ class Reclaimer:
             self._trimmed_at = self._clock.now()
         return more
 
-    async def _scrub(self, store: Checkpoint) -> None:
-        """Verify some of the rows that were left out when the store was opened."""
-        await self._timed("scrub", lambda blocks: store.scrub(blocks * BLOCK_ROWS), is_urgent=store.is_checking)
+    async def _scrub(self, store: Checkpoint) -> float:
+        """Start or poll the scrub, and return the pause before the next step."""
+        try:
+            if not await self._runner.run(store.scrub):
+                self._scrub_interruptions = 0
+        except VerificationInterrupted as error:
+            log.warning("a store will be verified later", extra=fields(group=self._applier.group, why=str(error)))
+            self._scrub_interruptions += 1
+            retry_at = self._clock.now() + SCRUB_BACKOFF.pause_s(self._scrub_interruptions)
+            self._scrub_retry = self._clock.call_at(retry_at, self._allow_scrub)
+            self._trimmed_at -= TRIM_INTERVAL_S  # The next attempt needs a short WAL file.
+        return SCRUB_PAUSE_S
+
+    def _allow_scrub(self) -> None:
+        self._scrub_retry = None
+        self._flusher.flushed.set()
 
     async def _timed(self, kind: str, step: Callable[[int], bool], *, is_urgent: bool = False) -> bool:
         """Run one `step` in the store's thread, and adapt the size of later steps of its kind to its duration.

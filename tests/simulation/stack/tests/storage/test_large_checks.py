@@ -100,7 +100,7 @@ def test_the_values_are_read_if_a_replica_is_not_scrubbed(monkeypatch, obstacle)
         if obstacle == "older release":
             monkeypatch.setattr(scrubs.Scrubber, "scrub", reject)
         else:
-            cluster.followers[0].up.replicas.hosted[1].store.scrub = lambda rows_max: True
+            cluster.followers[0].up.replicas.hosted[1].store.scrub = lambda: True
 
         stats = damage(cluster, DAMAGED_VALUE)
         await check(cluster)

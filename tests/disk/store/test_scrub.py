@@ -1,0 +1,234 @@
+"""A scrub finds every kind of damage to the indexed layout, while the store is being written."""
+
+from __future__ import annotations
+
+import sqlite3
+import subprocess
+import sys
+from contextlib import closing
+from random import Random
+
+import pytest
+
+from ostraka_server.disk.store import (
+    DamagedStore,
+    FileFactory,
+    MemoryFactory,
+    Store,
+    VerificationInterrupted,
+)
+from ostraka_server.disk.store.layout import Thresholds
+from ostraka_server.disk.store.verification import Checks, verify, verify_in_steps
+from ostraka_server.levels import HIGHEST
+from ostraka_server.values import Delta, MachineState, Row
+from tests.disk.store.filled_stores import OWNER, filled
+from tests.disk.store.histories import History
+
+
+def flush(store, delta):
+    store.write(delta._replace(state=delta.state._replace(level=HIGHEST)))
+
+
+def scrubbing(factory=None):
+    history = History(Random(1), keys=60, sizes=(5, 2500))
+    store = Store.open(factory or MemoryFactory(), OWNER)
+    for _ in range(3):
+        flush(store, history.delta(40))
+    store.begin_scrub(even_if_small=True, for_check=True)
+    return store, history
+
+
+def finish(store):
+    while store.scrub():
+        pass
+
+
+@pytest.mark.parametrize("change", ["settled SET id = id + 1", "recent SET id = 0", "tail SET value = x'00'"])
+def test_a_key_that_leads_to_a_wrong_value_is_found(change):
+    store, _ = scrubbing()
+    store._writer.execute(f"UPDATE {change}")
+    with pytest.raises(DamagedStore):
+        finish(store)
+
+
+def test_it_takes_over_the_work_of_an_unfinished_scrub():
+    store, _ = scrubbing()
+    store._writer.execute("UPDATE settled SET version = version + 1")
+    store.begin_scrub(even_if_small=True)
+    store.begin_scrub(even_if_small=True, for_check=True)
+    with pytest.raises(DamagedStore):
+        finish(store)
+
+
+def test_a_value_that_only_a_lookup_misses_is_found():
+    factory = MemoryFactory()
+    factory.thresholds = Thresholds()
+    (root,) = filled(factory)._writer.execute("SELECT rootpage FROM sqlite_schema WHERE name = 'version'").fetchone()
+
+    # The first cell of an interior page has a page number of 4 bytes, and then the highest id in that page.
+    image = bytearray(factory.serialize())
+    page = (root - 1) * factory.page_bytes
+    image[page + int.from_bytes(image[page + 12 : page + 14]) + 4] -= 5
+    store = Store.open(MemoryFactory(bytes(image)), OWNER, verified=True)
+
+    store.begin_scrub(even_if_small=True)
+    with pytest.raises(DamagedStore, match="lookup"):
+        finish(store)
+
+
+@pytest.fixture(scope="module")
+def image():
+    """Return a store of 9 rows with leases, whose tables each have one page and no column types."""
+    factory = MemoryFactory()
+    factory.thresholds = Thresholds()
+    rows = [Row(b"key %d" % number, b"v" * number, 2, (1 << 40) + number, 3, 7) for number in range(9)]
+    with closing(Store.open(factory, OWNER)) as store:
+        flush(store, Delta({row.key: row for row in rows}, (), {}, MachineState(1, 1 << 41, b"")))
+        store._writer.executescript(
+            """PRAGMA writable_schema = ON;
+            UPDATE sqlite_schema SET sql = replace(replace(replace(sql, 'STRICT,', ''), 'STRICT', ''), 'NOT NULL', '')
+            """
+        )
+        return factory.serialize()
+
+
+@pytest.fixture
+def database(image):
+    with closing(sqlite3.connect(":memory:", isolation_level=None)) as connection:
+        connection.deserialize(image)
+        verify(connection, "store")
+        yield connection
+
+
+CHECKS = {"settled": Checks.INDEX_ROWS, "version": Checks.VALUES}
+NUMBERS = "mod_revision", "age", "version", "value_crc", "crc"
+ROW_CHANGES = [
+    "key = CAST(key || '!' AS BLOB)",
+    *(f"{each} = {wrong}" for each in NUMBERS for wrong in (f"{each} + 1", f"{each} + (1 << 32)", "NULL", "x''")),
+]
+VERSION_CHANGES = [
+    "value = x'00'",
+    "value = NULL",
+    "lease = x''",
+    "lease = zeroblob(12)",
+    "lease = NULL",
+    "id = id + 20",
+]
+
+
+@pytest.mark.parametrize("in_sql", [False, True])
+@pytest.mark.parametrize("table", CHECKS)
+@pytest.mark.parametrize("rows", ["id = 1", "id = 4", "id = 9", "id IN (5, 6)"])
+def test_a_change_to_any_column_is_found(database, image, in_sql, table, rows):
+    for change in ROW_CHANGES + VERSION_CHANGES * (table == "version"):
+        database.deserialize(image)
+        database.execute(f"UPDATE {table} SET {change} WHERE {rows}")
+        with pytest.raises(DamagedStore):
+            list(verify_in_steps(database, "store", CHECKS[table], in_sql=in_sql, step_rows=4))
+
+
+@pytest.mark.parametrize("in_sql", [False, True])
+@pytest.mark.parametrize("table", CHECKS)
+@pytest.mark.parametrize("order", [(1, 0), (0, 0), (1, 1)], ids=["swapped", "first repeated", "second repeated"])
+def test_rows_that_are_out_of_order_are_found(database, image, in_sql, table, order):
+    (root,) = database.execute("SELECT rootpage FROM sqlite_schema WHERE name = ?", (table,)).fetchone()
+    for row in range(8):
+        # A leaf has a header of 8 bytes, and then a pointer of 2 bytes for each row.
+        at = (root - 1) * MemoryFactory.page_bytes + 8 + 2 * row
+        pointers = image[at : at + 2], image[at + 2 : at + 4]
+        database.deserialize(image[:at] + pointers[order[0]] + pointers[order[1]] + image[at + 4 :])
+        with pytest.raises(DamagedStore):
+            list(verify_in_steps(database, "store", Checks.ALL, in_sql=in_sql, step_rows=4))
+
+
+def test_flushes_splits_and_sweeps_do_not_look_like_damage(tmp_path):
+    store, history = scrubbing(FileFactory(tmp_path / "store"))
+    with closing(store), closing(sqlite3.connect(tmp_path / "store")) as reader:
+        steps = verify_in_steps(reader, "store", Checks.ALL, step_rows=4)
+        assert next(steps) <= next(steps) < 1
+
+        flush(store, history.delta(40))
+        while store.delete_outside(b"key 030", b"", 100) or store.sweep(history.revision, b"key 030", b"", 100):
+            pass
+        assert list(steps)[-1] == 1
+
+
+@pytest.mark.deep
+def test_a_subprocess_finds_damage_in_the_wal_of_an_open_store(tmp_path):
+    store, _ = scrubbing(FileFactory(tmp_path / "store"))
+    with closing(store):
+        finish(store)
+        store._writer.execute("UPDATE version SET value = x'00' WHERE id = 9")
+        store.begin_scrub(even_if_small=True)
+        for _ in range(2):
+            with pytest.raises(DamagedStore, match="checksum mismatch"):
+                finish(store)
+
+
+ENDLESS_READER = """
+import signal, sqlite3, sys
+reader = sqlite3.connect(sys.argv[1])
+reader.executescript("BEGIN; SELECT * FROM state")
+sys.stdout.write("progress 0.5\\n")
+sys.stdout.flush()
+signal.pause()
+"""
+
+
+def replace_program(monkeypatch, program):
+    start = subprocess.Popen
+    monkeypatch.setattr(
+        subprocess, "Popen", lambda command, **options: start([sys.executable, "-Sc", program, command[-1]], **options)
+    )
+
+
+@pytest.mark.deep
+@pytest.mark.parametrize("cause", ["long WAL", "flush on a low disk", "checkpoint on a low disk", "trim", "pin"])
+def test_a_scrub_releases_the_wal_when_that_is_needed_and_starts_again(tmp_path, monkeypatch, cause):
+    factory = FileFactory(tmp_path / "store")
+    store, history = scrubbing(factory)
+    with closing(store):
+        replace_program(monkeypatch, ENDLESS_READER)
+        while not store.scrub_progress:
+            store.scrub()
+        flush(store, history.delta())
+        assert store.checkpoint() is None
+
+        factory.is_short_of_space = "low disk" in cause
+        factory.slack_allowed = 0
+        if cause == "long WAL":
+            monkeypatch.setattr("ostraka_server.disk.store.store.SCRUB_WAL_BYTES", factory.wal_size)
+        if cause == "trim":
+            store.trim(1)
+        elif cause == "pin":
+            store.pin().remove()
+        elif cause == "checkpoint on a low disk":
+            store.checkpoint()
+        else:
+            flush(store, history.delta())
+        assert factory.shrink(store._writer)
+
+        with pytest.raises(VerificationInterrupted):
+            store.scrub()
+        assert store.is_scrubbing
+        monkeypatch.undo()
+        finish(store)
+
+
+def test_closing_a_store_ends_its_scrub(tmp_path, monkeypatch):
+    factory = FileFactory(tmp_path / "store")
+    store, _ = scrubbing(factory)
+    replace_program(monkeypatch, ENDLESS_READER)
+    with closing(store):
+        while not store.scrub_progress:
+            store.scrub()
+    assert factory.wal_size == 0
+
+
+@pytest.mark.parametrize("program", ["", "raise SystemExit(2)", ENDLESS_READER.replace("pause()", "raise_signal(9)")])
+def test_a_process_that_fails_by_itself_says_nothing_about_the_store(tmp_path, monkeypatch, program):
+    store, _ = scrubbing(FileFactory(tmp_path / "store"))
+    replace_program(monkeypatch, program)
+    with closing(store), pytest.raises(VerificationInterrupted):
+        finish(store)
+    assert store.is_scrubbing
