@@ -45,8 +45,8 @@ class AttemptRun(Run):
     ) -> None:
         """Set up one attempt to commit a cross-shard transaction with two-phase commit.
 
-        If `waits` is set, the attempt waits for conflicting transactions (rules X10 and X13 in `DESIGN.md`).
-        `has_priorities` says whether the shards are expected to know rule X13.
+        If `waits` is set, the attempt waits for conflicting transactions instead of aborting. `has_priorities` says
+        whether the shards are expected to resolve such waits by priority (rules X10 and X13 in `DESIGN.md`).
         """
         super().__init__(shards, call, attempt, plan.slices, plan.participants)
         self._plan = plan
@@ -67,10 +67,13 @@ class AttemptRun(Run):
         """
 
     async def _stage_and_commit(self) -> Reply | Retry:
+        # In the first phase, every shard except the anchor checks its compares and claims its keys.
         rounds = self._rounds()
-        self.holds_nothing = self._waits and bool(rounds) and len(rounds[0]) == 1
+        begins_with_one_shard = bool(rounds) and len(rounds[0]) == 1
+        self.holds_nothing = self._waits and begins_with_one_shard
         for indexes in rounds:
-            if (failure := await self._stage_all(indexes)) is not None:
+            failure = await self._stage_all(indexes)
+            if failure is not None:
                 if isinstance(failure, Reply) and is_out_of_bounds(failure):
                     return await self._confirm(failure)
                 return failure
@@ -78,14 +81,23 @@ class AttemptRun(Run):
         if self._is_abandoned:
             return Retry.MOVED
 
+        # In the second phase, one entry in the anchor's log checks the remaining compares and decides the transaction.
         self._plan.set_anchor_checks([response.held for response in self._responses.values()])
-        outcome = await (self._commit() if self._rejection is None else self._confirm(self._rejection))
-        if self.attempt.is_read and isinstance(outcome, Reply) and not await self._release_read():
-            return Retry.MOVED
+        if self._rejection is None:
+            outcome = await self._commit()
+        else:
+            outcome = await self._confirm(self._rejection)
+
+        # A shard that cannot reach the anchor drops the claims of a read, after which the results may be from
+        # different instants. They count only if all claims have outlasted the commit (rule X15).
+        if self.attempt.is_read and isinstance(outcome, Reply):
+            were_claims_held = await self._release_read()
+            if not were_claims_held:
+                return Retry.MOVED
         return outcome
 
     async def _release_read(self) -> bool:
-        """Release the claims of a read, and return whether all of them were held until now (rule X15)."""
+        """Release the claims of a read, and return whether all of them were held until now."""
         return all(await fan_out(map(self._release_part, list(self._responses))))
 
     async def _release_part(self, index: int) -> bool:
@@ -101,21 +113,30 @@ class AttemptRun(Run):
     def _rounds(self) -> list[Sequence[int]]:
         """Divide the participants into the groups that are staged concurrently, in the order of their staging."""
         participants = self._plan.participants
-        if not self._waits:
+        if not self._waits:  # An attempt that never waits cannot deadlock, so it needs no order.
             return [participants]
         if not (self.attempt.priority_ms and is_wide(self._plan)):
             return [[index] for index in reversed(participants)]  # A fixed order prevents deadlocks (rule X10).
+
+        # A wide transaction would hold its first claims for one round per shard. Its priority replaces the order.
+        if self._call.is_read:
+            return [participants]
         # Writers of the same keys queue at their last shard, instead of aborting each other in all shards.
-        return [participants] if self._call.is_read else [participants[-1:], participants[:-1]]
+        return [participants[-1:], participants[:-1]]
 
     async def _stage_all(self, indexes: Sequence[int]) -> Reply | Retry | None:
         """Stage several parts concurrently, and return the first failure, if there is one."""
         if not self._waits or len(indexes) == 1:
-            return next((each for each in await fan_out(map(self._stage, indexes)) if each is not None), None)
+            for failure in await fan_out(map(self._stage, indexes)):
+                if failure is not None:
+                    return failure
+            return None
+
         stages = [asyncio.create_task(self._stage(index)) for index in indexes]
         try:
             for finished in asyncio.as_completed(stages):
-                if (failure := await finished) is not None:
+                failure = await finished
+                if failure is not None:
                     return failure  # The others may be waiting for a transaction that waits for this one's claims.
             return None
         finally:
@@ -133,27 +154,50 @@ class AttemptRun(Run):
         start, end = bounds.start, bounds.end or b""
         request = StageRequest(attempt=self.attempt, part=part, waits=self._waits, start=start, end=end)
         request.holds_nothing = self.holds_nothing and self.has_priorities
-        self.staged[index] = Staged(start=start, end=end, many=any(each.delete.range_end for each in part.operations))
+
+        # The part is recorded before it is sent, so that it is also aborted if the call ends before the response.
+        deletes_range = any(each.delete.range_end for each in part.operations)
+        self.staged[index] = Staged(start=start, end=end, many=deletes_range)
         reply = await self._send_part(index, Command(stage=request))
         if not reply.HasField("stage"):
-            if reply.error.detail.surely_not_done:
-                del self.staged[index]
-            if is_not_upgraded(reply) and (request.holds_nothing or self.attempt.priority_ms or self.attempt.is_read):
-                self.has_priorities = False
-                return Retry.MOVED
-            failure = after_error(reply)
-            if isinstance(failure, Retry) or is_reserved(reply) or not (part.operations and self._plan.has_compares):
-                return failure
-            self._rejection = self._rejection or failure
-            del part.operations[:]  # Continue with the compares alone, to find out whether the error counts.
-            return await self._stage(index) if index in self._plan.participants else None
+            return await self._handle_stage_error(index, request, reply)
+
         response = reply.stage
-        if not response.slot:
+        if not response.slot:  # A compare has contradicted its guess, so the shard has claimed nothing.
             del self.staged[index]
             return self._guess_again(index, response)
-        self.staged[index].group, self.staged[index].slot = response.group, response.slot
+
+        # The commit names the entry that has staged the part, so that a duplicate of the request is never applied.
+        self.staged[index].group = response.group
+        self.staged[index].slot = response.slot
         self._responses[index] = response
         return None
+
+    async def _handle_stage_error(self, index: int, request: StageRequest, reply: Reply) -> Reply | Retry | None:
+        """Return the result of `_stage` for a part whose request has failed."""
+        if reply.error.detail.surely_not_done:
+            del self.staged[index]
+
+        uses_newer_fields = request.holds_nothing or self.attempt.priority_ms or self.attempt.is_read
+        if is_not_upgraded(reply) and uses_newer_fields:
+            self.has_priorities = False
+            return Retry.MOVED
+
+        failure = after_error(reply)
+        if isinstance(failure, Retry) or is_reserved(reply):
+            return failure
+
+        part = self._plan.parts[index]
+        may_be_in_wrong_branch = bool(part.operations) and self._plan.has_compares
+        if not may_be_in_wrong_branch:
+            return failure
+
+        # The error counts only if the guessed branch is the real one. The compares alone will show that.
+        self._rejection = self._rejection or failure
+        del part.operations[:]
+        if index not in self._plan.participants:  # The shard has none of the compares.
+            return None
+        return await self._stage(index)
 
     async def _confirm(self, rejection: Reply) -> Reply | Retry:
         """Check that a failed operation is in the branch that the transaction really takes, without changing any shard.
@@ -164,6 +208,8 @@ class AttemptRun(Run):
             return await self._save_out_of_bounds(rejection.error)
         if not self._plan.has_compares:
             return rejection
+
+        # A commit without operations or staged parts only evaluates the anchor's compares.
         del self._plan.parts[ANCHOR].operations[:]
         reply = await self._send_part(ANCHOR, Command(commit=self._commit_request()))
         if reply.HasField("stage"):
@@ -171,7 +217,10 @@ class AttemptRun(Run):
         return rejection if reply.HasField("commit") else after_error(reply)
 
     async def _save_out_of_bounds(self, error: Error) -> Reply | Retry:
-        """Make a participant's error the result of the write, unless its session already has one (rule X16)."""
+        """Make a participant's error the result of the write, unless its session already has one.
+
+        A delayed copy of the write could otherwise succeed later, when the counter allows it (rule X16).
+        """
         del self._plan.parts[ANCHOR].operations[:]
         request = self._commit_request()
         request.out_of_bounds.message = error.message
@@ -180,31 +229,46 @@ class AttemptRun(Run):
         return await self._send_commit(request, Others())
 
     async def _commit(self) -> Reply | Retry:
-        request, others, is_write = self._commit_request(), self._other_responses(), not self._call.is_read
+        """Commit the anchor's part, and with it all staged parts."""
+        request = self._commit_request()
+        others = self._other_responses()
         if others.ByteSize() > TXN_RESPONSE_BYTES_MAX:
             why = f"the transaction's response would exceed {TXN_RESPONSE_BYTES_MAX} bytes"
             return await self._confirm(errors.too_large(f"{why}: read less in one transaction"))
-        if is_write:  # A read saves nothing, because a retry executes it again.
+
+        # The anchor saves the parts for its next leader to resolve, and the responses for a retry by the client.
+        # A read saves nothing, because a retry executes it again.
+        if not self._call.is_read:
             request.staged.extend(self.staged.values())
             request.others.CopyFrom(others)
         return await self._send_commit(request, others)
 
     async def _send_commit(self, request: CommitRequest, others: Others) -> Reply | Retry:
+        """Send a commit to the anchor, and record its outcome. `others` has the responses of the staged parts."""
         is_write = not self._call.is_read
-        self.commit_sent = self.in_doubt = is_write
+        # These are set first, because the call can time out or be cancelled while the commit is in flight.
+        self.commit_sent = is_write
+        self.in_doubt = is_write
         if is_write:  # From now on, only the anchor's log can release the claims.
             reply = await self._send(self._in_session(request))
         else:
             reply = await self._send_part(ANCHOR, Command(commit=request))
-        self.in_doubt &= reply.HasField("error") and not reply.error.detail.surely_not_done
+
+        is_outcome_known = not reply.HasField("error") or reply.error.detail.surely_not_done
+        if is_outcome_known:
+            self.in_doubt = False
+
         if reply.HasField("commit"):
             if not is_write:
                 reply.commit.others.CopyFrom(others)
+            # The session may have returned the commit of an earlier attempt. This one must then be aborted (rule X5).
             self.committed = is_write and reply.commit.attempt == self.attempt
             return await self._reply(reply.commit)
-        if reply.HasField("stage"):
+        if reply.HasField("stage"):  # One of the anchor's compares has contradicted its guess.
             return self._guess_again(ANCHOR, reply.stage)
-        if self.in_doubt or not reply.HasField("error"):
+        if self.in_doubt:  # Another attempt could apply the transaction a second time (rule X9).
+            return reply
+        if not reply.HasField("error"):
             return reply  # Any other result is the session's, from when all keys of this write were in one shard.
         if is_too_large(reply):  # This may have happened before any compare was evaluated.
             self.commit_sent = False
@@ -214,7 +278,13 @@ class AttemptRun(Run):
     def _commit_request(self) -> CommitRequest:
         key, part = self.attempt.anchor, self._plan.parts[ANCHOR]
         bounds = bounds_of(of_part(part))
-        end = key + b"\0" if bounds is None else b"" if bounds.end is None else max(bounds.end, key + b"\0")
+        # The range always includes the anchor key, even if only the other branch uses that key.
+        if bounds is None:
+            end = key + b"\0"
+        elif bounds.end is None:
+            end = b""
+        else:
+            end = max(bounds.end, key + b"\0")
         return CommitRequest(attempt=self.attempt, part=part, waits=self._waits, start=key, end=end)
 
     def _other_responses(self) -> Others:
@@ -231,8 +301,10 @@ class AttemptRun(Run):
     async def _reply(self, commit: CommitResponse) -> Reply:
         """Build the client's reply to a cross-shard transaction that this or an earlier attempt has committed."""
         command, others, plan = self._call.parsed, commit.others, self._plan
-        if commit.attempt != self.attempt:
-            plan = Plan(as_transaction(command), others.guesses, [Slice(part.start, part.end) for part in others.parts])
+        if commit.attempt != self.attempt:  # That attempt may have had other guesses and other shards.
+            slices = [Slice(part.start, part.end) for part in others.parts]
+            plan = Plan(as_transaction(command), others.guesses, slices)
+
         response = TxnResponse(header=commit.header)
         plan.merge([commit.responses, *(part.responses for part in others.parts[1:])], response)
         if self._call.spec is FENCED and not response.succeeded:
@@ -242,7 +314,8 @@ class AttemptRun(Run):
     async def _fenced_error(self) -> Reply:
         """Build the error for a fenced write whose lock is not held, with the lock's current token."""
         for fence in self._call.parsed.fenced.fences:
-            locks = (await self._send(Command(locks=LocksRequest(name=fence.name)))).locks.locks
+            reply = await self._send(Command(locks=LocksRequest(name=fence.name)))
+            locks = reply.locks.locks
             token = locks[0].holder.token if locks else 0
             if token != fence.token:
                 break

@@ -37,13 +37,16 @@ class BatchRun(Run):
         request.part.CopyFrom(self._plan.parts[ANCHOR])
         request.staged.extend(self.staged.values())
 
+        # These are set first, because the call can time out or be cancelled while the commit is in flight.
         self.commit_sent = True
         self.in_doubt = True
         reply = await self._send(self._in_session(request))
         self.in_doubt = reply.HasField("error") and not reply.error.detail.surely_not_done
         if not reply.HasField("commit"):
-            return after_error(reply) if reply.HasField("error") and not self.in_doubt else reply
+            was_rejected = reply.HasField("error") and not self.in_doubt
+            return after_error(reply) if was_rejected else reply
 
+        # The session may have returned the commit of an earlier attempt. This one must then be aborted (rule X5).
         self.committed = reply.commit.attempt == self.attempt
         if self.committed:
             staged = committed_parts(request, committed_members(reply.commit))
@@ -54,6 +57,7 @@ class BatchRun(Run):
         """Stage one shard's part, and return whether the attempt can continue."""
         keys = self._slices[index]
         request = StageRequest(attempt=self.attempt, part=self._plan.parts[index], start=keys.start, end=keys.end)
+        # The part is recorded before it is sent, so that it is also aborted if the call ends before the response.
         self.staged[index] = Staged(start=keys.start, end=keys.end)
 
         reply = await self._send_part(index, Command(stage=request))
@@ -73,7 +77,7 @@ class BatchRun(Run):
         reply = Reply()
         try:
             merge(self._call.parsed.cross_shard_txns, commit, reply.txns)
-        except LookupError:
+        except LookupError:  # The session has saved the commit of another batch under this sequence number.
             return errors.sequence_reused()
         reply.txns.reserved.extend(member for member in self._plan.reserved if member in reply.txns.skipped)
         self.transactions -= len(reply.txns.skipped)

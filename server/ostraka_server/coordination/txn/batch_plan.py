@@ -115,6 +115,7 @@ def merge(request: TxnsRequest, commit: CommitResponse, whole: TxnsResponse) -> 
                 response.responses.append(executed[index][member].responses[taken[index]])
                 taken[index] += 1
         elif member in failed and not transaction.otherwise:
+            # A batch never executes `otherwise`, so a false compare is a complete result only if that is empty.
             response.header.revision = commit.header.revision
         else:
             whole.skipped.append(member)

@@ -108,14 +108,19 @@ class Coordinator:
         self._tasks.start(call, partial(self._coordinate, call))
 
     def _may_be_applied(self, call: Call) -> bool:
-        return call in self._latest and self._latest[call].commit_sent  # No commit, no effect (rule X11).
+        # An attempt has no effect before its commit is sent, and sends none after its call has ended (rule X11).
+        return call in self._latest and self._latest[call].commit_sent
 
     async def _coordinate(self, call: Call) -> Reply | None:
         """Run the transaction and return its reply, or None if this node no longer leads the shard that decides it."""
         try:
             if call.spec is CROSS_SHARD_TXNS:
                 return await self._retry_batch_until_done(call)
-            return await self._grant_lease(call) or await self._retry_until_done(call)
+
+            rejection = await self._grant_lease(call)
+            if rejection is not None:
+                return rejection
+            return await self._retry_until_done(call)
         finally:
             self._latest.pop(call, None)
 
@@ -129,55 +134,88 @@ class Coordinator:
         return reply if reply.HasField("error") else None
 
     async def _retry_until_done(self, call: Call) -> Reply | None:
-        request, bounds = as_transaction(call.parsed), call.bounds
+        """Make attempts at one transaction until one has a result. Return None if the anchor has another leader."""
+        request = as_transaction(call.parsed)
+        bounds = call.bounds
         assert bounds is not None, "a cross-shard transaction must access at least one key"
+
+        # The first attempt is optimistic: it guesses that all compares are true, and aborts if it meets a claim.
         guesses: Sequence[bool] = ()
-        waits, has_priorities, began_ms, yields, pauses = False, True, 0, 0, 0
+        waits = False
+        has_priorities = True
+        began_ms = 0
+        yields = 0
+        pauses = 0
+
         while self._clock.now() < call.deadline:
+            # Each attempt has a new plan, because a shard may have been split since the previous one.
             shards = self._shards.table.layout.within(*bounds)
-            if (anchor := self._led_anchor(call, shards)) is None:
+            anchor = self._led_anchor(call, shards)
+            if anchor is None:
                 return None
             if anchor.reservations and (rejection := anchor.reservations.check(call)) is not None:
                 return rejection  # The commit would be rejected too, but only after the other shards have staged.
+
             slices = split(shards)
             if problem := cross_shard_problem(request, slices):
                 return errors.invalid(f"the transaction spans {len(shards)} shards: {problem}")
-            plan, attempt = Plan(request, guesses, slices), self._next_attempt(anchor, bounds.start)
+            plan = Plan(request, guesses, slices)
+            attempt = self._next_attempt(anchor, bounds.start)
+
             # The commit of an attempt ends its reservation, which a transaction with a false compare must keep.
-            if plan.guesses[0] and (reservation := reservation_of(call)) is not None:
+            expects_success = plan.guesses[0]
+            if expects_success and (reservation := reservation_of(call)) is not None:
                 attempt.reservation = reservation
-            has_priorities &= anchor.machine.level >= Level.TXN_PRIORITIES
+
+            # An older transaction has the higher priority. It keeps its age in all attempts, so it cannot starve.
             began_ms = began_ms or max(1, anchor.wall.unix_ms())
-            # A wide read nearly always meets a writer, so an attempt that does not wait would be wasted.
-            if has_priorities and (yields >= YIELDS_MAX or ((waits or call.is_read) and is_wide(plan))):
-                attempt.priority_ms, waits = began_ms, True
+            if anchor.machine.level < Level.TXN_PRIORITIES:
+                has_priorities = False
+            if has_priorities:
+                # A wide read nearly always meets a writer, so an attempt that does not wait would be wasted.
+                expects_conflict = waits or call.is_read
+                if yields >= YIELDS_MAX or (expects_conflict and is_wide(plan)):
+                    attempt.priority_ms = began_ms
+                    waits = True
             attempt.is_read = call.is_read and has_priorities and anchor.machine.level >= Level.RELEASE_0_5
+
             run = AttemptRun(self._shards, call, plan, attempt, waits=waits, has_priorities=has_priorities)
             outcome = await self._run(call, run, anchor)
+
+            # The reply need not wait for the other shards to apply their parts, because reads wait for the claims.
             aborting = self._release(run)
             if isinstance(outcome, Reply):
                 self._count(call, run, failed=outcome.HasField("error"))
                 return outcome
+
             self.stats.repeated[outcome.name.lower()] += 1
-            has_yielded = waits and outcome is Retry.CLAIMED
-            guesses, waits, has_priorities = run.guesses, waits or outcome is Retry.CLAIMED, run.has_priorities
+            guesses = run.guesses
+            has_priorities = run.has_priorities
             if outcome is Retry.MOVED:
                 await self._clock.sleep(RETRY_BACKOFF.pause_s(1, self._shards.random))
             elif aborting is not None:
                 await asyncio.shield(aborting)  # Otherwise the next attempt would conflict with this one's claims.
-            if has_yielded:
-                yields, pauses = yields + (not run.holds_nothing), pauses + 1
+
+            if outcome is Retry.CLAIMED and not waits:
+                waits = True
+            elif outcome is Retry.CLAIMED:
+                # The attempt was prepared to wait, so it has yielded to one of a higher priority (rule X13).
+                if not run.holds_nothing:
+                    yields += 1
+                pauses += 1
                 await self._clock.sleep(RETRY_BACKOFF.pause_s(pauses, self._shards.random))
         return errors.deadline(surely_not_done=True)
 
     async def _retry_batch_until_done(self, call: Call) -> Reply | None:
+        """Like `_retry_until_done`, for a batch. It never waits for a claim, so it needs no priority."""
         bounds = call.bounds
         if bounds is None or not bounds.start:
             return errors.invalid("the batch has no key, or an empty one: send each transaction separately")
 
         while self._clock.now() < call.deadline:
             shards = self._shards.table.layout.within(*bounds)
-            if (anchor := self._led_anchor(call, shards)) is None:
+            anchor = self._led_anchor(call, shards)
+            if anchor is None:
                 return None
 
             request = call.parsed.cross_shard_txns
@@ -214,8 +252,12 @@ class Coordinator:
         self._latest[call] = run
         self._running.add(name_of(run.attempt))
         try:
-            is_repeated = anchor.machine.has_result(call.parsed.client, call.parsed.sequence)
-            return (await run.saved_reply() if is_repeated else None) or await run.run(self._outages)
+            # A client's retry must get the original result, whatever the other shards would respond now (rule X5).
+            if anchor.machine.has_result(call.parsed.client, call.parsed.sequence):
+                saved = await run.saved_reply()
+                if saved is not None:
+                    return saved
+            return await run.run(self._outages)
         except asyncio.CancelledError:
             if call.is_done:  # Otherwise the process is ending.
                 self._count(call, run, failed=not run.committed)
@@ -225,8 +267,7 @@ class Coordinator:
             self._running.discard(name_of(run.attempt))
 
     def _release(self, run: Run) -> asyncio.Task[bool] | None:
-        """Start to apply or discard the parts that a finished transaction attempt has prepared, which releases their
-        keys.
+        """Start to apply or discard the staged parts of a finished attempt, which releases their keys.
 
         If the attempt is aborted, return the task that discards them.
         """
@@ -240,10 +281,17 @@ class Coordinator:
         return None
 
     def _count(self, call: Call, run: Run, *, failed: bool) -> None:
-        self.stats.ended["in doubt" if run.in_doubt else "refused" if failed else "committed"] += run.transactions
+        if run.in_doubt:
+            outcome = "in doubt"
+        elif failed:
+            outcome = "refused"
+        else:
+            outcome = "committed"
+        self.stats.ended[outcome] += run.transactions
         self.stats.seconds.observe(self._clock.now() - call.received_at, run.transactions)
 
     def _next_attempt(self, group: Group, anchor_key: bytes) -> Attempt:
+        """Return a new attempt. It names the leader's ballot, so a change of leader aborts it without any record."""
         self._attempts_started += 1
         ballot, number = group.replica.ballot, self._attempts_started
         return Attempt(group=group.id, round=ballot.round, replica=ballot.replica, number=number, anchor=anchor_key)

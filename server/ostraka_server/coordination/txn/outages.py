@@ -61,7 +61,8 @@ class Outages:
             is_up = await self.wait_for(keys, self._clock.now() + PROBE_TIMEOUT_S)
             # The attempt may have had its responses during the probe.
             if not is_up and any(key in awaited() and self._is_suspect(key) for key in keys):
-                return on_down()
+                on_down()
+                return
             await self._clock.sleep(CHECK_INTERVAL_S)
 
     def _is_suspect(self, key: bytes) -> bool:

@@ -51,6 +51,8 @@ def as_reply(command: Command, response: TxnResponse) -> Reply:
     (result,) = response.responses
     kind = result.WhichOneof("response") or ""
     reply = Reply(**{kind: getattr(result, kind)})
+
+    # The reply has the transaction's header, but the revision of the operation's own shard.
     header = getattr(reply, kind).header
     revision = header.revision
     header.CopyFrom(response.header)
@@ -106,9 +108,7 @@ class Plan:
 
     @property
     def participants(self) -> Sequence[int]:
-        """The indexes of the shards that must prepare a part of the transaction, which excludes the shard that decides
-        it.
-        """
+        """The indexes of the shards that must stage a part. The anchor is not one of them."""
         conditions = len(self._conditions)
         return [
             index
@@ -124,21 +124,25 @@ class Plan:
     def corrected_guesses(self, index: int, held: Sequence[bool]) -> Sequence[bool]:
         """Return which compare outcomes to assume when a transaction is retried, given their outcomes in one shard."""
         for number, (holds, check) in enumerate(zip(held, self.parts[index].checks, strict=False)):
-            if check.expected == (_SOME_FAIL if holds else _ALL_HOLD):
+            contradicted = _SOME_FAIL if holds else _ALL_HOLD
+            if check.expected == contradicted:
+                # The later guesses are dropped, because the other branch has other nested transactions.
                 return [*self.guesses[:number], holds]
         return self.guesses
 
     def set_anchor_checks(self, held: Sequence[Sequence[bool]]) -> None:
-        """Add the transaction's compares to the part of the shard that decides it, given their outcomes in the other
-        shards.
-        """
-        anchor, existence_check = self.slices[ANCHOR], len(self._conditions)
+        """Add the compares to the anchor's part. `held` has each participant's outcomes of `_participant_checks`."""
+        anchor = self.slices[ANCHOR]
+        existence_check = len(self._conditions)
         for number, condition in enumerate(self._conditions):
             check = _check(condition, anchor)
             for compare in condition.need_a_key:
-                if not any(each[existence_check] for each in held):
+                has_key_elsewhere = any(each[existence_check] for each in held)
+                if not has_key_elsewhere:
                     check.compares.append(_has_a_key(compare, anchor))
                 existence_check += 1
+
+            # A guess of "false" needs one false compare. If no participant has had one, the anchor must.
             if not condition.guess and all(each[number] for each in held):
                 check.expected = _SOME_FAIL
             self.parts[ANCHOR].checks.append(check)
@@ -150,13 +154,14 @@ class Plan:
         _nest(self._request, iter(self.guesses), self._merge_operations(responses), whole)
 
     def _flatten(self, request: TxnRequest, guesses: Iterator[bool]) -> None:
-        """Collect a transaction's compares, and the operations of the branches that `guesses` selects, in execution
-        order.
-        """
+        """Collect the compares, and the operations of the branches that `guesses` selects, in execution order."""
         guess = next(guesses, True)
         ranges = (each for each in request.compares if each.range_end and _is_cross_shard(each, self.slices))
-        self._conditions.append(_Condition(request.compares, guess, [e for e in ranges if not _holds_if_absent(e)]))
-        for operation in request.then if guess else request.otherwise:
+        need_a_key = [each for each in ranges if not _holds_if_absent(each)]
+        self._conditions.append(_Condition(request.compares, guess, need_a_key))
+
+        branch = request.then if guess else request.otherwise
+        for operation in branch:
             if operation.HasField("txn"):
                 self._flatten(operation.txn, guesses)
             else:
@@ -166,11 +171,13 @@ class Plan:
         """Add an operation to the part of every shard that holds some of its keys."""
         locations = []
         for index, keys in enumerate(self.slices):
-            if (share := clipped_operation(operation, keys.start, keys.end)) is not None:
-                if share is not operation:
-                    keep_sort_values(share.range)
-                locations.append(_Location(index, len(self.parts[index].operations)))
-                self.parts[index].operations.append(share)
+            share = clipped_operation(operation, keys.start, keys.end)
+            if share is None:
+                continue
+            if share is not operation:  # It spans shards, so the rows of a range will have to be merged in order.
+                keep_sort_values(share.range)
+            locations.append(_Location(index, len(self.parts[index].operations)))
+            self.parts[index].operations.append(share)
         return locations
 
     def _participant_checks(self, keys: Slice) -> Iterator[Part.Check]:
@@ -178,9 +185,11 @@ class Plan:
 
         They are followed by one test for existing keys for each range compare that is false if its range is empty.
         """
-        yield from (_check(condition, keys) for condition in self._conditions)
         for condition in self._conditions:
-            yield from (Part.Check(compares=[_has_a_key(compare, keys)]) for compare in condition.need_a_key)
+            yield _check(condition, keys)
+        for condition in self._conditions:
+            for compare in condition.need_a_key:
+                yield Part.Check(compares=[_has_a_key(compare, keys)])
 
     def _merge_operations(self, responses: Sequence[Sequence[OperationResponse]]) -> Iterator[OperationResponse]:
         for operation, locations in zip(self._operations, self._locations, strict=True):
@@ -194,6 +203,8 @@ def cross_shard_problem(request: TxnRequest, slices: Sequence[Slice]) -> str:
     for piece in pieces(request):
         if not _is_cross_shard(piece, slices):
             continue
+
+        # Revisions mean the same in all these shards only up to the first split that has separated them.
         shared_revision = min(keys.revision for keys in _overlapping(piece, slices)[1:])
         if type(piece) is Compare:
             target = piece.WhichOneof("target") or ""
@@ -232,21 +243,29 @@ def _is_cross_shard(piece: Any, slices: Sequence[Slice]) -> bool:
 
 
 def _check(condition: _Condition, keys: Slice) -> Part.Check:
-    """Return the compares of one (nested) transaction that the shard with `keys` evaluates, with their expected
-    outcome.
-    """
+    """Return one shard's compares of a (nested) transaction, with their expected outcome."""
+    # If the guess is "false", the false compare may be in any shard, so nothing is expected of this one.
     check = Part.Check(expected=_ALL_HOLD if condition.guess else Part.Check.ANY)
     for compare in condition.compares:
-        if (share := clipped(compare, keys.start, keys.end)) is not None:
-            (check.partial if compare in condition.need_a_key else check.compares).append(share)
+        share = clipped(compare, keys.start, keys.end)
+        if share is None:
+            continue
+        if compare in condition.need_a_key:
+            check.partial.append(share)
+        else:
+            check.compares.append(share)
     return check
 
 
 def _holds_if_absent(compare: Compare) -> bool:
     """Return whether the compare is true for a key that does not exist."""
     target = compare.WhichOneof("target") or ""
-    if target in ("value", "unchanged_since"):
-        return target == "unchanged_since"
+    if target == "value":
+        return False
+    if target == "unchanged_since":
+        return True
+
+    # All numbers of an absent key, such as its version, are 0.
     wanted: int = getattr(compare, target)
     return {
         Compare.EQUAL: wanted == 0,
@@ -277,7 +296,7 @@ def clear_staged_revision(operations: Sequence[Operation], responses: Sequence[O
             each.update.header.revision = 0
         elif each.HasField("delete"):
             each.delete.header.revision = 0
-        elif staged:
+        elif staged:  # A read may have returned keys that the transaction itself has written.
             for kv in (each.get.kv, *each.range.kvs):
                 if kv.mod_revision == staged:
                     kv.mod_revision = 0
@@ -306,7 +325,8 @@ def _nest(
 ) -> None:
     """Arrange a flat sequence of operation results in `response`, following the nested transactions of `request`."""
     response.succeeded = next(guesses)
-    for operation in request.then if response.succeeded else request.otherwise:
+    branch = request.then if response.succeeded else request.otherwise
+    for operation in branch:
         if operation.HasField("txn"):
             nested = response.responses.add().txn
             nested.header.revision = response.header.revision

@@ -92,12 +92,17 @@ class Resolver:
             if key_range.split_slot == group.machine.applied_slot:
                 # The first entry after a split drops the other shard's transaction records.
                 group.proposer.propose_empty()
+
+            # A commit record remains until all its parts are resolved, which an earlier leader may have left undone.
             for name, commit in list(staging.commits.items()):
                 first_seen[name] = self._first_seen.get(name, now)
                 self.commit(commit.attempt, commit.staged)
+
+            # Asking the anchor is harmless at any time, so a suspicion that the coordinator has failed is enough.
             for name, stage in list(staging.stages.items()):
                 first_seen[name] = self._first_seen.get(name, now)
-                if now - first_seen[name] >= ORPHANED_S or self._has_lost_a_leader(stage, group):
+                is_overdue = now - first_seen[name] >= ORPHANED_S
+                if is_overdue or self._has_lost_a_leader(stage, group):
                     self._start_once(name, self._recover(stage, Slice(*key_range.range)))
         self._first_seen = first_seen
 
@@ -115,15 +120,19 @@ class Resolver:
                 found.append(UnfinishedTransaction(stage.attempt, group.shard, now - self._first_seen.get(name, now)))
             for name, commit in group.machine.staging.commits.items():
                 age_s, shards = now - self._first_seen.get(name, now), sorted({each.group for each in commit.staged})
-                found.append(UnfinishedTransaction(commit.attempt, group.shard, age_s, True, shards))
+                found.append(
+                    UnfinishedTransaction(commit.attempt, group.shard, age_s, is_committed=True, shards=shards)
+                )
         return sorted(found, key=lambda each: -each.age_s)
 
     def commit(self, attempt: Attempt, staged: Sequence[Staged]) -> None:
         """Start to apply a committed transaction in the other shards, and then to remove its commit record.
 
-        The record is removed only once every shard has applied its part (rule X7 in `DESIGN.md`).
+        The record is removed only once every shard has applied its part. A shard that asked for the outcome would
+        otherwise learn that the attempt was aborted (rule X7 in `DESIGN.md`).
         """
-        if (name := name_of(attempt)) not in self._resolved:
+        name = name_of(attempt)
+        if name not in self._resolved:
             self._start_once(name, self._commit(attempt, staged))
 
     def abort(self, attempt: Attempt, staged: Sequence[Staged]) -> asyncio.Task[bool]:
@@ -141,8 +150,10 @@ class Resolver:
         return (group for group in list(self._shards.local.groups.values()) if group.leads and not group.lost)
 
     async def _commit(self, attempt: Attempt, staged: Sequence[Staged]) -> None:
-        if not await self._resolve(attempt, staged, committed=staged):
+        is_resolved = await self._resolve(attempt, staged, committed=staged)
+        if not is_resolved:  # The next scan finds the commit record, and tries again.
             return
+
         group = self._shards.table.layout.shard_of(attempt.anchor).group
         if group not in self._to_forget:
             self._background.start(self._forget(group))
@@ -161,6 +172,7 @@ class Resolver:
         Return whether all of those shards have done so.
         """
         layout, deadline = self._shards.table.layout, self._clock.now() + TIMEOUT_S
+        # A shard may have been split since it staged its part, so each range is divided by the current layout.
         requests = (
             ResolveRequest(attempt=attempt, start=keys.start, end=keys.end, staged=committed)
             for each in ranges
@@ -174,16 +186,20 @@ class Resolver:
         await self._resolve_by_outcome(stage.attempt, [keys])
 
     async def _resolve_by_outcome(self, attempt: Attempt, ranges: Sequence[Slice | Staged]) -> None:
+        """Ask the anchor for the outcome of an attempt, and resolve its parts in `ranges` if it has ended."""
         command = Command(outcome=OutcomeRequest(attempt=attempt))
         reply = await self._shards.request(command, self._clock.now() + TIMEOUT_S)
         if reply.HasField("outcome") and not reply.outcome.pending:
             await self._resolve(attempt, ranges, committed=reply.outcome.staged)
-        elif attempt.is_read and not reply.HasField("outcome"):  # A read needs no outcome (rule X15 in `DESIGN.md`).
+        elif attempt.is_read and not reply.HasField("outcome"):
+            # A read must not block this shard while its anchor is down. If its coordinator is still running, it
+            # notices the missing part and reads again (rule X15 in `DESIGN.md`).
             await self._resolve(attempt, ranges, committed=())
 
     def _start_once(self, name: bytes, work: Coroutine[Any, Any, None]) -> None:
         """Run `work` in the background, unless a task for the transaction attempt `name` is already running."""
         if name in self._in_progress:
-            return work.close()
+            work.close()
+            return
         self._in_progress.add(name)
         self._background.start(work).add_done_callback(lambda _: self._in_progress.discard(name))

@@ -53,7 +53,7 @@ class Run(ABC):
         self.in_doubt = False
         """Whether the commit request was sent and its outcome is unknown.
 
-        A read-only transaction is never in doubt (rule X12 in `DESIGN.md`).
+        A read-only transaction is never in doubt, because aborting it is always safe.
         """
         self.transactions = call.size
         """The number of transactions that get their outcome from this attempt, if it is the last one."""
@@ -78,21 +78,27 @@ class Run(ABC):
         reply = await self._send(self._in_session(request))
         if reply.HasField("commit"):
             return await self._reply(reply.commit)
-        if is_out_of_bounds(reply):
+        if is_out_of_bounds(reply):  # A session saves this error like a result.
             return reply
-        return None if reply.HasField("stage") or reply.HasField("error") else reply
+        if reply.HasField("stage") or reply.HasField("error"):
+            return None
+        return reply  # The session has saved it when all keys of this write were in one shard.
 
     async def run(self, outages: Outages) -> Reply | Retry:
         """Run two-phase commit once. Return the reply, or the reason why the transaction must be retried.
 
-        The attempt takes no claims while one of its shards is down, and ends if one fails (rule X14 in `DESIGN.md`).
+        The attempt takes no claims while one of its shards is down, and ends if one fails. Its claims would otherwise
+        block the healthy shards during the outage (rule X14 in `DESIGN.md`).
         """
         keys = (self._slices[index].start for index in self._participants)
-        if await outages.wait_for(keys, self._call.deadline):
-            async with interruptible() as interrupt:
-                with outages.watch(self._awaited_with_claims, partial(self._abandon, interrupt)):
-                    return await self._stage_and_commit()
-        return Retry.MOVED
+        are_shards_up = await outages.wait_for(keys, self._call.deadline)
+        if not are_shards_up:
+            return Retry.MOVED
+
+        async with interruptible() as interrupt:
+            with outages.watch(self._awaited_with_claims, partial(self._abandon, interrupt)):
+                return await self._stage_and_commit()
+        return Retry.MOVED  # `_abandon` has interrupted the block.
 
     def _abandon(self, interrupt: Interrupt) -> None:
         # The interrupt takes effect one iteration later. A commit that was sent meanwhile would leave a write in doubt.
@@ -104,9 +110,7 @@ class Run(ABC):
         return [self._slices[index].start for index in self._awaited if self.staged.keys() - {index}]
 
     def _in_session(self, request: CommitRequest) -> Command:
-        """Wrap a transaction's commit request in a command with the client's session and sequence number, for
-        deduplication.
-        """
+        """Return a commit with the client's session and sequence number, by which the anchor recognizes a retry."""
         write = self._call.parsed
         return Command(
             commit=request, client=write.client, sequence=write.sequence, answered_below=write.answered_below
@@ -122,11 +126,16 @@ class Run(ABC):
 
     async def _send(self, command: Command) -> Reply:
         """Send a request on behalf of the transaction's user, whom each shard compares with the owners of leases."""
-        if (actor := actor_of(self._call.parsed)) is not None:
+        actor = actor_of(self._call.parsed)
+        if actor is not None:
             command.actor.CopyFrom(actor)
         return await self._shards.request(command, self._call.deadline)
 
 
 def after_error(reply: Reply) -> Reply | Retry:
     """Return the reason to retry a cross-shard transaction after a shard's error, or the error if it is final."""
-    return Retry.CLAIMED if is_claimed(reply) else Retry.MOVED if is_transient(reply) else reply
+    if is_claimed(reply):
+        return Retry.CLAIMED
+    if is_transient(reply):
+        return Retry.MOVED
+    return reply
