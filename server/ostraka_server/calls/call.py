@@ -204,10 +204,14 @@ class Call:
         self.is_done = True
         if self.queue is not None:
             self.queue.drop(self)
+
         if self.caller is not None:
             if self.is_long_poll and not reply.HasField("error"):
+                # The caller may have lost its permission while the poll waited.
                 reply = self.caller.recheck(self.spec, self.request) or reply
             self.caller.ended(self, reply)
+
+        # The gateway frees the call's capacity first, because the callback may submit the next call.
         if self._ended is not None:
             self._ended(self, reply)
         self._on_reply(reply)

@@ -28,7 +28,8 @@ def is_near_compaction(compact_revision: int, revision: int, position: int) -> b
 
 def required_revision(request: ChangesRequest) -> int:
     """Return the revision that a replica must have reached to serve a request. `from_key` continues `after + 1`."""
-    return max(request.after + bool(request.from_key), request.until)
+    begun = request.after + 1 if request.from_key else request.after
+    return max(begun, request.until)
 
 
 def query_of(request: ChangesRequest, machine: Machine) -> ChangeQuery:

@@ -156,7 +156,7 @@ def is_not_ready(reply: Reply) -> bool:
 
 
 def carries_rows(reply: Reply) -> bool:
-    """Return whether a reply is the possibly large result of a read, which an overload error may replace."""
+    """Return whether a reply is the possibly large result of a read, which can be discarded and read again."""
     return reply.WhichOneof("result") in ("get", "range", "changes", "reserve")
 
 

@@ -57,6 +57,7 @@ class DeadlineQueue(Generic[V]):
         self._on_drop = on_drop
         self.phase = phase
         self._calls: dict[Call, tuple[float, V]] = {}
+        """Each call with the time at which it times out, and its value."""
         self._timer: Timer | None = None
         self._earliest = inf
         self._next_scan_from = -inf
@@ -76,7 +77,10 @@ class DeadlineQueue(Generic[V]):
 
     def newest(self) -> V | None:
         """Return the value of the call that was added last, or None if the queue is empty."""
-        return next(reversed(self._calls.values()))[1] if self._calls else None
+        if not self._calls:
+            return None
+        _, value = next(reversed(self._calls.values()))
+        return value
 
     def add(self, call: Call, value: V, until: float | None = None) -> None:
         """Hold a call until it is removed or the time `until` has passed, which defaults to the call's deadline.
@@ -125,10 +129,13 @@ class DeadlineQueue(Generic[V]):
         now = self._clock.now()
         interval_s = max(RESOLUTION_S, len(self._calls) * RESOLUTION_PER_CALL_S)
         self._timer, self._earliest, self._next_scan_from = None, inf, now + interval_s
-        for call, entry in [(call, entry) for call, entry in self._calls.items() if entry[0] <= now]:
+
+        overdue = [(call, entry) for call, entry in self._calls.items() if entry[0] <= now]
+        for call, entry in overdue:
             if self._calls.get(call) is entry:  # An earlier timeout may have moved this call.
                 self.drop(call)
                 self._on_timeout(call)
+
         earliest = min(map(itemgetter(0), self._calls.values()), default=inf)
         if earliest < self._earliest:
             self._set_timer(earliest)

@@ -65,9 +65,12 @@ _NUMBERS: Mapping[CommandSpec[Any], Sequence[str]] = {
 
 
 def _fill_renewal(response: RenewResponse, leases: Sequence[int], numbers: Sequence[int]) -> None:
-    response.remaining_ms.extend(left := numbers[: len(leases)])
+    left = numbers[: len(leases)]
+    response.remaining_ms.extend(left)
     if not all(left):  # Access control has replaced the id of each denied lease with 0.
         response.denied_indexes.extend(index for index, lease in enumerate(leases) if not lease)
+
+    # Each further number names a shard. For a confirmed copy, it also encodes the lease's position, counted from 1.
     for number in numbers[len(leases) :]:
         ordinal, shard = divmod(number, CONFIRMED_COPY)
         if ordinal:
@@ -127,7 +130,8 @@ def _read_lease_keys(reply: Reply, command: Command, machine: Machine, time_ms: 
         ordered = lease.sorted_keys()
         first = bisect_left(ordered, start)
         keys = [key for key in ordered[first : first + KEY_PAGE_KEYS + 1] if not end or key < end]
-        count = min(bisect_left(list(accumulate(map(len, keys))), KEY_PAGE_BYTES) + 1, KEY_PAGE_KEYS)
+        cumulative_bytes = list(accumulate(map(len, keys)))
+        count = min(bisect_left(cumulative_bytes, KEY_PAGE_BYTES) + 1, KEY_PAGE_KEYS)
         reply.leases.more = count < len(keys)
         _fill_lease(reply.leases.leases.add(), lease, keys[:count], time_ms)
     return reply.leases.header
@@ -142,7 +146,8 @@ def _read_locks(reply: Reply, command: Command, machine: Machine, time_ms: int) 
     waiters = 0
     for lock in page[:limit]:
         _fill_lock(reply.locks.locks.add(), lock, machine.lessor, time_ms)
-        if (waiters := waiters + min(len(lock.queue), WAITERS_MAX)) >= LISTED_WAITERS_MAX:
+        waiters += min(len(lock.queue), WAITERS_MAX)
+        if waiters >= LISTED_WAITERS_MAX:
             break
     reply.locks.more = len(page) > len(reply.locks.locks)
     return reply.locks.header
@@ -152,7 +157,9 @@ def _read_lock_status(reply: Reply, command: Command, machine: Machine, time_ms:
     request, lessor = command.wait, machine.lessor
     response, status = reply.acquire, lock_status(lessor, request.name, request.owner)
     response.token, response.position, response.owner = status.token, status.position, request.owner
-    response.remaining_ms = max(0, status.remaining_ms - (time_ms - lessor.leases.time_ms)) if status.token else 0
+    if status.token:
+        elapsed_ms = time_ms - lessor.leases.time_ms  # The status is as of the last applied entry.
+        response.remaining_ms = max(0, status.remaining_ms - elapsed_ms)
     return response.header
 
 
@@ -212,5 +219,8 @@ def _fill_owner(owner: LockOwner, contender: Contender, time_ms: int) -> None:
     )
     owner.by.MergeFromString(contender.by)
     owner.value = contender.value
-    owner.waited_ms = max(0, (contender.held_ms if contender.token else time_ms) - contender.since_ms)
-    owner.held_ms = max(0, (contender.ended_ms or time_ms) - contender.held_ms) if contender.token else 0
+    if contender.token:
+        owner.waited_ms = max(0, contender.held_ms - contender.since_ms)
+        owner.held_ms = max(0, (contender.ended_ms or time_ms) - contender.held_ms)
+    else:
+        owner.waited_ms = max(0, time_ms - contender.since_ms)

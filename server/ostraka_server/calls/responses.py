@@ -86,7 +86,7 @@ class ReplyBuilder:
         elif isinstance(result, results.NumbersResult | results.BatchResult):
             try:
                 header = _fill_by_request(reply, call, result, machine)
-            except (KeyError, ValueError):
+            except (KeyError, ValueError):  # The session has saved the result of another request under this number.
                 return errors.sequence_reused()
         elif isinstance(result, results.StagedResult):
             header, reply.stage.group, reply.stage.slot = reply.stage.header, result.group, result.slot
@@ -247,7 +247,8 @@ def _fill_batch(response: BatchResponse, call: Call, batch: results.BatchResult)
     add = response.replies.add
     for (spec, request), result in zip(call.requests, batch.results, strict=True):
         if isinstance(result, results.NumbersResult):
-            fill_numbers(add(), spec, request, result.numbers).revision = result.revision
+            header = fill_numbers(add(), spec, request, result.numbers)
+            header.revision = result.revision
         elif isinstance(result, Rejected):
             add().CopyFrom(errors.rejected(result))
         elif isinstance(result, results.TxnResult):
@@ -262,7 +263,7 @@ def _fill_transactions(response: TxnsResponse, call: Call, batch: results.BatchR
         if type(result) is results.TxnResult:
             fill_transaction(add(), result)
         elif type(result) is Rejected:
-            add()
+            add()  # An empty response keeps the others at the indexes of their transactions.
             response.skipped.append(index)
             if result.reason == RESERVED:
                 response.reserved.append(index)

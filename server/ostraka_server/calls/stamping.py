@@ -19,6 +19,7 @@ def stamp(call: Call, actor: Actor | None) -> None:
         call.command = command.SerializeToString()
     if actor is not None and call.spec.uses_leases(call.request):
         command.actor.CopyFrom(actor)
+        # Protobuf decodes concatenated messages as one, so the client's bytes need not be encoded again.
         call.command += Command(actor=actor).SerializeToString()
 
 

@@ -283,6 +283,7 @@ class UnsentResponses:
         """Wake the reads for which there is memory now that a backlog of `peer` has shrunk."""
         waiting = self._waiting
         while waiting:
+            # Each connection may always have one response, so that no client waits for the backlog of another.
             if peer in waiting and peer not in self._holding:
                 backlog, size, granted = waiting.pop(peer)
             elif not self.is_exhausted:
@@ -323,17 +324,22 @@ class UnsentResponses:
             elif backlog.size > backlog.bytes_max:
                 self._end(backlog, backlog.size, Ending.STREAM)
 
+        # Only stalled streams are ended to free memory, so a client that keeps reading never pays for the others.
         for pool in self.pools:
-            if (shortage := pool.shortage) > 0:
+            shortage = pool.shortage
+            if shortage > 0:
                 holders = [(size, each) for size, each in pool.holders() if each in stalled or each.was_ended]
                 self._relieve(shortage, holders, Ending.LARGE_RESPONSES)
         if self.is_exhausted:
-            self._relieve(self.size - self.bytes_max + 1, [(each.size, each) for each in stalled], Ending.MEMORY)
+            shortage = self.size - self.bytes_max + 1
+            holders = [(each.size, each) for each in stalled]
+            self._relieve(shortage, holders, Ending.MEMORY)
 
         if self._sending:
             self._schedule(max(self._next_check(since), now + CHECK_INTERVAL_S))
 
     def _next_check(self, since: dict[Backlog, float]) -> float:
+        """Return when to check again: as soon as possible during a shortage, or else at the first write timeout."""
         is_short = self.is_exhausted or any(pool.shortage > 0 for pool in self.pools)
         if is_short or any(each.size > each.bytes_max for each in self._sending):
             return -inf
@@ -348,7 +354,8 @@ class UnsentResponses:
                 self._end(backlog, size, cause)
 
     def _end(self, backlog: Backlog, size: int, cause: Ending) -> None:
-        if (end := backlog._end) is None:
+        end = backlog._end
+        if end is None:  # The stream has closed.
             return
         backlog.was_ended = True
         backlog.close()

@@ -129,9 +129,14 @@ class Admission:
         """Return the number and the size of the further calls that a shard may have in flight."""
         calls = self._limits.calls_in_flight_max - self.in_flight
         size = self._limits.calls_in_flight_bytes_max - self.in_flight_bytes
-        if (own := self._shards.get(shard)) is None or not self._has_shards():
+        own = self._shards.get(shard)
+        if own is None or not self._has_shards():
             return calls, size
-        return (SHARE * calls - own.calls) / (SHARE + 1), (SHARE * size - own.size) / (SHARE + 1)
+
+        # Each further call also reduces the free capacity, so this solves `own + further = SHARE * (free - further)`.
+        further_calls = (SHARE * calls - own.calls) / (SHARE + 1)
+        further_bytes = (SHARE * size - own.size) / (SHARE + 1)
+        return further_calls, further_bytes
 
     def count_decoded_rejection(self, now: float) -> None:
         """Record that a call was decoded only to be rejected."""
@@ -182,7 +187,9 @@ class Tally:
         codes = Counter[int]()
         for (operation, code), count in self.operations.items():
             if operation not in LONG_POLLS:
-                codes[code] += count - (self.rate_limited[operation] if code == Status.RESOURCE_EXHAUSTED else 0)
+                codes[code] += count
+                if code == Status.RESOURCE_EXHAUSTED:
+                    codes[code] -= self.rate_limited[operation]
         return codes
 
     def end(self, call: Call, reply: Reply, seconds: float | None = None) -> None:

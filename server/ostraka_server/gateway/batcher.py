@@ -85,21 +85,34 @@ class Batcher:
 
     async def _execute(self, kind: _Kind, request: Any, timeout_s: float | None, key: bytes | None) -> Any:
         """Execute a request in a batch for the shard of `key`, or separately if `key` is None."""
-        gateway, clock = self._gateway, self._clock
-        deadline = clock.now() + (gateway.default_timeout_ms / 1000 if timeout_s is None else timeout_s)
+        gateway = self._gateway
+        clock = self._clock
+        if timeout_s is None:
+            timeout_s = gateway.default_timeout_ms / 1000
+        deadline = clock.now() + timeout_s
         caller = current_caller()
         if key is None:
             return await self._send_alone(kind, request, deadline, caller)
-        if (rejection := caller.admit_request(SPECS[kind.name], request)) is not None:
-            gateway.tally.count(kind.name, rejection := gateway.rejection or rejection)
+
+        # The request is checked before it joins a batch, so that one caller's denial never affects another.
+        denial = caller.admit_request(SPECS[kind.name], request)
+        if denial is not None:
+            rejection = gateway.rejection or denial
+            gateway.tally.count(kind.name, rejection)
             gateway.observer.reject(caller, Command(**{kind.name: request}).SerializeToString(), rejection)
             return rejection
+
         name = kind.name, gateway.shard_of(key)
-        queue = self._queues.get(name) or self._queues.setdefault(name, _Queue(kind, gateway, clock))
-        if (result := await queue.submit(request, deadline, caller)) is None:
+        if name not in self._queues:
+            self._queues[name] = _Queue(kind, gateway, clock)
+        result = await self._queues[name].submit(request, deadline, caller)
+
+        if result is None:  # The batch has not executed this request.
             if clock.now() >= deadline:
-                gateway.tally.count(kind.name, reply := errors.deadline(surely_not_done=True))
+                reply = errors.deadline(surely_not_done=True)
+                gateway.tally.count(kind.name, reply)
                 return reply
+            # `OnBehalfOf` keeps the request from counting toward its caller's limits a second time.
             result = await self._send_alone(kind, request, deadline, OnBehalfOf((caller,)))
         caller.count_response(result)
         return result
@@ -120,6 +133,8 @@ class _Kind(NamedTuple):
 
 @dataclass(slots=True)
 class _Caller:
+    """One caller's request in a batch."""
+
     request: Any
     deadline: float
     client: Caller
@@ -147,12 +162,17 @@ class _Queue:
         loop, now = asyncio.get_running_loop(), self._clock.now()
         caller = _Caller(request, deadline, client, loop.create_future())
         self._waiting.append(caller)
+
         if len(self._waiting) == BATCH_REQUESTS_MAX:
             self._flush()
         elif len(self._waiting) == 1 and (self._latest is None or self._latest.is_done):
             loop.call_soon(self._flush_when_drained, self._waiting, 1)
-        elif (send_by := now + min(STALLED_S, DEADLINE_SHARE * (deadline - now))) < self._send_by:
-            self._set_timer(send_by)
+        else:
+            # The reply to the previous batch usually sends this one, but that batch may be stuck.
+            send_by = now + min(STALLED_S, DEADLINE_SHARE * (deadline - now))
+            if send_by < self._send_by:
+                self._set_timer(send_by)
+
         try:
             return await caller.result
         except asyncio.CancelledError:
@@ -182,19 +202,25 @@ class _Queue:
         self._set_timer(inf)
         left, self._waiting = [each for each in self._waiting if not each.result.done()], []
         while left:
+            # A batch has the earliest deadline of its requests, so that no write starts after its own deadline.
             earliest = min(each.deadline for each in left)
             latest = earliest + DEADLINE_SHARE * max(0.0, earliest - self._clock.now())
             similar = [each for each in left if each.deadline <= latest]
-            for callers in _by_connection(similar) if self._gateway.waiting else (similar,):
+            # On a busy node, a shared batch would make other connections wait behind the backlog of a greedy one.
+            batches = _by_connection(similar) if self._gateway.waiting else [similar]
+            for callers in batches:
                 self._send(callers, earliest)
             left = [each for each in left if each.deadline > latest]
 
     def _send(self, callers: Sequence[_Caller], deadline: float) -> None:
         command = self._kind.combine([each.request for each in callers]).SerializeToString()
         clients = OnBehalfOf([each.client for each in callers])
-        if (rejection := self._gateway.precheck(len(callers), len(command), caller=clients)) is not None:
+        rejection = self._gateway.precheck(len(callers), len(command), caller=clients)
+        if rejection is not None:
             self._gateway.observer.reject(clients, command, rejection)
-            return _complete(callers, [rejection] * len(callers))
+            _complete(callers, [rejection] * len(callers))
+            return
+
         timeout = timeout_ms(deadline - self._clock.now())
         call = self._gateway.submit(command, timeout, partial(self._on_reply, callers), shared=True, caller=clients)
         if call is not None and not call.is_done:
@@ -208,9 +234,13 @@ class _Queue:
 
     def _on_reply(self, callers: Sequence[_Caller], reply: Reply) -> None:
         if not reply.HasField("error"):
-            _complete(callers, self._kind.separate([each.request for each in callers], reply))
+            results = self._kind.separate([each.request for each in callers], reply)
+        elif should_retry_separately(reply):
+            results = []  # The rejection may concern only one request, so each caller sends its own again.
         else:
-            _complete(callers, [] if should_retry_separately(reply) else [reply] * len(callers))
+            results = [reply] * len(callers)
+        _complete(callers, results)
+
         if self._waiting:
             self._flush_when_drained(self._waiting, len(self._waiting))
 
@@ -221,7 +251,8 @@ def _by_connection(callers: Sequence[_Caller]) -> list[list[_Caller]]:
     batches = defaultdict[str, list[_Caller]](list)
     for each in callers:
         peer = each.client.peer
-        batches[peer if requests[peer] >= OWN_BATCH_REQUESTS_MIN else ""].append(each)
+        has_own_batch = requests[peer] >= OWN_BATCH_REQUESTS_MIN
+        batches[peer if has_own_batch else ""].append(each)
     return list(batches.values())
 
 

@@ -219,7 +219,10 @@ class Gateway:
 
     async def close(self) -> None:
         """Reject new calls, send the watches to other nodes, and return when all admitted calls have their replies."""
-        self.reject_all(rejection := errors.shutting_down(self._node))
+        rejection = errors.shutting_down(self._node)
+        self.reject_all(rejection)
+
+        # A long poll may wait for a long time, and any other node can serve it.
         for call in list(self._watches):
             call.respond(rejection)
         self.feeds.close()
@@ -247,28 +250,46 @@ class Gateway:
         """
         if caller is None:
             caller = current_caller()
-        if (rejection := self.precheck(1, len(command), (command,), caller)) is not None:
+
+        # This precedes the decoding, so that an overloaded node spends its CPU time on the calls that it has admitted.
+        rejection = self.precheck(1, len(command), (command,), caller)
+        if rejection is not None:
             self.observer.reject(caller, command, rejection)
             on_reply(rejection)
             return None
-        if (call := self._parse(command, timeout_ms, on_reply, forwarded=forwarded, admitted=True)) is None:
+
+        call = self._parse(command, timeout_ms, on_reply, forwarded=forwarded, admitted=True)
+        if call is None:
             self.observer.reject(caller, command, errors.invalid("the command is malformed"))
             return None
+
         call.client = caller
-        call.is_relayed, call.can_redirect = relayed, prefers_other_node and not call.spec.any_replica
+        call.is_relayed = relayed
+        call.can_redirect = prefers_other_node and not call.spec.any_replica
         call.is_shared |= shared
         if call.is_local_read or (prefers_other_node and call.spec.any_replica):
             self._limit_wait(call, call.received_at)
-        if (problem := validate(call.spec, call.request, self._limits, self._etcd_prefix)) is not None:
-            rejection = caller.admit_invalid(len(command)) or (
-                errors.newer_request(self._node) if has_unknown_fields(call.parsed) else errors.rejected(problem)
-            )
-        elif (rejection := caller.admit(call)) is None:
-            target = self._locate(call)
-            rejection = self._admit_long_poll(call) if call.is_long_poll else self._admit(call, target)
+
+        problem = validate(call.spec, call.request, self._limits, self._etcd_prefix)
+        if problem is None:
+            # Even a forwarded call is checked against its caller, because any client can set that flag.
+            rejection = caller.admit(call)
+        else:
+            rejection = caller.admit_invalid(len(command))
+            if rejection is None:
+                is_from_newer_client = has_unknown_fields(call.parsed)
+                rejection = errors.newer_request(self._node) if is_from_newer_client else errors.rejected(problem)
         if rejection is not None:
             self._reject(call, command, rejection, on_reply)
             return None
+
+        # Admission needs the shard, because a slow shard may use only its share of the node's capacity.
+        target = self._locate(call)
+        rejection = self._admit_long_poll(call) if call.is_long_poll else self._admit(call, target)
+        if rejection is not None:
+            self._reject(call, command, rejection, on_reply)
+            return None
+
         self._pace(call, target)
         return call
 
@@ -284,7 +305,9 @@ class Gateway:
             command.SerializeToString(), command, inf, on_reply, received_at=self._clock.now(), ended=self._ended
         )
         call.client = caller
-        if (problem := validate(call.spec, call.request, self._limits, self._etcd_prefix)) is not None:
+
+        problem = validate(call.spec, call.request, self._limits, self._etcd_prefix)
+        if problem is not None:
             rejection: Reply | None = errors.rejected(problem)
         else:
             rejection = caller.admit(call) or self._admit_long_poll(call)
@@ -303,7 +326,9 @@ class Gateway:
             return self.submit(
                 request.command, request.timeout_ms, on_reply, forwarded=True, relayed=request.relay, caller=NODE
             )
-        if (call := self._parse(request.command, request.timeout_ms, on_reply, forwarded=True, admitted=False)) is None:
+
+        call = self._parse(request.command, request.timeout_ms, on_reply, forwarded=True, admitted=False)
+        if call is None:
             return None
         if not call.spec.internal:
             on_reply(errors.invalid("an internal request can carry only a step of a cross-shard transaction"))
@@ -340,11 +365,16 @@ class Gateway:
         """Return whether a caller's commands are not worth decoding, because its backlog is full."""
         if caller.peer not in self._pacer.full_backlogs:
             return False
+        # With several shards, the next command may be for one that has capacity, which only decoding reveals.
         return self._table.has_one_shard or self._admission.is_flooded(self._clock.now())
 
     def _parse(
         self, command: bytes, timeout_ms: int, on_reply: OnReply, *, forwarded: bool, admitted: bool
     ) -> Call | None:
+        """Decode a command into a call, or reply with an error and return None.
+
+        `admitted` means that the call will go through admission control, which must learn of its end.
+        """
         try:
             parsed = Command.FromString(command)
         except DecodeError:
@@ -352,8 +382,10 @@ class Gateway:
             self.tally.count("malformed", rejection)
             on_reply(rejection)
             return None
+
         now = self._clock.now()
-        deadline = now + min(timeout_ms or self._limits.default_timeout_ms, self._limits.timeout_ms_max) / 1000
+        timeout_ms = min(timeout_ms or self._limits.default_timeout_ms, self._limits.timeout_ms_max)
+        deadline = now + timeout_ms / 1000
         ended = self._ended if admitted else None
         return Call(command, parsed, deadline, on_reply, received_at=now, forwarded=forwarded, ended=ended)
 
@@ -362,7 +394,9 @@ class Gateway:
         if call.caller is not None:
             call.caller.ended(call, rejection)
         self.tally.end(call, rejection)
-        if not (call.is_shared and should_retry_separately(rejection)):
+
+        is_retried_separately = call.is_shared and should_retry_separately(rejection)
+        if not is_retried_separately:
             self.observer.reject(call.client, command, rejection)
         on_reply(rejection)
 
@@ -374,9 +408,12 @@ class Gateway:
         """Count the call as in flight, or return the error that rejects it."""
         size_bytes = len(call.command)  # It is kept, because access control may shorten the command.
         shard = target if isinstance(target, int) and not call.is_cross_shard else SEVERAL_SHARDS
+
         counter: CallCounter
         priority = call.spec.priority(call.request)
         if priority is not Priority.NORMAL and Priority.URGENT in priority:
+            # Stalled writes must not cost other clients their locks, so urgent calls are counted apart. Renewals have a
+            # count of their own, because releases pile up during a large delete.
             urgent = self._renewals if priority is Priority.RENEWAL else self._urgent
             counter = urgent
             limit = urgent.check(size_bytes)
@@ -385,7 +422,8 @@ class Gateway:
             limit = None if self._table.has_one_shard else self._admission.check_shard(shard)
             if call.spec is BATCH:  # One urgent member is enough to pass `precheck`.
                 limit = self._admission.check_node(size_bytes) or limit
-                if (limit or self._pacer.waiting) and mixed_batches.has_renewal(call.parsed.batch):
+                is_busy = limit or self._pacer.waiting
+                if is_busy and mixed_batches.has_renewal(call.parsed.batch):
                     return mixed_batches.division()
         if limit is not None:
             return errors.overloaded(f"node {self._node}'s {limit}")
@@ -402,13 +440,15 @@ class Gateway:
         """
         if call.spec is CHANGES:
             limit = self._limits.watches_max
-            if len(self._watches) >= (2 * limit if call.parsed.changes.continuing else limit):
+            allowed = 2 * limit if call.parsed.changes.continuing else limit
+            if len(self._watches) >= allowed:
                 self.watches_rejected += 1
                 return errors.too_many_watches(self._node, limit)
             self._watches[call] = None
         return None
 
     def _ended(self, call: Call, reply: Reply) -> None:
+        """Free the capacity of a call that has its reply, and record it in the statistics."""
         if call.is_long_poll:
             self._watches.pop(call, None)
         elif (counted := self._admitted.pop(call, None)) is not None:
@@ -417,6 +457,7 @@ class Gateway:
             self._pacer.leave(call, has_succeeded=not reply.HasField("error"))
             if not self._admitted:
                 self._idle.set()
+
         now = self._clock.now()
         self.tally.end(call, reply, now - call.received_at)
         self.observer.end(call, reply, now)
@@ -433,6 +474,7 @@ class Gateway:
         self._dispatch(call, target)
 
     def _start(self, call: Call) -> None:
+        """Start a call that has waited for its turn. It is located again, because its shard may have been split."""
         now = self._clock.now()
         if call.waits_until < call.deadline:  # It has waited for its turn, and not for a leader.
             self._limit_wait(call, now)
@@ -478,7 +520,9 @@ class Gateway:
             call.respond(errors.no_leader(SHARDS[group]))
         if call.is_done:
             return
-        if (target := self._locate(call)) == group:
+
+        target = self._locate(call)
+        if target == group:
             self._park(group, call, needs_leader=self._table.leader_of(group) is None)
         else:
             self._dispatch(call, target)
@@ -494,18 +538,29 @@ class Gateway:
         return self.backend.shards.table
 
     def _locate(self, call: Call) -> Target:
-        layout, spec = self._table.layout, call.spec
+        """Return where a call must go, and set its `is_cross_shard`.
+
+        A cross-shard transaction goes to the shard of its lowest key (the anchor), whose leader coordinates it.
+        """
+        layout = self._table.layout
+        spec = call.spec
         call.is_cross_shard = False
         if spec is AGE_LEASES and not self.serves_test_kit:
             return errors.invalid("time can be advanced only in a cluster that ostraka.testing has started")
         if spec.routing is Routing.SHARD_NUMBER:
             return self._locate_by_number(call)
         if spec.cross_shard is CrossShard.COORDINATE:
+            # Such a batch needs a coordinator even within one shard, because only a commit makes its results final.
             call.is_cross_shard = True
-            return layout.shard_of(b"" if (bounds := call.bounds) is None else bounds.start).group
+            bounds = call.bounds
+            lowest_key = b"" if bounds is None else bounds.start
+            return layout.shard_of(lowest_key).group
+
+        # A position has a revision for each shard, so a read at a position always goes to scatter/gather.
         has_position = spec is RANGE and call.parsed.range.HasField("position")
         if len(layout.shards) == 1 and not has_position:
             return layout.shards[0].group
+
         bounds = call.bounds
         if bounds is None and spec.routing is Routing.PLACEMENT_KEY:
             return errors.invalid(
@@ -515,10 +570,16 @@ class Gateway:
         if spec.cross_shard is CrossShard.TRANSACTION:
             call.is_cross_shard = bounds is not None and len(shards) > 1
             return shards[0].group
-        # A write with a session may be a retry from before a split. Each of its shards then knows the outcome.
-        if not has_position and (len(shards) == 1 or (call.parsed.client and not call.is_read)):
-            return shards[0].group
-        if spec.cross_shard is CrossShard.REPLAN or (call.forwarded and call.is_read):  # The sender's layout is old.
+
+        if not has_position:
+            if len(shards) == 1:
+                return shards[0].group
+            # A write with a session may be a retry from before a split. Each of its shards then knows the outcome.
+            if call.parsed.client and not call.is_read:
+                return shards[0].group
+
+        sender_has_old_layout = spec.cross_shard is CrossShard.REPLAN or (call.forwarded and call.is_read)
+        if sender_has_old_layout:
             return errors.wrong_shard("the keys now span several shards: refresh the shard layout and try again")
         return shards
 
@@ -539,8 +600,11 @@ class Gateway:
 
     def _dispatch(self, call: Call, target: Target) -> None:
         if isinstance(target, int):
-            if not self._backend.shards.send(target, call, self._execute):
-                self._park(target, call, needs_leader=self._table.descriptor(target) is not None)
+            was_sent = self._backend.shards.send(target, call, self._execute)
+            if not was_sent:
+                # A call to an unknown shard waits for the news of a split instead of a leader.
+                is_known = self._table.descriptor(target) is not None
+                self._park(target, call, needs_leader=is_known)
         elif isinstance(target, Reply):
             call.respond(target)
         else:
@@ -553,6 +617,7 @@ class Gateway:
         elif call.spec is OUTCOME and call.parsed.client:  # A checkpoint cannot store this result in a session.
             call.respond(errors.invalid("a query for the outcome of a transaction has no session: omit `client`"))
         elif call.spec is OUTCOME and self._backend.transactions.may_commit(call.parsed.outcome.attempt, group):
+            # The log has no commit for this attempt yet, and would therefore report it as aborted.
             call.respond(Reply(outcome=OutcomeResponse(pending=True)))
         else:
             group.submit(call)
@@ -561,7 +626,8 @@ class Gateway:
 
     def _park(self, group: int, call: Call, *, needs_leader: bool) -> None:
         """Keep a call until it is worth routing again, or reject it if its caller should try another node."""
-        now, until = self._clock.now(), self._wait_for_leader_until(call) if needs_leader else inf
+        now = self._clock.now()
+        until = self._wait_for_leader_until(call) if needs_leader else inf
         if call.is_long_poll and self.rejection is not None:
             call.respond(self.rejection)
         elif until <= now:
@@ -572,6 +638,7 @@ class Gateway:
             if group not in self._parked:
                 self._parked[group] = DeadlineQueue(self._clock, self._resume, phase=Phase.CONSENSUS)
             self._parked[group].add(call, None, min(until, call.waits_until))
+            # A parked call causes no work, so it leaves its window, and takes a new turn when it resumes.
             self._pacer.leave(call, has_succeeded=False)
             self._schedule_retry()
 
@@ -583,7 +650,9 @@ class Gateway:
         """
         if call.forwarded or (call.is_long_poll and not call.spec.any_replica):
             return -inf
-        return call.received_at + self._limits.read_point_wait_ms / 1000 if call.can_redirect else inf
+        if call.can_redirect:
+            return call.received_at + self._limits.read_point_wait_ms / 1000
+        return inf
 
     def _schedule_retry(self) -> None:
         if self._parked and not self._is_retry_scheduled:

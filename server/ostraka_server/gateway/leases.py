@@ -48,30 +48,35 @@ class Leases:
         spec, request = request_in(command)
         if spec is LEASES and not (request.key or request.start or request.end):
             request.start = FIRST_KEY  # A replica checks these bounds, so a split that this node has missed is noticed.
+
         is_keyless = spec in (GRANT, RENEW, REVOKE) and not request.key
         is_release = spec is RELEASE and len(self._gateway.layout.shards) > 1
         leased = list(_leased_keys(command))
         if not (is_keyless or is_release or leased):
-            return _without_own_shard(await execute(self._gateway, command, timeout_s))
+            reply = await execute(self._gateway, command, timeout_s)
+            return _without_own_shard(reply)
+
+        # The gateway checks each step, but no preparatory step may take effect if the request itself is rejected.
         if not leased and (problem := spec.check(request)) is not None:
             return errors.rejected(problem)
-        if (denial := current_caller().recheck(spec, request)) is not None:  # No preparatory step may take effect.
+        denial = current_caller().recheck(spec, request)
+        if denial is not None:
             self._gateway.tally.count(spec.label, denial)
             return denial
+
         call = _LeaseCall(self._gateway, self._clock, self._copying, timeout_s)
         try:
             if leased:
                 return await call.put(command, leased)
-            handlers: dict[Any, Any] = {
-                GRANT: call.grant,
-                RENEW: call.renew,
-                REVOKE: call.revoke,
-                RELEASE: call.release,
-            }
-            reply: Reply = await handlers[spec](request)
+            if spec is GRANT:
+                return await call.grant(request)
+            if spec is RENEW:
+                return await call.renew(request)
+            if spec is REVOKE:
+                return await call.revoke(request)
+            return await call.release(request)
         except OstrakaError as failure:
             return Reply(error=call.shards.error_of(failure))
-        return reply
 
 
 class _LeaseCall:
@@ -98,7 +103,8 @@ class _LeaseCall:
             return await self._protocol.put(leased, write, self._protocol.copy_by_id)
         except OstrakaError as failure:
             error = self.shards.error_of(failure)
-            error.detail.surely_not_done |= failure not in failures  # Only a copy has failed, and not the write.
+            if failure not in failures:  # Only a copy has failed, and not the write.
+                error.detail.surely_not_done = True
             return Reply(error=error)
 
     async def grant(self, request: GrantRequest) -> Reply:
@@ -121,16 +127,16 @@ class _LeaseCall:
         def renew_later(key: bytes, pause_s: float) -> None:
             def renew_again() -> None:
                 command = Command(renew=RenewRequest(key=key, leases=request.leases))
-                self._gateway.submit(
-                    command.SerializeToString(), max(1, int(pause_s * 2000)), lambda _: None, caller=caller
-                )
+                timeout_ms = max(1, int(2 * pause_s * 1000))
+                self._gateway.submit(command.SerializeToString(), timeout_ms, lambda _: None, caller=caller)
                 renew_later(key, pause_s)
 
             timers[key] = self._clock.call_at(self._clock.now() + pause_s, renew_again)
 
         def on_renewed(key: bytes, response: RenewResponse) -> None:
             if any(response.remaining_ms) and not request.add:
-                renew_later(key, min(filter(None, response.remaining_ms)) / 1000 * RENEW_AFTER_SHARE)
+                shortest_ms = min(filter(None, response.remaining_ms))
+                renew_later(key, shortest_ms / 1000 * RENEW_AFTER_SHARE)
 
         try:
             renewal, remaining_ms = await self._protocol.renew(request, on_renewed)
@@ -156,14 +162,16 @@ class _LeaseCall:
         if request.force:
             locks = (await self.shards.read(Command(locks=LocksRequest(name=name)), name)).locks.locks
             owner = locks[0].holder.owner if locks else 0
+
+        # A renewal that adds no time returns the shards that the lease names, which the release would not.
+        lookup = Command(renew=RenewRequest(key=name, leases=[owner], add=True))
         try:
-            named = (
-                await self.shards.write(Command(renew=RenewRequest(key=name, leases=[owner], add=True)), name)
-            ).renew
+            named = (await self.shards.write(lookup, name)).renew
         except OstrakaError as failure:
             error = self.shards.error_of(failure)
             set_outcome(error, surely_not_done=True)
             return Reply(error=error)
+
         reply = await self.shards.send_once(Command(release=request))
         if reply.release.released:
             with suppress(OstrakaError):  # The lock was released. A copy that cannot be revoked expires.
@@ -187,7 +195,8 @@ class _GatewayShards:
         """Return the error reply for an exception of the protocol."""
         if failure in self._errors:
             return self._errors[failure]
-        if not isinstance(cause := failure.__cause__, OstrakaError):  # A command inside a batch was rejected.
+        cause = failure.__cause__
+        if not isinstance(cause, OstrakaError):  # A command inside a batch was rejected.
             return errors.too_large(failure.why).error
         error = Error(code=self.error_of(cause).code, message=f"{failure.why}; repeat the request", detail=cause.detail)
         set_outcome(error, surely_not_done=False)
@@ -240,12 +249,16 @@ class _GatewayShards:
             reply = await execute(self._gateway, command, left_s)
             if not reply.HasField("error"):
                 return reply
-            is_unknown |= is_write and not reply.error.detail.surely_not_done
+
+            # The node has no session for its client, so a write in doubt is repeated only if that is harmless.
+            if is_write and not reply.error.detail.surely_not_done:
+                is_unknown = True
             after_ms = reply.error.detail.retry_after_ms
             is_brief_overload = is_overloaded(reply) and self._clock.now() + after_ms / 1000 < overload_until
             may_retry = (is_transient(reply) or is_brief_overload) and (is_idempotent or not is_unknown)
             if not may_retry or not await retry.pause(after_ms):
                 break
+
         failed = Reply(error=reply.error)
         set_outcome(failed.error, surely_not_done=not is_unknown)
         return self._checked(failed, is_write=is_write)

@@ -105,9 +105,14 @@ class LocalReplicas:
         is_replica_read = call.spec.any_replica and group.accepts_reads and group.machine.level >= call.spec.level
         if is_replica_read and call.is_local_read and group.can_read_locally(call):
             group.read_locally(call)
-        elif not (group.leads or (is_replica_read and reaches_leader and group.follows_closely)):
+            return True
+
+        can_serve = group.leads or (is_replica_read and reaches_leader and group.follows_closely)
+        if not can_serve:
             return False
-        elif (rejection := self._check(group, call)) is not None:
+
+        rejection = self._check(group, call)
+        if rejection is not None:
             call.respond(rejection)
         else:
             submit(group, call)
@@ -115,16 +120,21 @@ class LocalReplicas:
 
     def _check(self, group: Group, call: Call) -> Reply | None:
         """Return the error for a call that the replica must not execute, or None."""
+        # A replica of an older release would ignore a field that it does not know, and diverge.
         level = group.machine.level
         if level < HIGHEST and (feature := missing_feature(call, level)) is not None:
             is_new_leader = group.leads and (group.has_changed or not group.replica.has_applied_barrier)
             if is_new_leader or group.proposer.is_raising_to(feature.level):
                 return errors.no_leader(group.shard)  # Entries that are not applied yet may raise the level.
             return self.level_rejection(feature.description, feature.level)
-        if not call.is_read and call.parsed.HasField("actor") and (denial := self.check_stamped(group, call)):
-            return denial
+
+        if not call.is_read and call.parsed.HasField("actor"):
+            denial = self.check_stamped(group, call)
+            if denial is not None:
+                return denial
         if not call.spec.internal:
             return None if call.is_read else self._check_space(group, call)
+
         # Nodes create the steps of two-phase commit, so `request_bytes_max` has not limited their size.
         size, limit = len(call.command), group.replica.config.window_bytes
         if size > limit and call.spec in (STAGE, COMMIT):
@@ -144,7 +154,10 @@ class LocalReplicas:
     def _update(self, number: int, *, always: bool = False) -> None:
         """Describe a known group again. The table's listeners are called if the descriptor changes, or `always`."""
         known = self.table.descriptor(number)
-        if known is not None and ((descriptor := self._describe(known.shard)) != known or always):
+        if known is None:
+            return
+        descriptor = self._describe(known.shard)
+        if always or descriptor != known:
             self.table.update(descriptor)
 
     def _describe(self, shard: Shard) -> ShardDescriptor:
@@ -152,12 +165,15 @@ class LocalReplicas:
         group = self.groups.get(shard.group)
         known = self.table.descriptor(shard.group) or ShardDescriptor(shard)
         reported = self._reported.get(shard.group) or replace(known, leader=None)
-        level = max(known.feature_level, reported.feature_level, group.machine.level if group and not group.lost else 0)
+        local_level = group.machine.level if group and not group.lost else 0
+        level = max(known.feature_level, reported.feature_level, local_level)
+
         if group is None or group.replica.epoch < reported.epoch:
             return replace(reported, shard=shard, feature_level=level)
         epoch, voters, _ = group.replica.configuration
         if epoch < reported.epoch:
             return replace(reported, shard=shard, leader=group.leader_node or reported.leader, feature_level=level)
+
         leader = group.leader_node
         if leader is None and (group.is_stalled or not group.replica.is_voter) and epoch == reported.epoch:
             leader = reported.leader

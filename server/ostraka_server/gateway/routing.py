@@ -104,9 +104,13 @@ def allot(present: Layout, known: Layout, retired: int = 0) -> Layout:
     without asking the system group, so no more numbers are reserved than the log supports groups. Reservations
     up to `retired` are replaced, because splits that a recovery has lost may have used them.
     """
-    highest = max(retired, known.allotted, *(max(each.group, each.next) for each in (*present.shards, *known.shards)))
-    by_start = {each.start: each for each in (*known.shards, *present.shards)}  # This node's layout may be older.
-    taken, reserved = {each.group for each in by_start.values()}, {each.group: each.next for each in known.shards}
+    all_shards = (*known.shards, *present.shards)  # This node's layout may be older.
+    highest_in_use = max(max(each.group, each.next) for each in all_shards)
+    highest = max(retired, known.allotted, highest_in_use)
+    by_start = {each.start: each for each in all_shards}
+    taken = {each.group for each in by_start.values()}
+    reserved = {each.group: each.next for each in known.shards}
+
     shards = []
     for start, end in pairwise((*sorted(by_start), b"")):
         number = reserved.get(by_start[start].group, 0)

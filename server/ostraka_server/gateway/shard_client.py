@@ -87,6 +87,7 @@ class _Traffic:
 
     calls: dict[Call, _InFlight] = field(default_factory=dict)
     stranded_since: float = inf
+    """When the route was first found to lead to a former leader or over a failed link. It is infinite otherwise."""
 
 
 class ShardClient:
@@ -158,8 +159,12 @@ class ShardClient:
         is_for_leader = call.needs_leader and reaches_leader and leader != self._node
         if not is_for_leader and self.local.try_execute(group, call, submit, reaches_leader=reaches_leader):
             return True
-        if not call.forwarded or call.is_relayed:
+
+        # A call is forwarded only once, or once more by a relay, so it cannot loop between nodes that name each other.
+        may_forward = not call.forwarded or call.is_relayed
+        if may_forward:
             return self._forward(group, call, (leader,)) or self._forward_stale_read(group, call)
+
         if leader is None or leader == self._node:
             return False
         call.respond(errors.not_leader(SHARDS.get(group, group), leader, self._addresses.get(leader, "")))
@@ -177,22 +182,27 @@ class ShardClient:
     def _forward(self, group: int, call: Call, leaders: tuple[str | None, ...]) -> bool:
         """Send a call to the last of `leaders`, through a relay if necessary. Return whether that was possible."""
         node = leaders[-1]
-        if relays := () if call.is_relayed else self._relays(node):
+        relays = () if call.is_relayed else self._relays(node)
+        if relays:
             self._turn += 1  # Take turns, because not every relay may reach a leader that is unknown here.
             node = relays[self._turn % len(relays)]
-        return node is not None and self._send_on(_Route(group, node, leaders), call, relay=bool(relays))
+        if node is None:
+            return False
+        return self._send_on(_Route(group, node, leaders), call, relay=bool(relays))
 
     def _forward_stale_read(self, group: int, call: Call) -> bool:
         """Send a read that needs no leader to any voter, if this node cannot serve it. Return whether it was sent."""
         descriptor, local = self.table.descriptor(group), self.local.groups.get(group)
         if descriptor is None or not call.is_local_read or (local is not None and local.accepts_reads):
             return False
+
         self._turn += 1
         first = self._turn % max(1, len(descriptor.replicas))
         voters = descriptor.replicas[first:] + descriptor.replicas[:first]
         return any(self._send_on(_Route(group, node, (node,)), call, relay=False) for node in voters)
 
     def _send_on(self, route: _Route, call: Call, *, relay: bool) -> bool:
+        """Send a call to the node of a route, and track it until its reply. Return whether it was sent."""
         if route.node == self._node:
             return False
         cancel = self._remote.send(route.node, call, partial(self._receive, call), relay=relay)
@@ -200,23 +210,33 @@ class ShardClient:
             self._disconnected.add(route.node)
             return False
         self._disconnected.discard(route.node)
-        if len(route.leaders) == 1 and not call.spec.internal:
+
+        is_redirect = len(route.leaders) > 1
+        if not is_redirect and not call.spec.internal:
             self.forwarded_calls += call.size
-        self._in_flight.add(call, sent := _InFlight(route, cancel, self._clock.now()))
-        if call in self._in_flight:
+
+        sent = _InFlight(route, cancel, self._clock.now())
+        self._in_flight.add(call, sent)
+        if call in self._in_flight:  # The queue ignores a call that already has its reply.
             self._routes[route].calls[call] = sent
         self._schedule_check()
         return True
 
     def _receive(self, call: Call, reply: Reply) -> None:
-        sent = self._in_flight.remove(call).route
-        del self._routes[sent].calls[call]
+        """Pass on another node's reply, or route the call again if that is safe."""
+        route = self._in_flight.remove(call).route
+        del self._routes[route].calls[call]
+
+        # Only the client can safely resend a write that may have been applied, by means of its session.
         if not can_retry_elsewhere(reply, is_read=call.is_read):
-            return call.respond(reply)
+            call.respond(reply)
+            return
+
         leader = named_leader(reply)  # The other node may know of an election or a split that this node does not.
-        may_follow = leader in self._addresses and len(sent.leaders) <= REDIRECTS_MAX
-        if not (may_follow and self._forward(sent.group, call, (*sent.leaders, leader))):
-            self._router.reroute(sent.group, call)
+        may_follow = leader in self._addresses and len(route.leaders) <= REDIRECTS_MAX
+        if may_follow and self._forward(route.group, call, (*route.leaders, leader)):
+            return
+        self._router.reroute(route.group, call)
 
     def _cancel(self, call: Call, sent: _InFlight) -> None:
         """Cancel the remote request of a call that has been cancelled or has timed out."""
@@ -241,6 +261,7 @@ class ShardClient:
             elif not (is_superseded or self._relays(route.node)):
                 traffic.stranded_since = inf
             elif now < traffic.stranded_since + FORMER_LEADER_GRACE_S:
+                # The grace period begins or continues, in which a live former leader can still report the outcomes.
                 traffic.stranded_since = min(traffic.stranded_since, now)
             else:
                 why = f"node {leader} has become the leader" if is_superseded else "the link to it is down"
@@ -250,6 +271,7 @@ class ShardClient:
     def _abandon(self, traffic: _Traffic, sent_by: float, why: str) -> None:
         for call, sent in list(traffic.calls.items()):
             if sent.sent_at <= sent_by and traffic.calls.get(call) is sent:  # A reply may have cancelled this call.
-                reply = errors.connection_lost(sent.route.node, surely_not_done=not sent.cancel())
+                was_sent = sent.cancel()
+                reply = errors.connection_lost(sent.route.node, surely_not_done=not was_sent)
                 reply.error.message += f" (it did not respond, and {why})"
                 self._receive(call, reply)

@@ -26,8 +26,10 @@ class SystemStore:
 
     def get(self, key: bytes) -> Row | None:
         """Return a row as the replica has applied it, or None if the replica has no usable store."""
+        if self._group.lost:
+            return None
         try:
-            return None if self._group.lost else self._group.applier.get(key) or Row(key, b"", 0, 0, 0)
+            return self._group.applier.get(key) or Row(key, b"", 0, 0, 0)
         except DamagedStore:  # The group has noticed the damage, and requests a snapshot.
             return None
 

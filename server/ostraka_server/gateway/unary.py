@@ -73,6 +73,8 @@ async def acquire(
     reply = await execute(gateway, Command(acquire=request), timeout_s)
     if reply.HasField("error"):
         return reply
+
+        # A response has a position while the owner is in the lock's queue, where polling keeps its place.
     response = reply.acquire
     wait = Command(wait=WaitRequest(name=request.name, owner=request.owner))
     # The node removes the waiter itself, because the client may lose its permission while it waits.
@@ -87,13 +89,15 @@ async def acquire(
                 response.waited_ms = int((clock.now() - began) * 1000)
             else:
                 return reply
+
         if response.position:
-            if (reply := await execute(gateway, release, None, NODE)).HasField("error"):
+            reply = await execute(gateway, release, None, NODE)
+            if reply.HasField("error"):
                 return reply
             response.position = 0
         return response
     finally:
-        if response.position:
+        if response.position:  # The wait has failed or was cancelled, and nobody would use the lock.
             gateway.submit(release.SerializeToString(), 0, lambda _: None, caller=NODE)
 
 
@@ -120,7 +124,10 @@ async def _poll(gateway: Gateway, command: Command, timeout_s: float | None) -> 
     """Execute a long poll. The caller is checked again, because the policy may change before this task resumes."""
     reply = await execute(gateway, command, timeout_s)
     await gateway.stream_intake.enter()
-    return reply if reply.HasField("error") else current_caller().recheck(*request_in(command)) or reply
+    if reply.HasField("error"):
+        return reply
+    spec, request = request_in(command)
+    return current_caller().recheck(spec, request) or reply
 
 
 def timeout_ms(timeout_s: float | None) -> int:

@@ -118,20 +118,23 @@ class ExchangeService:
     async def exchange(self, _: Any, context: Context) -> None:
         """Serve one stream until it breaks, or until the client has half-closed it and received all replies."""
         limits, clock = self._limits, self._clock
-        if self.streams >= (limit := limits.exchange_streams_allowed):
+        limit = limits.exchange_streams_allowed
+        if self.streams >= limit:
             self.streams_rejected += 1
-            await abort(
-                context,
-                errors.overloaded(f"this node's quota of open streams, streams_max ({limit}),").error,
-            )
+            rejection = errors.overloaded(f"this node's quota of open streams, streams_max ({limit}),")
+            await abort(context, rejection.error)
+
         backlog = backlog_of(context)
         assert backlog is not None, "both engines measure their streams"
         backlog.bytes_max = limits.unsent_bytes_per_stream_max
         stream = _Stream(self, self._gateway, limits, clock, backlog)
         writer = asyncio.create_task(stream.write(context, self._load))
+
+        # A maximum age makes the clients behind a load balancer or a changed DNS name move to the current addresses.
         retire_at = clock.now() + self._random.uniform(*RETIRE_AGE_FACTORS) * limits.connection_age_ms / 1000
         retirement = clock.call_at(retire_at, stream.retire)
         expiry = clock.call_at(retire_at + limits.connection_age_grace_ms / 1000, stream.expire)
+
         self.streams += 1
         self._open[stream] = None
         try:
@@ -147,7 +150,8 @@ class ExchangeService:
                 await abort(context, failure.error)
         finally:
             self.streams -= 1
-            self.streams_cut += backlog.was_ended or stream.termination is not None
+            if backlog.was_ended or stream.termination is not None:
+                self.streams_cut += 1
             del self._open[stream]
 
     def retire_streams(self) -> None:
@@ -167,6 +171,8 @@ class ExchangeService:
                 if max(len(frame.calls), len(frame.cancel)) > FRAME_CALLS_MAX:
                     why = f"an ExchangeRequest has more than {FRAME_CALLS_MAX} calls or cancellations"
                     return errors.too_large(f"{why}: divide them among several messages")
+
+                # `intake` spreads the calls of all streams over iterations, because a long one would delay heartbeats.
                 if stream.must_delay:
                     await self.intake.enter(len(frame.calls))
                     await stream.delay(frame)
@@ -174,13 +180,14 @@ class ExchangeService:
                     await self._clock.sleep(OVERLOAD_PAUSE_S)
                 else:
                     await self.intake.enter(len(frame.calls))
-                    if rejected := stream.submit(frame):
+                    rejected = stream.submit(frame)
+                    if rejected:
                         await self._clock.sleep(DENIAL_PAUSE_S + rejected * DENIAL_PAUSE_PER_CALL_S)
                     elif stream.is_full and self._gateway.waiting:
                         await self._clock.sleep(OVERLOAD_PAUSE_S)
             await stream.drain()
         except asyncio.CancelledError:
-            if stream.termination is None:
+            if stream.termination is None:  # Otherwise `expire` has cancelled this task, to interrupt the read.
                 raise
             return stream.termination
         return None
@@ -225,7 +232,8 @@ class _Stream:
         self._replies_taken = 0
         self._unsent_polls: deque[tuple[int, int, Call]] = deque()
         """The long polls with a reply in `_replies`: the number of replies up to theirs, the call id and the call."""
-        self._must_ask_to_retire = self._is_locked_out = False
+        self._must_ask_to_retire = False
+        self._is_locked_out = False
         self.unsent_bytes = 0
         self.termination: Reply | None = None
         """The error with which this node has terminated the stream, if it has."""
@@ -248,8 +256,9 @@ class _Stream:
         """Submit the urgent calls of a frame, and queue the others. Return when the next frame may be read."""
         for call in frame.calls:
             if self._is_in_use(call.id):
-                self._submit(call)
+                self._submit(call)  # This rejects the duplicate, which would otherwise replace a delayed call.
             elif self._overtaking_bytes < OVERTAKING_BYTES_MAX and contains_urgent(call.command):
+                # A client that reads slowly must still be able to renew and release its locks.
                 self._overtaking.add(call.id)
                 self._submit(call)
             else:
@@ -257,6 +266,7 @@ class _Stream:
                 self._add_delayed(call, self._deadline_of(call.timeout_ms), 0)
         self._cancel(frame.cancel)
 
+        # The delayed calls need memory too. While the stream is not read, flow control keeps the rest in the client.
         limits = self._limits
         while len(self._delayed) > limits.calls_per_stream_max or self._delayed_bytes > limits.request_bytes_max:
             self._has_written.clear()
@@ -269,10 +279,17 @@ class _Stream:
         """
         calls, rejected = iter(frame.calls), 0
         for call in calls:
-            if not self._submit(call) and (rejection := self._caller.standing_rejection()) is not None:
+            is_admitted = self._submit(call)
+            if is_admitted:
+                continue
+
+            rejection = self._caller.standing_rejection()
+            if rejection is not None:
                 rest = list(calls)
                 self._reject_rest(rest, rejection)
                 rejected = 1 + len(rest)
+                break
+
         self._cancel(frame.cancel)
         return rejected
 
@@ -288,6 +305,7 @@ class _Stream:
                 count += 1
         self._gateway.tally.count("unread", rejection, count)
         self._caller.count_rejections(rejection, count)
+
         if not is_overloaded(rejection) and not self._is_locked_out:
             self._is_locked_out = True
             self.retire()  # The client may have newer credentials, which only a new stream can present.
@@ -303,7 +321,9 @@ class _Stream:
         rejection = self._gateway.precheck(len(calls), 0, commands, self._caller) if calls else None
         if rejection is None:
             return False
-        body = Reply(error=rejection.error).SerializeToString()  # The replies differ only in their id.
+
+        # The replies differ only in their id, and protobuf decodes concatenated messages as one.
+        body = Reply(error=rejection.error).SerializeToString()
         for call in calls:
             self._gateway.observer.reject(self._caller, call.command, rejection)
             self._enqueue(Reply(id=call.id).SerializeToString() + body)
@@ -317,19 +337,27 @@ class _Stream:
             await self._has_output.wait()
             await self._service.output.enter()  # One change can wake the watches on thousands of streams.
             self._has_output.clear()
+
             if self._replies or self._must_ask_to_retire:
                 replies, size = self._take_frame()
                 response = frames.ExchangeResponse(replies=replies, retire=self._must_ask_to_retire)
-                self._must_ask_to_retire, report = False, load.report()
+                self._must_ask_to_retire = False
+
+                report = load.report()
                 if load.number != last_report:
-                    last_report, response.load = load.number, report
+                    last_report = load.number
+                    response.load = report
+
+                # This task can wait for a long time, during which its variables would keep megabytes in memory.
                 del replies
                 self._backlog.add(-size)  # The transport counts the frame from now on.
                 await context.write(response)
                 del response
                 self._add_unsent(-size)
+
                 if self._overtaking_bytes and self._has_space_for(0):
                     self._overtaking_bytes = 0
+
             if self._delayed:
                 await self._resume_delayed()
             if self._replies:
@@ -400,8 +428,10 @@ class _Stream:
             if oldest is None or not self._has_space_for(oldest.reply_bytes):
                 return
             call, deadline, reply_bytes = self._take_delayed(oldest.call.id)
-            if (left_s := deadline - self._clock.now()) <= 0:
-                self._reject(call.id, errors.deadline(surely_not_done=not reply_bytes))
+            left_s = deadline - self._clock.now()
+            if left_s <= 0:
+                was_executed = reply_bytes > 0
+                self._reject(call.id, errors.deadline(surely_not_done=not was_executed))
                 continue
 
             call.timeout_ms = ceil(left_s * 1000)
@@ -424,6 +454,8 @@ class _Stream:
             self._gateway.observer.reject(self._caller, call.command, rejection)
             self._reject(call_id, rejection)
             return False
+
+        # The callback gets copies of the fields, because `call` would keep its whole frame in memory.
         command, timeout_ms, forwarded, elsewhere = call.command, call.timeout_ms, call.forwarded, call.elsewhere
         submitted = self._gateway.submit(
             command,
@@ -435,9 +467,11 @@ class _Stream:
         )
         if submitted is None:
             return False
-        if not submitted.is_done:
+
+        if not submitted.is_done:  # The gateway may have replied before it returned.
             self._calls[call_id] = submitted
-            self._watches += submitted.spec is CHANGES
+            if submitted.spec is CHANGES:
+                self._watches += 1
         elif submitted.is_long_poll:
             self._note_unsent_poll(call_id, submitted)
         return True
@@ -457,6 +491,7 @@ class _Stream:
     def _on_reply(
         self, call_id: int, command: bytes, timeout_ms: int, forwarded: bool, elsewhere: bool, reply: Reply
     ) -> None:
+        """Queue the reply to a call. The other arguments describe the call, in case it has to be executed again."""
         call = self._calls.pop(call_id, None)
         is_repeated = call_id in self._repeated
         data = self._encode(call_id, reply)
@@ -464,31 +499,44 @@ class _Stream:
             self._overtaking.remove(call_id)
             self._overtaking_bytes += len(data)
 
-        if len(data) <= self._small_bytes or is_repeated or self._has_space_for(len(data)) or not carries_rows(reply):
+        # Only a read can be executed again, so the result of a write is queued even if it does not fit.
+        fits = len(data) <= self._small_bytes or is_repeated or self._has_space_for(len(data))
+        if fits or not carries_rows(reply):
             self._enqueue(data)
         elif not self._is_over:
             self._service.replies_dropped += 1
             self._backlog.unsent.report_delay(Delay.STREAM, self._backlog.peer, self._backlog.method)
             again = frames.Call(id=call_id, command=command, forwarded=forwarded, elsewhere=elsewhere)
-            self._add_delayed(again, self._deadline_of(timeout_ms) if call is None else call.deadline, len(data))
+            deadline = self._deadline_of(timeout_ms) if call is None else call.deadline
+            self._add_delayed(again, deadline, len(data))
 
         if call is not None and call.is_long_poll:
-            self._watches -= call.spec is CHANGES
+            if call.spec is CHANGES:
+                self._watches -= 1
             self._note_unsent_poll(call_id, call)
 
     def _note_unsent_poll(self, call_id: int, call: Call) -> None:
         if not self._is_over and call_id not in self._delayed:
-            self._unsent_polls.append((self._replies_taken + len(self._replies), call_id, call))
+            reply_number = self._replies_taken + len(self._replies)
+            self._unsent_polls.append((reply_number, call_id, call))
 
     def _withhold_denied_polls(self, replies: list[bytes]) -> None:
         """Replace those replies of the next frame whose long polls have lost their permission while they waited."""
         self._replies_taken += len(replies)
-        polls, denials = self._unsent_polls, dict[int, Reply]()
-        while polls and polls[0][0] <= self._replies_taken:
-            _, call_id, call = polls.popleft()
-            if (denial := self._caller.recheck(call.spec, call.request)) is not None:
+        denials: dict[int, Reply] = {}
+        while self._unsent_polls:
+            reply_number, call_id, call = self._unsent_polls[0]
+            if reply_number > self._replies_taken:  # It belongs to a later frame.
+                break
+            self._unsent_polls.popleft()
+            denial = self._caller.recheck(call.spec, call.request)
+            if denial is not None:
                 denials[call_id] = denial
-        for index, reply in enumerate(map(Reply.FromString, replies) if denials else ()):
+        if not denials:
+            return
+
+        for index, data in enumerate(replies):
+            reply = Reply.FromString(data)
             if reply.id in denials and not reply.HasField("error"):
                 replies[index] = Reply(id=reply.id, error=denials[reply.id].error).SerializeToString()
 

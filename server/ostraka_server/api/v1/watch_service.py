@@ -48,6 +48,7 @@ class WatchService(WatchServicer):
         if max(len(request.after.parts), len(request.until.parts)) > SHARDS_MAX:  # Each part costs a task.
             why = f"the position has more parts than a cluster can have shards ({SHARDS_MAX})"
             await abort(context, errors.invalid(f"{why}: use one that a watch or a read has returned").error)
+
         source = _GatewaySource(self._gateway, self._limits, self._clock, backlog_of(context))
         try:
             feed = Feed(request, source, Background(), self._clock)
@@ -57,7 +58,8 @@ class WatchService(WatchServicer):
 
         async def check() -> None:
             """End the stream if it is not allowed now. The feed may hold events from before a revocation."""
-            if (denial := caller.recheck(CHANGES, watched)) is not None:
+            denial = caller.recheck(CHANGES, watched)
+            if denial is not None:
                 await abort(context, (self._gateway.rejection or denial).error)
 
         def close(_: object = None) -> None:
@@ -70,9 +72,12 @@ class WatchService(WatchServicer):
             cursor = await feed.start()
             if not request.initial:
                 await check()
+                # With this position, the client can resume even if the stream breaks before its first event.
                 yield WatchResponse(position=cursor.wire())
+
             while not feed.has_ended:
                 await feed.wait()
+                # The batches count toward the stream's backlog until all their responses have been passed to gRPC.
                 taken_bytes = source.queued_bytes
                 for batch in feed.take():
                     if isinstance(batch, Batch):
@@ -137,9 +142,14 @@ class _GatewaySource:
     async def _follow(self, command: Command) -> Reply:
         if not command.HasField("changes"):
             return await self._retry(command, is_temporary)
+
+        # A shared feed only waits for new revisions. It cannot stop at a given one, or continue within one.
         if command.changes.until or command.changes.from_key:
             return await self._poll(command)
-        reply = await self._receive(command.changes) or await self._poll(command)
+
+        reply = await self._receive(command.changes)
+        if reply is None:
+            reply = await self._poll(command)
         if reply.changes.end:  # The part is about to be divided.
             self._unsubscribe(command.changes.key)
         return reply
@@ -155,8 +165,11 @@ class _GatewaySource:
                 await inbox.wait()
                 if subscription.outage is not None:
                     raise self._failure(subscription.outage)
+
             reply = _joined(inbox.take(), request.after, subscription.through, self._cluster)
-            if subscription.feed is not None or reply.changes.through > request.after:
+            is_attached = subscription.feed is not None
+            has_advanced = reply.changes.through > request.after
+            if is_attached or has_advanced:
                 return reply
 
             self._unsubscribe(request.key)
@@ -166,15 +179,20 @@ class _GatewaySource:
 
     def _subscription_for(self, request: ChangesRequest) -> tuple[Subscription, Inbox] | None:
         """Return the subscription of a part, which may have been detached. Return None if it cannot have one now."""
-        subscribed = self._subscribed.get(request.key)
-        if subscribed is not None and subscribed[0].request.range_end == request.range_end:
-            return subscribed
+        if request.key in self._subscribed:
+            subscription, inbox = self._subscribed[request.key]
+            if subscription.request.range_end == request.range_end:  # Otherwise a split has divided the part.
+                return subscription, inbox
 
         self._unsubscribe(request.key)
         inbox = Inbox(self._backlog, self._gateway.stream_intake)
         subscription = Subscription(request, self._caller, inbox, inbox.wake)
-        if self._is_closed or self._gateway.feeds.attach(subscription, request.after) is not None:
+        if self._is_closed:
             return None
+        rejection = self._gateway.feeds.attach(subscription, request.after)
+        if rejection is not None:
+            return None
+
         self._subscribed[request.key] = subscription, inbox
         return subscription, inbox
 
@@ -195,14 +213,19 @@ class _GatewaySource:
         return reply
 
     async def _poll(self, command: Command) -> Reply:
-        while (reply := await self._send(command, self._limits.timeout_ms_max)).HasField("error"):
+        """Send a long poll through the gateway until it succeeds."""
+        while True:
+            reply = await self._send(command, self._limits.timeout_ms_max)
+            if not reply.HasField("error"):
+                return reply
             if not is_temporary(reply):
                 raise self._failure(reply)
             await self._clock.sleep(RETRY_BACKOFF.pause_s(1, self._random, reply.error.detail.retry_after_ms))
+
+            # A long poll cannot distinguish an idle shard from an unavailable one, but a request for no revisions can.
             probe = Command(changes=command.changes)
             probe.changes.until, probe.changes.from_key = probe.changes.after, b""
             await self._retry(probe, is_temporary)
-        return reply
 
     async def _retry(self, command: Command, is_retryable: Callable[[Reply], bool]) -> Reply:
         """Send a request that does not wait for a change, until it succeeds or has failed for too long."""
@@ -214,7 +237,8 @@ class _GatewaySource:
         return reply
 
     def _failure(self, reply: Reply) -> OstrakaError:
-        self.errors[failure := from_wire(reply.error, write=False, origin="this node")] = reply.error
+        failure = from_wire(reply.error, write=False, origin="this node")
+        self.errors[failure] = reply.error
         return failure
 
 
@@ -233,9 +257,12 @@ async def _responses(batch: Batch | InitialPage, cursor: Cursor, bytes_max: int)
     if isinstance(batch, InitialPage):
         yield WatchResponse(events=batch.events, initial=True, position=cursor.wire() if batch.is_last else None)
         return
+
+    # Only the last fragment has a position, because a position must never pass an undelivered event.
     response, size = WatchResponse(), 0
     for count, event in enumerate(batch.events, 1):
-        size += (event_bytes := event.ByteSize())
+        event_bytes = event.ByteSize()
+        size += event_bytes
         if size > bytes_max and response.events:
             response.fragment = True
             yield response

@@ -25,14 +25,20 @@ class Coverage(NamedTuple):
 
     def includes(self, other: Coverage) -> bool:
         """Return whether a response for this coverage has everything that `other` needs."""
-        has_keys = self.start <= other.start and (self.end is None or (other.end is not None and other.end <= self.end))
-        return has_keys and self.prev_kv >= other.prev_kv and self.write_order >= other.write_order
+        if other.start < self.start:
+            return False
+        if self.end is not None and (other.end is None or other.end > self.end):
+            return False
+        lacks_prev_kv = other.prev_kv and not self.prev_kv
+        lacks_write_order = other.write_order and not self.write_order
+        return not (lacks_prev_kv or lacks_write_order)
 
     def joined(self, other: Coverage, shard: Shard) -> Coverage:
         """Return a coverage that includes both. It grows to a whole prefix, but not beyond the shard."""
         start = min(self.start, other.start)
         end = None if self.end is None or other.end is None else max(self.end, other.end)
         if (start, end) != (self.start, self.end):
+            # With the smallest enclosing range, watches that are created in key order would enlarge it each time.
             prefix = shared_prefix((start, end))
             start = min(start, max(prefix, shard.start, b"\0"))
             limit = min(filter(None, (after_prefix(prefix), shard.end)), default=None)

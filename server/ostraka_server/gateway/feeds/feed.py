@@ -73,8 +73,10 @@ class Feeds:
             return rejections[0]
 
         shard = self.gateway.layout.shard_of(subscription.request.key)
-        if (feed := self.running.get(shard.shard)) is None:
-            feed = self.running[shard.shard] = Feed(self, shard.shard, subscription.coverage, recent)
+        feed = self.running.get(shard.shard)
+        if feed is None:
+            feed = Feed(self, shard.shard, subscription.coverage, recent)
+            self.running[shard.shard] = feed
         feed.add(subscription, shard, recent)
         return None
 
@@ -124,6 +126,7 @@ class Feed:
         if self._coverage.includes(subscription.coverage):
             subscription.start(self, self._head)
         else:
+            # The request in flight lacks the new keys or options, so the coverage grows at a definite revision.
             if self._wider is None:
                 self._wider_after = max(self._head, recent)
                 self._interrupt()
@@ -131,7 +134,7 @@ class Feed:
             subscription.start(self, max(self._head, self._wider_after))
 
         self._subscriptions[subscription] = None
-        self._index.add(subscription.coverage[:2], subscription)
+        self._index.add((subscription.coverage.start, subscription.coverage.end), subscription)
         if subscription.on_progress is not None:
             self._reporting[subscription] = None
         if self._linger is not None:
@@ -141,10 +144,11 @@ class Feed:
     def remove(self, subscription: Subscription) -> None:
         """Forget a subscription that is being detached."""
         del self._subscriptions[subscription]
-        self._index.remove(subscription.coverage[:2], subscription)
+        self._index.remove((subscription.coverage.start, subscription.coverage.end), subscription)
         self._reporting.pop(subscription, None)
         self._may_shrink = True
         if not self._subscriptions and self._task is not None:
+            # A lone watch that is catching up would otherwise start a new feed each time, and always be behind it.
             self._linger = self._clock.call_at(self._clock.now() + LINGER_S, self.end)
 
     # Progress
@@ -157,7 +161,8 @@ class Feed:
 
     def is_at(self, revision: int) -> bool:
         """Return whether the feed has reached a revision, and is between two pages."""
-        return self._head == self.through >= revision
+        is_between_pages = self._head == self.through
+        return is_between_pages and self.through >= revision
 
     def when_at(self, revision: int, key: Hashable, callback: Callable[[], None]) -> None:
         """Call `callback` once, when `is_at` has become true or the feed has ended. It replaces any with that key."""
@@ -176,10 +181,12 @@ class Feed:
         self._callbacks.pop(key, None)
 
     async def _call_back(self) -> None:
-        for key in [key for key, (revision, _) in self._callbacks.items() if revision <= self.through]:
+        due = [key for key, (revision, _) in self._callbacks.items() if revision <= self.through]
+        for key in due:
             await self._feeds.intake.enter()
-            if key in self._callbacks:
-                self._callbacks.pop(key)[1]()
+            if key in self._callbacks:  # It may have been withdrawn meanwhile.
+                _, callback = self._callbacks.pop(key)
+                callback()
 
     def _report_progress(self, is_due: Callable[[int], bool] = lambda _: True) -> None:
         """Ask for a report from the subscriptions whose last reported position satisfies `is_due`."""
@@ -196,20 +203,22 @@ class Feed:
 
     def _shrink(self) -> None:
         """Reduce the coverage to what the remaining subscriptions need. A response for the old one still suffices."""
-        first, *others = [each.coverage for each in self._subscriptions]
-        shard = self._gateway.layout.shard_of(first.start)
+        needed, *others = [each.coverage for each in self._subscriptions]
+        shard = self._gateway.layout.shard_of(needed.start)
         for coverage in others:
-            if not first.includes(coverage):
-                first = first.joined(coverage, shard)
-        if self._coverage.includes(first):
-            self._coverage = first
+            if not needed.includes(coverage):
+                needed = needed.joined(coverage, shard)
+        if self._coverage.includes(needed):
+            self._coverage = needed
         self._may_shrink = False
 
     # Following the shard
 
     async def _run(self) -> None:
         try:
-            self._skip_to((await self._read(self.through)).header.revision)
+            # The feed starts at the shard's current revision. Catching up for one watch would delay all others.
+            empty_page = await self._read(self.through)
+            self._skip_to(empty_page.header.revision)
             await self._follow()
         except _FeedFailed:
             pass
@@ -225,22 +234,34 @@ class Feed:
                 self._coverage, self._wider = self._wider, None
 
             goal = self._goal if self._wider is None else self._wider_after
-            until = goal if goal > self.through else 0
-            page = await (self._read(until) if until else self._poll())
-            if page is None or (self._wider is not None and page.through + bool(page.next_key) > self._wider_after):
-                continue  # The coverage or the goal has changed meanwhile.
+            page: ChangesResponse | None
+            if goal > self.through:
+                until = goal
+                page = await self._read(until)
+            else:
+                until = 0
+                page = await self._poll()
+            if page is None:
+                continue
+
+            last_revision = page.through + 1 if page.next_key else page.through
+            if self._wider is not None and last_revision > self._wider_after:
+                continue  # The coverage has grown meanwhile, so the page may lack changes that a subscription needs.
             if page.next_key:
                 await self._pass_large_revision(page)
                 continue
 
             await self._offer(page)
+
+            # Clients resume from their last reported position, which must not fall behind the history.
             if not page.events and not until:
                 self._report_progress()
             elif page.compact_revision > self._compact_revision:
                 self._report_progress(partial(is_near_compaction, page.compact_revision, page.through))
             self._compact_revision = page.compact_revision
 
-            full_pages = full_pages + 1 if page.through < (until or page.header.revision) else 0
+            was_full = page.through < (until or page.header.revision)
+            full_pages = full_pages + 1 if was_full else 0
             if full_pages >= FULL_PAGES_MAX:
                 self._skip_to(page.header.revision)
             del page  # The next request may wait for a long time.
@@ -256,11 +277,16 @@ class Feed:
             steps = 1 + len(indexes) // EVENTS_PER_STEP
             for subscription in subscriptions:
                 await intake.enter(steps)
-                if subscription.feed is not self:
+                if subscription.feed is not self:  # It has been detached meanwhile.
                     continue
+
+                # Equal subscriptions share one copy of the events, and with it a front end's cached translation.
                 position = max(after, subscription.since)
-                if (changes := shared.get(key := (subscription.options, position))) is None:
-                    changes = shared[key] = Changes(page, indexes, subscription.request, position)
+                key = subscription.options, position
+                changes = shared.get(key)
+                if changes is None:
+                    changes = Changes(page, indexes, subscription.request, position)
+                    shared[key] = changes
                 if changes.size_bytes and subscription.offer(changes):
                     delivered += len(changes.response.events)
         self.through = page.through
@@ -269,13 +295,15 @@ class Feed:
 
     def _match(self, page: ChangesResponse) -> Iterator[tuple[list[Subscription], list[int]]]:
         """Yield the subscriptions of each range that has events in a page, and the indexes of those events."""
-        for subscriptions, found in self._index.match(enumerate([event.kv.key for event in page.events])):
+        keys = [event.kv.key for event in page.events]
+        for subscriptions, found in self._index.match(enumerate(keys)):
             yield subscriptions, [index for index, _ in found]
 
     async def _pass_large_revision(self, page: ChangesResponse) -> None:
         """Detach the subscriptions that a revision of several pages concerns. Their watches read it themselves."""
         self.through = page.through
-        self._head = revision = page.through + 1
+        revision = page.through + 1
+        self._head = revision
         while True:
             for subscriptions, _ in self._match(page):
                 for subscription in subscriptions:
@@ -310,7 +338,8 @@ class Feed:
         for subscription in list(self._subscriptions):
             subscription.detach(has_failed=True)
         while self._callbacks:
-            self._gateway.stream_intake.run(self._callbacks.popitem()[1][1])
+            _, (_, callback) = self._callbacks.popitem()
+            self._gateway.stream_intake.run(callback)
 
     # Requests
 
@@ -328,11 +357,15 @@ class Feed:
     async def _read(self, until: int, from_key: bytes = b"") -> ChangesResponse:
         """Return the next changes up to a revision. Temporary failures are retried."""
         gives_up_at = self._clock.now() + self._gateway.default_timeout_ms / 1000
-        while (reply := await self._send(until, from_key)).HasField("error") and is_temporary(reply):
+        while True:
+            reply = await self._send(until, from_key)
+            if not (reply.HasField("error") and is_temporary(reply)):
+                return _changes_in(reply)
+
+            # A short outage, such as an election, costs one repeated request instead of one for each watch.
             if self._clock.now() >= gives_up_at:
                 self._report_outage(reply)
             await self._pause(reply)
-        return _changes_in(reply)
 
     async def _send(self, until: int, from_key: bytes = b"") -> Reply:
         command = Command(changes=self._coverage.request(self.through, until, from_key))

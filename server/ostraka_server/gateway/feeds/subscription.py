@@ -21,7 +21,9 @@ class Changes:
 
     def __init__(self, page: ChangesResponse, indexes: Iterable[int], request: ChangesRequest, after: int) -> None:
         """Copy those of a page's events at `indexes` that follow a revision and pass the filters of a request."""
-        self.response = response = ChangesResponse(header=page.header, through=page.through)
+        # A reference to one of the page's events would keep the memory of the whole page.
+        response = ChangesResponse(header=page.header, through=page.through)
+        self.response = response
         events = page.events
         write_indexes = page.write_indexes
         for index in indexes:
@@ -112,6 +114,7 @@ class Subscription:
     def offer(self, changes: Changes) -> bool:
         """Pass changes to the subscriber, or detach the subscription. Return whether they were accepted."""
         assert self.subscriber is not None, "a closed subscription is in no feed"
+        # The feed never waits for a subscriber. A detached watch continues with requests of its own.
         if self.caller.standing_rejection() is not None or not self.subscriber.accept(changes):
             self.detach()
             return False
