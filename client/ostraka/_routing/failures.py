@@ -91,16 +91,21 @@ class Failures:
         elif error.detail.reason == DEADLINE:
             reasons = {node: root_cause(each.message) for node, each in self._causes.items()}
             error.message += f"; could not reach {_listed(reasons)}"
-        error.message += f"; tried {'once' if self.count == 1 else f'{self.count} times'} in {timeout:.3g} s"
+
+        times = "once" if self.count == 1 else f"{self.count} times"
+        error.message += f"; tried {times} in {timeout:.3g} s"
         failure = from_wire(error, write=False, origin=address)
         if self._last_was_connection_lost and type(failure) in _ALSO_CONNECTION_LOST:
             return _ALSO_CONNECTION_LOST[type(failure)](failure.why, detail=failure.detail)
-        return errors._NoLeaderTimeout(failure.why, detail=failure.detail) if isinstance(failure, NoLeader) else failure
+        if isinstance(failure, NoLeader):
+            return errors._NoLeaderTimeout(failure.why, detail=failure.detail)
+        return failure
 
     def as_denial(self) -> OstrakaError | None:
         """Return Unauthenticated or PermissionDenied if a proxy's denial was the latest error at any address."""
         for address, error in self._causes.items():
-            if (status := original_status(error)) in DENIALS:
+            status = original_status(error)
+            if status in DENIALS:
                 return from_wire(Error(code=status, message=error.message), write=False, origin=address)
         return None
 
@@ -108,6 +113,8 @@ class Failures:
         latest = self.address, self.error
         if self.error.detail.leader_address or not self._causes:
             return latest
+
+        # The rejection by a running node explains more than a node that is down.
         newest_first = list(reversed(self._causes.items()))
         for address, error in newest_first:
             kind = type(from_wire(error, write=False, origin=address))

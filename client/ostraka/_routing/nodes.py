@@ -24,7 +24,7 @@ import random
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, Literal
 
 from ostraka._routing.policies import BUILT_IN, DEFAULT_WEIGHT, SmoothWeighted
 from ostraka._shared.waiting import Backoff
@@ -125,15 +125,20 @@ class Nodes:
             endpoint.node, endpoint.zone = member.node, member.zone
             if member.client_address not in self._weights:
                 endpoint.weight = self._node_weights.get(member.node, DEFAULT_WEIGHT)
+
         self._members = tuple(dict.fromkeys(member.client_address for member in present))
         advertised = Counter(member.client_address for member in present)
         self._exclusive = frozenset(address for address, count in advertised.items() if count == 1)
         self._has_several_members = len(present) > 1
         self._all = {address: self._all[address] for address in (*self._members, *self._seeds)}
         self._learners = frozenset(self._members) - voters if voters else frozenset()
+
         for seed in self._all.keys() - self._members:
             self._all[seed].node = self._all[seed].zone = ""
-        needed = self._all if self._ejections.keys() >= set(self._members) else self._members
+
+        # A seed that is not a member needs no probes while a member is usable.
+        has_usable_member = any(address not in self._ejections for address in self._members)
+        needed = self._members if has_usable_member else self._all
         self._ejections = {address: each for address, each in self._ejections.items() if address in needed}
         self._ejection_counts = {address: n for address, n in self._ejection_counts.items() if address in self._all}
         self._update_candidates()
@@ -141,7 +146,9 @@ class Nodes:
     @property
     def unidentified(self) -> list[str]:
         """The addresses with a configured balancing weight that the client has not yet matched to a cluster member."""
-        return [] if not self._members else [*self._weights.keys() - self._identified - set(self._members)]
+        if not self._members:
+            return []
+        return list(self._weights.keys() - self._identified - set(self._members))
 
     def identify(self, address: str, node: str) -> None:
         """Record that `node` responds at `address`, and give the node that address's configured balancing weight."""
@@ -162,7 +169,8 @@ class Nodes:
 
         Raises TypeError if a custom policy returns anything else.
         """
-        picked = self._policy.pick(self._candidates if among is None else self._restricted_to(among), now)
+        candidates = self._candidates if among is None else self._restricted_to(among)
+        picked = self._policy.pick(candidates, now)
         if not isinstance(picked, Endpoint):
             raise TypeError(f"{self._policy!r}.pick returned {picked!r:.100}; it must return one of the endpoints")
         return picked
@@ -184,11 +192,14 @@ class Nodes:
         members = filter(None, map(self._all.get, self._members))  # The loop may be replacing both meanwhile.
         choices = [self._candidates, list(members)]
         if among is not None:
-            choices[:0] = [[each for each in endpoints if each.address in among] for endpoints in choices]
+            preferred = [[each for each in endpoints if each.address in among] for endpoints in choices]
+            choices = preferred + choices
+
         for endpoints in choices:
             usable = [each for each in endpoints if each not in tried and each.address not in self._ejections]
             if usable:
-                return self._rng.choice([each for each in usable if each.address not in self._learners] or usable)
+                voters = [each for each in usable if each.address not in self._learners]
+                return self._rng.choice(voters or usable)
         return None
 
     def has_alternative(self, address: str) -> bool:
@@ -210,7 +221,8 @@ class Nodes:
         usable = [each.address for each in self._candidates]
         rest = [address for address in self._all if address not in usable]
         preferred = [address for address in usable if address in first]
-        for addresses in (preferred, [address for address in usable if address not in first], rest):
+        other_usable = [address for address in usable if address not in first]
+        for addresses in (preferred, other_usable, rest):
             yield from self._rng.sample(addresses, len(addresses))
 
     def replace_contact(self, address: str) -> None:
@@ -284,7 +296,7 @@ class Nodes:
     def unreachable(self) -> dict[str, str]:
         """The error for each address, with the seeds first. The result is empty while any node may be reachable."""
         reasons = {address: each.why for address, each in self._ejections.items() if not each.is_reachable}
-        if not reasons.keys() >= self._all.keys():
+        if self._all.keys() - reasons.keys():
             return {}
         return {address: reasons[address] for address in (*self._seeds, *reasons)}
 
@@ -303,7 +315,8 @@ class Nodes:
 
     def _restricted_to(self, addresses: frozenset[str]) -> tuple[Endpoint, ...]:
         known = self._candidates_among  # If the loop changes the candidates meanwhile, it discards this dict.
-        if (found := known.get(addresses)) is None:
+        found = known.get(addresses)
+        if found is None:
             found = tuple(each for each in self._candidates if each.address in addresses) or self._candidates
             known[addresses] = found
         return found
@@ -322,13 +335,18 @@ class Nodes:
         near = [each for each in members if each.zone == self._zone] if self._zone else []
         seeds = [self._all[address] for address in self._seeds]
         for endpoints in (near, members, seeds):
-            if usable := [each for each in endpoints if each.address not in self._ejections]:
+            usable = [each for each in endpoints if each.address not in self._ejections]
+            if usable:
                 return tuple(usable)
+
+        # All endpoints are ejected, but a call must still go somewhere.
         responding = [each for each in self._all.values() if self._responds(each)]
-        return tuple(responding or (seeds if self._depends_on_seeds else self._all.values()))
+        if responding:
+            return tuple(responding)
+        return tuple(seeds if self._depends_on_seeds else self._all.values())
 
     def _are_members_ejected(self) -> bool:
-        return bool(self._members) and all(map(self._ejections.__contains__, self._members))
+        return bool(self._members) and self._ejections.keys() >= set(self._members)
 
     def _choose_contacts(self, without: str = "") -> None:
         if len(self._candidates) <= CONTACTS:
@@ -346,11 +364,17 @@ class Nodes:
     def _state(self, endpoint: Endpoint, now: float) -> EndpointState:
         ejection = self._ejections.get(endpoint.address)
         is_spare = endpoint.address in self._learners or (bool(self._members) and endpoint.address not in self._members)
+        state: Literal["serving", "spare", "ejected"] = "serving"
+        if ejection:
+            state = "ejected"
+        elif is_spare:
+            state = "spare"
+
         return EndpointState(
             address=endpoint.address,
             node=endpoint.node,
             zone=endpoint.zone,
-            state="ejected" if ejection else "spare" if is_spare else "serving",
+            state=state,
             why=ejection.why if ejection else "",
             picks=endpoint.picks + endpoint._leader_reads,
             in_flight=endpoint.in_flight,

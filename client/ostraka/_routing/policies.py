@@ -88,7 +88,8 @@ class SmoothWeighted:
             weight, address = self.weight(endpoint), endpoint.address
             if address not in credit:  # A random start keeps clients from all beginning with the same endpoint.
                 credit[address] = self._rng.uniform(0.0, weight)
-            credit[address] = owned = credit[address] + weight
+            owned = credit[address] + weight
+            credit[address] = owned
             paid += weight
             if owned > most:
                 picked, most = endpoint, owned
@@ -129,8 +130,11 @@ class WeightedByLoad(SmoothWeighted):
             self._update([*self._offered.copy(), endpoints], now)  # Another thread may still add to it.
         if endpoints is not self._last_offered:
             self._last_offered = endpoints
-            if (weights := self._offered.get(tuple(endpoints))) is None:
-                weights = self._offered[tuple(endpoints)] = self._weights_among(endpoints, now)
+            offer = tuple(endpoints)
+            weights = self._offered.get(offer)
+            if weights is None:
+                weights = self._weights_among(endpoints, now)
+                self._offered[offer] = weights
             self._weights |= weights
         return super().pick(endpoints, now)
 
@@ -248,7 +252,8 @@ class LeastLoaded:
         typical = _median_latency((one, other), now)
         wait, other_wait = ((each.in_flight + 1) * _latency(each, typical, now) / each.weight for each in (one, other))
         if max(wait, other_wait) < SIMILAR_RATIO * min(wait, other_wait):
-            return other if other.zone == self._zone != one.zone else one
+            is_only_other_in_zone = other.zone == self._zone and one.zone != self._zone
+            return other if is_only_other_in_zone else one
         return one if wait < other_wait else other
 
 
@@ -262,9 +267,9 @@ def _live_factors(endpoints: Sequence[Endpoint], now: float) -> dict[str, _Facto
     factors = {}
     for each in endpoints:
         latency, load = _latency(each, typical, now), each.utilization(now)
-        if load is None or (
-            load < typical_load and latency > SIMILAR_RATIO * typical
-        ):  # It is idle only because it is avoided.
+        # A slow node with little load is idle only because it is avoided.
+        is_slow = latency > SIMILAR_RATIO * typical
+        if load is None or (is_slow and load < typical_load):
             load = typical_load
         speed, free = (typical / latency) ** 2, max(FREE_MIN, 1.0 - load)
         factors[each.address] = _Factors(free, min(SPEED_MAX, speed))
@@ -280,7 +285,11 @@ def _median_latency(endpoints: Sequence[Endpoint], now: float) -> float:
 def _latency(endpoint: Endpoint, typical: float, now: float) -> float:
     """Return an endpoint's expected latency, which is at least the time for which it has left reads unanswered."""
     latency, silence = endpoint.latency(now), endpoint.silence(now)
-    return max(typical if latency is None else latency, silence if silence > SILENCE_MIN_S else 0.0, 1e-6)
+    if latency is None:
+        latency = typical
+    if silence <= SILENCE_MIN_S:
+        silence = 0.0
+    return max(latency, silence, 1e-6)
 
 
 def checked_weights(weights: Mapping[str, float]) -> dict[str, float]:

@@ -22,7 +22,6 @@ import math
 import random
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Sequence
-from itertools import takewhile
 from typing import Final
 
 from ostraka._routing.failures import root_cause
@@ -84,10 +83,10 @@ class Router:
         self._avoided: dict[int, tuple[Endpoint, float]] = {}  # For each shard, a node to avoid and until when.
 
     def pick(self, key: bytes | None, now: float) -> str:
-        """Return the address for a request that needs the leader of the key's shard. If `key` is None, any node will
-        do."""
+        """Return the address for a request that needs the leader of the key's shard, or any node if `key` is None."""
         if key is None:
             return self.nodes.pick(now, self.nodes.contacts).address
+        # Without a usable leader, another voter forwards the request, or holds it until a leader is elected.
         return self.usable_leader(key) or self.nodes.pick(now, self.voters_of(key)).address
 
     def voters_of(self, key: bytes) -> frozenset[str] | None:
@@ -119,11 +118,19 @@ class Router:
 
     def pick_to_read(self, key: bytes, now: float) -> Endpoint:
         """Return the node for a read of `key` that any replica can serve."""
-        node = self.nodes.pick(now, self._voters.get(self.shard_of(key)) if self._voters else None)
-        if self._avoided and (avoided := self._avoided.get(shard := self.shard_of(key))) is not None:
-            if avoided[1] <= now:
+        voters = self._voters.get(self.shard_of(key)) if self._voters else None
+        node = self.nodes.pick(now, voters)
+        if not self._avoided:
+            return node
+
+        # A node that has recently known no leader for the shard probably cannot get a read index.
+        shard = self.shard_of(key)
+        avoided = self._avoided.get(shard)
+        if avoided is not None:
+            avoided_node, avoided_until = avoided
+            if avoided_until <= now:
                 self._avoided.pop(shard, None)
-            elif avoided[0] is node:
+            elif avoided_node is node:
                 return self.nodes.another((node,), self.voters_of(key)) or node
         return node
 
@@ -153,7 +160,8 @@ class Router:
 
     def last_key_of(self, start: bytes, end: bytes) -> bytes:
         """Return a key of the last shard in a key range. An empty `end` is the end of the key space."""
-        return max(start, self._starts[bisect_left(self._starts, end) - 1 if end else -1])
+        last = bisect_left(self._starts, end) - 1 if end else -1
+        return max(start, self._starts[last])
 
     def sample_keys(self, limit: int) -> Sequence[bytes]:
         """Return the first keys of at most `limit` shards, evenly distributed over the list of shards."""
@@ -164,8 +172,11 @@ class Router:
 
         They follow it in key order, and have higher numbers.
         """
-        after = self._shards.index(shard) + 1
-        return self._starts[after : after + len(list(takewhile(shard.__lt__, self._shards[after:])))]
+        first = self._shards.index(shard) + 1
+        end = first
+        while end < len(self._shards) and self._shards[end] > shard:
+            end += 1
+        return self._starts[first:end]
 
     def update(self, members: Iterable[Member], shards: Iterable[Shard], layout: int = 1) -> None:
         """Adopt the members and shards that a node reports.
@@ -174,20 +185,33 @@ class Router:
         """
         present = sorted((s for s in shards if s.shard != SYSTEM_SHARD), key=lambda shard: shard.start)
         members = [member for member in members if member.client_address]
-        if not members or not any(shard.leader_node or shard.leader_address for shard in present):
+
+        # A node that knows no leader may have been cut off or removed, so its report can only add to the members.
+        knows_a_leader = any(shard.leader_node or shard.leader_address for shard in present)
+        if not members or not knows_a_leader:
             listed = {member.client_address for member in members}
-            members = [*(known for known in self._members if known.client_address not in listed), *members]
+            unlisted = [known for known in self._members if known.client_address not in listed]
+            members = unlisted + members
         self._members = members
         self._addresses = {member.node: member.client_address for member in members}
-        voters = {s.shard: frozenset(filter(None, map(self._addresses.get, s.replica_nodes))) for s in present}
+
+        voters: dict[int, frozenset[str]] = {}
+        for shard in present:
+            voters[shard.shard] = frozenset(
+                self._addresses[node] for node in shard.replica_nodes if node in self._addresses
+            )
         self.nodes.learn(members, frozenset[str]().union(*voters.values()))
+
         if present and layout >= self._layout:
             self._layout = layout
             self._adopt_voters({shard: each for shard, each in voters.items() if 0 < len(each) < len(members)})
             self.feature_level = min(shard.feature_level for shard in present)
-            self.layout_changes += self._shards != [shard.shard for shard in present]
+
+            numbers = [shard.shard for shard in present]
+            if numbers != self._shards:
+                self.layout_changes += 1
             self._starts = [shard.start for shard in present]
-            self._shards = [shard.shard for shard in present]
+            self._shards = numbers
             self._table = self._starts, self._shards
             self._leaders = {s.shard: s.leader_address for s in present if s.leader_address}
             self._last_leaders |= self._leaders
@@ -215,11 +239,15 @@ class Router:
         address = self._addresses.get(node)
         if address is None or shard != self.shard_of(key):
             self.stale = True
-        if address is not None:
-            shard = shard if self._layout else SYSTEM_SHARD
-            if self._voters and self._last_leaders.get(shard) != address:
-                self.stale |= address not in self._voters.get(shard, (address,))
-            self._leaders[shard] = self._last_leaders[shard] = address
+        if address is None:
+            return
+
+        if not self._layout:  # `shard_of` returns this number for all keys until the layout is known.
+            shard = SYSTEM_SHARD
+        if shard in self._voters and self._last_leaders.get(shard) != address and address not in self._voters[shard]:
+            self.stale = True  # A new leader that is not among the known voters shows that a replica has moved.
+        self._leaders[shard] = address
+        self._last_leaders[shard] = address
 
     def record_read(self, key: bytes, header: pb.ResponseHeader, address: str, now: float) -> None:
         """Record the response that the node at `address` has returned for a read of `key`."""
@@ -262,21 +290,26 @@ class Router:
         `heard_at` is the time of the last message from that address, or `-inf` if that node is known not to lead.
         """
         fault = from_wire(error, write=write, origin=address)
-        if error.detail.reason == pb.DEADLINE and now - heard_at < RESPONDING_S and not error.detail.leader_address:
+        is_responding = now - heard_at < RESPONDING_S
+        if error.detail.reason == pb.DEADLINE and is_responding and not error.detail.leader_address:
+            # A slow leader keeps its requests, because a detour through a follower would load its links even more.
             self.stale = True
         else:
             self._learn(error, address, key, now)
 
+        # A write in doubt is not `Retryable`. Only the writer can resend it safely, or replace an expired session.
         if not isinstance(fault, Retryable) or isinstance(fault, DeadlineExceeded | SessionExpired):
             return fault
         detail = error.detail
         if detail.reason == RESERVED:  # The transaction must wait for its turn instead.
             return fault
+
         if detail.retry_after_ms:
             wait_s = detail.retry_after_ms / 1000 * self.rng.uniform(1.0, 1.5)
             if isinstance(fault, Overloaded) and (self.overload is None or self.overload[0] < now + wait_s):
                 self.overload = now + wait_s, fault
             return wait_s
+
         hinted = detail.leader_address not in ("", address) and not self.nodes.is_ejected(detail.leader_address)
         if hinted and attempt <= IMMEDIATE_REDIRECTS_MAX:
             return 0.0
@@ -284,9 +317,11 @@ class Router:
 
     def backoff(self, attempt: int) -> float:
         """Return the number of seconds to wait after this many tries, and charge the retry to the client's budget."""
-        return (BACKOFF if self.budget.spend() else THROTTLED_BACKOFF).pause_s(attempt, self.rng)
+        backoff = BACKOFF if self.budget.spend() else THROTTLED_BACKOFF
+        return backoff.pause_s(attempt, self.rng)
 
     def _learn(self, error: Error, address: str, key: bytes | None, now: float) -> None:
+        """Update the health of a node, and the known leaders, after that node has returned an error."""
         detail = error.detail
         unreachable = detail.reason == pb.REASON_UNSPECIFIED and error.code in (Status.UNAVAILABLE, Status.CANCELLED)
         lacks_leader = key is None and detail.reason == pb.NO_LEADER  # A probe finds out which shards are affected.
@@ -297,11 +332,14 @@ class Router:
             self.nodes.eject(address, now, error.message, reachable=True)
         elif not lacks_leader and detail.reason not in (pb.DEADLINE, pb.NOT_LEADER):  # The client creates these too.
             self.nodes.reached(address)
+
         if unreachable or is_gone or detail.reason in _LEADER_GONE:
             if unreachable or is_gone or not self.is_sharded:
                 self._leaders = {shard: leader for shard, leader in self._leaders.items() if leader != address}
             elif key is not None and self._leaders.get(self.shard_of(key)) == address:
+                # A failure in one shard says nothing about the other shards that the node leads.
                 del self._leaders[self.shard_of(key)]
             self.stale = True
+
         if key is not None and detail.leader_address:
             self.record_leader(key, detail.leader_address)

@@ -172,9 +172,13 @@ class Connection:
         if self.loan is not None:
             self.loan.recall()
             self.loan = None
+
         answer = self._loop.create_future()
         pending = Pending(next(self._ids), command, forwarded, elsewhere, deadline, answer)
         rejection = self._rejection(len(command))
+
+        # A renewal behind megabytes of data could arrive after its lease has expired. Recognizing one costs CPU time,
+        # so the command is inspected only if it would be delayed or rejected.
         is_long = self._queued_bytes + len(command) > FRAME_BYTES_MAX or len(self._queue) >= FRAME_CALLS_MAX
         overtakes = (is_long or rejection is not None) and contains_urgent(command)
         if overtakes:
@@ -182,6 +186,7 @@ class Connection:
         if rejection is not None:
             answer.set_result(rejection)
             return pending
+
         self._unanswered[pending.id] = pending
         if overtakes:
             self._queue.appendleft(pending)
@@ -195,7 +200,8 @@ class Connection:
 
     def withdraw(self, pending: Pending) -> None:
         """Stop waiting for a call's reply. This has no effect if the reply has already arrived."""
-        if self._unanswered.pop(pending.id, None) is not None and pending.sent:
+        was_unanswered = self._unanswered.pop(pending.id, None) is not None
+        if was_unanswered and pending.sent:
             self._withdrawn.append(pending.id)
             self._wake.set()
         self._end_if_retired()
@@ -241,7 +247,10 @@ class Connection:
 
     def adopt(self, call_id: int, command: bytes, deadline: float) -> Pending:
         """Wait for the reply to a call that a thread has sent, as if `send` had sent it."""
-        pending = Pending(call_id, command, False, False, deadline, self._loop.create_future(), sent=True)
+        answer = self._loop.create_future()
+        pending = Pending(
+            call_id, command, forwarded=False, elsewhere=False, deadline=deadline, answer=answer, sent=True
+        )
         if self._end_error is not None:
             _resolve(pending, _ended_reply(self._end_error, sent=True))
         else:
@@ -259,10 +268,11 @@ class Connection:
         if size > COMMAND_BYTES_MAX:
             why = f"a request of {size} bytes exceeds the limit of {COMMAND_BYTES_MAX} bytes (COMMAND_BYTES_MAX)"
             return _failure(Status.INVALID_ARGUMENT, why, pb.TOO_LARGE)
+
         calls = max(len(self._unanswered), len(self._queue))  # The queue can hold withdrawn calls.
-        if (calls - self.long_polls) // bounds_factor >= UNANSWERED_CALLS_MAX:
+        if calls - self.long_polls >= bounds_factor * UNANSWERED_CALLS_MAX:
             why = f"{UNANSWERED_CALLS_MAX} calls wait on this connection"
-        elif self._queued_bytes // bounds_factor >= QUEUED_BYTES_MAX:
+        elif self._queued_bytes >= bounds_factor * QUEUED_BYTES_MAX:
             why = f"{QUEUED_BYTES_MAX} bytes wait to be sent on this connection"
         else:
             return None
@@ -281,12 +291,14 @@ class Connection:
         one would be wasted work.
         """
         now = self._clock.now()
-        for pending in [p for p in self._unanswered.values() if p.deadline <= now]:
+        expired = [each for each in self._unanswered.values() if each.deadline <= now]
+        for pending in expired:
             self.withdraw(pending)
             why = "no response in time" if pending.sent else "not sent in time: no connection, or too much to send"
             reply = _failure(Status.DEADLINE_EXCEEDED, why, pb.DEADLINE, surely_not_done=not pending.sent)
             _resolve(pending, reply)
-        earliest = min((p.deadline for p in self._unanswered.values()), default=math.inf)
+
+        earliest = min((each.deadline for each in self._unanswered.values()), default=math.inf)
         self._expire_at(max(earliest, now + EXPIRY_STEP_S))
 
     def _end_if_retired(self) -> None:
@@ -296,7 +308,8 @@ class Connection:
     def _retire_if_outdated(self) -> bool:
         """Let new calls use another stream if this one's token has been replaced, and return whether it has been."""
         is_outdated = self._with_token is not None and self._with_token.is_outdated()
-        self._retiring |= is_outdated
+        if is_outdated:
+            self._retiring = True
         return is_outdated
 
     def _end(self, error: Error) -> None:
@@ -365,6 +378,7 @@ class Connection:
         why = f"no connection within {waited_s:g} s (the name lookup, the network or the node is slow or down)"
         error = to_wire(Status.UNAVAILABLE, why)
         if waited_s < CONNECT_ATTEMPT_S:
+            # The calls can go to another node. The attempt continues, so that a slow one succeeds for later calls.
             self._fail_calls(error)
             self._check_connecting_later(waited_s + CONNECT_TIMEOUT_S)
         else:
@@ -388,7 +402,10 @@ class Connection:
         while True:
             await self._wake.wait()
             self._wake.clear()
-            while (self._queue or self._withdrawn) and (frame := self._next_frame()):
+            while self._queue or self._withdrawn:
+                frame = self._next_frame()
+                if not frame:
+                    break
                 try:
                     await stream.send(frame)
                 except TransportError as broken:
@@ -399,6 +416,7 @@ class Connection:
         """Serialize as much of the queue as fits in one frame. The result is empty if there is nothing to send."""
         frame = ExchangeRequest(cancel=self._withdrawn)
         self._withdrawn.clear()
+
         size, now, calls = 0, self._clock.now(), frame.calls
         while self._queue and len(calls) < FRAME_CALLS_MAX:
             length = len(self._queue[0].command)
@@ -408,8 +426,9 @@ class Connection:
             self._queued_bytes -= length
             if pending.answer.done():  # The call has expired, or its caller was cancelled.
                 continue
+
             size += length
-            pending.sent = True
+            pending.sent = True  # From now on, a failure of the stream leaves a write in doubt.
             call = calls.add()
             call.id = pending.id
             call.timeout_ms = _node_timeout_ms(pending.deadline - now)
@@ -430,9 +449,11 @@ class Connection:
             except DecodeError:
                 self._end(to_wire(Status.INTERNAL, "the node sent a frame that is not an ExchangeResponse"))
                 return
+
             self.record(response)
             await self._deliver(response.replies)
-            self._retiring = self._retiring or response.retire
+            if response.retire:
+                self._retiring = True
             self._end_if_retired()
 
     async def _deliver(self, replies: Sequence[Reply]) -> None:
@@ -441,8 +462,11 @@ class Connection:
             rejected = [
                 each for each in replies if each.HasField("error") and each.error.code == Status.UNAUTHENTICATED
             ]
-            for reply in rejected if rejected and self._retire_if_outdated() else ():
-                reply.error.CopyFrom(as_replaced(reply.error))
+            # A call that was rejected for an old token can be retried on a new stream, which presents the new one.
+            if rejected and self._retire_if_outdated():
+                for reply in rejected:
+                    reply.error.CopyFrom(as_replaced(reply.error))
+
         waiting = len(self._unanswered)
         answered = [(self._unanswered.pop(reply.id, None), reply) for reply in replies]
         await resolve_in_halves(answered, waiting, lambda each: _resolve(*each))
@@ -483,6 +507,8 @@ class ConnectionPool:
         connection = self._current.get(address)
         if connection is not None and connection.takes_calls:
             return connection
+
+        # A retiring connection still waits for replies, so `close` must be able to find it.
         self._retiring = [each for each in self._retiring if not each.ended]
         if connection is not None and not connection.ended:
             self._retiring.append(connection)
@@ -497,7 +523,11 @@ class ConnectionPool:
 
     def lend(self) -> bool:
         """Lend the idle connections to threads, and return whether any connection is lent."""
-        return sum(connection.lend() for connection in self._current.values()) > 0
+        is_any_lent = False
+        for connection in self._current.values():
+            if connection.lend():
+                is_any_lent = True
+        return is_any_lent
 
     def heard_at(self, address: str) -> float:
         """Return when the last frame arrived from this node on any connection, or minus infinity if none has."""
@@ -509,7 +539,8 @@ class ConnectionPool:
         return bool(self._heard_at)
 
     def _frame_arrived(self, address: str, frame: ExchangeResponse) -> None:
-        now = self._heard_at[address] = self._clock.now()
+        now = self._clock.now()
+        self._heard_at[address] = now
         if self._failures:
             self._failures.pop(address, None)
         if self._on_load is not None and frame.HasField("load"):

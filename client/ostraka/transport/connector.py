@@ -88,8 +88,11 @@ class Connector:
     async def connect(self, address: str) -> Link:
         """Return a new connection on which calls can start. Raises TransportError."""
         context, last = self.context(), self._backoffs.get(address)
-        if last is not None and (last.context is not context or (last.link is not None and not last.link.was_useless)):
-            last = None
+        if last is not None:
+            has_new_certificates = last.context is not context
+            has_succeeded = last.link is not None and not last.link.was_useless
+            if has_new_certificates or has_succeeded:
+                last = None
         if last is not None and self._clock.now() < last.until:
             raise _repeated(last)
 
@@ -100,64 +103,86 @@ class Connector:
         targets = _starting_after(self._avoided.get(address), await self._resolve(address))
         outcome = await self._race(address, targets, context)
         if isinstance(outcome, Link):
+            # A proxy accepts connections even if it reaches no node, so this one may still turn out to be useless.
             back_off("the connection was closed before a node responded", *ACCEPTED_PAUSES_S, link=outcome)
             outcome.closed.add_done_callback(lambda _: self._forget_if_useful(address, outcome))
             return outcome
+
         explained = why_not_connected(outcome.cause, self._tls) if outcome.was_accepted else None
         if explained and not outcome.has_received:
             explained += ", or the address belongs to a proxy that reaches no node"
         message = explained or f"failed to connect: {describe(outcome.cause)}"
+
+        # The more an attempt costs the server, the longer the pause is.
         if context is not None and outcome.has_received:
             back_off(message, HANDSHAKE_PAUSE_MIN_S, HANDSHAKE_PAUSE_MAX_S)
+        elif outcome.was_accepted:
+            back_off(message, *ACCEPTED_PAUSES_S)
         else:
-            back_off(message, *(ACCEPTED_PAUSES_S if outcome.was_accepted else REFUSED_PAUSES_S))
+            back_off(message, *REFUSED_PAUSES_S)
         raise _unavailable(message)
 
     def _forget_if_useful(self, address: str, link: Link) -> None:
-        if (backoff := self._backoffs.get(address)) is not None and backoff.link is link and not link.was_useless:
+        backoff = self._backoffs.get(address)
+        if backoff is not None and backoff.link is link and not link.was_useless:
             del self._backoffs[address]
 
     async def _resolve(self, address: str) -> list[_Target]:
         now = self._clock.now()
-        self._lookups = {each: lookup for each, lookup in self._lookups.items() if lookup[0] > now}
+        self._lookups = {each: (until, found) for each, (until, found) in self._lookups.items() if until > now}
         if address not in self._lookups:
             found = await _look_up(address)
             self._lookups[address] = self._clock.now() + LOOKUP_REUSED_S, found
-        if isinstance(found := self._lookups[address][1], Exception):
+
+        _, found = self._lookups[address]
+        if isinstance(found, Exception):
             raise _unavailable(f"the name lookup failed ({describe(found)})")
         return found
 
     async def _race(self, address: str, targets: list[_Target], context: ssl.SSLContext | None) -> Link | _Failure:
+        """Try the IP addresses of a name with staggered starts, and return the first connection."""
         ended, attempts, winner = asyncio.Event(), list[asyncio.Task[Link | _Failure]](), None
         try:
             while True:
                 outcomes = [each.result() for each in attempts if each.done()]
-                if winner := next((each for each in outcomes if isinstance(each, Link)), None):
+                winner = next((each for each in outcomes if isinstance(each, Link)), None)
+                if winner is not None:
                     return winner
                 if len(outcomes) == len(targets):
-                    return max((each for each in outcomes if isinstance(each, _Failure)), key=lambda each: each[1:])
+                    # The attempt that got furthest says the most about the node.
+                    failures = [each for each in outcomes if isinstance(each, _Failure)]
+                    return max(failures, key=lambda each: (each.was_accepted, each.has_received))
+
                 if len(attempts) < len(targets):
-                    attempts.append(asyncio.create_task(self._attempt(address, targets[len(attempts)], context)))
-                    attempts[-1].add_done_callback(lambda _: ended.set())
+                    attempt = asyncio.create_task(self._attempt(address, targets[len(attempts)], context))
+                    attempts.append(attempt)
+                    attempt.add_done_callback(lambda _: ended.set())
                 ended.clear()
                 await within(self._clock, self._clock.now() + STAGGER_S, ended.wait())
         finally:
             for each in attempts:
-                loser = None if each.cancel() or each.cancelled() else each.result()
+                if each.cancel() or each.cancelled():
+                    continue
+                loser = each.result()
                 if isinstance(loser, Link) and loser is not winner:
                     loser.close(ConnectionError("another address of the node responded first"))
 
     async def _attempt(self, address: str, target: _Target, context: ssl.SSLContext | None) -> Link | _Failure:
         loop, sock, link, was_accepted = asyncio.get_running_loop(), None, None, False
+        family, socket_address = target
         try:
             async with interruptible(self._clock, self._clock.now() + HANDSHAKE_TIMEOUT_S):
-                sock = process.original(socket, "socket")(target[0], socket.SOCK_STREAM)
+                sock = process.original(socket, "socket")(family, socket.SOCK_STREAM)
                 process.keep_from_children(sock)
                 sock.setblocking(False)
                 sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 _limit_unsent(sock)
-                await loop.sock_connect(sock, target[1])
-                was_accepted, host = True, host_and_port(address)[0].partition("%")[0].removesuffix(".")
+                await loop.sock_connect(sock, socket_address)
+                was_accepted = True
+
+                # The name in a certificate has neither the zone of an IPv6 address nor a final dot.
+                host, _ = host_and_port(address)
+                host = host.partition("%")[0].removesuffix(".")
                 http2 = Http2(address, None if context is None else TlsSession(context, host))
                 made = Link(sock, http2, self._clock, sock.getpeername()[0])
                 _, link = await loop.create_connection(lambda: made, sock=sock)
@@ -178,8 +203,10 @@ class Connector:
 
 async def _look_up(address: str) -> list[_Target] | Exception:
     """Resolve an address, or return the error. The event loop's executor would delay the exit during a slow lookup."""
-    if not isinstance(found := _targets_of(address, socket.AI_NUMERICHOST), Exception):
+    found = _targets_of(address, socket.AI_NUMERICHOST)
+    if not isinstance(found, Exception):  # An IP address needs no thread.
         return found
+
     loop = asyncio.get_running_loop()
     result: asyncio.Future[list[_Target] | Exception] = loop.create_future()
 
@@ -201,10 +228,12 @@ def _targets_of(address: str, flags: int) -> list[_Target] | Exception:
         found = process.original(socket, "getaddrinfo")(*host_and_port(address), type=socket.SOCK_STREAM, flags=flags)
     except (OSError, ValueError) as error:
         return error.with_traceback(None)
+
     families: dict[socket.AddressFamily, list[_Target]] = {}
     for family, _, _, _, target in found:
         families.setdefault(family, []).append((family, target))
-    return list(dict.fromkeys(filter(None, itertools.chain(*itertools.zip_longest(*families.values())))))
+    alternating = [target for row in itertools.zip_longest(*families.values()) for target in row if target is not None]
+    return list(dict.fromkeys(alternating))
 
 
 def _starting_after(ip: str | None, targets: list[_Target]) -> list[_Target]:
@@ -230,6 +259,7 @@ def _unavailable(message: str) -> TransportError:
 
 def _limit_unsent(sock: socket.socket) -> None:
     """Apply `KERNEL_UNSENT_BYTES_MAX` if the system can. Data in flight does not count, so throughput is unaffected."""
-    if (option := getattr(socket, "TCP_NOTSENT_LOWAT", None)) is not None:
+    option = getattr(socket, "TCP_NOTSENT_LOWAT", None)
+    if option is not None:
         with suppress(OSError):
             sock.setsockopt(socket.IPPROTO_TCP, option, KERNEL_UNSENT_BYTES_MAX)

@@ -55,7 +55,8 @@ def token_source(token: str | None, file: str | os.PathLike[str] | None) -> Toke
         return TokenSource(tokens.parse(token, "the token"))
     if file is None:
         return None
-    first = tokens.read(path := Path(file))
+    path = Path(file)
+    first = tokens.read(path)
     return TokenSource(first, path.absolute() if path.is_file() else None)  # A pipe can be read only once.
 
 

@@ -45,7 +45,8 @@ class GrpcStream:
 
     async def send(self, frame: bytes) -> None:
         await self._link.send(self._rpc, frame)
-        if (status := self._link.status_of(self._rpc)) is not None:
+        status = self._link.status_of(self._rpc)
+        if status is not None:
             raise statuses.of_stream(status)
 
     async def receive(self) -> bytes:
@@ -101,7 +102,8 @@ class GrpcTransport:
 
     async def open_call(self, address: str, method: str, token: str | None) -> GrpcStream:
         """Start a call of any streaming method."""
-        return GrpcStream(*await self._start(address, method, None, token))
+        link, rpc = await self._start(address, method, None, token)
+        return GrpcStream(link, rpc)
 
     async def unary(
         self, address: str, method: str, request: bytes, timeout: float, *, token: str | None = None
@@ -117,7 +119,9 @@ class GrpcTransport:
         raise TransportError(to_wire(Status.DEADLINE_EXCEEDED, "no response in time"))
 
     def reconnect(self, address: str) -> None:
-        if (current := self._current.get(address)) is not None and (link := current.established) is not None:
+        current = self._current.get(address)
+        link = None if current is None else current.established
+        if link is not None:
             self._connector.avoid(address, link.peer)
             link.drain()
 
@@ -151,6 +155,7 @@ class GrpcTransport:
             responses: list[bytes] = []
             try:
                 await link.send(rpc, request, is_last=True)
+                # The status arrives as an exception, even after a success. A second response violates the protocol.
                 while len(responses) < 2:
                     responses.append(await link.receive(rpc))
             except TransportError as ended:
@@ -176,13 +181,18 @@ class GrpcTransport:
                 await asyncio.wait((current.link,))  # The attempt continues for other calls if this one is cancelled.
             if current.link.cancelled():
                 raise TransportError(to_wire(Status.UNAVAILABLE, _CLOSED))
-            if isinstance(failure := current.link.exception(), TransportError):
-                raise TransportError(_copy(failure.error))
+            failure = current.link.exception()
+            if isinstance(failure, TransportError):
+                raise TransportError(_copy(failure.error))  # Other calls share the failure, and may modify theirs.
+
+            # The check uses the connected socket, because a name can resolve to any address.
             link = current.link.result()
             needs_privacy = token is not None and not isinstance(token, ForeignToken)
             if needs_privacy and current.context is None and not _is_loopback(link.peer):
                 raise TransportError(_token_withheld(link.peer))
-            rpc = await link.start(method, None if deadline is None else deadline - self._clock.now(), token)
+
+            timeout = None if deadline is None else deadline - self._clock.now()
+            rpc = await link.start(method, timeout, token)
             if rpc is not None:
                 return link, rpc
             if self._times_closed != times_closed:
@@ -193,11 +203,15 @@ class GrpcTransport:
     def _connection_to(self, address: str) -> _Current:
         context, current = self._connector.context(), self._current.get(address)
         if current is not None and current.context is not context and current.link.done():
-            if (link := current.established) is not None:
+            # The certificates have changed. The running calls finish on the old connection.
+            link = current.established
+            if link is not None:
                 link.drain()
             current = None
+
         if current is None:
-            current = self._current[address] = _Current(asyncio.create_task(self._connect(address)), context)
+            current = _Current(asyncio.create_task(self._connect(address)), context)
+            self._current[address] = current
             current.link.add_done_callback(partial(self._connected, address))
         return current
 
@@ -214,7 +228,8 @@ class GrpcTransport:
             attempt.result().closed.add_done_callback(lambda _: self._forget(address, attempt))
 
     def _forget(self, address: str, attempt: asyncio.Task[Link]) -> None:
-        if (current := self._current.get(address)) is not None and current.link is attempt:
+        current = self._current.get(address)
+        if current is not None and current.link is attempt:
             del self._current[address]
 
 

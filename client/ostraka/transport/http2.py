@@ -108,7 +108,8 @@ class TlsSession:
                     raise ssl.SSLError(0, "the server does not offer HTTP/2 (ALPN)")
                 self.is_established = True
             while self._incoming.pending:
-                chunks.append(chunk := self.session.read(READ_BYTES))
+                chunk = self.session.read(READ_BYTES)
+                chunks.append(chunk)
                 self.has_peer_closed = not chunk
                 if not chunk and self._incoming.pending:  # OpenSSL would never consume these bytes.
                     raise ssl.SSLError(0, "the peer has sent data after the end of the TLS session")
@@ -165,9 +166,16 @@ class _HeaderEncoder:
         block: bytes = self._encoder.encode(headers)
         if self.token is None:
             return block
-        value = (b"" if isinstance(self.token, ForeignToken) else b"Bearer ") + self.token.encode("ascii")
+
+        scheme = b"" if isinstance(self.token, ForeignToken) else b"Bearer "
+        value = scheme + self.token.encode("ascii")
         rest = len(value) - 127  # A length has 7 bits in its first byte, and continues in groups of 7 bits.
-        length = (len(value),) if rest < 0 else (127, rest) if rest < 128 else (127, 128 | rest % 128, rest // 128)
+        if rest < 0:
+            length = [len(value)]
+        elif rest < 128:
+            length = [127, rest]
+        else:
+            length = [127, 128 | rest % 128, rest // 128]
         return block + self._AUTHORIZATION + bytes(length) + value
 
 
@@ -257,10 +265,14 @@ class Http2:
 
     def end(self, rpc: Rpc, status: Error) -> None:
         """End a call with `status`, and cancel it at the server if it still runs there. Only the first end counts."""
-        if self.rpcs.pop(rpc.id, None) is not None:
-            rpc.status, rpc.unsent = status, b""
-            if self.failure is None and (stream := self._h2.streams.get(rpc.id)) is not None and stream.open:
-                self._h2.reset_stream(rpc.id, ErrorCodes.CANCEL)
+        if self.rpcs.pop(rpc.id, None) is None:
+            return
+        rpc.status = status
+        rpc.unsent = b""
+
+        stream = self._h2.streams.get(rpc.id)
+        if self.failure is None and stream is not None and stream.open:
+            self._h2.reset_stream(rpc.id, ErrorCodes.CANCEL)
 
     def ping(self) -> None:
         """Ask the server for a sign of life."""
@@ -293,7 +305,8 @@ class Http2:
             return
         self.reads += 1
         try:
-            self._receive_frames(self._incoming + (data if self._tls is None else self._tls.decrypt(data)))
+            plain = data if self._tls is None else self._tls.decrypt(data)
+            self._receive_frames(self._incoming + plain)
         except ssl.SSLError as error:
             self.fail(error)
         except H2Error as error:
@@ -301,24 +314,31 @@ class Http2:
 
     def _receive_frames(self, data: bytes) -> None:
         """Process the complete frames in `data`, and keep the rest."""
+        # An HTTP/2 server begins with a SETTINGS frame, and the fourth byte of a frame is its type.
         if not self.is_ready and len(data) > 3 and data[3] != _SETTINGS:
             what = "speaks HTTP/1" if data.startswith(b"HTTP") else "does not speak HTTP/2"
             why = f"the server {what}, so it is neither a node's client port nor a gRPC proxy"
-            return self.fail(ConnectionError(why))
+            self.fail(ConnectionError(why))
+            return
+
         start = 0
         while len(data) - start >= _FRAME.size and self.failure is None:
             size_and_kind, flags, stream = _FRAME.unpack_from(data, start)
             size, kind = size_and_kind >> 8, size_and_kind & 0xFF
             if size > HTTP2_FRAME_BYTES_MAX:
                 raise ProtocolError
-            if (end := start + _FRAME.size + size) > len(data):
+            end = start + _FRAME.size + size
+            if end > len(data):
                 break
+
+            stream &= STREAM_ID_MAX  # The highest bit is reserved.
+            payload = data[end - size : end]
             if kind == _DATA:
-                self._receive_data(self.rpcs.get(stream & STREAM_ID_MAX), flags, data[end - size : end])
+                self._receive_data(self.rpcs.get(stream), flags, payload)
             elif kind == _WINDOW_UPDATE:
-                self._receive_window(stream & STREAM_ID_MAX, data[end - size : end])
+                self._receive_window(stream, payload)
             elif kind == _GOAWAY:
-                self._receive_goaway(data[end - size : end])
+                self._receive_goaway(payload)
             else:
                 for event in self._h2.receive_data(data[start:end]):
                     self._handle(event)
@@ -328,16 +348,19 @@ class Http2:
     def _receive_window(self, stream: int, payload: bytes) -> None:
         if len(payload) != 4:
             raise ProtocolError
+        increment = int.from_bytes(payload) & STREAM_ID_MAX  # The highest bit is reserved here too.
         if not stream:
-            self._window += int.from_bytes(payload) & STREAM_ID_MAX
-        elif (rpc := self.rpcs.get(stream)) is not None:
-            rpc.credit += int.from_bytes(payload) & STREAM_ID_MAX
+            self._window += increment
+        elif stream in self.rpcs:
+            self.rpcs[stream].credit += increment
         self._resume_sending()
 
     def _receive_goaway(self, payload: bytes) -> None:
         if len(payload) < 8:
             raise ProtocolError
         self.is_draining, last_accepted = True, int.from_bytes(payload[:4]) & STREAM_ID_MAX
+
+        # The server finishes the streams up to that id, and guarantees that it has not processed the later ones.
         for rpc in [each for each in self.rpcs.values() if each.id > last_accepted]:
             why = "the node is closing the connection"
             self.end(rpc, to_wire(Status.UNAVAILABLE, why, surely_not_done=not rpc.has_response))
@@ -346,12 +369,16 @@ class Http2:
         if isinstance(event, events.RemoteSettingsChanged):
             self.is_ready, self._initial_window = True, self._h2.remote_settings.initial_window_size
             self._resume_sending()
-        elif (rpc := self.rpcs.get(getattr(event, "stream_id", 0))) is None:
             return
-        elif isinstance(event, events.ResponseReceived | events.TrailersReceived):
+
+        rpc = self.rpcs.get(getattr(event, "stream_id", 0))
+        if rpc is None:
+            return
+        if isinstance(event, events.ResponseReceived | events.TrailersReceived):
             rpc.has_response = True
             status = status_of(event.headers)
-            self.has_reached_node |= status is None or bool(status.detail.reason)
+            if status is None or status.detail.reason:  # The errors of a proxy have no reason.
+                self.has_reached_node = True
             if status is not None:
                 self.last_status = status
                 self.end(rpc, status)
@@ -363,17 +390,20 @@ class Http2:
             self.end(rpc, to_wire(Status.UNAVAILABLE, why))
 
     def _receive_data(self, rpc: Rpc | None, flags: int, data: bytes) -> None:
+        # Even the data of a call that has ended counts toward the connection's window.
         self._unacknowledged += len(data)
         if self._unacknowledged >= WINDOW_BYTES // 4:
             self._grant(0, self._unacknowledged)
             self._unacknowledged = 0
         if rpc is None:
             return
+
         if flags & _PADDED:
             if not data or data[0] >= len(data):
                 raise ProtocolError
-            rpc.unacknowledged += 1 + data[0]
-            data = data[1 : len(data) - data[0]]
+            padding = data[0]
+            rpc.unacknowledged += 1 + padding
+            data = data[1 : len(data) - padding]
         self._divide_into_messages(rpc, data)
         if flags & _END_STREAM:
             self.end(rpc, _ended_without_status())
@@ -384,11 +414,15 @@ class Http2:
         while len(partial) >= _PREFIX.size:
             is_compressed, size = _PREFIX.unpack_from(partial)
             if is_compressed:
-                return self.end(rpc, to_wire(Status.INTERNAL, "the response is compressed, which was not requested"))
+                self.end(rpc, to_wire(Status.INTERNAL, "the response is compressed, which was not requested"))
+                return
             if size > MESSAGE_BYTES_MAX:
                 why = f"a response of {size} bytes exceeds the limit of {MESSAGE_BYTES_MAX} bytes (MESSAGE_BYTES_MAX)"
-                return self.end(rpc, to_wire(Status.RESOURCE_EXHAUSTED, why))
-            if len(partial) < (end := _PREFIX.size + size):
+                self.end(rpc, to_wire(Status.RESOURCE_EXHAUSTED, why))
+                return
+
+            end = _PREFIX.size + size
+            if len(partial) < end:
                 return
             rpc.inbox.append(bytes(memoryview(partial)[_PREFIX.size : end]))
             del partial[:end]
@@ -400,21 +434,30 @@ class Http2:
 
     def _send_unsent(self, rpc: Rpc) -> None:
         """Send as much of a call's data as the flow-control windows allow."""
+        # The frames that `h2` has buffered come first, because they may include the call's headers.
         frames: list[bytes | memoryview] = [self._outgoing, self._h2.data_to_send()]
         size_max = self._h2.max_outbound_frame_size
-        while (size := min(len(rpc.unsent), self._window, self._initial_window + rpc.credit, size_max)) > 0:
+        while rpc.unsent:
+            stream_window = self._initial_window + rpc.credit
+            size = min(len(rpc.unsent), self._window, stream_window, size_max)
+            if size <= 0:
+                break
+
+            header = _FRAME.pack(size << 8 | _DATA, 0, rpc.id)
             whole = memoryview(rpc.unsent)
-            frames += _FRAME.pack(size << 8 | _DATA, 0, rpc.id), whole[:size]
-            rpc.unsent = whole[size:] or b""
+            frames += [header, whole[:size]]
+            rpc.unsent = whole[size:] or b""  # Even an empty view would keep the whole message in memory.
             rpc.credit -= size
             self._window -= size
+
         self._outgoing = b"".join(frames)
         if rpc.ends_after_unsent and not rpc.unsent:
             self._h2.end_stream(rpc.id)
 
     def _grant(self, stream: int, size: int) -> None:
         """Let the server send `size` more bytes on a stream, or on the connection if `stream` is 0."""
-        self._outgoing += self._h2.data_to_send() + _FRAME.pack(4 << 8 | _WINDOW_UPDATE, 0, stream) + size.to_bytes(4)
+        frame = _FRAME.pack(4 << 8 | _WINDOW_UPDATE, 0, stream) + size.to_bytes(4)
+        self._outgoing += self._h2.data_to_send() + frame
 
 
 def _ended_without_status() -> Error:
@@ -434,11 +477,14 @@ def status_of(headers: Iterable[tuple[bytes, bytes]]) -> Error | None:
     A gRPC status has the field `detail` only if the server has sent one.
     """
     fields = dict(headers)
-    if (code := fields.get(b"grpc-status")) is not None:
+    code = fields.get(b"grpc-status")
+    if code is not None:
         number = int(code) if code.isdigit() and len(code) <= 2 else Status.UNKNOWN
         message = unquote(fields.get(b"grpc-message", b"").decode(errors="replace"))
         return Error(code=number, message=message or f"gRPC status {number}", detail=_detail_of(fields))
-    if (http := fields.get(b":status", b"200")) != b"200":
+
+    http = fields.get(b":status", b"200")
+    if http != b"200":
         return statuses.of_http(http.decode(errors="replace"))
     if b":status" in fields and not fields.get(b"content-type", b"").startswith(b"application/grpc"):
         return to_wire(Status.UNAVAILABLE, "the response is not gRPC, so this is not a node's client address")

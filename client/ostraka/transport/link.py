@@ -109,8 +109,9 @@ class Link(asyncio.BufferedProtocol):
 
     async def receive(self, rpc: Rpc) -> bytes:
         """Return the next message of a call. Raises TransportError with the call's status once it has ended."""
-        while rpc is self._lent or not rpc.inbox:
-            if (status := self.status_of(rpc)) is not None:
+        while rpc is self._lent or not rpc.inbox:  # The messages of a lent call belong to the borrowing thread.
+            status = self.status_of(rpc)
+            if status is not None:
                 raise TransportError(status)
             await self._changed()
         message = self._http2.take(rpc)
@@ -139,9 +140,12 @@ class Link(asyncio.BufferedProtocol):
         transport, http2 = self._transport, self._http2
         if self._loan is not None or self._failure is not None or transport is None or http2.rpcs != {rpc.id: rpc}:
             return None
+
+        # A silent node must be pinged, which the event loop cannot do during a loan.
         self._check_for_life()
         if rpc.inbox or rpc.unsent or transport.get_write_buffer_size() or self._silent_s >= KEEPALIVE_INTERVAL_S:
             return None
+
         transport.pause_reading()
         self._loan, self._lent = Loan(self, self._socket, http2, rpc, self._clock), rpc
         return self._loan
@@ -226,10 +230,12 @@ class Link(asyncio.BufferedProtocol):
         http2, transport = self._http2, self._transport
         if self._failure is not None or transport is None:
             return
-        if (data := http2.data_to_send()) and not transport.is_closing():
+        data = http2.data_to_send()
+        if data and not transport.is_closing():
             transport.write(data)
             if self._unsent_bytes:
                 self._unsent_bytes += len(data)
+
         if http2.is_draining and not http2.rpcs:
             http2.fail(EOFError("the node closed the connection"))
         if http2.failure is not None:
@@ -243,13 +249,15 @@ class Link(asyncio.BufferedProtocol):
         self._failure = cause
         if self._timer is not None:
             self._timer.cancel()
-        if self._transport is not None and not (self._loan is not None and self._loan.is_borrowed):
+        is_borrowed = self._loan is not None and self._loan.is_borrowed
+        if self._transport is not None and not is_borrowed:
             self._transport.abort()
         self._wake()
 
     def _check_for_life(self) -> None:
         """End the silence if bytes have arrived, either on the event loop or on a thread."""
-        if (reads := self._http2.reads) != self._reads:
+        reads = self._http2.reads
+        if reads != self._reads:
             self._reads, self._silent_s, self._has_pinged = reads, 0.0, False
 
     def _check_upload(self) -> None:
@@ -262,12 +270,17 @@ class Link(asyncio.BufferedProtocol):
     def _tick(self) -> None:
         self._check_for_life()
         self._check_upload()
-        if self._loan is None and not self._http2.rpcs and self._http2.reads != self._reads_at_start:
+
+        # The checks continue after an unanswered call has timed out, so that a dead connection is still dropped.
+        is_idle = self._loan is None and not self._http2.rpcs
+        if is_idle and self._http2.reads != self._reads_at_start:
             self._timer = None
             return
+
         self._silent_s += TICK_S
         if self._silent_s >= KEEPALIVE_INTERVAL_S + KEEPALIVE_TIMEOUT_S:
-            return self.close(TimeoutError("the node has not responded to a keepalive ping"))
+            self.close(TimeoutError("the node has not responded to a keepalive ping"))
+            return
         if self._silent_s >= KEEPALIVE_INTERVAL_S and not self._has_pinged and self._loan is None:  # A loan ends soon.
             self._has_pinged = True
             self._http2.ping()
@@ -277,7 +290,8 @@ class Link(asyncio.BufferedProtocol):
 
     def _changed(self) -> asyncio.Future[None]:
         """Return a future that completes when the state of any call may have changed."""
-        self._waiters.append(waiter := self._loop.create_future())
+        waiter = self._loop.create_future()
+        self._waiters.append(waiter)
         return waiter
 
     def _wake(self) -> None:

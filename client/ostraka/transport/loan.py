@@ -119,10 +119,12 @@ class Loan(Exclusive):
             self._write()
 
     def _write(self) -> None:
-        if data := self._unsent + self._http2.data_to_send():
+        data = self._unsent + self._http2.data_to_send()
+        if data:
             self._unsent = data
             try:
-                self._unsent = data[self._socket.send(data) :]
+                sent_bytes = self._socket.send(data)
+                self._unsent = data[sent_bytes:]
             except OSError as error:
                 self._fail(error)
 
@@ -188,7 +190,7 @@ class Loan(Exclusive):
 
 def _is_from_socket(error: OSError) -> bool:
     """Return whether a socket raised an error. A signal handler can also raise an OSError, such as TimeoutError."""
-    *_, (frame, _) = traceback.walk_tb(error.__traceback__)
+    frame, _ = list(traceback.walk_tb(error.__traceback__))[-1]
     return frame.f_globals is globals()  # A socket's methods are written in C, so they add no frame.
 
 
