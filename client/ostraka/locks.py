@@ -119,7 +119,12 @@ class BaseLock(ABC):
         """The `with` blocks that were open when this process was forked. Leaving one of them releases nothing."""
 
     def __repr__(self) -> str:
-        return f"<ostraka {self._kind} {self.name!r}{', held' if self else ', waiting' if self._waits else ''}>"
+        state = ""
+        if self:
+            state = ", held"
+        elif self._waits:
+            state = ", waiting"
+        return f"<ostraka {self._kind} {self.name!r}{state}>"
 
     def __bool__(self) -> bool:
         """Return whether the caller holds the lock, as far as the client knows. This sends no request."""
@@ -259,7 +264,10 @@ class BaseLock(ABC):
             Retryable: The cluster did not respond within the client's timeout.
         """
         hold = self._find()
-        return hold is not None and (await describe(self._leasing, hold.held.key)).holder.token == hold.lock_token
+        if hold is None:
+            return False
+        info = await describe(self._leasing, hold.held.key)
+        return info.holder.token == hold.lock_token
 
     # -- ownership
 
@@ -285,11 +293,17 @@ class BaseLock(ABC):
         `wait_for` run their arguments in separate tasks."""
         me = self._me()
         hold = self._holds.get(me)
-        if hold is None and isinstance(me, asyncio.Task):
-            around = (each for each in reversed(_inherited.get()) if self._holds.get(each.owner) is each)
-            left = (each for each in self._holds.copy().values() if self._was_left(each))
-            hold = next(around, None) or next(left, None)
-        return hold
+        if hold is not None or not isinstance(me, asyncio.Task):
+            return hold
+
+        for hold in reversed(_inherited.get()):
+            is_of_this_lock = self._holds.get(hold.owner) is hold
+            if is_of_this_lock:
+                return hold
+        for hold in self._holds.copy().values():
+            if self._was_left(hold):
+                return hold
+        return None
 
     def _was_left(self, hold: LockHold) -> bool:
         """Return whether the task that owns a hold has ended, and the tasks of this event loop may use that hold."""
@@ -328,18 +342,26 @@ class BaseLock(ABC):
 
     def _is_stuck_behind(self, hold: Hold, site: CallSite, *, has_limit: bool) -> bool:
         """Return whether it is an error for the call at `site` to wait for `hold`, because the caller itself has it."""
-        if hold.is_released or not self._is_valid(hold) or not hold.is_in_use() or hold.actor is not current_actor():
+        is_held = not hold.is_released and self._is_valid(hold) and hold.is_in_use()
+        if not is_held or hold.actor is not current_actor():
             return False
+
         own = self._holds.get(self._me())
-        if not hold.site.is_block and hold.owner is not None:
+        if not hold.site.is_block and hold.owner is not None:  # Only the caller can release it.
             is_stuck = True
         elif not hold.site.is_block:  # Any thread can release it, so only a repeated call on one object is an error.
             is_stuck = hold is own and (not hold.site.can_move or hold.site.encloses(site))
         elif isinstance(hold.actor, asyncio.Task) and not hold.site.is_in_generator:
             is_stuck = True
         else:
+            # The block may belong to an unrelated job on the same pool thread, which another thread can resume.
             is_stuck = hold.site.encloses(site)
-        return is_stuck and (not has_limit or (hold is own and self.thread_local))
+
+        if not is_stuck:
+            return False
+        if has_limit:  # Such a wait ends by itself, so only a repeated call by this object's owner is an error.
+            return hold is own and self.thread_local
+        return True
 
     # -- acquiring
 
@@ -363,6 +385,7 @@ class BaseLock(ABC):
             self._check_not_own(site, has_limit=limit < math.inf)
         elif self._is_excluded_by_own():
             return False
+
         label = self._label if token is None else as_bytes(token).decode(errors="backslashreplace")
         acquisition = self._acquisition(label, limit if blocking else 0.0, queues=blocking)
         try:
@@ -373,6 +396,7 @@ class BaseLock(ABC):
                 return False
             self._begin(site, grant)
         except BaseException:
+            # The caller will not release the lock, although it may have been granted just before the interruption.
             acquisition.withdraw()
             await self._undo(site)
             raise
@@ -386,16 +410,22 @@ class BaseLock(ABC):
         held.in_use = site.is_open or _can_release(me, self)
         name = f"{self._kind} {self.name!r}"
         held.on_lost = leasing.reporter(self._on_lost, self, name, kind="lock", is_renewed=self._renew)
+
         self._holds[me] = hold
         if isolation.recordings:
             isolation.undo_after_test(hold, partial(_end_with_test, weakref.ref(self), leasing.keeper), leasing.caller)
         if site.is_block:
             discard_holds(self._blocks, lambda each: not each.is_in_use())
             self._blocks.append(hold)
+
+        # The tasks that this one starts inherit its context, and can therefore use the lock.
         if isinstance(me, asyncio.Task):
-            _inherited.set((*(each for each in _inherited.get() if each.held.is_valid(held.renewed_at)), hold))
+            still_valid = [each for each in _inherited.get() if each.held.is_valid(held.renewed_at)]
+            _inherited.set((*still_valid, hold))
+
         if self._renew:
-            leasing.holds[held.key] = held.holder = hold
+            leasing.holds[held.key] = hold
+            held.holder = hold  # `holds` is weak, and the program may keep no reference to the lock.
             leasing.keeper.keep(held)
         else:
             leasing.keeper.leave(held, reports_loss=self._on_lost is not None)
@@ -413,17 +443,27 @@ class BaseLock(ABC):
         """Release the lock for the `with` block that is being left, which another thread or task may have entered."""
         if self._parents_blocks and self._leave_parents_block(site):
             return
-        newest_first, own = self._blocks[::-1], self._find()
-        hold = (
-            next((each for each in newest_first if each.site.frame == site.frame), None)
-            or next((each for each in newest_first if each.actor is current_actor()), None)
-            or own
-            or next(iter(self._blocks), None)
-        )
+
+        own = self._find()
+        hold = self._block_at(site) or own or next(iter(self._blocks), None)
         discard_holds(self._blocks, lambda each: each is hold)
         if hold is not None and hold.is_released:  # The block released the lock, and may have acquired it again.
             hold = own if own is not None and not own.site.is_block else None
         await self._release_hold(hold)
+
+    def _block_at(self, site: CallSite) -> LockHold | None:
+        """Return the newest open block in the frame of `site`, or else the newest one that the caller has entered.
+
+        The frame comes first, because frameworks move generators between the threads of a pool.
+        """
+        newest_first = self._blocks[::-1]
+        for hold in newest_first:
+            if hold.site.frame == site.frame:
+                return hold
+        for hold in newest_first:
+            if hold.actor is current_actor():
+                return hold
+        return None
 
     def _leave_parents_block(self, site: CallSite) -> bool:
         """Forget the block that is being left, and return True, if it was entered before this process was forked."""
@@ -446,6 +486,7 @@ class BaseLock(ABC):
             except OstrakaError:
                 raise
             except BaseException:
+                # The call was interrupted. The release continues, so that the next waiter need not wait for the TTL.
                 self._forget(hold)
                 self._leasing.begin(self._release(hold))
                 raise
@@ -467,8 +508,13 @@ class BaseLock(ABC):
     async def _extend(self, ttl_ms: int, *, add: bool) -> bool:
         hold = self._hold()
         self._check_loop(hold)
-        held = hold.held  # A lock that was reported lost stays lost, even if the cluster still has it.
-        if held.is_lost or not await self._leasing.call().renew(held, ttl_ms, add=add) or held.is_lost:
+
+        # A lock that was reported lost stays lost, even if the cluster still has it. That can happen during the call.
+        held = hold.held
+        remaining_s = 0.0
+        if not held.is_lost:
+            remaining_s = await self._leasing.call().renew(held, ttl_ms, add=add)
+        if not remaining_s or held.is_lost:
             if not hold.is_released:
                 self._leasing.keeper.lose(held)
             raise self._error("cannot be extended, because it was lost", LockNotOwnedError)
@@ -511,7 +557,9 @@ class Lock(BaseLock):
             Retryable: The cluster did not respond within the client's timeout.
         """
         info = await self.info()
-        owners = [*([info.holder] if info.HasField("holder") else []), *info.waiters]
+        owners = list(info.waiters)
+        if info.HasField("holder"):
+            owners.insert(0, info.holder)
         return [owner_name(each.by) for each in owners]
 
     async def release_by_force(self, reason: str = "") -> bool:
@@ -546,13 +594,15 @@ class Lock(BaseLock):
         return _LockAcquisition(self, label, limit, queues=queues)
 
     def _check_not_own(self, site: CallSite, *, has_limit: bool) -> None:
-        own = self._holds.get(self._me())
-        hold = own if own is not None and self._is_valid(own) else self._leasing.holds.get(self._name)
+        hold: Hold | None = self._holds.get(self._me())
+        if hold is None or not self._is_valid(hold):
+            hold = self._leasing.holds.get(self._name)  # The caller may hold the lock through another object.
         if hold is not None and self._is_stuck_behind(hold, site, has_limit=has_limit):
             raise self._error("is already held by this thread or task, which would wait for itself: release it first")
 
     def _is_excluded_by_own(self) -> bool:
-        return (own := self._holds.get(self._me())) is not None and self._is_valid(own)
+        own = self._holds.get(self._me())
+        return own is not None and self._is_valid(own)
 
 
 class _LockAcquisition(Acquisition[Grant]):
@@ -564,7 +614,10 @@ class _LockAcquisition(Acquisition[Grant]):
 
     async def _attempt(self) -> Grant | None:
         taken = await self._take_lock(self._lock._value)
-        return taken and Grant(taken[0], taken[1], taken[1])
+        if taken is None:
+            return None
+        held, token = taken
+        return Grant(held, lock_token=token, token=token)
 
     def _report(self, failure: OstrakaError | None) -> None:
         self._lock._failure = failure
@@ -593,7 +646,8 @@ def _end_with_test(reference: Callable[[], BaseLock | None], keeper: LeaseKeeper
     """End an acquisition that a test has not released. A `with` block that is still open notices the loss."""
     if not hold.is_released:
         keeper.end(hold.held)
-        if (lock := reference()) is not None and not hold.site.is_block:
+        lock = reference()
+        if lock is not None and not hold.site.is_block:
             lock._forget(hold)
 
 

@@ -30,7 +30,8 @@ async def release(leasing: Leasing, name: bytes, owner: int, reason: str = "", t
     command = Command()
     command.release.name, command.release.owner, command.release.reason = name, owner, reason
     command.release.force = not owner
-    return (await leasing.write(command, name, timeout)).release.released
+    reply = await leasing.write(command, name, timeout)
+    return reply.release.released
 
 
 class Acquisition(ABC, Generic[Won]):
@@ -59,23 +60,29 @@ class Acquisition(ABC, Generic[Won]):
         while True:
             self._leasing.check_open()
             try:
-                if self._owner:
+                if self._owner:  # The previous attempt may be queued or hold the lock, and would block this one.
                     await release(self._leasing, self._name, self._owner, timeout=self._request_s())
                     self._owner, failure = 0, None
-                if grant := await self._attempt():
+                grant = await self._attempt()
+                if grant:
                     return grant
                 failure = None
             except (Retryable, OutcomeUnknown) as error:
+                # An unknown outcome stands until its owner id has been released, and a timeout must not hide its cause.
                 says_less = isinstance(failure, NoLeader) and type(error) is DeadlineExceeded
-                failure = failure if isinstance(failure, OutcomeUnknown) or says_less else error
+                if not isinstance(failure, OutcomeUnknown) and not says_less:
+                    failure = error
                 self._report(error.again())
                 await self._leasing.caller.pause(min(self._deadline, self._clock.now() + RETRY_PAUSE_S))
+
             self._request_s_min = SLACK_S
             if self._clock.now() >= self._deadline:
                 break
+
         if failure is not None:
             raise failure
-        if (leaving := self.withdraw()) is not None:
+        leaving = self.withdraw()
+        if leaving is not None:
             await self._leasing.caller.pause(self._clock.now() + SLACK_S, leaving)
         return None
 
@@ -98,13 +105,18 @@ class Acquisition(ABC, Generic[Won]):
 
     async def _take_lock(self, value: bytes = b"") -> tuple[HeldLease, int] | None:
         """Request the lock under a new owner id, and return its lease and fencing token if it was granted."""
-        owner = self._owner = self._leasing.draw()
+        owner = self._leasing.draw()
+        self._owner = owner
+
+        # The TTL counts from the time of sending, because the cluster cannot have started it any earlier.
         sent_at = self._clock.now()
         self._leasing.waiting[owner] = partial(release, self._leasing, self._name)
         try:
             response = await self._request(value)
             self._report(None)
             left = response.remaining_ms / 1000
+
+            # A response has a token if the lock was granted, and a position while the owner is in its queue.
             while response.position and self._clock.now() < self._deadline:
                 sent_at = self._clock.now()
                 response = await self._wait(min(WAIT_S, self._deadline - sent_at)) or response
@@ -112,10 +124,11 @@ class Acquisition(ABC, Generic[Won]):
             held = await self._confirm(sent_at, left) if response.token else None
         finally:
             del self._leasing.waiting[owner]
+
         self._leasing.check_open()
         if held is not None and held.is_valid(self._clock.now()):
             return held, response.token
-        if not response.token and not response.position:
+        if not response.token and not response.position:  # The cluster does not have this id, so it needs no release.
             self._owner = 0
         return None
 
@@ -132,8 +145,7 @@ class Acquisition(ABC, Generic[Won]):
             raise
 
     async def _wait(self, seconds: float) -> AcquireResponse | None:
-        """Wait in the lock's queue for up to `seconds`, and return the response, or None if the cluster is
-        unavailable."""
+        """Wait in the lock's queue for up to `seconds`. Return the response, or None if the cluster is unavailable."""
         command, name = Command(), self._name
         command.wait.name, command.wait.owner = name, self._owner
         try:

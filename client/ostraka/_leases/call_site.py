@@ -35,9 +35,9 @@ class CallSite:
         self.keeps_alive: object = None
         """An object that must live for as long as the acquired lock or lease is renewed."""
         frame = inspect.currentframe()
-        for _ in range(2):  # Skip this method and the public method.
-            frame = frame and (frame.f_back or frame)
         assert frame is not None
+        for _ in range(2):  # Skip this method and the public method.
+            frame = frame.f_back or frame
         self.frame = _identify(frame)
         scope = _scope_of(frame)
         self.can_move = scope is not frame or _is_generator(frame)
@@ -58,7 +58,8 @@ class CallSite:
         The function that entered the block must be on the other call's stack, and must have moved on since. If it is
         at the same instruction again, it is the loop of a worker thread that has started an unrelated job.
         """
-        return other._stack.get(self._scope, self._entered_at) != self._entered_at
+        instruction = other._stack.get(self._scope)
+        return instruction is not None and instruction != self._entered_at
 
 
 def _scope_of(frame: FrameType) -> FrameType:

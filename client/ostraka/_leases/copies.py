@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import suppress
 from functools import partial
 from math import floor
 from operator import attrgetter
@@ -55,13 +54,20 @@ class LeaseCall:
         change = f"the TTL of lease {held.id} was changed in some shards" if ttl_ms else None
         responses = dict[bytes, RenewResponse]()
         renew = partial(self._renew, ttl_ms=ttl_ms, add=add, responses=responses)
-        left = min(each for each in await scatter(renew, held.copies, lambda _: change, key=_KEY) if each is not None)
+        remaining = await scatter(renew, held.copies, lambda _: change, key=_KEY)
+        left = min(each for each in remaining if each is not None)
+
         renewal = Renewal([held.id], responses)
         if renewal.missing(0) or renewal.may_be_orphaned(0):
-            with suppress(*() if left else (OstrakaError,)):  # Only a search of all shards can decide, and clean up.
+            try:  # Only a search of all shards can decide, and clean up.
                 _, (is_alive,) = await self._protocol.renew(RenewRequest(leases=[held.id], add=True))
+            except OstrakaError:
+                if left:  # Otherwise the lease is known to have ended, and only the cleanup has failed.
+                    raise
+            else:
                 if not is_alive:
-                    left = held.valid_until = 0.0
+                    left = 0.0
+                    held.valid_until = 0.0
         else:
             await self._protocol.confirm(renewal)
         return left if renewal.remaining_ms(0) else 0.0
@@ -108,6 +114,8 @@ class LeaseCall:
     async def _copy(self, lease: HeldLease | int, keys: Mapping[int, bytes]) -> bool:
         if not isinstance(lease, HeldLease):
             return await self._protocol.copy_by_id(lease, keys)
+
+        # A new copy would hide that an earlier one has expired, so a renewal that adds no time checks that first.
         if lease.renewed_at and not await self.renew(lease, add=True):
             return False
         return await self._protocol.copy(lease.id, ms_of(lease.ttl), lease.key, keys, partial(self.renew, lease))
@@ -123,25 +131,33 @@ class LeaseCall:
         settled = [new for new in held.pending_ttls if new.is_abandoned]  # This write fences them off.
         new = PendingTtl(ttl_ms / 1000)
         if not add and ttl_ms >= SHORTEST_TTL_MS:
+            # The new TTL may be shorter, and can take effect even if its response is lost.
             settled.append(new)
             with self._keeper.rescheduling(held):
                 held.expect(new, sent_at)
+
         try:
+            # Only a plain renewal may be applied twice, and therefore needs no session.
             if ttl_ms or add or settled:
                 response = (await self._shards.write(Command(renew=request), held.key)).renew
             else:
                 response = await self._shards.renew(held.id, held.key)
             responses[held.key] = response
-            for shard in (response.header.shard, *response.shards) if response.shards else ():
-                await self._shards.key_in(shard)
+            if response.shards:
+                for shard in (response.header.shard, *response.shards):
+                    await self._shards.key_in(shard)  # This waits until the layout has the shard.
             self._keeper.name_shards(held, response.shards)
         except BaseException:
             new.is_abandoned = True
             raise
-        if not (left := response.remaining_ms[0] / 1000) and not held.is_confirmed:
+
+        left = response.remaining_ms[0] / 1000
+        if not left and not held.is_confirmed:
             self._keeper.forget(held)
             return None
-        held.ttl = held.ttl if add else ttl_ms / 1000 or held.ttl  # Future renewals use this TTL.
+
+        if ttl_ms and not add:
+            held.ttl = ttl_ms / 1000  # Future renewals use this TTL.
         with self._keeper.rescheduling(held):
             held.record_write(sent_at, left, settled, self._clock.now(), added=add)
         return left
@@ -197,7 +213,7 @@ class _ClientShards:
     def left(self) -> float:
         """Return the timeout for the next request of this lease operation, from the time left until its deadline.
 
-        It is rounded down to 0.1 s, because only requests with equal timeouts share a batch.
+        It is rounded down to 0.1 s, because only requests with similar timeouts share a batch.
         """
         if not self._has_begun:
             self._has_begun = True

@@ -79,8 +79,7 @@ class LeaseKeeper:
         self._clock = clock
         self._held: dict[Name, HeldLease] = {}
         self._heap: list[tuple[float, Name]] = []
-        """The scheduled renewals: a due time and a name for each lease and shard. An entry is stale if that lease has
-        since been dropped or renewed.
+        """The scheduled renewals: a due time and a name for each lease and shard.
 
         An entry is stale if its copy was dropped or renewed since.
         """
@@ -148,7 +147,8 @@ class LeaseKeeper:
             )
 
     def _unwatch(self, held: HeldLease) -> None:
-        if (timer := self._watched.pop(held, None)) is not None:
+        timer = self._watched.pop(held, None)
+        if timer is not None:
             timer.cancel()
 
     @contextmanager
@@ -156,9 +156,11 @@ class LeaseKeeper:
         """Update the renewal schedule after a `with` block that may change when a lease is due or expires."""
         due_at = held.due_at
         yield
+
+        primary = held.primary or held
         if held.due_at != due_at and self._is_kept(held):
             self.keep(held)
-        elif (primary := held.primary or held) in self._watched:
+        elif primary in self._watched:
             self.watch(primary)
 
     def drop(self, held: HeldLease) -> None:
@@ -177,10 +179,16 @@ class LeaseKeeper:
             self.drop(copy)
 
     def _shards_of(self, held: HeldLease) -> frozenset[int]:
+        """Return the shards that have a copy of a lease. The result is cached until the layout changes."""
         changes = self._router.layout_changes
-        if held.shards is None or held.shards[0] != changes:
-            held.shards = changes, frozenset([self._router.shard_of(each.key) for each in held.copies()])
-        return held.shards[1]
+        if held.shards is not None:
+            cached_at, shards = held.shards
+            if cached_at == changes:
+                return shards
+
+        shards = frozenset([self._router.shard_of(each.key) for each in held.copies()])
+        held.shards = changes, shards
+        return shards
 
     def knows_shards(self, response: RenewResponse) -> bool:
         """Return whether the client knows all shards that a lease response lists.
@@ -200,26 +208,40 @@ class LeaseKeeper:
 
         Return the shards in which the lease was not expected.
         """
-        return [shard for shard in shards if self._add(held, self._caller.key_in(shard) or SMALLEST_KEY)]
+        unexpected = []
+        for shard in shards:
+            is_new = self._add(held, self._caller.key_in(shard) or SMALLEST_KEY)
+            if is_new:
+                unexpected.append(shard)
+        return unexpected
 
     def _add(self, held: HeldLease, key: bytes) -> bool:
         """Start tracking the lease `held` in the shard of `key`. Return whether it was not tracked there before."""
         primary, shard = held.primary or held, self._router.shard_of(key)
-        if shard in (known := self._shards_of(primary)):
+        known = self._shards_of(primary)
+        if shard in known:
             return False
         primary.shards = self._router.layout_changes, known | {shard}
-        if (presumed := self._held.get((primary.id, key))) is not None and presumed in primary.presumed_copies:
+
+        presumed = self._held.get((primary.id, key))
+        if presumed is not None and presumed in primary.presumed_copies:
             del primary.presumed_copies[presumed]
             primary.secondaries.append(presumed)
             return False
-        primary.secondaries.append(copy := self._secondary(held, key))
+
+        copy = self._secondary(held, key)
+        primary.secondaries.append(copy)
         if self._is_kept(primary):
             self.keep(copy)
         return True
 
     def _presume(self, held: HeldLease, keys: Iterable[bytes]) -> None:
+        """Renew a lease in the shards of `keys` as a guess. Following a chain of splits could outlast its TTL."""
         primary = held.primary or held
-        for key in keys if self._is_kept(primary) else ():
+        if not self._is_kept(primary):
+            return
+
+        for key in keys:
             if self._router.shard_of(key) not in self._shards_of(primary) and (primary.id, key) not in self._held:
                 presumed = self._secondary(held, key)
                 primary.presumed_copies[presumed] = None
@@ -273,8 +295,11 @@ class LeaseKeeper:
 
     async def _renew_and_requeue(self, due: list[HeldLease], now: float) -> None:
         """Renew the due leases in their shards, and then schedule each renewal again or report the lease as lost."""
-        if not await self._renew(due, now):
-            await self._caller.pause(min(now + RETRY_PAUSE_S, *(held.valid_until for held in due)))
+        may_retry_now = await self._renew(due, now)
+        if not may_retry_now:
+            first_expiry = min(held.valid_until for held in due)
+            await self._caller.pause(min(now + RETRY_PAUSE_S, first_expiry))
+
         now = self._clock.now()
         for held in due:
             if not self._is_kept(held):
@@ -314,9 +339,12 @@ class LeaseKeeper:
         """Dequeue and return the leases that are due for renewal now or soon, with one entry per lease and shard."""
         due: list[HeldLease] = []
         while (held := self._first()) is not None:
-            early = 1 - EARLY_SHARE if len(due) < EARLY_GROUP_MAX else 0.0
-            if now < held.due_at - held.ttl * RENEW_AFTER_SHARE * early:
+            # A lease that is due soon joins the others, so that they share a command from then on.
+            early_share = 1 - EARLY_SHARE if len(due) < EARLY_GROUP_MAX else 0.0
+            interval_s = held.ttl * RENEW_AFTER_SHARE
+            if now < held.due_at - interval_s * early_share:
                 break
+
             heappop(self._heap)
             if due and held is due[-1]:  # The heap had two entries for it.
                 continue
@@ -334,8 +362,14 @@ class LeaseKeeper:
         groups: defaultdict[tuple[int, frozenset[int], int], list[HeldLease]] = defaultdict(list)
         for held in due:
             size = held.group_size or RENEWED_TOGETHER_MAX
-            groups[self._router.shard_of(held.key), self._shards_of(held.primary or held), size].append(held)
-        return [each[at : at + size] for (*_, size), each in groups.items() for at in range(0, len(each), size)]
+            shard = self._router.shard_of(held.key)
+            all_shards = self._shards_of(held.primary or held)
+            groups[shard, all_shards, size].append(held)
+
+        commands: list[list[HeldLease]] = []
+        for (_, _, size), copies in groups.items():
+            commands += [copies[at : at + size] for at in range(0, len(copies), size)]
+        return commands
 
     async def _renew(self, due: list[HeldLease], now: float) -> bool:
         """Renew several leases in one shard with one request. Return whether a retry may follow immediately.
@@ -346,6 +380,7 @@ class LeaseKeeper:
         command.renew.key = key
         command.renew.allows_pending = True
         command.renew.leases.extend([held.id for held in due])
+
         timeout = min(held.valid_until for held in due) - now  # A longer attempt would delay the report of a loss.
         sent_at = self._clock.now()
         try:
@@ -354,19 +389,25 @@ class LeaseKeeper:
             self._held.clear()
             return True
         except (Unauthenticated, PermissionDenied) as denial:
+            # The leases are still valid, so reporting the loss now gives their holders the most time to stop.
             _logger.warning("the cluster has rejected the renewal of a lease or lock: %s: %s", denial.what, denial.why)
             for held in filter(self._is_kept, due):
                 self.lose(held)
             return True
         except OstrakaError:
             return False
+
+        # A lease may have a copy in a shard that the client does not know yet, and which would expire unnoticed.
         if not self.knows_shards(reply.renew):
             return False
-        shard, others = self._router.shard_of(key), list(reply.renew.shards)
-        alive = sum(map(bool, reply.renew.remaining_ms))
+
+        shard = self._router.shard_of(key)
+        others = list(reply.renew.shards)
+        remaining_ms = list(reply.renew.remaining_ms)
+        alive = len(remaining_ms) - remaining_ms.count(0)
         awaits_confirmation = False
         pending = frozenset(reply.renew.pending_indexes)
-        for index, (held, left_ms) in enumerate(zip(due, reply.renew.remaining_ms, strict=False)):
+        for index, (held, left_ms) in enumerate(zip(due, remaining_ms, strict=False)):
             if index in pending:
                 continue
             if left_ms and self._router.shard_of(held.key) == shard:
@@ -377,11 +418,13 @@ class LeaseKeeper:
                     held.group_size = 0
                     held.renewed(sent_at, left_ms / 1000)
                 else:
-                    awaits_confirmation |= not held.group_size
+                    # The response does not say which lease is in the new shard. Smaller groups will show that (rule 7).
+                    if not held.group_size:
+                        awaits_confirmation = True
                     held.group_size = ceil(len(due) / SPLIT_FACTOR)
             elif self._is_answered_for(held, key, reply.renew) and self._is_kept(held):  # A released lease is not lost.
                 self._end(held)
-        return bool(reply.renew.remaining_ms) and not (awaits_confirmation or pending)
+        return bool(remaining_ms) and not (awaits_confirmation or pending)
 
     def _follow(self, held: HeldLease, shards: Sequence[int], *, is_alone: bool) -> bool:
         """Track known or presumed copies of a lease in the shards that a renewal response names.
@@ -424,9 +467,11 @@ class LeaseKeeper:
     def lose(self, held: HeldLease) -> None:
         """Stop renewing a lease, and report its loss once."""
         primary = held.primary or held
-        if held.is_presumed:
+        if held.is_presumed:  # A wrong guess never loses the lease itself.
             del primary.presumed_copies[held]
-            return self.drop(held)
+            self.drop(held)
+            return
+
         self.drop(primary)
         if not primary.is_lost:
             primary.is_lost = True

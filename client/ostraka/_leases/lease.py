@@ -183,9 +183,12 @@ class Leasing(process.Local):
         held = self.keeper.held
         await self.keeper.close()
         leaving = [self.begin(release(owner, timeout=seconds)) for owner, release in self.waiting.items()]
+
+        # The callbacks run before the releases, so that the program can stop before another client gets its locks.
         if self._reporting is not None:
             await asyncio.wait((self._reporting,))
         await self._wait_for([each for each in self._callbacks if each is not asyncio.current_task()], seconds)
+
         # The waiters have been withdrawn first, so that they are not granted the locks that are released here.
         endings = [self.begin(self.call(seconds).revoke(each)) for each in held]
         await self._wait_for([*leaving, *endings, *self._tasks], seconds)
@@ -221,7 +224,9 @@ LeasingSource: TypeAlias = Leasing | Callable[[], Leasing]
 
 def getter_of(source: LeasingSource) -> Callable[[], Leasing]:
     """Return the function with which a lock or lease finds its `Leasing` for each call."""
-    return (lambda: source) if isinstance(source, Leasing) else source
+    if isinstance(source, Leasing):
+        return lambda: source
+    return source
 
 
 async def await_callback(result: Awaitable[object], name: str) -> None:
@@ -347,7 +352,9 @@ class Lease:
         """
         self._check_loop()
         call = self._leasing.call()
-        left = await call.renew(self._held) if await self._is_found(call) else 0.0
+        left = 0.0
+        if await self._is_found(call):
+            left = await call.renew(self._held)
         if not left and self._site is not None:
             self._leasing.keeper.lose(self._held)
         return left
@@ -364,13 +371,17 @@ class Lease:
         self._check_loop()
         was_granted, self._site, self._held.holder = self._site is not None, None, None
         self._leasing.keeper.drop(self._held)
+
         call = self._leasing.call()
         with self._leasing.caller.meter.timing("lease_revoke"):
-            revoked = await self._is_found(call) and await self._leasing.run_shielded(call.revoke(self._held))
+            revoked = False
+            if await self._is_found(call):
+                revoked = await self._leasing.run_shielded(call.revoke(self._held))
+
         if was_granted and not revoked:
             self._leasing.keeper.lose(self._held)
         if not self.lost:
-            self._held.renewed_at = 0.0
+            self._held.renewed_at = 0.0  # A revoked lease must not count as lost when its TTL has passed.
         return revoked
 
     async def _grant(self, site: CallSite, renew: bool = True, timeout: Duration | None = None) -> None:
@@ -378,10 +389,13 @@ class Lease:
         if self._is_inherited:
             self._held = HeldLease(self._given_id or self._leasing.draw(), self._held.key, self._ttl)
             self._is_foreign, self._is_inherited = self._given_id is not None, False
+
         leasing, before = self._leasing, self._held
         call = leasing.call(seconds_of(timeout))
         with leasing.caller.meter.timing("lease_grant"):
-            held = await call.find(self.id) if self._is_foreign or before.renewed_at else None
+            # An existing lease may have copies in several shards, all of which need the new TTL.
+            may_exist = self._is_foreign or before.renewed_at
+            held = await call.find(self.id) if may_exist else None
             if held is None or not await call.renew(held, ms_of(self._ttl)):
                 held = HeldLease(self.id, before.key, self._ttl)
                 await call.grant(held)
@@ -396,6 +410,7 @@ class Lease:
             undo = partial(Lease._end_with_test, keeper=leasing.keeper, before=before, was_foreign=self._is_foreign)
             isolation.undo_after_test(self, undo, leasing.caller)
         self._held, self._is_foreign, self._site = held, False, site
+
         if leasing.is_closed:
             leasing.keeper.lose(held)
         elif renew:
@@ -421,8 +436,12 @@ class Lease:
             self._leasing.keeper.drop(self._held)
 
     async def _is_found(self, call: LeaseCall) -> bool:
-        if self._is_foreign and not self._is_inherited and (held := await call.find(self.id)):
-            self._held, self._is_foreign = held, False
+        """Return whether the client knows the lease's shards, after searching for them if necessary."""
+        if self._is_foreign and not self._is_inherited:
+            held = await call.find(self.id)
+            if held is not None:
+                self._held = held
+                self._is_foreign = False
         return not self._is_foreign
 
 

@@ -15,9 +15,12 @@ That thread owns the locks that the task acquires. The value is None for code th
 
 def current_actor() -> object:
     """Return the thread, greenlet or task that makes the current call."""
+    thread = calling_thread.get()
+    if thread is not None:
+        return thread
     try:
-        return asyncio.current_task() if (thread := calling_thread.get()) is None else thread
-    except RuntimeError:
+        return asyncio.current_task()
+    except RuntimeError:  # No event loop is running.
         return None
 
 

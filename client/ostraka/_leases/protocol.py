@@ -125,7 +125,10 @@ class Renewal:
         return min((response.remaining_ms[index] for response in self.copies(index).values()), default=0)
 
     def may_be_orphaned(self, index: int) -> bool:
-        """Return whether rule 7 may apply to a lease. The result is exact if only that lease was renewed."""
+        """Return whether only derived copies of a lease may remain, whose source has ended (rule 7).
+
+        The result is exact if only that lease was renewed.
+        """
         copies = self.copies(index).values()
         named = {shard for copy in copies for shard in copy.shards}
         lacks_a_copy = not named <= {copy.header.shard for copy in copies}
@@ -135,12 +138,16 @@ class Renewal:
         """Return the shards that have not reported their confirmed copy of a lease (rule 9)."""
         copies = self.copies(index)
         confirmed = {shard for key in copies for shard in self._confirmed[key, index]}
-        return [] if index in self._denied else sorted(confirmed - {copy.header.shard for copy in copies.values()})
+        if index in self._denied:
+            return []
+        reported = {copy.header.shard for copy in copies.values()}
+        return sorted(confirmed - reported)
 
     def unconfirmed(self, index: int) -> list[tuple[bytes, int]]:
         """Return the key of each original copy of a lease, with each shard whose derived copy it has yet to confirm."""
         copies = self.copies(index)
-        derived = {key: shard for key in copies if (shard := copies[key].header.shard) in self._confirmed[key, index]}
+        shards = {key: copy.header.shard for key, copy in copies.items()}
+        derived = {key: shard for key, shard in shards.items() if shard in self._confirmed[key, index]}
         pairs = ((key, shard) for key in copies if key not in derived for shard in derived.values())
         return [(key, shard) for key, shard in pairs if shard not in self._confirmed[key, index]]
 
@@ -158,7 +165,7 @@ class LeaseProtocol:
     async def find(self, lease: int) -> Mapping[bytes, LeaseInfo]:
         """Read a lease in all shards. Return its copies, by a key in their shard."""
         starts: Sequence[bytes] = ()
-        while starts != self._shards.starts():
+        while starts != self._shards.starts():  # A split during the search may have made another copy.
             starts = self._shards.starts()
             found = await asyncio.gather(*(self._search(lease, start) for start in starts))
         return {info.lock or start: info for start, info in zip(starts, found, strict=True) if info is not None}
@@ -171,13 +178,17 @@ class LeaseProtocol:
         Return the responses, and for each lease the remaining milliseconds, which are 0 if it has ended.
         """
         renewal = await self._renew_copies(request, on_renewed)
-        ended = await self._orphans(renewal) | await self._incomplete(renewal)
+        orphans = await self._orphans(renewal)
+        incomplete = await self._incomplete(renewal)
+        ended = orphans | incomplete
         await scatter(self.revoke, lambda: ended)
         await self.confirm(renewal)
-        return renewal, [0 if each in ended else renewal.remaining_ms(at) for at, each in enumerate(request.leases)]
+
+        remaining_ms = [0 if each in ended else renewal.remaining_ms(at) for at, each in enumerate(request.leases)]
+        return renewal, remaining_ms
 
     async def confirm(self, renewal: Renewal) -> None:
-        """Confirm the derived copies that a renewal has found (rule 9)."""
+        """Confirm the derived copies that a renewal has found, so that later renewals notice their expiry (rule 9)."""
         leases = defaultdict[tuple[bytes, int], list[int]](list)
         for index, lease in enumerate(renewal.leases):
             for pair in renewal.unconfirmed(index):
@@ -210,7 +221,7 @@ class LeaseProtocol:
             others = [shard for shard in response.shards if shard != response.header.shard]
             for shard in others:
                 on_named(await self._shards.key_in(shard))
-            return _Visited(others, not (response.revoked or is_named))
+            return _Visited(others, lacks_lease=not (response.revoked or is_named))
 
         def change() -> str | None:
             return f"lease {lease} was revoked in some shards" if any(each.revoked for each in responses) else None
@@ -228,9 +239,11 @@ class LeaseProtocol:
                 return _Visited((), lacks_lease=False)
             sent.add(key)
             part = RenewRequest(key=key, leases=request.leases, ttl_ms=request.ttl_ms, add=request.add)
-            response = responses[key] = (await self._shards.write(Command(renew=part), key)).renew
+            reply = await self._shards.write(Command(renew=part), key)
+            response = reply.renew
+            responses[key] = response
             on_renewed(key, response)
-            return _Visited(response.shards, not all(response.remaining_ms))
+            return _Visited(response.shards, lacks_lease=not all(response.remaining_ms))
 
         def change() -> str | None:
             return "the leases were renewed in some shards" if responses else None
@@ -255,32 +268,40 @@ class LeaseProtocol:
 
         async def step(visit: _Visit) -> None:
             if visit.key is None:
-                return await shards.refresh()
-            if not visit.round and len(shards.starts()) > 1 and len(leases) <= SEARCHED_MAX:
+                await shards.refresh()
+                return
+
+            # A shard that no copy has named probably has none, which a read shows without a log entry.
+            is_named = visit.round > 0
+            if not is_named and len(shards.starts()) > 1 and len(leases) <= SEARCHED_MAX:
                 found = await asyncio.gather(*(self._search(lease, visit.key) for lease in leases))
                 if all(info is None for info in found):
-                    return None
-            visited = await write(visit.key, bool(visit.round))
+                    return
+
+            visited = await write(visit.key, is_named)
             for shard in visited.named:
-                visits[_Visit(await shards.key_in(shard), visit.round + 1)] = None
+                key = await shards.key_in(shard)
+                visits[_Visit(key, visit.round + 1)] = None
             if visited.lacks_lease and keys is None:  # A split can move the lease of a lock without leaving a name.
                 visits[_Visit(None, len(shards.starts()))] = None
-            return None
 
         def pending() -> Iterable[_Visit]:
-            return [*(_Visit(start, 0) for start in shards.starts() if keys is None), *visits]
+            searches = [_Visit(start, 0) for start in shards.starts()] if keys is None else []
+            return [*searches, *visits]
 
         try:
             await scatter(step, pending)
         except OstrakaError as error:
-            if (changed := change()) is None:
+            changed = change()
+            if changed is None:
                 raise
             raise OutcomeUnknown(f"{changed}, but another shard failed: {error.why}") from error
 
     async def _search(self, lease: int, start: bytes) -> LeaseInfo | None:
         """Read a lease in the known shard that begins at `start`, and in all shards that were split from it since."""
         starts = self._shards.starts()
-        end = next(iter(starts[bisect_right(starts, start) :]), b"")
+        following = bisect_right(starts, start)
+        end = starts[following] if following < len(starts) else b""
         return await self._describe(LeasesRequest(lease=lease, limit=1, start=start, end=end), start)
 
     async def _describe(self, request: LeasesRequest, key: bytes) -> LeaseInfo | None:
@@ -307,7 +328,8 @@ class LeaseProtocol:
         """
 
         async def lost(copy: tuple[int, int]) -> int:
-            lease, key = copy[0], await self._shards.key_in(copy[1])
+            lease, shard = copy
+            key = await self._shards.key_in(shard)
             info = await self._describe(LeasesRequest(key=key, lease=lease), key)
             return 0 if info is not None and info.remaining_ms else lease
 
@@ -332,10 +354,12 @@ class LeaseProtocol:
             try:
                 return await write()
             except NoSuchLease:
+                # Copying again can help only if a split has moved a key since the last time.
                 if starts == shards.starts():
                     await shards.refresh()
                 if starts == shards.starts():
                     raise
+
             starts = shards.starts()
             keys: defaultdict[Lease, dict[int, bytes]] = defaultdict(dict)
             for key, lease in leased:
@@ -350,6 +374,7 @@ class LeaseProtocol:
         copying, layout = self._copying, len(self._shards.starts())
         others = {shard: other for shard in keys if (other := copying.get((lease, shard, layout))) is not None}
         mine = {shard: key for shard, key in keys.items() if shard not in others}
+
         copied: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         copying.update({(lease, shard, layout): copied for shard in mine})
         is_copied = False
@@ -359,9 +384,11 @@ class LeaseProtocol:
             copied.set_result(is_copied)
             for shard in mine:
                 del copying[lease, shard, layout]
+
         for other in others.values():
             await self._shards.wait(other)
-        if failed := {shard: keys[shard] for shard, other in others.items() if not (other.done() and other.result())}:
+        failed = {shard: keys[shard] for shard, other in others.items() if not (other.done() and other.result())}
+        if failed:
             await copy(failed)
 
     async def copy_by_id(self, lease: int, keys: Mapping[int, bytes]) -> bool:
@@ -370,12 +397,15 @@ class LeaseProtocol:
         if not remaining_ms:
             return False
         copies = found.copies(0)
-        source = min(copies, key=lambda key: _is_derived(copies[key]))
-        if (info := await self._search(lease, source)) is None:
+        originals = [key for key, copy in copies.items() if not _is_derived(copy)]
+        source = originals[0] if originals else next(iter(copies))
+        info = await self._search(lease, source)
+        if info is None:
             return False
 
         async def renew() -> bool:
-            return all((await self.renew(RenewRequest(leases=[lease])))[1])
+            _, remaining = await self.renew(RenewRequest(leases=[lease]))
+            return all(remaining)
 
         return await self.copy(lease, info.ttl_ms, info.lock or next(iter(info.keys), source), keys, renew)
 
@@ -390,6 +420,8 @@ class LeaseProtocol:
         keys = {shard: key for shard, key in keys.items() if shard != self._shards.shard_of(source)}
         if not keys:
             return True
+
+        # The source names the shards before they get their copies, so the holder can find them after any interruption.
         first = await self._link(lease, source, keys)
         if not first.remaining_ms[0]:
             return False
@@ -397,9 +429,11 @@ class LeaseProtocol:
 
         async def create(shard: int) -> None:
             key = keys[shard]
-            if (await self._link(lease, key, [first.header.shard])).remaining_ms[0]:
+            existing = await self._link(lease, key, [first.header.shard])
+            if existing.remaining_ms[0]:
                 return
-            if (granted_in := await self._derive(lease, ttl_ms, key, [first.header.shard, shard])) is None:
+            granted_in = await self._derive(lease, ttl_ms, key, [first.header.shard, shard])
+            if granted_in is None:
                 return
             created.append(key)
             if granted_in != shard:  # The shard was split in the meantime.
@@ -407,7 +441,11 @@ class LeaseProtocol:
                 await self._link(lease, key, [granted_in])
 
         await scatter(create, keys.keys)
-        info = await self._describe(LeasesRequest(key=source, lease=lease), source) if await renew() else None
+
+        # The lease may have ended meanwhile, and the new copies must not outlive it.
+        info = None
+        if await renew():
+            info = await self._describe(LeasesRequest(key=source, lease=lease), source)
         if info is None:
             await self.revoke(lease, created)
             return False
@@ -428,7 +466,9 @@ class LeaseProtocol:
                 if not error.detail.retry_after_ms:  # Otherwise the batch has waited for a cross-shard transaction.
                     raise
                 continue
-            if not (granted := response.replies[0]).HasField("error"):
+
+            granted = response.replies[0]
+            if not granted.HasField("error"):
                 return response.header.shard
             if granted.error.detail.reason == INVALID:
                 return None
@@ -440,7 +480,8 @@ class LeaseProtocol:
             await self._shards.write(
                 Command(renew=RenewRequest(key=key, leases=[source.lease], ttl_ms=source.ttl_ms)), key
             )
-        if (more_ms := source.remaining_ms - source.ttl_ms) > 0:
+        more_ms = source.remaining_ms - source.ttl_ms
+        if more_ms > 0:
             request = RenewRequest(key=key, leases=[source.lease], ttl_ms=more_ms, add=True)
             await self._shards.write(Command(renew=request), key)
 

@@ -107,14 +107,16 @@ class HeldLease:
 
         If the request only `added` time, which may be very little, the next renewal is not postponed.
         """
+        # A shorter TTL may have taken effect after this renewal, or may still do so.
         if remaining_s and sent_at < self.settled_at:
             return
         for new in self.pending_ttls:
             remaining_s = min(remaining_s, new.seconds)
 
+        # Counting from the time of sending, the holder notices a loss before the cluster can pass its lock on.
         self.is_confirmed = True
         valid_until = sent_at + remaining_s * (1 - DRIFT)
-        if remaining_s and sent_at < self.renewed_at:
+        if remaining_s and sent_at < self.renewed_at:  # The response to a later renewal has overtaken this one.
             self.valid_until = max(self.valid_until, valid_until)
             return
 
