@@ -110,8 +110,10 @@ class Watching:
 
     def call_on_loop(self, function: Callable[[], None]) -> None:
         """Call a function now, or soon if this object belongs to another event loop, unless that has been closed."""
-        if (loop := self.caller.loop) is None or not self.is_on_other_loop:
-            return function()
+        loop = self.caller.loop
+        if loop is None or not self.is_on_other_loop:
+            function()
+            return
         with suppress(RuntimeError):
             loop.call_soon_threadsafe(function)
 
@@ -133,10 +135,13 @@ class Startup:
 
     async def run(self, start: Callable[[], Coroutine[Any, Any, None]]) -> None:
         """Call `start`, unless a call is in progress, and wait until it has ended or `cancel` has stopped it."""
-        if (task := self._task) is None or task.done():
-            task = self._task = self._background.start(start())
+        task = self._task
+        if task is None or task.done():
+            task = self._background.start(start())
+            self._task = task
             task.add_done_callback(self._forget)
-        await asyncio.wait((task,))
+
+        await asyncio.wait((task,))  # Unlike `await task`, this does not cancel the start together with one waiter.
         if not task.cancelled():
             task.result()
 
@@ -161,7 +166,8 @@ def close_when_dropped(owner: object, close: Callable[[], None]) -> weakref.fina
     loop, reference = asyncio.get_running_loop(), weakref.WeakMethod(close)
 
     def schedule() -> None:
-        if (method := reference()) is not None:
+        method = reference()
+        if method is not None:
             with suppress(RuntimeError):  # The loop has been closed.
                 loop.call_soon_threadsafe(method)
 
@@ -190,14 +196,19 @@ class Delivery:
         if not self._has_position:
             return None
         current, cursor = self._current, self._cursor
-        if current is not None and isinstance(batch := current[0], Batch):
-            reached = next((event.revision - 1 for event in current[1][-1:]), batch.through)
-            cursor = cursor.advanced(batch.start, batch.end, reached)
+        if current is not None:
+            batch, remaining = current
+            if isinstance(batch, Batch):
+                # The position stops before the revision of the next event. Another thread may be taking that event.
+                upcoming = remaining[-1:]
+                reached = upcoming[0].revision - 1 if upcoming else batch.through
+                cursor = cursor.advanced(batch.start, batch.end, reached)
         return Position(cursor.wire())
 
     def take(self) -> Event | None:
         """Remove and return the next event, or None if none has arrived."""
-        if not (events := self._remaining()):
+        events = self._remaining()
+        if not events:
             return None
         event = events.pop()
         if not events:
@@ -206,7 +217,8 @@ class Delivery:
 
     def take_revision(self) -> list[Event]:
         """Remove and return the events of the next revision, or the next page of the initial state."""
-        if not (events := self._remaining()):
+        events = self._remaining()
+        if not events:
             return []
         first = events[-1]
         taken = list(takewhile(lambda event: first.initial or event.revision == first.revision, reversed(events)))
@@ -218,16 +230,19 @@ class Delivery:
     def _remaining(self) -> list[Event]:
         """Return the remaining events of the first batch that has any, in reverse order."""
         while self.batches:
-            batch, current = self.batches[0], self._current
-            if current is None or current[0] is not batch:
-                current = self._current = batch, _events_of(batch)[::-1]
-            if current[1]:
-                return current[1]
+            batch = self.batches[0]
+            current_batch, events = self._current or (None, [])
+            if current_batch is not batch:
+                events = _events_of(batch)[::-1]
+                self._current = batch, events
+            if events:
+                return events
             self._finish()
         return []
 
     def _finish(self) -> None:
-        if isinstance(batch := self.batches[0], Batch):
+        batch = self.batches[0]
+        if isinstance(batch, Batch):
             self._cursor = self._cursor.advanced(batch.start, batch.end, batch.through)
         else:
             self._has_position = batch.is_last
@@ -241,7 +256,7 @@ def _events_of(batch: Batch | InitialPage) -> list[Event]:
         kv, prev = event.kv, key_value(event.prev_kv) if event.HasField("prev_kv") else None
         kind = "delete" if event.kind == watch_pb2.Event.DELETE else "put"
         fields = kind, kv.key, kv.value, kv.mod_revision, kv.create_revision, kv.version, kv.lease, prev, initial
-        events.append(tuple.__new__(Event, fields))
+        events.append(tuple.__new__(Event, fields))  # `Event(...)` would cost a Python call for each event.
     return events
 
 
@@ -296,7 +311,8 @@ class Watch(AsyncIterator[Event]):
         return self
 
     async def __anext__(self) -> Event:
-        if (event := await self.poll()) is None:
+        event = await self.poll()
+        if event is None:
             raise StopAsyncIteration
         return event
 
@@ -331,9 +347,10 @@ class Watch(AsyncIterator[Event]):
         """
         until = self._deadline(timeout)
         await self._share_the_loop()
-        while (event := self._take()) is None and await self._receive(until):
-            pass
-        return event
+        while True:
+            event = self._take()
+            if event is not None or not await self._receive(until):
+                return event
 
     async def poll_revision(self, timeout: Duration | None = None) -> Sequence[Event]:
         """Wait for the next revision, and return all of its events. The argument and exceptions are those of `poll`.
@@ -346,9 +363,10 @@ class Watch(AsyncIterator[Event]):
         """
         until = self._deadline(timeout)
         await self._share_the_loop()
-        while not (events := self._take_revision()) and await self._receive(until):
-            pass
-        return events
+        while True:
+            events = self._take_revision()
+            if events or not await self._receive(until):
+                return events
 
     async def events(self, timeout: Duration | None = None) -> AsyncIterator[Event]:
         """Iterate over the events until none has arrived for `timeout` seconds. The watch then stays open."""
@@ -391,8 +409,10 @@ class Watch(AsyncIterator[Event]):
     async def _start(self) -> None:
         if self._delivery is None and not self._is_closed:
             self._check_not_inherited()
-            if not self._is_inherited and (current := self._current_watching()) is not self._watching:
-                self._use(current)
+            if not self._is_inherited:
+                current = self._current_watching()
+                if current is not self._watching:  # A watch belongs to the event loop on which it starts.
+                    self._use(current)
             await self._startup.run(self._start_feed)
 
     async def _keep_starting(self, gives_up: Callable[[], bool] = lambda: False) -> None:
@@ -414,7 +434,8 @@ class Watch(AsyncIterator[Event]):
     def _deadline(self, timeout: Duration | None) -> float:
         if timeout is None:
             return inf
-        if not (timeout := seconds_of(timeout)) >= 0:
+        timeout = seconds_of(timeout)
+        if not timeout >= 0:
             raise ValueError(f"timeout must be 0 or more seconds, or None to wait indefinitely; got {timeout}")
         return self._watching.clock.now() + timeout
 
@@ -596,7 +617,8 @@ class Subscription(BaseSubscription):
 
     async def _call(self, function: Callable[[Any], object], argument: object) -> None:
         try:
-            if inspect.isawaitable(result := function(argument)):
+            result = function(argument)
+            if inspect.isawaitable(result):
                 await result
         except (Exception, asyncio.CancelledError) as error:  # The function may have awaited a cancelled task.
             if isinstance(error, asyncio.CancelledError) and self._task.cancelling():

@@ -28,14 +28,15 @@ class Call(Generic[Result]):
         self._coroutine = coroutine
         self._caller = current_caller()
         self._unclaimed = {0: True}
-        """`begin` and `take_back` compete for this entry."""
+        """`begin` and `take_back` compete for this entry. Popping it is atomic, so they need no lock."""
         self._task: asyncio.Task[Result] | None = None
         self.wait, self._wake = new_signal()
         """`wait` blocks until the call's coroutine has ended on the background event loop. Call it only once."""
 
     def take_back(self) -> bool:
         """Discard a submitted call unless the event loop has begun it, and return whether it was discarded."""
-        if is_discarded := self._unclaimed.pop(0, False):
+        is_discarded = self._unclaimed.pop(0, False)
+        if is_discarded:
             self.discard()
         return is_discarded
 
@@ -44,7 +45,9 @@ class Call(Generic[Result]):
         lock = new_lock()
         lock.acquire()
         self._wake = lock.release
-        return (self._task is not None and self._task.done()) or lock.acquire(timeout=seconds)
+        if self._task is not None and self._task.done():  # It may have ended before `_wake` was replaced.
+            return True
+        return lock.acquire(timeout=seconds)
 
     async def ended(self) -> None:
         """Wait until a submitted call has ended. This method runs on the background event loop."""

@@ -48,7 +48,8 @@ def in_a_thread(on_lost: Callable[[Any], object] | None, of: Callable[[], object
 
     def run(subject: object, ended: asyncio.Future[None]) -> None:
         try:
-            if inspect.isawaitable(result := on_lost(subject)):
+            result = on_lost(subject)
+            if inspect.isawaitable(result):
                 asyncio.run(await_callback(result, repr(subject)))
         except Exception:
             _logger.exception("the on_lost callback of %r raised an exception", subject)
@@ -102,8 +103,10 @@ class _Resource(Wrapper[Inner]):
 
         Without a `with` statement, as in an ExitStack, that is the case for as long as this object is reachable.
         """
-        bound = vars(_latest).pop("exit", lambda: None)()
-        anchor = weakref.ref(bound if bound is not None and bound.args[0] is self else self)
+        reference = vars(_latest).pop("exit", None)
+        bound_exit = None if reference is None else reference()
+        is_with_statement = bound_exit is not None and bound_exit.args[0] is self
+        anchor = weakref.ref(bound_exit if is_with_statement else self)
         return lambda: anchor() is not None
 
 
@@ -215,7 +218,10 @@ class _Locking(_Resource[Inner]):
             with logging_failure(unless=self._lock.raise_on_release_error and error is None):
                 self._portal.complete(release.run())
         except BaseException:
-            self._portal.start((release or Once(self._lock._leave, CallSite())).run())
+            # The interruption may have come before or after the submission. `Once` makes a second one harmless.
+            if release is None:
+                release = Once(self._lock._leave, CallSite())
+            self._portal.start(release.run())
             raise
 
 
@@ -271,7 +277,10 @@ class BaseLock(BaseLockMethods[AnyLock], _Locking[AnyLock]):
             more = (None,)
         if more:
             blocking = None if blocking_timeout is None else bool(blocking_timeout)
-            blocking_timeout, token = (*more, token)[:2]
+            blocking_timeout = more[0]
+            if len(more) == 2:
+                token = more[1]
+
         site = CallSite()
         try:
             site.keeps_alive = self._portal
@@ -395,7 +404,8 @@ class Election(ElectionMethods, _Locking[election.Election]):
         """
         observation = election.Observation(self._inner, timeout)
         while (change := self._portal.run(observation.next())) is not None:
-            yield change[1]
+            _, value = change
+            yield value
 
     @overload
     def next_leader(self, seen: int) -> tuple[int, bytes | None]: ...

@@ -72,7 +72,10 @@ def called_here() -> Iterator[None]:
     If a calling thread is already recorded, it is kept.
     """
     process.check_fork()
-    before = calling_thread.set(current_caller() if calling_thread.get() is None else calling_thread.get())
+    caller = calling_thread.get()
+    if caller is None:
+        caller = current_caller()
+    before = calling_thread.set(caller)
     try:
         yield
     finally:
@@ -89,7 +92,8 @@ class Portal:
 
     def __init__(self, client: BaseClient, *, is_standby: bool = False) -> None:
         client._cores.is_pinned = True
-        link = self._link = _StandbyLink(client) if is_standby else _Link(client)
+        link = _StandbyLink(client) if is_standby else _Link(client)
+        self._link = link
         self.run, self.complete, self.start, self.close = link.run, link.complete, link.start, link.close
         self.needs_standby = link.needs_standby
 
@@ -145,16 +149,23 @@ class _Link(process.Local):
             process.check_fork()
             if self._unattended:
                 self._withdraw_unattended()
+
             if is_short and not uses_gevent():
                 call.is_alone = not self._in_flight
                 self._in_flight.add(call)
-                if call.is_alone and (calls := self._client._core.caller.direct).has_loans and self._may_block():
+
+            # A lone call starts on this thread, which saves two thread switches. Concurrent calls gain more from the
+            # event loop, where they share batches.
+            if call.is_alone:
+                calls = self._client._core.caller.direct
+                if calls.has_loans and self._may_block():
                     call.direct = DirectCall(calls)
                     try:
                         calls.step(call.direct, coroutine)
                     except StopIteration as done:
                         self._in_flight.discard(call)
                         return done.value  # type: ignore[no-any-return]  # `cast` would cost a call.
+
             thread = self._entered(call)
             thread.submit(call)
             if self._closed and call.take_back():  # The loop may have ended before the call was submitted.
@@ -206,6 +217,7 @@ class _Link(process.Local):
         if not is_submitted:
             call.discard()
         if self._thread is not None and (is_submitted or call.direct is not None):
+            # It counts as in flight until the loop has cancelled it, so that a later write cannot overtake it.
             self._in_flight.add(call)
             self._thread.withdraw(call)
         else:
@@ -224,6 +236,8 @@ class _Link(process.Local):
         if call.direct is not None:
             call.direct.finish()
         self._in_flight.discard(call)
+
+        # After a lone call, the next one is probably alone too, and can use the connections on its own thread.
         if call.is_alone and not self._in_flight and not self._closed:
             self._client._core.lend()
         elif self._in_flight:
@@ -247,7 +261,11 @@ class _Link(process.Local):
         A repeated call has no effect.
         """
         closing = self.start_closing()
-        if closing is not None and not (thread := self._first["registration"].thread).current:
+        if closing is None:
+            return
+
+        thread = self._first["registration"].thread
+        if not thread.current:  # The loop thread cannot wait for itself.
             closing.wait()
             thread.join()
             closing.result()
@@ -271,10 +289,17 @@ class _Link(process.Local):
         Return None if there is nothing to close.
         """
         process.check_fork()
-        self._closed, self._was_closed_by_exit, closer = True, False, object()
+        self._closed = True
+        self._was_closed_by_exit = False
+
+        # `setdefault` decides between competing threads. A finalizer or a signal handler could deadlock on a lock.
         registration = self._first.setdefault("registration", None)
-        if registration is None or self._first.setdefault("closer", closer) is not closer:
+        if registration is None:
             return None
+        closer = object()
+        if self._first.setdefault("closer", closer) is not closer:
+            return None
+
         closing = Call(self._leave(registration))
         registration.thread.submit(closing)
         return closing
@@ -293,9 +318,10 @@ class _Link(process.Local):
         if not self._closed:
             process.check_threads()
             own = _register(self, self._thread_name)
-            if (first := self._first.setdefault("registration", own)) is not own:
+            first = self._first.setdefault("registration", own)
+            if first is not own:  # Another thread has opened or closed the client meanwhile.
                 own.thread.leave_soon(own)
-            self._thread = first and first.thread
+            self._thread = None if first is None else first.thread
         if self._closed or self._thread is None:
             raise _closed_error(call)
         return self._thread
@@ -317,7 +343,8 @@ class _StandbyLink(_Link):
     _thread_name = STANDBY_THREAD_NAME
 
     def run(self, coroutine: Coroutine[Any, Any, Result], *, is_short: bool = False) -> Result:
-        if (blocked := _main_loop_here()) is None:
+        blocked = _main_loop_here()
+        if blocked is None:
             return super().run(coroutine, is_short=is_short)
         call, has_ended = self._run_briefly(coroutine, blocked)
         if has_ended:
@@ -326,7 +353,8 @@ class _StandbyLink(_Link):
         raise OutcomeUnknown(f"{_ON_LOOP} any longer; the call was cancelled")
 
     def complete(self, coroutine: Coroutine[Any, Any, Result]) -> Result:
-        if (blocked := _main_loop_here()) is None:
+        blocked = _main_loop_here()
+        if blocked is None:
             return super().complete(coroutine)
         call, has_ended = self._run_briefly(coroutine, blocked)
         if has_ended:
@@ -343,7 +371,10 @@ class _StandbyLink(_Link):
         except BaseException:
             call.discard()
             raise
-        if has_ended := call.wait_at_most(blocked.time_to_spare(STALL_SHARE * self._client._core.timeout)):
+
+        spare_s = blocked.time_to_spare(STALL_SHARE * self._client._core.timeout)
+        has_ended = call.wait_at_most(spare_s)
+        if has_ended:
             blocked.record_progress()
         garbage.collect_later()
         return call, has_ended
@@ -428,9 +459,11 @@ class LoopThread:
         if self._blocked_since is None:
             self._blocked_since = now
             self._loop.call_soon_threadsafe(setattr, self, "_blocked_since", None)
+
         leases = [held for each in self.registrations.copy() for held in each.link._client._core.leasing.keeper.held]
         limits = [each.valid_until - each.ttl * RENEW_AFTER_SHARE for held in leases for each in held.copies()]
-        return min(max(0.0, min([self._blocked_since + seconds_max, *limits]) - now), threading.TIMEOUT_MAX)
+        until = min([self._blocked_since + seconds_max, *limits])
+        return min(max(0.0, until - now), threading.TIMEOUT_MAX)
 
     def record_progress(self) -> None:
         """Give finalizers more time after one of their calls has ended, unless they are delaying another call."""
@@ -463,7 +496,9 @@ class LoopThread:
             call.begin(self._loop)
 
     def _main(self) -> None:
-        if vars(self).setdefault("_id", thread_id()) == thread_id():
+        # `start` may have started two threads. One operation on a dict decides which of them runs the loop.
+        winner = vars(self).setdefault("_id", thread_id())
+        if winner == thread_id():
             try:
                 with logs.relayed(), asyncio.Runner(loop_factory=lambda: self._loop) as runner:
                     runner.run(self._serve())
@@ -531,10 +566,13 @@ def _register(link: _Link, name: str) -> _Registration:
     global _exiting_thread, _has_threads
     while True:
         name = name if _has_threads else _EXIT_LOOP_NAME
-        if (thread := _shared.get(name)) is None:
+        thread = _shared.get(name)
+        if thread is None:
             new = LoopThread(name) if _has_threads else _ExitLoop()
-            if (thread := _shared.setdefault(name, new)) is not new:
+            thread = _shared.setdefault(name, new)
+            if thread is not new:
                 new.discard()
+
         try:
             thread.start()
         except RuntimeError:
@@ -543,7 +581,10 @@ def _register(link: _Link, name: str) -> _Registration:
             _exiting_thread, _has_threads = thread_id(), False  # Python 3.12 starts no thread in an exit handler.
             thread.discard()
             continue
-        thread.registrations.add(registration := _Registration(thread, link))
+
+        # The check follows the registration, because the thread's last client can leave at any time until then.
+        registration = _Registration(thread, link)
+        thread.registrations.add(registration)
         if not thread.is_retired:
             return registration
         thread.leave_soon(registration)

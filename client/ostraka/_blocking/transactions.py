@@ -201,6 +201,7 @@ def transact(portal: Portal, attempts: transactions.Attempts, function: Callable
             try:
                 result = function(transaction)
             except BaseException as error:
+                # Outdated reads may have caused the exception, so it is raised only after their validation.
                 if is_interruption(error) or not portal.run(transaction._inner._must_retry(error), is_short=True):
                     raise
             else:

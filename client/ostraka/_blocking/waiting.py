@@ -30,13 +30,16 @@ _main_hub: Any = None
 
 def uses_gevent() -> bool:
     """Return whether gevent has patched the standard library."""
-    return (monkey := sys.modules.get("gevent.monkey")) is not None and bool(monkey.is_anything_patched())
+    monkey = sys.modules.get("gevent.monkey")
+    return monkey is not None and bool(monkey.is_anything_patched())
 
 
 def current_caller() -> object:
     """Return the greenlet or thread that is running. A thread's main greenlet counts as that thread."""
-    if uses_gevent() and (greenlet := sys.modules["gevent"].getcurrent()).parent is not None:
-        return greenlet
+    if uses_gevent():
+        greenlet = sys.modules["gevent"].getcurrent()
+        if greenlet.parent is not None:
+            return greenlet
     return threading.current_thread()
 
 
@@ -50,9 +53,13 @@ def spawn(function: Callable[[], object], name: str) -> None:
 
 def new_signal() -> tuple[Callable[[], object], Callable[[], object]]:
     """Return a function that waits, and a function with which any thread ends that wait. Call each only once."""
-    if uses_gevent() and (hub := sys.modules["gevent"].get_hub()) is not sys.modules["gevent"].getcurrent():
-        signal = _GreenletSignal(hub)  # The hub itself, which runs signal handlers, can wait only by blocking.
-        return signal.wait, signal.send
+    if uses_gevent():
+        gevent = sys.modules["gevent"]
+        hub = gevent.get_hub()
+        if hub is not gevent.getcurrent():  # The hub itself, which runs signal handlers, can wait only by blocking.
+            signal = _GreenletSignal(hub)
+            return signal.wait, signal.send
+
     lock = new_lock()  # A Future would be much slower.
     lock.acquire()
     return lock.acquire, lock.release

@@ -59,7 +59,8 @@ class Watch(Wrapper[watches.Watch], Iterator[Event]):
         self.close()
 
     def __next__(self) -> Event:
-        if (event := self._inner._take() or self.poll()) is None:
+        event = self._inner._take() or self.poll()
+        if event is None:
             raise StopIteration
         return event
 
@@ -93,9 +94,10 @@ class Watch(Wrapper[watches.Watch], Iterator[Event]):
             ClientClosed: The client was closed.
         """
         until = self._inner._deadline(timeout)
-        while (event := self._inner._take()) is None and self._receive(until):
-            pass
-        return event
+        while True:
+            event = self._inner._take()
+            if event is not None or not self._receive(until):
+                return event
 
     def poll_revision(self, timeout: Duration | None = None) -> Sequence[Event]:
         """Wait for the next revision, and return all of its events. The argument and exceptions are those of `poll`.
@@ -107,9 +109,10 @@ class Watch(Wrapper[watches.Watch], Iterator[Event]):
             The events in key order. There are none if none arrived in time or the watch is `closed`.
         """
         until = self._inner._deadline(timeout)
-        while not (events := self._inner._take_revision()) and self._receive(until):
-            pass
-        return events
+        while True:
+            events = self._inner._take_revision()
+            if events or not self._receive(until):
+                return events
 
     def events(self, timeout: Duration | None = None) -> Iterator[Event]:
         """Iterate over the events until none has arrived for `timeout` seconds. The watch then stays open."""
@@ -213,7 +216,8 @@ class Subscription(watches.BaseSubscription):
 
     def _call(self, function: Callable[[Any], object], argument: object) -> None:
         try:
-            if inspect.isawaitable(result := function(argument)):
+            result = function(argument)
+            if inspect.isawaitable(result):
                 asyncio.run(_await(result))
         except BaseException:  # SystemExit would end only this thread, and silently.
             self._log_callback_failure(argument)

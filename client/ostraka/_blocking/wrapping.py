@@ -35,6 +35,7 @@ class Wrapper(Generic[Inner]):
             if not is_loop_thread():  # The call has run, and a callback has raised the exception.
                 raise
 
+        # The caller is a finalizer on the loop thread, which cannot wait for its own loop.
         here = self._here()
         return here._portal.complete(start(here._inner))
 
@@ -55,7 +56,10 @@ class Once(Generic[Result]):
 
     async def run(self) -> Result:
         """Release the lock or lease. A second call returns None, for which no thread waits."""
-        return await self._pending.pop()() if self._pending else cast(Result, None)
+        if not self._pending:
+            return cast(Result, None)
+        release = self._pending.pop()
+        return await release()
 
 
 def unwrapped(wrapper: object) -> Any:

@@ -44,7 +44,9 @@ class Cursor(NamedTuple):
         whole = cls(starts, tuple(part.revision for part in position.parts), position.end)
         if not starts or not all(whole.revisions) or any(a >= b for a, b in pairwise(starts)):
             raise ValueError("the position is invalid: use one that a watch or a read has returned")
-        if start < starts[0] or (whole.end and not b"" < end <= whole.end):
+
+        ends_too_early = bool(whole.end) and (not end or end > whole.end)
+        if start < starts[0] or ends_too_early:
             raise ValueError(
                 "the position does not cover the watched keys: use one from a watch or a read of the same keys, or "
                 "the position of all keys"
@@ -67,12 +69,14 @@ class Cursor(NamedTuple):
     def divided(self, keys: Iterable[bytes]) -> Cursor:
         """Return the same position, with parts that also begin at those of `keys` that lie inside the range."""
         inside = (key for key in keys if self.starts[0] < key and (not self.end or key < self.end))
-        return self._replace(starts=tuple(sorted({*self.starts, *inside})))._with_revisions_of(self)
+        starts = tuple(sorted({*self.starts, *inside}))
+        return self._replace(starts=starts)._with_revisions_of(self)
 
     def advanced(self, start: bytes, end: bytes, revision: int) -> Cursor:
         """Return a cursor in which the keys `[start, end)` have reached at least `revision`."""
         if len(self.starts) == 1 and (start, end) == (self.starts[0], self.end):  # This is the common case.
             return Cursor(self.starts, (max(revision, self.revisions[0]),), end, self.cluster)
+
         is_aligned = start in self.starts and (end == self.end or end in self.starts)
         starts, revisions, own_end, cluster = self if is_aligned else self.divided((start, end))
         first, last = bisect_left(starts, start), bisect_left(starts, end) if end else len(starts)

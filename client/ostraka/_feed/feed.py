@@ -90,16 +90,26 @@ class Feed:
         self._pacer = pacer
         self._page_keys = growing(INITIAL_PAGE_KEYS)
         self._start = request.key
-        self._end = {b"": request.key + b"\0", _END_OF_KEYS: b""}.get(request.range_end, request.range_end)
+
+        # In a request, an empty end means a single key. In a part or a cursor, it means that there is no upper bound.
+        if not request.range_end:
+            self._end = request.key + b"\0"
+        elif request.range_end == _END_OF_KEYS:
+            self._end = b""
+        else:
+            self._end = request.range_end
+
         self._after, self._until = self._cursor("after"), self._cursor("until")
         self._origins = {request.after.cluster, request.until.cluster} - {0}
         """The clusters that the request's positions name. If there are two, `start` fails."""
         if self._after and self._until and len(self._origins) < 2 and not self._until.has_reached(self._after):
             raise ValueError("the end position precedes the start position: `until` must not be older than `after`")
+
         self.cluster = 0
         """The id of the cluster that has responded, or 0."""
         self._parts: list[_Part] = []
         self._ready: dict[_Part, Batch] = {}
+        """The batch of each part that has not been taken yet."""
         self._page: InitialPage | None = None
         self._page_task: asyncio.Task[None] | None = None
         self._error: Exception | None = None
@@ -109,7 +119,8 @@ class Feed:
     async def start(self) -> Cursor:
         """Determine and return the position at which the watch starts, and check that it can start there."""
         try:
-            return (await self._begin())._replace(cluster=self.cluster)
+            origin = await self._begin()
+            return origin._replace(cluster=self.cluster)
         except (Compacted, FutureRevision, InvalidRequest):
             if self._origins and not self.cluster:
                 await self.current_position()  # If this is another cluster, report that as the cause.
@@ -117,20 +128,29 @@ class Feed:
 
     async def _begin(self) -> Cursor:
         request = self._request
-        for revision in filter(None, (request.after_revision, request.until_revision)):
-            await self._check_unambiguous(revision)
-        origin, until = self._after or await self.current_position(), self._until
+        for revision in (request.after_revision, request.until_revision):
+            if revision:
+                await self._check_unambiguous(revision)
+
+        origin = self._after or await self.current_position()
+        until = self._until
         origin = origin.divided(until.starts if until else ())
         self._parts = [
             _Part(start, end, revision, until.revision_of(start) if until else inf)
             for start, end, revision in origin.parts()
         ]
+
+        # A request for no revisions does not wait. It finds the end of the shard, and makes an error such as Compacted
+        # appear at the start of the watch.
         for part in self._parts:  # The list grows if a part spans shards.
-            response = (await self._source.call(self._changes(part, part.after, until=part.after))).changes
+            reply = await self._source.call(self._changes(part, part.after, until=part.after))
+            response = reply.changes
             self._check_cluster(response.header)
             if response.end:
                 self._divide(part, response.end)
-        self._after = origin = origin.divided(part.start for part in self._parts)
+        origin = origin.divided(part.start for part in self._parts)
+        self._after = origin
+
         if request.initial:
             self._page_task = self._run(self._read_page, self._start)
         else:
@@ -151,8 +171,10 @@ class Feed:
     @property
     def has_ended(self) -> bool:
         """Whether the feed was closed, or has reached its end position and everything has been taken."""
-        if self._is_closed or self._ready or self._page_task or self._error:
-            return self._is_closed
+        if self._is_closed:
+            return True
+        if self._ready or self._page_task or self._error:
+            return False
         return all(part.after >= part.until for part in self._parts)
 
     async def wait(self, until: float = inf) -> None:
@@ -169,16 +191,21 @@ class Feed:
 
     def take(self) -> Sequence[Batch | InitialPage]:
         """Return what has arrived, and request more. Once all has been taken, raise the error that ended the feed."""
-        if (page := self._page) is not None:
+        page = self._page
+        if page is not None:
             self._page = self._page_task = None
             if page.is_last:
                 self._follow_all()
             else:
-                self._page_task = self._run(self._read_page, page.events[-1].kv.key + b"\0")
+                last_key = page.events[-1].kv.key
+                self._page_task = self._run(self._read_page, last_key + b"\0")
             return (page,)
+
         ready, self._ready = self._ready, {}
         if not ready and self._error is not None:
             raise self._error
+
+        # A part stops polling when it has events, and continues only now. The consumer's pace is the flow control.
         for part, batch in ready.items():
             if batch.events:
                 self._follow(part)
@@ -187,9 +214,12 @@ class Feed:
     def hurry(self, goal: Cursor) -> None:
         """Produce batches up to `goal` without waiting for a change. The initial state must have been taken."""
         for key in goal.starts:
-            for part in [each for each in self._parts if each.start < key and (not each.end or key < each.end)]:
+            spanning = [each for each in self._parts if each.start < key and (not each.end or key < each.end)]
+            for part in spanning:
                 self._follow(self._divide(part, key))
                 self._restart(part)
+
+        # Changes to other keys would not end a long poll, so it is replaced by a request that ends at the goal.
         for part in self._parts:
             was_waiting = part.goal <= part.after
             part.goal = max(part.goal, goal.revision_of(part.start))
@@ -209,7 +239,8 @@ class Feed:
             return Cursor.within(getattr(self._request, name), self._start, self._end)
         if f"{name}_revision" not in (self._request.WhichOneof("start"), self._request.WhichOneof("stop")):
             return None
-        if not (revision := getattr(self._request, f"{name}_revision")):
+        revision = getattr(self._request, f"{name}_revision")
+        if not revision:
             raise ValueError(f"{name}_revision must be at least 1, which is the revision of an empty shard")
         return Cursor((self._start,), (revision,), self._end)
 
@@ -226,8 +257,10 @@ class Feed:
 
     async def _read_page(self, start: bytes) -> None:
         assert self._after is not None, "`start` must have determined the position"
+        # The position determines the result, so the read needs no read index.
         request = RangeRequest(key=start, range_end=self._request.range_end, position=self._after.wire())
         request.limit, request.strength, request.without_count = int(self._page_keys.size), SERIALIZABLE, True
+
         began = self._clock.now()
         response = (await self._source.follow(Command(range=request))).range
         self._check_cluster(response.header)
@@ -250,8 +283,10 @@ class Feed:
 
     def _restart(self, part: _Part) -> None:
         """Replace the request that a part has in flight, if it has one."""
-        if part.task is not None and part.task.cancel():
-            self._follow(part)
+        if part.task is not None:
+            was_running = part.task.cancel()
+            if was_running:
+                self._follow(part)
 
     async def _poll(self, part: _Part) -> None:
         """Request a part's changes until there are events. A batch without events is replaced by the next one."""
@@ -264,14 +299,23 @@ class Feed:
 
     async def _read_revisions(self, part: _Part) -> tuple[Sequence[Event], int]:
         """Return the next events of a part, in whole revisions, and the revision that they reach."""
-        until = part.goal if part.goal > part.after else 0 if part.until == inf else int(part.until)
+        if part.goal > part.after:
+            until = part.goal
+        elif part.until == inf:
+            until = 0  # The request waits for the next change.
+        else:
+            until = int(part.until)
+
         response = await self._read(part, part.after, b"", until)
-        if response.end:
+        if response.end:  # The shard has been split, and no longer has the keys from there on.
             self._follow(self._divide(part, response.end))
+
+        # A large revision takes several responses, but is delivered whole.
         events = list(response.events)
         while response.next_key:
             response = await self._read(part, response.through, response.next_key, until)
             if response.end:
+                # The events so far may include keys of the new part, so both halves read the revision again.
                 self._follow(self._divide(part, response.end))
                 return (), part.after
             events += response.events
@@ -296,9 +340,12 @@ class Feed:
 
     def _divide(self, part: _Part, key: bytes) -> _Part:
         """Move the keys from `key` on to a new part at the same revision, and return that part."""
-        self._parts.append(upper := _Part(key, part.end, part.after, part.until, part.goal))
+        upper = _Part(key, part.end, part.after, part.until, part.goal)
+        self._parts.append(upper)
         part.end = key
-        if (batch := self._ready.get(part)) is not None and not batch.events:
+
+        batch = self._ready.get(part)
+        if batch is not None and not batch.events:
             self._ready[upper] = batch._replace(start=key)  # The lower part's next batch replaces the original.
         return upper
 
@@ -318,7 +365,9 @@ class Feed:
                 self._error = error
                 self._stop()
 
-        return None if self._is_closed or self._error else self._background.start(run())
+        if self._is_closed or self._error:
+            return None
+        return self._background.start(run())
 
     def _stop(self) -> None:
         for task in (self._page_task, *(part.task for part in self._parts)):
