@@ -95,6 +95,13 @@ def fenced(fence: Fence | Iterable[Fence] | None, **request: Any) -> Command:
     return command
 
 
+def reusable_fence(fence: Fence | Iterable[Fence] | None) -> Fence | Iterable[Fence] | None:
+    """Return a `fence=` argument that several requests can use. The first one would exhaust an iterator."""
+    if fence is not None and isinstance(fence, Iterator):
+        return list(fence)
+    return fence
+
+
 def _is_collection(fence: object) -> bool:
     """Return whether a `fence=` argument lists several locks, as opposed to one lock or one (name, token) pair."""
     if isinstance(fence, tuple | list) and fence and isinstance(fence[0], _NAME_TYPES):

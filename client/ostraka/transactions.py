@@ -34,9 +34,10 @@ from ostraka._calls.scan import PAGE_KEYS
 from ostraka._calls.write_buffer import WriteBuffer
 from ostraka._client import enclosing
 from ostraka._client.cores import Cores
+from ostraka._client.enclosing import TransactionState
 from ostraka._client.read_set import Reader, ReadSet
 from ostraka._client.transactional import check_not_generator, is_interruption
-from ostraka._codec import Bytes, Duration, Fence, Leased, as_bytes, key_or_range, key_range, next_key
+from ostraka._codec import Bytes, Duration, Fence, Leased, as_bytes, key_or_range, key_range, next_key, reusable_fence
 from ostraka._shared.deprecation import deprecated, warns_of_positional_end
 from ostraka._typed.jobs import BaseTypedJob
 from ostraka.clock import Clock
@@ -118,10 +119,13 @@ class Transaction:
         self._jobs: list[Enqueue] = []
         self._acks = Acks(cast(KeyStore, client))
         self._required: list[Compare] = []
-        self._outcome: bool | Exception | None = None
-        """The result or exception of `commit`, or None while the transaction is open."""
+        self._state = TransactionState.OPEN
+        self._commit_error: Exception | None = None
+        """The exception that `commit` raises in the state `COMMIT_FAILED`."""
         self._is_active = False
+        """Whether the transaction's function or `with` block is running."""
         self._is_sealed = False
+        """Whether the transaction's function has returned, so that nothing would validate a further read."""
         self.revision = 0
         """The revision that the transaction's commit created. It is 0 before the commit, and if nothing was written."""
 
@@ -129,12 +133,19 @@ class Transaction:
         return f"<ostraka.aio.Transaction {self._describe()}>"
 
     def _describe(self) -> str:
-        if self._outcome is None:
+        if self._state is TransactionState.OPEN:
             state = "ended" if self._is_sealed else "open"
-        elif isinstance(self._outcome, OutcomeUnknown):
+        elif self._state is TransactionState.COMMITTED:
+            state = "committed"
+        elif self._state is TransactionState.ABORTED:
+            state = "not committed"
+        elif isinstance(self._commit_error, OutcomeUnknown):
             state = "outcome unknown"
+        elif isinstance(self._commit_error, AnswerLost):
+            state = "committed"
         else:
-            state = "committed" if self._outcome is True or isinstance(self._outcome, AnswerLost) else "not committed"
+            state = "not committed"
+
         writes = len(self._writes) + len(self._jobs) + len(self._acks.jobs)
         return f"{state}, reads={len(self._reads)}, writes={writes}"
 
@@ -185,7 +196,10 @@ class Transaction:
         raw = [key for window in key_windows(keys) for key in window]
         if for_update:
             await self._reserve_for_update(raw)
-        if missing := list(filter(self._needs_request, dict.fromkeys(raw))):
+
+        distinct = dict.fromkeys(raw)
+        missing = list(filter(self._needs_request, distinct))
+        if missing:
             self._reservation.will_use(missing)
             await self._reads.get_many(missing, self._left())
         return [self._writes.get(key, self._reads.keys.get(key)) for key in raw]
@@ -194,14 +208,14 @@ class Transaction:
         """Return whether reading a key needs a request. If a reservation has returned its value, record that read."""
         if key in self._reads.keys or self._writes.replaces(key):
             return False
-        if key not in self._known or self._outcome is not None or self._is_sealed:
+        if key not in self._known or self._state is not TransactionState.OPEN or self._is_sealed:
             return True
         self._reads.keys[key] = self._known[key]
         return False
 
     async def _reserve_for_update(self, keys: list[bytes]) -> None:
         deadline = self._reservation.deadline(self._left())
-        if self._outcome is None:
+        if self._state is TransactionState.OPEN:
             self._for_update += keys
             self._known |= await self._reservation.add(keys, deadline)
 
@@ -243,7 +257,10 @@ class Transaction:
             return []
 
         self._reservation.will_use((first,))
-        page_size = PAGE_KEYS if limit is None else int(min(limit + self._writes.deletes_max(first, last), PAGE_KEYS))
+        page_size = PAGE_KEYS
+        if limit is not None:
+            # The keys that the transaction has deleted are still stored, but do not count toward the limit.
+            page_size = int(min(limit + self._writes.deletes_max(first, last), PAGE_KEYS))
 
         def is_enough(keys: Iterable[bytes]) -> bool:
             # Buffered puts of new keys do not count toward the limit here, because unread keys may precede them.
@@ -254,6 +271,7 @@ class Transaction:
         )
         try:
             rows = list(islice(self._writes.apply_to(found, first, last, descending=descending), limit))
+            # A change beyond the last returned key could not have affected the result, so it is no conflict.
             if len(rows) == limit and descending:
                 first = rows[-1].key
             elif len(rows) == limit:
@@ -390,28 +408,40 @@ class Transaction:
             OutOfBounds: An increment would cross its `min` or `max`. Nothing was written.
             OutcomeUnknown: No response arrived. The transaction was applied completely or not at all.
         """
-        if self._outcome is None:
-            self._outcome = OutcomeUnknown("the commit was cancelled or is still in flight")
+        if self._state is TransactionState.OPEN:
+            # This remains the outcome if the call is cancelled, because the commit may then still be applied.
+            self._commit_error = OutcomeUnknown("the commit was cancelled or is still in flight")
+            self._state = TransactionState.COMMIT_FAILED
             self._acks.is_open = False
-            self._reads.allows_unconfirmed = False
+            self._reads.allows_unconfirmed = False  # Nothing would validate a read that ends from now on.
+
             try:
-                self._outcome = await self._commit()
-                self._reads.has_unconfirmed &= not self._outcome
+                if await self._commit():
+                    self._state = TransactionState.COMMITTED
+                    self._reads.has_unconfirmed = False
+                else:
+                    self._state = TransactionState.ABORTED
             except Exception as error:
-                self._outcome = error
+                self._commit_error = error
+                self._state = TransactionState.COMMIT_FAILED
             finally:
-                if self._owns_reservation or self._outcome is not False:
+                # After a conflict, a transaction function keeps its keys and jobs for its next run.
+                will_run_again = not self._owns_reservation and self._state is TransactionState.ABORTED
+                if not will_run_again:
                     self._release()
-        if isinstance(self._outcome, Exception):
-            raise self._outcome
-        return self._outcome
+
+        if self._state is TransactionState.COMMIT_FAILED:
+            assert self._commit_error is not None
+            raise self._commit_error
+        return self._state is TransactionState.COMMITTED
 
     async def _commit(self) -> bool:
+        """Send the commit, and repeat it while it meets reservations. Return False if a read was outdated."""
         operations = [*self._writes.operations(), *self._jobs]
         if self._acks.jobs:
             await self._reservation.reserver.move_to_loop()  # Only the event loop may change a claim.
         elif not operations and not self._required and self._fence is None:
-            return await self.holds()
+            return await self.holds()  # Reads alone can often be validated without a two-phase commit.
 
         timeout = self._timeout()
         deadline = self._reservation.deadline(timeout)
@@ -429,10 +459,11 @@ class Transaction:
                 raise
 
             # Nothing that was read may have changed yet. The same writes are then committed in their turn.
-            if await self._reserve_again(deadline, was_rejected=True):
+            has_read_changed = await self._reserve_again(deadline, was_rejected=True)
+            if has_read_changed:
                 return False
             self._reservation.values = None
-            timeout = deadline - self._reservation.deadline(0)
+            timeout = deadline - self._reservation.reserver.clock.now()
 
     async def _may_blame_outdated_reads(self, rejection: Permanent) -> bool:
         """Return whether a commit that was rejected, for example as too large, was computed from outdated reads."""
@@ -450,9 +481,12 @@ class Transaction:
     async def _send_commit(
         self, operations: list[Operation[Any]], reservation: int | None, timeout: float | None
     ) -> bool:
+        """Send one conditional transaction, which applies the writes if nothing that was read has changed."""
         unchanged = self._reads.compares()
-        reads = [Txn(unchanged)] if self._required else []  # Distinguishes a conflict from a false requirement.
+        # A nested check of the reads alone distinguishes a conflict, which is retried, from a false requirement.
+        reads = [Txn(unchanged)] if self._required else []
         compares = CommitCompares([*unchanged, *self._required], reservation if operations else None)
+
         if self._acks.jobs:
             txn = Txn(compares, then=operations, otherwise=reads)
             done = await self._explained(self._acks.commit(txn, self._fence, timeout, compares.reservation))
@@ -469,7 +503,8 @@ class Transaction:
     async def _reserve_again(self, deadline: float, *, was_rejected: bool) -> bool:
         """Reserve everything that this run has used. Return whether a key that it has read is known to have changed."""
         keys: Footprint = dict.fromkeys(self._reads.spans(), READS)
-        for each in (*self._writes.written(), *((key, b"") for key in self._for_update)):
+        for_update = [(key, b"") for key in self._for_update]
+        for each in self._writes.written() + for_update:
             keys[each] = keys.get(each, 0) | WRITES
 
         values = await self._reservation.replace(keys, deadline, was_rejected=was_rejected)
@@ -492,14 +527,17 @@ class Transaction:
     async def _find_conflict(self) -> None:
         """Find a key that has changed, after a commit has failed. If no key has, name a range that was read."""
         read = self._reads.spans()
-        if len(read) > 1 and (keys := list(self._reads.keys)):
+        keys = list(self._reads.keys)
+        if len(read) > 1 and keys:
             await self._reservation.reserver.move_to_loop()
             with suppress(OstrakaError):  # The caller needs the conflict, not the failure of this lookup.
                 found = await self._client.get_many(keys, timeout=self._timeout())
-                if not self._note_changed(dict(zip(keys, found, strict=True))) and self._reads.ranges:
+                has_key_changed = self._note_changed(dict(zip(keys, found, strict=True)))
+                if not has_key_changed and self._reads.ranges:
                     self._reservation.conflict_key = self._reads.ranges[0].wire.key
         elif read:
-            self._reservation.conflict_key = read[0][0]
+            first_key, _ = read[0]
+            self._reservation.conflict_key = first_key
 
     async def _must_retry(self, error: BaseException) -> bool:
         """Return whether the function must run again instead of raising `error`, because its reads were not current.
@@ -508,17 +546,19 @@ class Transaction:
         """
         reads = self._reads
         reads.allows_unconfirmed = False
-        if error is reads.outage:
+        if error is reads.outage:  # That error says nothing about any data, so an outdated value cannot have caused it.
             reads.has_unconfirmed = False
 
-        return error is not self._outcome and await self._is_outdated()
+        if self._state is TransactionState.COMMIT_FAILED and error is self._commit_error:
+            return False
+        return await self._is_outdated()
 
     async def _is_outdated(self) -> bool:
         """Return whether the function will run again because of its reads so far. Raises as `_must_retry` does."""
-        if self._outcome is None:
+        if self._state is TransactionState.OPEN:
             return not await self.holds()
-        if isinstance(self._outcome, bool):
-            return not self._outcome
+        if self._state is not TransactionState.COMMIT_FAILED:
+            return self._state is TransactionState.ABORTED
         if not self._reads.has_unconfirmed:
             return False
 
@@ -526,7 +566,8 @@ class Transaction:
         with suppress(OstrakaError):
             if await self.holds():
                 return False
-        raise self._outcome
+        assert self._commit_error is not None
+        raise self._commit_error
 
     async def _validate_reads(self) -> None:
         """Validate the reads before a call that another run could not undo. Raises Aborted if they are outdated."""
@@ -548,10 +589,10 @@ class Transaction:
                 "the transaction has ended, so this read would not be part of it: "
                 "do all reads before the transaction function returns"
             )
-        return self._timeout() if self._outcome is None else None
+        return self._timeout() if self._state is TransactionState.OPEN else None
 
     def _check_open(self) -> None:
-        if self._outcome is not None or self._is_sealed:
+        if self._state is not TransactionState.OPEN or self._is_sealed:
             raise RuntimeError("the transaction has ended, so this write would be lost: start a new transaction")
 
     def _begin_write(self) -> None:
@@ -603,14 +644,15 @@ class Transaction:
 
     def _discard(self) -> None:
         """End the transaction without a commit. This makes no call, and any thread may use it."""
-        self._outcome = self._outcome or False
+        if self._state is TransactionState.OPEN:
+            self._state = TransactionState.ABORTED
         if self._owns_reservation:
             self._release()
 
     def _release(self) -> None:
         """Give up the reserved keys and the unacknowledged jobs, because no further run follows."""
         self._reservation.release()
-        if self._outcome is not True:
+        if self._state is not TransactionState.COMMITTED:
             self._acks.abandon()
 
 
@@ -623,7 +665,7 @@ class Attempts:
         self._client = client
         self._queue = queue
         self._clock = clock
-        self._fence = list(fence) if isinstance(fence, Iterator) else fence  # Every attempt iterates over it.
+        self._fence = reusable_fence(fence)
         self._deadline = clock.now() + timeout
         self._reservation = client._reservation(timeout)
         self.has_queued = False
@@ -640,6 +682,7 @@ class Attempts:
                 try:
                     result = await _awaitable(function(transaction))
                 except BaseException as error:
+                    # Outdated reads may have caused the exception, so it is raised only after their validation.
                     if is_interruption(error) or not await transaction._must_retry(error):
                         raise
                 else:
@@ -657,6 +700,7 @@ class Attempts:
 
         self._current = Transaction(self._client, self._fence, self._left, self._reservation)
         if previous is None:
+            # Only the first run skips the quorum round, so that a replaced leader cannot fail the later runs too.
             self._current._reads.allow_unconfirmed()
         else:
             self._current._acks.continue_from(previous._acks)
@@ -668,7 +712,7 @@ class Attempts:
         last = self._current
         self._seal()
         self._reservation.release()
-        if last is not None and last._outcome is not True:
+        if last is not None and last._state is not TransactionState.COMMITTED:
             last._acks.abandon()
 
     def _seal(self) -> None:
@@ -699,14 +743,16 @@ class Attempts:
         if reservation.is_supported and reservation.values is None:  # Otherwise the commit has already waited.
             await self._current._reserve_again(self._deadline, was_rejected=False)
 
-        if reservation.is_supported:
+        if reservation.is_supported:  # The cluster may just have rejected the reservation permanently.
             return
+
+        # Without reservations, at least the transactions of this client take turns.
         self.has_queued = True
         if self._is_at_head:
             await self._queue.back_off(reservation.conflicts, self._left())
         else:
             self._is_at_head = await self._queue.enter(min(self._deadline, self._clock.now() + QUEUE_WAIT_S))
-        self._left()
+        self._left()  # This raises Aborted if the wait has used up the time.
 
     async def end(self) -> None:
         """Let the client's other conflicting transactions retry, after this transaction's last attempt to commit."""

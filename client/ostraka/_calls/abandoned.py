@@ -42,14 +42,20 @@ class AbandonedWrites(Generic[S]):
             self._by_key.move_to_end(key)  # The key is never absent, because other threads call `mentions`.
             sequences[session] = max(sequence, sequences.get(session, 0))
         while len(self._by_key) > KEYS_MAX:
-            del self._by_key[next(iter(self._by_key))]
+            oldest = next(iter(self._by_key))
+            del self._by_key[oldest]
 
     def of(self, keys: Iterable[bytes]) -> Sequence[AbandonedWrite[S]]:
         """Return the writes to any of `keys` that the client stopped waiting for and that may still be applied."""
-        known = self._by_key
-        return (
-            [AbandonedWrite(key, *each) for key in keys if key in known for each in known[key].items()] if known else ()
-        )
+        if not self._by_key:
+            return ()
+
+        writes = []
+        for key in keys:
+            if key in self._by_key:
+                for session, sequence in self._by_key[key].items():
+                    writes.append(AbandonedWrite(key, session, sequence))
+        return writes
 
     def mentions(self, keys: Iterable[bytes]) -> bool:
         """Return whether any of `keys` has an abandoned write. This is thread-safe."""

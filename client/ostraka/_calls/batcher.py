@@ -44,6 +44,7 @@ from ostraka._calls.caller import Caller
 from ostraka._calls.writer import Writer
 from ostraka._codec import SMALLEST_KEY, by_key, get_result, put_result
 from ostraka._shared.background import Background
+from ostraka._shared.levels import BOUNDS_LEVEL, CROSS_SHARD_BATCHES_LEVEL, TXN_BATCHES_LEVEL, WRITE_BATCHES_LEVEL
 from ostraka._shared.priorities import Priority, priority_of
 from ostraka.clock import Clock
 from ostraka.errors import (
@@ -82,14 +83,6 @@ LANE_RATIO: Final = 0.95
 Many calls pass the time that remains until a deadline, so their timeouts are never equal. One lane begins at the
 client's default timeout. By default, it therefore has all calls that transactions make in their first 250 ms.
 """
-WRITE_BATCHES_LEVEL: Final = 9
-"""The feature level from which shards accept a `BatchRequest`."""
-TXN_BATCHES_LEVEL: Final = 10
-"""The feature level from which shards accept batches of transactions, and updates in batches."""
-CROSS_SHARD_BATCHES_LEVEL: Final = 12
-"""The feature level from which shards accept batches of cross-shard transactions."""
-BOUNDS_LEVEL: Final = 14
-"""The feature level from which shards accept increments with bounds."""
 
 Request = TypeVar("Request")
 Result = TypeVar("Result")
@@ -144,56 +137,73 @@ class Batcher:
 
     async def write(self, command: Command, key: bytes, timeout: float) -> Reply:
         """Execute any write that a `BatchRequest` accepts, and return its successful reply."""
-        is_rejected = 0 < self._caller.router.feature_level < WRITE_BATCHES_LEVEL
-        if is_rejected or command.ByteSize() > CALL_BYTES_MAX or command.HasField("batch"):  # Batches cannot be nested.
+        lacks_batches = 0 < self._caller.router.feature_level < WRITE_BATCHES_LEVEL  # 0 means an unknown level.
+        # Batches cannot be nested.
+        if lacks_batches or command.ByteSize() > CALL_BYTES_MAX or command.HasField("batch"):
             return await self._writer.write(command, key, timeout)
+
+        # A batch has the priority of its lowest member. In a shared lane, a new lock would wait behind stalled data.
         deadline = self._clock.now() + timeout
-        reply = await self._writes[priority_of(command)].call((key, command), key, timeout)
+        queue = self._writes[priority_of(command)]
+        reply = await queue.call((key, command), key, timeout)
         if not reply.HasField("error"):
             return reply
-        if reply.error.detail.reason == CLAIMED and (remaining := deadline - self._clock.now()) > 0:
-            # A member of a batch cannot wait for a cross-shard transaction to finish, but a command of its own can.
-            return await self._writer.write(command, key, remaining)
-        raise from_wire(reply.error, write=True, origin="in a batch")
+
+        # A member of a batch cannot wait for a cross-shard transaction to finish, but a command of its own can.
+        if reply.error.detail.reason == CLAIMED:
+            remaining = deadline - self._clock.now()
+            if remaining > 0:
+                return await self._writer.write(command, key, remaining)
+        raise _member_error(reply)
 
     async def renew(self, command: Command, key: bytes, timeout: float) -> Reply:
         """Execute a renewal that may be applied several times, and return its successful reply."""
         reply = await self._renewals.call((key, command), key, timeout)
         if reply.HasField("error"):
-            raise from_wire(reply.error, write=True, origin="in a batch")
+            raise _member_error(reply)
         return reply
 
     def update(self, command: Command, key: bytes, timeout: float) -> Coroutine[Any, Any, Reply]:
-        """Return a coroutine that executes an `UpdateRequest` or an `IncrementRequest`. Rule 7 applies to it."""
+        """Return a coroutine that executes an `UpdateRequest` or an `IncrementRequest`."""
+        # An older node would reject the whole batch, which could leave its other members in doubt (rule 7).
         level = BOUNDS_LEVEL if command.HasField("increment") else TXN_BATCHES_LEVEL
-        is_accepted = key and self._caller.router.feature_level >= level
-        return (self if is_accepted else self._writer).write(command, key or SMALLEST_KEY, timeout)
+        if key and self._caller.router.feature_level >= level:
+            return self.write(command, key, timeout)
+        return self._writer.write(command, key or SMALLEST_KEY, timeout)
 
     async def txn(self, command: Command, keys: Sequence[bytes], timeout: float) -> TxnResponse:
         """Execute a transaction that writes, and that accesses only the single keys and locks `keys`."""
-        router, key = self._caller.router, min(keys)
-        if not router.is_sharded or router.shard_of(key) == router.shard_of(max(keys)):
-            queue = self._txns
-            is_accepted = router.feature_level >= TXN_BATCHES_LEVEL
-            keys = ()
-        else:
+        router = self._caller.router
+        key = min(keys)  # The shard of the lowest key decides a transaction, so it keeps the session.
+        spans_shards = router.is_sharded and router.shard_of(key) != router.shard_of(max(keys))
+
+        # An older node would reject the whole batch, which could leave its other members in doubt (rule 7).
+        if spans_shards:
             queue = self._cross_shard_txns
             is_accepted = router.feature_level >= CROSS_SHARD_BATCHES_LEVEL and not _sets_expiry(command.txn)
+        else:
+            queue = self._txns
+            is_accepted = router.feature_level >= TXN_BATCHES_LEVEL
         if router.feature_level < BOUNDS_LEVEL and _has_bounds(command.txn):
             is_accepted = False
 
         if is_accepted and key and command.ByteSize() <= CALL_BYTES_MAX:
             deadline = self._clock.now() + timeout
-            response = await queue.call((key, command), key, timeout, keys)
+            response = await queue.call((key, command), key, timeout, keys if spans_shards else ())
             if isinstance(response, TxnResponse):
                 return response
             if response is not None:
                 raise Aborted("another transaction has reserved a key that this one writes", detail=response)
-            if (timeout := deadline - self._clock.now()) <= 0:
+
+            # The batch has skipped the transaction without any effect, so it is safe to send it again (rule 8).
+            timeout = deadline - self._clock.now()
+            if timeout <= 0:
                 raise self._caller.timed_out(
                     "the transaction could not run in a batch, and no time was left to send it again"
                 )
-        return (await self._writer.write(command, key or SMALLEST_KEY, timeout)).txn
+
+        reply = await self._writer.write(command, key or SMALLEST_KEY, timeout)
+        return reply.txn
 
     async def close(self) -> None:
         """Wait until every batch has ended. Close the caller first, which ends them."""
@@ -206,17 +216,24 @@ class Batcher:
     async def _put_alone(self, key: bytes, value: bytes, timeout: float) -> PutResult:
         command = Command()
         command.put.key, command.put.value = key, value
-        return put_result((await self._writer.write(command, key, timeout)).put)
+        reply = await self._writer.write(command, key, timeout)
+        return put_result(reply.put)
 
     async def _send_puts(self, rows: Sequence[tuple[bytes, bytes]], timeout: float) -> Sequence[PutResult]:
         if len(rows) == 1:
-            return [await self._put_alone(*rows[0], timeout)]
+            key, value = rows[0]
+            return [await self._put_alone(key, value, timeout)]
+
         keys, values = zip(*rows, strict=True)
         command = Command()
         command.puts.keys.extend(keys)
         command.puts.values.extend(values)
-        last = (await self._writer.write(command, min(keys), timeout, keys)).put.header.revision
-        return [PutResult(revision) for revision in range(last - len(rows) + 1, last + 1)]
+        reply = await self._writer.write(command, min(keys), timeout, keys)
+
+        # The puts have consecutive revisions, of which the reply has the last.
+        last = reply.put.header.revision
+        first = last - len(rows) + 1
+        return [PutResult(revision) for revision in range(first, last + 1)]
 
     async def _send_writes(self, writes: Sequence[tuple[bytes, Command]], timeout: float) -> Sequence[Reply]:
         if len(writes) == 1:
@@ -240,10 +257,14 @@ class Batcher:
         """Execute a batch as the field `kind` of a command."""
         if len(txns) == 1:
             key, command = txns[0]
-            return [(await self._writer.write(command, key, timeout)).txn]
+            reply = await self._writer.write(command, key, timeout)
+            return [reply.txn]
+
         batch = Command()
         getattr(batch, kind).txns.extend([command.txn for _, command in txns])
-        done = (await self._write_batch(batch, [key for key, _ in txns], timeout)).txns
+        reply = await self._write_batch(batch, [key for key, _ in txns], timeout)
+
+        done = reply.txns
         responses: list[TxnOutcome] = [*done.responses[:]]
         for index in done.skipped:
             responses[index] = None
@@ -265,16 +286,21 @@ class Batcher:
         if len(keys) == 1:
             command.get.key = keys[0]
             command.get.unconfirmed = is_unconfirmed
-            return [get_result((await read(command, keys[0], timeout)).get)]
+            reply = await read(command, keys[0], timeout)
+            return [get_result(reply.get)]
+
         different = list(dict.fromkeys(keys))
         command.gets.keys.extend(different)
         command.gets.takes_columns = True
         command.gets.unconfirmed = is_unconfirmed
-        page = (await read(command, keys[0], timeout)).range
+        reply = await read(command, keys[0], timeout)
+
+        page = reply.range
         if page.count < len(different):  # The response was full, so the queue sends the remaining keys again.
             were_read = frozenset(different[: page.count])
             keys = list(takewhile(were_read.__contains__, keys))
-        return list(map(by_key(page).get, keys))
+        found = by_key(page)
+        return list(map(found.get, keys))
 
     def _read(self, command: Command, key: bytes, timeout: float) -> Awaitable[Reply]:
         return self._caller.read(command.SerializeToString(), key, timeout=timeout)
@@ -311,6 +337,7 @@ class _Batch(Generic[Request, Result]):
         self.deadline = deadline
         self.calls: list[_Call[Request, Result]] = []
         self.sent_at = math.inf
+        """When the batch was sent, or infinity while it still accepts calls."""
         self.task = start(self)
 
     @property
@@ -358,17 +385,30 @@ class _Queue(Generic[Request, Result]):
         `key` is the request's lowest key. If the request spans shards, `keys` has all its keys.
         """
         if self._caller.direct.current() is not None:  # The call is alone, and runs on its own thread.
-            return (await self._send((request,), timeout))[0]
-        timeout_class = math.log(timeout / self._lane_top, LANE_RATIO) // 1 if 0 < timeout < math.inf else None
+            results = await self._send((request,), timeout)
+            return results[0]
+
+        # A batch has one deadline, so its calls need similar timeouts. Each class is `LANE_RATIO` times the last one.
+        timeout_class = None
+        if 0 < timeout < math.inf:
+            timeout_class = math.log(timeout / self._lane_top, LANE_RATIO) // 1
+
+        # Each shard has its own lanes, so that a slow one does not delay the calls to the others.
         loop = self._caller.check_loop()
-        shard_of = self._caller.router.shard_of
-        lane = frozenset(map(shard_of, keys)) if keys else shard_of(key), timeout_class
+        router = self._caller.router
+        shards = frozenset(map(router.shard_of, keys)) if keys else router.shard_of(key)
+        lane = shards, timeout_class
+
         batch = self._filling.get(lane)
         if batch is None or len(batch.calls) == CALLS_MAX:
-            start = partial(self._start, after=self._in_flight.get(lane) if self._caller.router.is_sharded else None)
-            batch = self._filling[lane] = _Batch(lane, timeout, self._clock.now() + timeout, start)
+            # The batch's task begins in the next iteration, so the other calls of this iteration can still join.
+            previous = self._in_flight.get(lane) if router.is_sharded else None
+            batch = _Batch(lane, timeout, self._clock.now() + timeout, partial(self._start, after=previous))
+            self._filling[lane] = batch
         elif timeout < batch.timeout:
-            batch.timeout, batch.deadline = timeout, min(batch.deadline, self._clock.now() + timeout)
+            batch.timeout = timeout
+            batch.deadline = min(batch.deadline, self._clock.now() + timeout)
+
         call: _Call[Request, Result] = _Call(request, loop.create_future(), batch)
         batch.calls.append(call)
         self._pending_calls += 1
@@ -387,11 +427,15 @@ class _Queue(Generic[Request, Result]):
 
     def _cancel(self, batch: _Batch[Request, Result], key: bytes, keys: Sequence[bytes]) -> None:
         """Handle a cancelled call. An unsent batch leaves it out, and a sent batch continues for its other calls."""
-        if batch.sent_at < math.inf:
-            if self._writer is not None:
-                self._writer.abandon(batch.task, keys or (key,), spans_shards=bool(keys))
-            if not batch.waiting:
-                batch.task.cancel()
+        was_sent = batch.sent_at < math.inf
+        if not was_sent:
+            return
+
+        # A batch is retried with identical bytes, so the write may still be applied. Later ones must not overtake it.
+        if self._writer is not None:
+            self._writer.abandon(batch.task, keys or (key,), spans_shards=bool(keys))
+        if not batch.waiting:
+            batch.task.cancel()
 
     def _start(self, batch: _Batch[Request, Result], after: _Batch[Request, Result] | None = None) -> Task:
         task = self._background.start(self._run(batch, after))
@@ -406,21 +450,31 @@ class _Queue(Generic[Request, Result]):
 
     async def _run(self, batch: _Batch[Request, Result], after: _Batch[Request, Result] | None) -> None:
         """Send a batch once the previous batch, `after`, no longer delays it, and complete its calls."""
+        # Without this wait, the responses of several shards would divide the callers into ever smaller batches.
         if after is not None and len(batch.calls) < HALF_MIN:
             until = after.sent_at + min(HOLD_S, HOLD_SHARE * batch.timeout)
             if until > self._clock.now():
                 await self._caller.pause(until, after.task)
+
+        # Under a rate limit, fewer and larger batches cause fewer rejections.
         if self._caller.is_limited and self._filling.get(batch.lane) is batch:
-            await self._caller.pause(batch.deadline - batch.timeout + min(HOLD_S, HOLD_SHARE * batch.timeout))
+            began = batch.deadline - batch.timeout
+            await self._caller.pause(began + min(HOLD_S, HOLD_SHARE * batch.timeout))
+
         _remove(self._filling, batch)
-        if not (calls := batch.waiting):
+        calls = batch.waiting
+        if not calls:
             return
-        batch.sent_at, self._in_flight[batch.lane] = self._clock.now(), batch
+
+        batch.sent_at = self._clock.now()
+        self._in_flight[batch.lane] = batch
         try:
             results = await self._send([call.request for call in calls], batch.deadline - batch.sent_at)
         except (InvalidRequest, TooLarge, NotUpgraded, PermissionDenied) as rejection:
             if len(calls) == 1:
-                return batch.fail(rejection)
+                batch.fail(rejection)
+                return
+            # The rejection may concern only one call, or batching itself.
             for call in calls:
                 self._resend([call], batch)
         except Exception as error:  # Even a bug must reach the callers, or they would wait forever.
@@ -430,7 +484,7 @@ class _Queue(Generic[Request, Result]):
             if len(results) < len(calls):
                 self._resend(calls[len(results) :], batch)
             completed = list(zip(calls, results, strict=False))
-            await resolve_in_halves(completed, self._pending_calls, lambda each: each[0].complete(each[1]))
+            await resolve_in_halves(completed, self._pending_calls, _complete)
 
     def _end(self, batch: _Batch[Request, Result], task: Task) -> None:
         _remove(self._filling, batch)
@@ -441,11 +495,22 @@ class _Queue(Generic[Request, Result]):
         batch.calls = []  # The calls would otherwise form reference cycles with their batch.
 
 
+def _complete(completed: tuple[_Call[Request, Result], Result]) -> None:
+    call, result = completed
+    call.complete(result)
+
+
+def _member_error(reply: Reply) -> OstrakaError:
+    """Return the exception for a write that has failed within a successful batch."""
+    return from_wire(reply.error, write=True, origin="in a batch")
+
+
 def _replies_in(batch: Reply) -> Sequence[Reply]:
     """Return the replies to the members of a batch, each with the number of the shard."""
     response = batch.batch
     for reply in response.replies:
-        if (result := reply.WhichOneof("result")) not in (None, "error"):
+        result = reply.WhichOneof("result")
+        if result not in (None, "error"):
             getattr(reply, result).header.shard = response.header.shard
     return response.replies
 

@@ -140,16 +140,29 @@ class Caller:
 
     async def call(self, command: bytes, key: bytes, *, write: bool, timeout: float) -> Reply:
         """Send a serialized Command to the leader of the key's shard, and return its successful reply."""
-        began, sent = self._clock.now(), None
-        if (direct := self.direct.current()) is not None:
+        began = self._clock.now()
+        sent = None
+
+        # A lone blocking call does its own I/O, which saves two thread switches. After an error or a short silence,
+        # this coroutine moves to the event loop, together with the request if that has been sent.
+        direct = self.direct.current()
+        if direct is not None:
             leader = self.router.usable_leader(key)
-            if leader and (reply := direct.exchange(leader, command, key, began, timeout, to_leader=True)) is not None:
-                return reply
+            if leader:
+                reply = direct.exchange(leader, command, key, began, timeout, to_leader=True)
+                if reply is not None:
+                    return reply
             sent = await direct.hand_over()
-        address = self._pick(key, began) if sent is None else sent[0].address
-        if address not in self._detours.not_needed and sent is None:
-            sent = await self._send_or_detour(address, command, began + timeout, to_leader=True)
-            address = sent[0].address
+
+        if sent is None:
+            address = self._pick(key, began)
+            # The first connection to a distant node can take longer than a detour through a connected one.
+            if address not in self._detours.not_needed:
+                sent = await self._send_or_detour(address, command, began + timeout, to_leader=True)
+        if sent is not None:
+            connection, _, _ = sent
+            address = connection.address
+
         send = functools.partial(self._call, command, key)
         first = send(address, timeout, sent)
         return await self._retry(first, address, send, began, timeout, write=write, key=key)
@@ -159,7 +172,8 @@ class Caller:
         reply = await self.call(command, key, write=False, timeout=timeout)
 
         # Until its first refresh, the client knows only the configured endpoints.
-        self._nodes.at(self.router.usable_leader(key) or self._nodes.seeds[0])._leader_reads += 1
+        address = self.router.usable_leader(key) or self._nodes.seeds[0]
+        self._nodes.at(address)._leader_reads += 1
         return reply
 
     async def read(self, command: bytes, key: bytes, *, timeout: float, is_small: bool = True) -> Reply:
@@ -167,18 +181,30 @@ class Caller:
 
         `is_small` means that the read needs almost no work, so a slow response suggests that the node is frozen.
         """
-        began, node, sent = self._clock.now(), None, None
-        if (direct := self.direct.current()) is not None:
-            node = self.router.pick_to_read(key, began) if self._reads_directly else None
-            if node and (reply := self._read_directly(direct, node, command, key, began, timeout)) is not None:
-                return reply
+        began = self._clock.now()
+        node = None
+        sent = None
+
+        # The steps are those of `call`, except that the balancer chooses the node.
+        direct = self.direct.current()
+        if direct is not None:
+            if self._reads_directly:
+                node = self.router.pick_to_read(key, began)
+                reply = self._read_directly(direct, node, command, key, began, timeout)
+                if reply is not None:
+                    return reply
             sent = await direct.hand_over()
+
         if sent is None:
             self._check_usable()
-        address = (node or self.router.pick_to_read(key, began)).address
+        if node is None:
+            node = self.router.pick_to_read(key, began)
+        address = node.address
         if address not in self._detours.not_needed and sent is None and not self._nodes.is_users_choice(address):
             sent = await self._send_or_detour(address, command, began + timeout, to_leader=False)
-            address = sent[0].address
+            connection, _, _ = sent
+            address = connection.address
+
         send = functools.partial(self._read, command, key, is_small)
         first = send(address, timeout, sent)
         return await self._retry(first, address, send, began, timeout, write=False, reads=key)
@@ -189,7 +215,8 @@ class Caller:
         A node submits the calls of a stream in order, so the response to a later local read serves as a receipt.
         """
         self._check_usable()
-        if (address := self._detours.nearest(self.router.usable_leader(key))) is None:
+        address = self._detours.nearest(self.router.usable_leader(key))
+        if address is None:
             return False
 
         connection, pending, began = self._send(address, command, HANDED_OFF_S, elsewhere=False)
@@ -227,6 +254,7 @@ class Caller:
             now = self._clock.now()
             step = self.router.after_failure(failed.error, address, None, write=False, attempt=attempt, now=now)
             self._suspect_stream(address, failed.error, step, attempt, now - timeout)
+
         self._check_usable()
         self._discovery.poll()
         if isinstance(step, float):
@@ -246,11 +274,12 @@ class Caller:
                 remaining -= await self._seconds_to_reach(address, remaining, needs_cluster=method is not INIT)
             if not is_repeatable:
                 response = await method.call(self._transport, address, request, remaining)
-            elif isinstance(outcome := await self._call_unary(method, request, address, remaining), Error):
-                is_in_doubt = write
-                outcome.detail.surely_not_done = True  # This permits a retry. The doubt is reported below.
-                raise TransportError(outcome)
             else:
+                outcome = await self._call_unary(method, request, address, remaining)
+                if isinstance(outcome, Error):
+                    is_in_doubt = write
+                    outcome.detail.surely_not_done = True  # This permits a retry. The doubt is reported below.
+                    raise TransportError(outcome)
                 response = outcome
             self._reached(address)
             return response
@@ -324,7 +353,10 @@ class Caller:
     def is_limited(self) -> bool:
         """Whether a limit has recently delayed this client's user."""
         overload = self.router.overload
-        return overload is not None and self.has_credentials and self._clock.now() <= overload[0] + LIMITED_RECENTLY_S
+        if overload is None or not self.has_credentials:
+            return False
+        delayed_until, _ = overload
+        return self._clock.now() <= delayed_until + LIMITED_RECENTLY_S
 
     def timed_out(self, why: str, detail: ErrorDetail | None = None) -> DeadlineExceeded:
         """Return the exception for a timeout. If a limit was delaying the user, it is an `Overloaded` that names it.
@@ -332,7 +364,8 @@ class Caller:
         A call of several requests can spend its time on rejections of other requests than the one that times out.
         """
         if self.is_limited and (overload := self.router.overload) is not None:
-            return _OverloadedTimeout(f"{why}; {overload[1].why}", detail=overload[1].detail)
+            _, rejection = overload
+            return _OverloadedTimeout(f"{why}; {rejection.why}", detail=rejection.detail)
         return DeadlineExceeded(why, detail=detail)
 
     def disown(self) -> None:
@@ -391,7 +424,8 @@ class Caller:
         """Wait until the first request for the shard layout has succeeded or failed, but no longer than `until`."""
         self._check_usable()
         self._discovery.is_awaited = True
-        if not (refreshing := self._discovery.first_refresh()).done():
+        refreshing = self._discovery.first_refresh()
+        if not refreshing.done():
             await self.pause(until, refreshing)
 
     async def pause(self, until: float, task: asyncio.Future[Any] | None = None) -> None:
@@ -467,16 +501,19 @@ class Caller:
             raise
         finally:
             self._failover.forget(attempt)
+
         result = reply.WhichOneof("result")
         if result is None or result == "error":
-            is_leaderless = attempt.node_lacks_leader and reply.error.detail.reason == DEADLINE
-            raise (TimeoutWithoutLeader if is_leaderless else TransportError)(reply.error)
+            if attempt.node_lacks_leader and reply.error.detail.reason == DEADLINE:
+                raise TimeoutWithoutLeader(reply.error)
+            raise TransportError(reply.error)
         return reply, getattr(reply, result).header
 
     def _read_directly(
         self, direct: DirectCall, node: Endpoint, command: bytes, key: bytes, began: float, timeout: float
     ) -> Reply | None:
-        if (reply := direct.exchange(node.address, command, key, began, timeout, to_leader=False)) is not None:
+        reply = direct.exchange(node.address, command, key, began, timeout, to_leader=False)
+        if reply is not None:
             now = self._clock.now()
             node.served(now, now - began)
             self._hedged_reads.earn()
@@ -484,8 +521,12 @@ class Caller:
 
     async def _call(self, command: bytes, key: bytes, address: str, timeout: float, sent: Sent | None = None) -> Reply:
         """Make one attempt of a call that needs the leader, or complete the one that was `sent`."""
-        sent = sent or self._send(address, command, timeout, elsewhere=self._nodes.has_alternative(address))
+        if sent is None:
+            # A node without a leader soon rejects a call that can go elsewhere, and holds others through the election.
+            sent = self._send(address, command, timeout, elsewhere=self._nodes.has_alternative(address))
         reply, header = await self._attempt(sent, key, _LEADER_CHECKS, command)
+
+        # The header names the leader even if the call was forwarded, so the next call can go there directly.
         self.router.record_leader_response(key, header.shard, header.node)
         self._reached(address)
         return reply
@@ -537,9 +578,14 @@ class Caller:
         self, command: bytes, key: bytes, is_small: bool, address: str, timeout: float, sent: Sent | None = None
     ) -> Reply:
         """Make one attempt of a read, or complete the one that was `sent`."""
-        connection, pending, began = sent = sent or self._send(address, command, timeout, elsewhere=True)
-        node, error = self._nodes.at(address), None
+        if sent is None:
+            sent = self._send(address, command, timeout, elsewhere=True)
+        connection, pending, began = sent
+        node = self._nodes.at(address)
         node.asked(began)
+
+        # If the node is slow, a copy of the read goes to a second node, whose reply can complete this attempt.
+        error = None
         self._hedged_reads.begin(pending, node, connection, key, began, is_small=is_small)
         try:
             reply, header = await self._attempt(sent, key, _HEDGED_CHECKS)
@@ -550,13 +596,15 @@ class Caller:
             error = failed.error
         finally:
             now = self._clock.now()
-            other = self._hedged_reads.end(pending, now - began)
-        if other is not None:  # The router must not conclude from this reply that `node` has responded.
+            faster_node = self._hedged_reads.end(pending, now - began)
+
+        if faster_node is not None:  # The router must not conclude from this reply that `node` has responded.
             node.outrun(now, now - began)
             if error is not None:
-                raise from_wire(error, write=False, origin=other.address)
-            self.router.record_read(key, header, other.address, now)
+                raise from_wire(error, write=False, origin=faster_node.address)
+            self.router.record_read(key, header, faster_node.address, now)
             return reply
+
         if error is not None:
             if error.detail.reason == DEADLINE:
                 self._nodes.eject_if_silent(node, now)
@@ -566,6 +614,7 @@ class Caller:
             else:
                 node.failed()
             raise TransportError(error)
+
         node.answered(now, now - began)
         self.router.record_read(key, header, address, now)
         self._reached(address)
@@ -573,7 +622,8 @@ class Caller:
 
     async def _poll(self, address: str, command: bytes, key: bytes, timeout: float, check_s: float) -> Reply:
         """Make one attempt of a watch's request, whose latency says nothing about the node."""
-        connection, _, _ = sent = self._send(address, command, timeout, elsewhere=True)
+        sent = self._send(address, command, timeout, elsewhere=True)
+        connection, _, _ = sent
         connection.long_polls += 1
         try:
             reply, header = await self._attempt(sent, None, (check_s, check_s))
@@ -583,6 +633,7 @@ class Caller:
             raise
         finally:
             connection.long_polls -= 1
+
         if not reply.HasField("changes"):  # The node has violated the protocol.
             raise TransportError(reply.error)
         self.router.record_read(key, header, address, self._clock.now())
@@ -613,12 +664,14 @@ class Caller:
             except TransportError as failed:
                 failures = failures or Failures()
                 failures.add(address, failed)
+
             now, deadline = self._clock.now(), began + timeout
             took_s = 0.0 if retried_at is None else now - retried_at  # The first attempt may include connecting.
             pause = self._pause_after(failures, key, now, took_s, write=write, timeout=timeout, deadline=deadline)
             if pause > 0:
                 await self.pause(now + pause)
                 now = self._clock.now()
+
             self._check_usable()
             address = self.router.pick(key, now) if reads is None else self.router.pick_to_read(reads, now).address
             retried_at = now
@@ -643,10 +696,13 @@ class Caller:
         error, address, attempt = failures.error, failures.address, failures.count
         heard_at = -math.inf if failures.lacks_leader(address) else self._connections.heard_at(address)
         step = self.router.after_failure(error, address, key, write=write, attempt=attempt, now=now, heard_at=heard_at)
+
         if key is None and error.detail.reason == NO_LEADER and not self._nodes.is_ejected(address):
             self._discovery.probe(address)
         self._suspect_stream(address, error, step, attempt, deadline - timeout)
         self._discovery.poll()
+
+        # If the time is up, the causes of earlier failures explain more than the last attempt's timeout.
         if self._closed and isinstance(step, float | Retryable):
             raise ClientClosed("close() was called during the call")
         if isinstance(step, DeadlineExceeded) and failures.has_cause:
@@ -659,6 +715,7 @@ class Caller:
             finally:
                 del step  # The exception would otherwise form a reference cycle with this frame.
 
+        # A retry that is too late for its response would turn a definite rejection into an unknown outcome.
         margin_s = 2 * took_s if write else 0.0
         if error.detail.retry_after_ms and self.is_limited:
             step += self.router.backoff(attempt)  # Otherwise all waiting calls would compete for each free slot.
@@ -669,7 +726,9 @@ class Caller:
             step = (latest - now) / 2  # Leave time for one more attempt.
         if now + step >= latest:
             raise self._out_of_time(failures, timeout)
-        if now - (deadline - timeout) >= UNREACHABLE_WARNING_S and not self._has_warned:
+
+        began = deadline - timeout
+        if now - began >= UNREACHABLE_WARNING_S and not self._has_warned:
             self._warn_unreachable(deadline - now)
         return step
 

@@ -87,9 +87,10 @@ class Detours:
 
         The attempt's time excludes the wait for the connection, which says nothing about the node's latency.
         """
-        connection, pending, now = sent = send_to(address)
+        sent = send_to(address)
+        connection, pending, now = sent
         began = self._openings.began.get(address, now)
-        if now >= began + CONNECT_TIMEOUT_S:
+        if now >= began + CONNECT_TIMEOUT_S:  # Calls must now wait for the node, so that an unreachable one is ejected.
             self.not_needed.add(address)
             return sent
 
@@ -97,14 +98,17 @@ class Detours:
         pending.answer.add_done_callback(lambda _: changed.set())
         self._openings.waiters[changed] = None
         try:
+            # A call moves only while it has not been sent, so a write is never duplicated.
             while not (self._is_closed or address in self.not_needed or pending.sent or pending.answer.done()):
+                # The head start is at least what a needless detour would cost.
                 other = self.nearest()
                 round_trip_s = 0.0 if other is None else self._openings.seconds[other] / OPENING_ROUND_TRIPS
                 due = began + max(HEAD_START_S, round_trip_s)
 
                 changed.clear()
                 if now < due:
-                    now = self._clock.now() if await within(self._clock, due, changed.wait()) else due
+                    has_changed = await within(self._clock, due, changed.wait())
+                    now = self._clock.now() if has_changed else due
                 elif other is None:
                     self.connect_to_seeds()
                     await changed.wait()
@@ -130,8 +134,12 @@ class Detours:
     def nearest(self, preferred: str | None = None) -> str | None:
         """Return the address whose open stream was the quickest to open, if any. `preferred` has the head start."""
         seconds = self._openings.seconds
+
+        def cost_s(address: str) -> float:
+            return seconds[address] - HEAD_START_S if address == preferred else seconds[address]
+
         usable = filter(self._is_usable, seconds)
-        return min(usable, key=lambda address: seconds[address] - HEAD_START_S * (address == preferred), default=None)
+        return min(usable, key=cost_s, default=None)
 
     def close(self) -> None:
         """Move no further calls, because that could open a connection while the others are being closed."""

@@ -68,6 +68,7 @@ class DirectCall:
         self._calls = calls
         self._loan: Loan | None = None
         self._attempt: tuple[Connection, int, bytes, float, float] | None = None
+        """The request that may have been sent: its connection, call id, command, start time and deadline."""
         self.is_on_loop = False
         self.undo: Callable[[], None] | None = None
         """Abandons the write that the call has begun, unless it has returned its session."""
@@ -82,29 +83,48 @@ class DirectCall:
     ) -> Reply | None:
         """Send a command if the node's connection is free, and return its reply. After None, await `hand_over`."""
         router, connection = self._calls.router, self._calls.connections.existing(address)
-        if connection is None or (loan := connection.loan) is None or not router.is_up_to_date:
+        if connection is None:
             return None
+        loan = connection.loan
+        if loan is None or not router.is_up_to_date:  # Only the event loop refreshes the layout and probes nodes.
+            return None
+
+        # The loan and the attempt are recorded before their use, so that `finish` finds them after an interruption.
         self._loan = loan
         if not loan.borrow(self) or not loan.is_quiet():
             return None
         elsewhere = not to_leader or router.nodes.has_alternative(address)
-        if (encoded := connection.encode(command, timeout, elsewhere=elsewhere)) is None:
+        encoded = connection.encode(command, timeout, elsewhere=elsewhere)
+        if encoded is None:
             return None
-        self._attempt = connection, encoded[0], command, began, began + timeout
+        call_id, request = encoded
+        self._attempt = connection, call_id, command, began, began + timeout
+
+        response = loan.exchange(request, began + min(timeout, PATIENCE_S))
+        if response is None:
+            return None
         try:
-            frame = ExchangeResponse.FromString(loan.exchange(encoded[1], began + min(timeout, PATIENCE_S)) or b"")
+            frame = ExchangeResponse.FromString(response)
         except DecodeError:
             return None
-        if len(replies := frame.replies) != 1 or frame.retire or (reply := replies[0]).id != encoded[0]:
+
+        # Anything but a plain success changes the client's state, so it stays in the inbox for the event loop.
+        replies = frame.replies
+        if len(replies) != 1 or frame.retire:
             return None
-        if (result := reply.WhichOneof("result")) is None or result == "error":
+        reply = replies[0]
+        result = reply.WhichOneof("result")
+        if reply.id != call_id or result is None or result == "error":
             return None
+
+        # The same applies to a reply that reveals a split, a new leader or a moved replica.
         header = getattr(reply, result).header
         if header.shard != router.shard_of(key):
             return None
         is_forwarded = router.address_of(header.node) != address
         if is_forwarded and (to_leader or router.suggests_move(key, header.node, address, began)):
             return None
+
         connection.record(frame)
         loan.give_back()
         self._loan = self._attempt = None
@@ -113,7 +133,7 @@ class DirectCall:
 
     async def hand_over(self) -> Sent | None:
         """Continue on the event loop. Return the attempt that `exchange` has sent, if there is one."""
-        await next_turn()
+        await next_turn()  # This suspension ends `DirectCalls.step`. The event loop runs the rest of the coroutine.
         sent = None
         if self._attempt is not None:
             connection, call_id, command, began, deadline = self._attempt

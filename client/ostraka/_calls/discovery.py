@@ -56,8 +56,10 @@ async def probe(connection: Connection, key: bytes, timeout: float, *, has_crede
     """Read from the key's shard on a stream, and return the error if it shows that the node cannot serve that shard."""
     command = probe_of(key or SMALLEST_KEY, has_credentials=has_credentials)
     reply = await connection.call(command, timeout, elsewhere=True)
+    if reply.WhichOneof("result") not in (None, "error"):
+        return None
     is_caused_by_client = reply.error.detail.reason == OVERLOADED or reply.error.code in DENIALS
-    return reply.error if reply.WhichOneof("result") in (None, "error") and not is_caused_by_client else None
+    return None if is_caused_by_client else reply.error
 
 
 @dataclass(slots=True)
@@ -121,7 +123,8 @@ class Discovery:
     def resume(self) -> None:
         """Start the periodic refresh after `take_over`. A router that is up to date would never trigger it."""
         if self._has_predecessor:
-            self._router.stale |= self._clock.now() >= self._overdue_at
+            if self._clock.now() >= self._overdue_at:
+                self._router.stale = True
             first = self.first_refresh()
             if not self._router.stale:
                 first.set_result(None)
@@ -139,7 +142,8 @@ class Discovery:
         if self._closed:
             return
         if self._router.stale:
-            self._is_refresh_due |= self._is_pausing  # A request that is still in progress may resolve it.
+            if self._is_pausing:  # Otherwise a request that is still in progress may resolve it.
+                self._is_refresh_due = True
             self._start_refresh()
         if not self._nodes.all_healthy:
             while (address := self._nodes.next_probe(self._clock.now())) is not None:
@@ -173,7 +177,8 @@ class Discovery:
         reference = weakref.ref(self)  # The timer must not keep a client alive that was dropped without being closed.
 
         def refresh() -> None:
-            if (discovery := reference()) is not None:
+            discovery = reference()
+            if discovery is not None:
                 discovery.refresh()
                 discovery._refresh_later()
 
@@ -190,11 +195,13 @@ class Discovery:
         first = self.first_refresh()
         while self._is_refresh_due:
             self._is_refresh_due = False
-            if (replacement := await self._ask_for_layout()) is not None:
+            replacement = await self._ask_for_layout()
+            if replacement is not None:
                 await self._move_to(replacement)
                 await self._ask_for_layout()
             if not first.done():
                 first.set_result(None)
+
             self._is_pausing = True
             await self._clock.sleep(REFRESH_PAUSE_S)
             self._is_pausing = False
@@ -209,12 +216,20 @@ class Discovery:
         is_first = not self.first_refresh().done()
         connected = [each for each in self._nodes.seeds if is_first and self._connections.heard_at(each) > -inf]
         for address in self._nodes.each(connected):
-            if address not in survey.asked:
-                is_urgent = is_first and self.is_awaited and not survey.asked
-                if await (self._ask_or_race(address, survey) if is_urgent else self._ask(address, survey)):
-                    return None
-        majority = (cluster for cluster, count in survey.others.items() if 2 * count > len(self._nodes.seeds))
-        return None if survey.is_alive else next(majority, None)
+            if address in survey.asked:
+                continue
+            is_urgent = is_first and self.is_awaited and not survey.asked
+            ask = self._ask_or_race if is_urgent else self._ask
+            has_responded = await ask(address, survey)
+            if has_responded:
+                return None
+
+        if survey.is_alive:
+            return None
+        for cluster, count in survey.others.items():
+            if 2 * count > len(self._nodes.seeds):
+                return cluster
+        return None
 
     async def _ask_or_race(self, address: str, survey: _Survey) -> bool:
         """Ask one node, and also other configured endpoints if it is distant."""
@@ -224,7 +239,8 @@ class Discovery:
                 others = [each for each in self._connect_to_seeds() if each != address]
                 tasks += [self._background.start(self._ask_in_one_round_trip(each, survey)) for each in others]
             while not any(task.done() and task.result() for task in tasks):
-                if not (running := [task for task in tasks if not task.done()]):
+                running = [task for task in tasks if not task.done()]
+                if not running:
                     return False
                 await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
             return True
@@ -249,13 +265,15 @@ class Discovery:
         sent_at = self._clock.now()
         try:
             members = await MEMBERS.call(self._transport, address, MembersRequest(), REFRESH_TIMEOUT_S)
-            survey.is_alive |= bool(members.header.cluster)
+            if members.header.cluster:
+                survey.is_alive = True
             if members.unix_ms:
                 self._router.time_reading = members.unix_ms, sent_at
             shards = await (early or self._shards_at(address))
         except TransportError as failed:
-            if isinstance(failed, OtherCluster):
-                survey.others[failed.cluster] += address in self._nodes.seeds
+            # Only the configured endpoints can move the client to another cluster. Other addresses get reused.
+            if isinstance(failed, OtherCluster) and address in self._nodes.seeds:
+                survey.others[failed.cluster] += 1
             self._nodes.replace_contact(address)
             return False
 
@@ -309,6 +327,7 @@ class Discovery:
 
     async def _read(self, address: str, key: bytes) -> Error | None:
         connection = self._connections.to(address)
-        if (error := await probe(connection, key, PROBE_TIMEOUT_S, has_credentials=self._has_credentials)) is None:
+        error = await probe(connection, key, PROBE_TIMEOUT_S, has_credentials=self._has_credentials)
+        if error is None:
             self._nodes.reached(address)
         return error

@@ -120,7 +120,8 @@ class Failover:
         `key` selects the shard whose leader the attempt depends on. Pass `command` if only that leader can execute it.
         """
         leader = None if key is None else self._router.last_leader(key)
-        attempt = Attempt(address, key, leader, now, now + checks[0], command, abandon, checks[1])
+        first_check_s, recheck_s = checks
+        attempt = Attempt(address, key, leader, now, now + first_check_s, command, abandon, recheck_s)
         self._attempts[attempt] = None
         if self._timer is None and not self._closed:
             self._timer = self._clock.call_at(now + OVERDUE_S, self._examine)
@@ -141,6 +142,7 @@ class Failover:
         """Ask the nodes that have overdue calls for the shard leaders, and ask a second node if necessary."""
         now = self._clock.now()
         self._timer = self._clock.call_at(now + OVERDUE_S, self._examine) if self._attempts else None
+
         overdue = self._overdue(now)
         suspects = [each for each in overdue if each.node_lacks_leader or each.address in self._unanswered_since]
         self._unanswered_since = {each.address: self._unanswered_since.get(each.address, now) for each in overdue}
@@ -148,14 +150,18 @@ class Failover:
             self._query(address, now)
             if self._router.nodes.is_shared(address):
                 self._check_stream(address)
+
+        # A node that is silent or knows no leader needs a witness. A voter of the shard learns of a new leader first.
         if suspects:
             keys = {each.key for each in suspects if each.key is not None}
             voters = {address for key in keys for address in self._router.voters_of(key) or ()}
             witnesses = (each for each in self._router.nodes.each(voters) if each not in self._queried)
-            if (witness := next(witnesses, None)) is not None:
+            witness = next(witnesses, None)
+            if witness is not None:
                 self._query(witness, now)
 
     def _overdue(self, now: float) -> list[Attempt]:
+        """Return the attempts that are due for a check. Only their commands are decoded, which saves CPU time."""
         for attempt in self._attempts:
             if attempt.recheck_s is None and attempt.due <= now:
                 attempt.recheck_s = RECHECK_S
@@ -186,12 +192,18 @@ class Failover:
         silent = set() if self._router.nodes.is_ejected(source) else self._silent_nodes(asked_at)
         for attempt in overdue:
             leader = "" if attempt.key is None else leaders.of(attempt.key)
-            if attempt.address == source:
+            is_own_node = attempt.address == source
+            if is_own_node:
                 attempt.node_lacks_leader = attempt.key is not None and not leader
-            if attempt.command and attempt.key is not None and leader and attempt.address == source == attempt.leader:
+
+            # A former leader that names its successor is running, and forwards the command, so the attempt continues.
+            is_from_assumed_leader = is_own_node and source == attempt.leader
+            if attempt.command and attempt.key is not None and leader and is_from_assumed_leader:
                 self._router.record_leader(attempt.key, leader)
                 attempt.leader = leader
             attempt.leader = attempt.leader or leader
+
+            # Only evidence ends an attempt, because resending to a leader that is merely slow would add to its load.
             is_bypassed = attempt.node_lacks_leader and leader != attempt.address
             if attempt.key is not None and leader and (leader != attempt.leader or is_bypassed):
                 self._router.record_leader(attempt.key, leader)
@@ -200,21 +212,23 @@ class Failover:
                 )
                 error.detail.leader_address = leader
                 self._abandon(attempt, error)
-            elif attempt.address in silent or (attempt.address == source and self._was_overtaken(attempt, asked_at)):
+            elif attempt.address in silent or (is_own_node and self._was_overtaken(attempt, asked_at)):
                 self._abandon(attempt, to_wire(Status.UNAVAILABLE, "the node has stopped responding"))
-            elif attempt.address == source and not attempt.node_lacks_leader:
+            elif is_own_node and not attempt.node_lacks_leader:
                 attempt.due = asked_at + (attempt.recheck_s or RECHECK_S)
 
     def _silent_nodes(self, now: float) -> set[str]:
         sizes = Counter[str]()
         for attempt in self._attempts:
             sizes[attempt.address] += len(attempt.command)
-        return {
-            address
-            for address, since in self._unanswered_since.items()
-            if now - max(since, self._connections.heard_at(address))
-            >= SILENT_S + sizes[address] // SLOW_LINK_BYTES_PER_S
-        }
+
+        silent = set()
+        for address, since in self._unanswered_since.items():
+            silence_s = now - max(since, self._connections.heard_at(address))
+            upload_s = sizes[address] // SLOW_LINK_BYTES_PER_S  # The query may be queued behind large requests.
+            if silence_s >= SILENT_S + upload_s:
+                silent.add(address)
+        return silent
 
     def _was_overtaken(self, attempt: Attempt, asked_at: float) -> bool:
         is_late = attempt.is_query and asked_at - attempt.began >= SILENT_S

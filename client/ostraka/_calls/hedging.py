@@ -118,11 +118,14 @@ class HedgedReads:
     def _check(self) -> None:
         """Send each read that has waited too long for its response to a second node as well."""
         if self._latencies is not None and len(self._latencies) == SAMPLES:
-            self._delay = min(HEDGE_AFTER_S, max(EARLY_MIN_S, sorted(self._latencies)[SAMPLES * 95 // 100]))
+            p95_s = sorted(self._latencies)[SAMPLES * 95 // 100]
+            self._delay = min(HEDGE_AFTER_S, max(EARLY_MIN_S, p95_s))
+
         now, self._timer = self._clock.now(), None
         for pending, read in list(self._in_flight.items()):
             if read.due <= now and not pending.answer.done():
-                read.due = now + (HEDGE_AFTER_S if self._hedge(pending, read, now) else RECHECK_S)
+                was_sent = self._hedge(pending, read, now)
+                read.due = now + (HEDGE_AFTER_S if was_sent else RECHECK_S)
         if self._in_flight:
             self._schedule(min(read.due for read in self._in_flight.values()))
 
@@ -132,12 +135,18 @@ class HedgedReads:
         Unless its nodes are ejected as unhealthy, the read must be small and within the budget for hedged reads.
         """
         is_ejected = all(self._nodes.is_ejected(each.address) for each in read.tried)
-        if not is_ejected and not read.is_small:
+        if not is_ejected and not read.is_small:  # A large read can be slow at a healthy node.
             self._probe(read.node.address)
             return False
+
+        # A node that is not a voter might forward the read to the slow one.
         other = self._nodes.another(read.tried, self._router.voters_of(read.key))
-        if other is None or not (is_ejected or self._budget.spend()):
+        if other is None:
             return False
+        # The budget keeps the hedges from overloading a cluster in which all nodes are slow.
+        if not is_ejected and not self._budget.spend():
+            return False
+
         read.tried.add(other)
         task = self._background.start(self._send(other, pending, read))
         pending.answer.add_done_callback(lambda _: task.cancel())
@@ -155,6 +164,7 @@ class HedgedReads:
             connection.withdraw(second)
             other.withdrawn()
             raise
+
         now = self._clock.now()
         if not _is_final(reply):  # The first node may still succeed.
             other.failed()
@@ -163,6 +173,7 @@ class HedgedReads:
             if self._timer is None or read.due < self._check_at:
                 self._schedule(read.due)
             return
+
         other.answered(now, now - began)
         self._nodes.eject_if_silent(read.node, now)
         if not first.answer.done():

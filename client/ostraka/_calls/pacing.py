@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Final
 
 from ostraka._calls.caller import Caller
 from ostraka._calls.discovery import probe_of
+from ostraka._shared.levels import BURSTS_LEVEL
 from ostraka._shared.pacing import Pacer
 from ostraka.clock import Clock
-
-BURSTS_LEVEL: Final = 13
-"""Below this feature level, a leader's heartbeats may have to wait behind all the writes that it replicates."""
 
 
 def pacer_for(

@@ -73,14 +73,18 @@ class Reconnection:
                 self._is_due[address] = False
                 connection, arrived = self._connections.to(address), self._partial_bytes(address)
                 if await self._can_serve(connection):
+                    # Only now is there a better place for the old streams' calls, whose outcome becomes unknown.
                     await asyncio.gather(*(each.close(_ABANDONED) for each in replaced))
                     self._router.nodes.reached(address)
                     useless = 0
                 elif not connection.is_connecting and self._partial_bytes(address) in (0, arrived):
+                    # No large response is arriving, behind which the probe could have been queued.
                     self._replace(connection)
                     replaced.append(connection)
+
                 await self._clock.sleep(PAUSES.pause_s(useless + 1, self._router.rng))
-                useless += connection in replaced
+                if connection in replaced:
+                    useless += 1
                 replaced = [each for each in replaced if not each.ended]
         finally:
             del self._is_due[address]

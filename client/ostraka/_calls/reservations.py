@@ -23,6 +23,7 @@ from typing import Final, TypeAlias
 from ostraka._calls.caller import Caller
 from ostraka._codec import SMALLEST_KEY, key_value
 from ostraka._shared.background import Background
+from ostraka._shared.levels import RESERVATIONS_LEVEL
 from ostraka.clock import Clock
 from ostraka.errors import Aborted, DeadlineExceeded, NotUpgraded, OstrakaError, Overloaded, Permanent, Retryable
 from ostraka.txn import Compare
@@ -31,8 +32,6 @@ from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.reservation_pb2 import ReservationRequest, ReservedKey, ReserveResponse
 from ostraka.values import KeyValue
 
-RESERVATIONS_LEVEL: Final = 12
-"""The feature level from which shards have reservations."""
 RENEW_INTERVAL_S: Final = 0.25
 """The interval between the renewals of a reservation, which expires after one second."""
 NOTIFY_TIMEOUT_S: Final = 1.0
@@ -45,7 +44,7 @@ COMMIT_MAX_S: Final = 0.6
 DENIED_PAUSE_S: Final = 0.05
 """The maximum pause after a request that has reserved nothing, because of a limit or an expiry. It then doubles."""
 YIELD_PAUSE_TURNS: Final = 4
-"""The pause of rule 6, as a multiple of the time for which the transaction has held its keys."""
+"""The pause after a transaction has had to yield its keys, as a multiple of the time for which it has held them."""
 
 READS = 1
 WRITES = 2
@@ -93,7 +92,8 @@ class Reserver:
 
     async def move_to_loop(self) -> None:
         """Continue on the event loop, if the call began on its caller's thread."""
-        if (direct := self.caller.direct.current()) is not None:
+        direct = self.caller.direct.current()
+        if direct is not None:
             await direct.hand_over()
 
     async def reserve(self, reservation: int, keys: Footprint, timeout: float, *, no_wait: bool) -> ReserveResponse:
@@ -108,7 +108,9 @@ class Reserver:
         request.no_wait = no_wait
         for (key, range_end), use in keys.items():
             request.keys.add(key=key, range_end=range_end, use=_USES[use])
-        reply = await self.caller.call(command.SerializeToString(), min(keys)[0], write=False, timeout=timeout)
+
+        lowest_key, _ = min(keys)
+        reply = await self.caller.call(command.SerializeToString(), lowest_key, write=False, timeout=timeout)
         if self.unreachable_shards:
             self.unreachable_shards -= self.shards_of(keys)
         return reply.reserve
@@ -151,8 +153,9 @@ class Reserver:
             request.keys.add(key=key, range_end=range_end)
         data = Command(**{kind: request}).SerializeToString()  # type: ignore[arg-type]
 
+        lowest_key, _ = min(keys)
         try:
-            await self.caller.call(data, min(keys)[0], write=False, timeout=NOTIFY_TIMEOUT_S)
+            await self.caller.call(data, lowest_key, write=False, timeout=NOTIFY_TIMEOUT_S)
         except OstrakaError as error:
             if isinstance(error, Retryable) and not isinstance(error, Overloaded):
                 self.unreachable_shards |= self.shards_of(keys)
@@ -209,12 +212,19 @@ class Reservation:
         return self._id if self.is_supported else None
 
     def will_use(self, keys: Iterable[bytes]) -> None:
-        """Record that the transaction is about to wait for the shards of these keys (rule 5)."""
+        """Record that the transaction is about to wait for the shards of these keys.
+
+        It must not block its reserved keys while it waits for a shard that is down (rule 5).
+        """
         if not self._is_holding:
             return
         shard_of = self.reserver.caller.router.shard_of
         reserved = self.reserver.shards_of(self._keys)
-        others = {shard: (key or SMALLEST_KEY, b"") for key in keys if (shard := shard_of(key)) not in reserved}
+        others: dict[int, Span] = {}
+        for key in keys:
+            shard = shard_of(key)
+            if shard not in reserved:
+                others[shard] = (key or SMALLEST_KEY, b"")
 
         self._other_keys = self._other_keys | others
         if any(shard in self.reserver.unreachable_shards for shard in others):
@@ -236,6 +246,8 @@ class Reservation:
             if not new or not self.is_supported or len(self._keys) + len(new) > KEYS_MAX:
                 return {}
             self.will_use(key for key, _ in new)
+
+            # Transactions wait for keys only in ascending order, so they cannot wait for each other in a cycle.
             lowest, _ = min(new)
             is_in_order = all(not end and key < lowest for key, end in self._keys)
             has_time = reserver.clock.now() < deadline - self._commit_s
@@ -272,7 +284,8 @@ class Reservation:
             self.release()
             if must_yield:
                 await self._pause_after_turn(deadline)
-            is_granted, values = await self._request(union if len(union) <= KEYS_MAX else keys, deadline, no_wait=False)
+            wanted = union if len(union) <= KEYS_MAX else keys
+            is_granted, values = await self._request(wanted, deadline, no_wait=False)
         except Permanent:  # The commit reports the same problem, if it has it.
             self._disable()
             return {}
@@ -288,12 +301,14 @@ class Reservation:
     def committed(self, keys: Container[Span]) -> None:
         """Record a successful commit, which has ended the reservation in every shard that has one of `keys`."""
         # A commit that was in doubt has been resent without its reservation.
-        if all(each in keys for each in self._keys) and self.reserver.resent_writes == self._resent_before:
+        may_have_been_resent = self.reserver.resent_writes != self._resent_before
+        if not may_have_been_resent and all(each in keys for each in self._keys):
             self._forget()
 
     def release(self) -> None:
         """Give up all keys, without waiting for a response. Any thread may call this."""
-        if reservation := self._id:
+        reservation = self._id
+        if reservation:
             keys = self._notified_keys()
             self._forget()
             if keys:
@@ -342,12 +357,16 @@ class Reservation:
     async def _request(self, keys: Footprint, deadline: float, *, no_wait: bool) -> tuple[bool, Values]:
         """Add keys to the reservation. Return whether all of them were granted, and the values that were read."""
         reserver = self.reserver
-        reservation = self._id = self._id or reserver.new_id()
+        reservation = self._id or reserver.new_id()
+        self._id = reservation
         self._keys = self._keys | keys  # This comes first, so that a request that fails or is cancelled is released.
         self._renew_until = deadline
-        self._has_waited |= not no_wait
 
-        waits_until = deadline - (0 if no_wait else self._commit_s)
+        waits_until = deadline
+        if not no_wait:
+            self._has_waited = True
+            waits_until -= self._commit_s  # A commit without time for its response would have an unknown outcome.
+
         try:
             response = await reserver.reserve(reservation, keys, waits_until - reserver.clock.now(), no_wait=no_wait)
         except BaseException as error:
@@ -359,9 +378,7 @@ class Reservation:
                 raise self.aborted(f"the transaction could not reserve its keys in time: {error.why}") from error
             if waits_until - reserver.clock.now() < self._commit_s:
                 raise self.out_of_time() from error
-            response = None  # The node has shortened the wait to its `limits.timeout_ms_max`.
-        if response is None:
-            return False, {}
+            return False, {}  # The node has shortened the wait to its `limits.timeout_ms_max`.
 
         if self._id != reservation:  # It was released meanwhile, and that may have overtaken this request.
             reserver.notify("release_reservation", reservation, keys)
@@ -370,6 +387,7 @@ class Reservation:
             self._held_since = reserver.clock.now()
             self._schedule_renewal(reservation)
 
+        # A key that the response omits is known not to exist, unless the response was truncated.
         read = (key for (key, range_end), use in keys.items() if use & READS and not range_end)
         values: Values = {} if response.more else dict.fromkeys(read)
         values.update((kv.key, key_value(kv)) for kv in response.kvs)
@@ -384,7 +402,8 @@ class Reservation:
         if self._id != reservation or not keys or self.reserver.caller.is_closed:
             return
         if self.reserver.clock.now() >= self._renew_until:
-            return self.release()
+            self.release()
+            return
         self.reserver.notify("renew_reservation", reservation, keys, partial(self._release_if_current, reservation))
         self._schedule_renewal(reservation)
 

@@ -32,14 +32,16 @@ class RetryQueue:
         try:
             await self._caller.pause(deadline, entering)
         except BaseException:
-            if not entering.cancel():
+            has_entered = not entering.cancel()
+            if has_entered:
                 self.leave()
             raise
-        return not entering.cancel()
+        return not entering.cancel()  # Only a task that has already acquired the lock cannot be cancelled.
 
     async def back_off(self, conflicts: int, seconds_max: float) -> None:
         """Pause for a random time before a transaction's retry, to avoid another conflict with other clients."""
-        await self._clock.sleep(min(self._rng.uniform(0, min(PAUSE_MAX_S, PAUSE_S * conflicts)), seconds_max))
+        longest_s = min(PAUSE_MAX_S, PAUSE_S * conflicts)
+        await self._clock.sleep(min(self._rng.uniform(0, longest_s), seconds_max))
 
     def leave(self) -> None:
         """End this transaction's turn, so that the next conflicting transaction in the queue can retry."""

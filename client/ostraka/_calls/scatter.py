@@ -38,17 +38,29 @@ async def scatter(
     Raises:
         OstrakaError: A step has failed. The error says "not applied" only if that is true for every step.
     """
-    results, errors, visited = list[Result](), list[BaseException](), set[Hashable]()
-    while not (errors and in_order) and (new := [each for each in shards() if key(each) not in visited]):
-        visited.update(map(key, new := new[:1] if in_order else new))
+    results: list[Result] = []
+    errors: list[BaseException] = []
+    visited: set[Hashable] = set()
+    while not (errors and in_order):
+        new = [each for each in shards() if key(each) not in visited]
+        if not new:
+            break
+        if in_order:
+            new = new[:1]
+        visited.update(map(key, new))
+
         if len(new) > 1:
             for outcome in await asyncio.gather(*map(step, new), return_exceptions=True):
-                errors.append(outcome) if isinstance(outcome, BaseException) else results.append(outcome)
+                if isinstance(outcome, BaseException):
+                    errors.append(outcome)
+                else:
+                    results.append(outcome)
         else:  # A single step needs no task.
             try:
                 results.append(await step(new[0]))
             except OstrakaError as error:
                 errors.append(error)
+
     if not errors:
         return results
     if results and (change := partly_done(results)):
@@ -56,4 +68,7 @@ async def scatter(
         first = errors[0]
         cause = f"{first.what}: {first.why}" if isinstance(first, OstrakaError) else first
         raise OutcomeUnknown(f"{change}, but another shard failed: {cause}") from first
-    raise next((error for error in errors if not isinstance(error, Retryable | Permanent)), errors[0])
+
+    # Retryable and Permanent both mean "not applied", which would be false if another step is in doubt.
+    uncertain = [error for error in errors if not isinstance(error, Retryable | Permanent)]
+    raise uncertain[0] if uncertain else errors[0]

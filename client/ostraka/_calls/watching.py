@@ -52,7 +52,10 @@ class WatchSource:
         while True:
             attempt += 1
             try:
-                reply = await (self._poll(command, attempt) if key else self._call(command))
+                if key:
+                    reply = await self._poll(command, attempt)
+                else:  # The command reads a page of the initial state.
+                    reply = await self._call(command)
             except Compacted as error:
                 raise _ChangesCompacted(error.why, detail=error.detail) from None
             except PermissionDenied as error:
@@ -80,9 +83,12 @@ class WatchSource:
 
     async def _call(self, command: Command) -> Reply:
         data, timeout = command.SerializeToString(), self._timeout
+        key = command.changes.key
         try:
-            if key := command.changes.key:
-                reply, self._addresses[key] = await self._caller.find_replica(data, key, timeout=timeout)
+            if key:
+                # The part stays with this node, which will have its next changes in memory.
+                reply, address = await self._caller.find_replica(data, key, timeout=timeout)
+                self._addresses[key] = address
             else:
                 reply = await self._caller.read(data, command.range.key, timeout=timeout, is_small=False)
         except OstrakaError as error:
@@ -103,10 +109,12 @@ class WatchSource:
         request = command.changes
         key = request.key
         if key not in self._addresses:
+            # A long poll cannot distinguish an idle node from an unusable one, but a request for no revisions can.
             probe = Command(changes=request)
             probe.changes.until, probe.changes.from_key = request.after, b""
             await self._call(probe)
             self._recovered(key)
+
         self._check_cluster()
         data, address = command.SerializeToString(), self._addresses[key]
         reply = await self._caller.long_poll(address, data, key, LONG_POLL_S, attempt)

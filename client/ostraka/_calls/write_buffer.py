@@ -42,7 +42,7 @@ class WriteBuffer:
         key = as_bytes(put.key)
         if put.keep_ttl and self.has(key):
             earlier = self._puts.get(key)
-            if earlier is None:
+            if earlier is None:  # The transaction has deleted the key, and with it the expiry.
                 put = Put(key, put.value)
             elif isinstance(earlier, Put):
                 put = replace(earlier, value=put.value)
@@ -71,14 +71,17 @@ class WriteBuffer:
         value = _incremented(key, as_bytes(earlier.value), by, () if bound is None else (bound,))
         if ttl is None or earlier.ttl is not None or earlier.lease is not None:
             self._puts[key] = replace(earlier, value=value)
+        elif earlier.keep_ttl:  # Only the nodes know whether the key has an expiry to keep.
+            self._puts[key] = _PutWithDefaultTtl(key, value, ttl=ttl)
         else:
-            self._puts[key] = (_PutWithDefaultTtl if earlier.keep_ttl else Put)(key, value, ttl=ttl)
+            self._puts[key] = Put(key, value, ttl=ttl)
 
     def _keep(self, bound: Bound | None) -> None:
         """Record a bound, unless the key has a stricter one on the same side."""
         if bound is not None:
             sides = self._bounds.setdefault(bound.key, {})
-            if bound.margin(0) <= sides.get(bound.is_min, bound).margin(0):
+            earlier = sides.get(bound.is_min)
+            if earlier is None or bound.margin(0) <= earlier.margin(0):
                 sides[bound.is_min] = bound
 
     def delete(self, key: bytes, range_end: bytes) -> None:
@@ -130,7 +133,8 @@ class WriteBuffer:
         """Yield the keys of a range in order, after applying the buffered writes to `found`. Raises like `get`."""
         added = (key for key in self._puts if key not in found and _within(key, start, range_end))
         for key in sorted([*found, *added], reverse=descending):
-            if (kv := self.get(key, found.get(key))) is not None:
+            kv = self.get(key, found.get(key))
+            if kv is not None:
                 yield kv
 
     def operations(self) -> Iterator[Operation[Any]]:
@@ -152,6 +156,7 @@ class WriteBuffer:
                 yield put
             elif not any(_within(key, *each) for each in self._deleted_ranges):
                 yield Delete(key)
+
         puts = sorted(key for key, put in self._puts.items() if put is not None)
         for start, range_end in self._deleted_ranges:
             for key in puts:
@@ -198,6 +203,7 @@ def _incremented(key: bytes, value: bytes, by: int, bounds: Iterable[Bound]) -> 
 
 
 def _sum(key: bytes, first: int, second: int) -> int:
-    if not -COUNTER_LIMIT <= (total := index(first) + index(second)) < COUNTER_LIMIT:
+    total = index(first) + index(second)
+    if not -COUNTER_LIMIT <= total < COUNTER_LIMIT:
         raise NotACounter(f"adding {second} to key {key!r:.100} would overflow a signed 64-bit integer")
     return total

@@ -42,6 +42,7 @@ from ostraka._calls.caller import Caller
 from ostraka._calls.direct import DirectCall
 from ostraka._routing.retries import BACKOFF
 from ostraka._shared.exclusive import Exclusive
+from ostraka._shared.levels import ACCESS_LEVEL, HAND_OFF_LEVEL
 from ostraka._shared.waiting import until
 from ostraka.clock import Clock
 from ostraka.errors import (
@@ -82,10 +83,6 @@ ABANDONED_POLL_S: Final = 0.01
 """The polling interval of a write that waits until an earlier, cancelled write to its key can no longer be applied."""
 CLOSE_TIMEOUT_S: Final = 0.5
 """The time limit for closing a session. Closing is optional, because the nodes eventually evict idle sessions."""
-ACCESS_LEVEL: Final = 10
-"""The feature level from which a cluster can enforce permissions."""
-HAND_OFF_LEVEL: Final = 13
-"""The feature level from which every node finishes closing a session after its client has disconnected."""
 
 _LOOP: Final = "the event loop"
 _BLOCKED: Final = "this write had to wait for an earlier write that was cancelled or timed out and is still in flight"
@@ -119,25 +116,39 @@ class Writer:
 
         `key` selects the shard. For a batch, `keys` lists all its keys. Raises OstrakaError within `timeout` seconds.
         """
-        sessions, deadline, keys = self._sessions, self._clock.now() + timeout, keys or (key,)
+        sessions = self._sessions
+        deadline = self._clock.now() + timeout
+        keys = keys or (key,)
+
         direct = self._caller.direct.current()
-        if direct and (reply := await self._write_directly(direct, command, key, keys, deadline)) is not None:
-            return reply
+        if direct:
+            reply = await self._write_directly(direct, command, key, keys, deadline)
+            if reply is not None:
+                return reply
+
+        # An earlier write that was cancelled or stayed in doubt may still arrive, and must not overwrite this one.
+        # It is either in a batch that is still being sent (orphaned), or no longer being sent (abandoned).
         if self._orphaned:
             await self._wait_for_orphaned(command, keys, deadline)
-        was_evicted, earlier = False, self._abandoned.of(keys)
+        earlier = self._abandoned.of(keys)
+
+        was_evicted = False
         while True:
-            session = sessions.current(key) or await sessions.registered(key, deadline - self._clock.now())
+            session = sessions.current(key)
+            if session is None:
+                session = await sessions.registered(key, deadline - self._clock.now())
             if earlier:
                 self._fencing += 1
                 try:
                     await self._fence_off(earlier, session, deadline)
                 finally:
                     self._fencing -= 1
+
             sequence = session.number(command)
             try:
                 reply = await self._send(command.SerializeToString(), key, deadline)
             except SessionExpired:
+                # `_send` raises this only if no attempt can have been applied, so a new session is safe (rule 5).
                 sessions.discard(session)
                 if was_evicted:  # The key has probably moved to another shard.
                     await self._caller.refresh(deadline)
@@ -150,6 +161,7 @@ class Writer:
                 return reply
             finally:
                 session.end(sequence)
+
             if self._clock.now() >= deadline:
                 raise DeadlineExceeded(f"the cluster repeatedly evicted this client's session for {timeout:g} s")
 
@@ -184,26 +196,34 @@ class Writer:
         self, direct: DirectCall, command: Command, key: bytes, keys: Sequence[bytes], deadline: float
     ) -> Reply | None:
         """Execute a write in a borrowed session. Return None, on the event loop, if it has to start again there."""
-        if (session := self._sessions.latest(key)) is not None:
+        session = self._sessions.latest(key)
+        if session is not None:
+            # A signal handler can interrupt this thread anywhere, so the cleanup is set before the session is taken.
             direct.undo = partial(self._abandon_borrowed, direct, keys, session)
+
+        # Only the event loop can register a session, or wait for earlier writes.
         if session is None or self._orphaned or self._abandoned.mentions(keys) or not session.take(direct):
             await direct.hand_over()
             return None
+
         sequence = session.number(command)
         try:
             reply = await self._send(command.SerializeToString(), key, deadline)
         except BaseException as error:
             if not direct.is_on_loop:  # A signal handler has raised it.
                 raise
-            if not isinstance(error, OstrakaError) or isinstance(error, OutcomeUnknown):
-                direct.finish()
+            is_outcome_known = isinstance(error, OstrakaError) and not isinstance(error, OutcomeUnknown)
+            if not is_outcome_known:
+                direct.finish()  # This runs `undo`, which records the write as abandoned.
                 raise
+
             session.end(sequence)
             session.release()
             if not isinstance(error, SessionExpired):
                 raise
             self._sessions.discard(session)
             return None
+
         session.end(sequence)
         session.release()
         return reply
@@ -215,10 +235,13 @@ class Writer:
             session.release()
 
     async def _wait_for_orphaned(self, command: Command, keys: Sequence[bytes], deadline: float) -> None:
+        """Wait for the batches whose cancelled writes could otherwise be applied after this command."""
         shard_of = self._caller.router.shard_of
         shards, may_cross_shards = set(map(shard_of, keys)), _may_cross_shards(command)
         for task, (own, spans_shards) in list(self._orphaned.items()):
-            if spans_shards:
+            if (
+                spans_shards
+            ):  # That batch may be waiting for another shard, which must not delay all writes to this one.
                 must_wait = not own.isdisjoint(keys)
             else:
                 must_wait = may_cross_shards or not shards.isdisjoint(map(shard_of, own))
@@ -235,7 +258,10 @@ class Writer:
 
         if not await until(self._clock, have_ended, deadline - ABANDONED_POLL_S, poll_s=ABANDONED_POLL_S):
             raise self._caller.timed_out(_BLOCKED)
-        for session, key in {session: key for key, session, _ in writes if session is not current}.items():
+
+        # A write makes the nodes reject the ended sequence numbers of its own session. The others need a no-op.
+        other_sessions = {session: key for key, session, _ in writes if session is not current}
+        for session, key in other_sessions.items():
             command = self._no_op(key, session)
             sequence = session.number(command)
             try:
@@ -278,22 +304,27 @@ class Writer:
         attempt, why, detail = 1, doubt.why, doubt.detail  # These describe the latest attempt.
         while True:
             now = self._clock.now()
-            again_at = now + (detail.retry_after_ms / 1000 or BACKOFF.pause_s(attempt, self._rng))
+            pause_s = detail.retry_after_ms / 1000 if detail.retry_after_ms else BACKOFF.pause_s(attempt, self._rng)
+            again_at = now + pause_s
             if again_at >= deadline:
                 raise OutcomeUnknown(f"{why}; sent {_times(attempt)}", detail=detail) from None
             await self._caller.pause(again_at)
+
             attempt += 1
             self._caller.meter.count_retry()
             try:
                 return await self._caller.call(data, key, write=True, timeout=deadline - self._clock.now())
-            except AnswerLost:
+            except AnswerLost:  # The write was applied, so this ends the doubt.
                 raise
             except OstrakaError as error:
-                if error.detail.never_done:
+                if error.detail.never_done:  # The node knows that no earlier attempt was applied either.
                     raise
+
+                # Any other error describes only this attempt, so the write stays in doubt (rule 6).
                 why, detail = f"{doubt.why}; then {error.what}: {error.why}", error.detail
                 # A node rejects a feature before it looks up the session, and its level may lag behind.
                 is_transient = isinstance(error, OutcomeUnknown | Retryable | NotUpgraded) or detail.retry_after_ms
+                # An expired session had the only record of the earlier attempts.
                 if not is_transient or isinstance(error, SessionExpired):
                     raise OutcomeUnknown(why, detail=detail) from None
 
@@ -334,7 +365,8 @@ class Session(Exclusive):
 
     def number(self, command: Command) -> int:
         """Assign the session's next sequence number to a write. Pass the number to `end` when the write has ended."""
-        sequence, self._next = self._next, self._next + 1
+        sequence = self._next
+        self._next += 1
         command.client = self.client
         command.sequence = sequence
         command.answered_below = self._lowest
@@ -399,16 +431,23 @@ class Sessions:
 
     def current(self, key: bytes) -> Session | None:
         """Take the session of the key's shard for the event loop. Return None if none can accept another write."""
-        session = self._current.get(shard := self._caller.router.shard_of(key))
-        if session is not None and not session.take(_LOOP):
+        shard = self._caller.router.shard_of(key)
+        session = self._current.get(shard)
+        if session is not None and not session.take(_LOOP):  # A thread has borrowed it, and the loop must not wait.
             self._spares.setdefault(shard, []).append(self._current.pop(shard))
             session = None
+
         if session is None:
-            session = next((each for each in self._spares.get(shard, ()) if each.take(_LOOP)), None)
-            if session is not None:
-                self._spares[shard].remove(session)
-                self._current[shard] = session
-        return None if session is None or session.is_full else session
+            for spare in self._spares.get(shard, ()):
+                if spare.take(_LOOP):
+                    self._spares[shard].remove(spare)
+                    self._current[shard] = spare
+                    session = spare
+                    break
+
+        if session is None or session.is_full:
+            return None
+        return session
 
     def latest(self, key: bytes) -> Session | None:
         """Return the session that the key's shard used last, without taking it. This is thread-safe."""
@@ -444,13 +483,17 @@ class Sessions:
                 raise ClientClosed("close() was called on this client")
             registration = self._registration(key, deadline)
             await self._caller.pause(registration.ends_by(deadline), registration.task)
+
             error = registration.error
             if not registration.task.done():
                 error = self._caller.timed_out(
                     f"the client's write session could not be registered with the key's shard in {timeout:g} s"
                 )
-            if error is not None and not (isinstance(error, Retryable) and registration.leaves_time_for(deadline)):
-                raise error.again()
+            if error is not None:
+                # The registration has the deadline of the write that started it, and this one may have more time.
+                can_retry = isinstance(error, Retryable) and registration.leaves_time_for(deadline)
+                if not can_retry:
+                    raise error.again()
         return session
 
     def _registration(self, key: bytes, deadline: float) -> _Registration:
@@ -489,7 +532,8 @@ class Sessions:
             command.register.client = client
             try:
                 reply = await self._caller.call(command.SerializeToString(), key, write=True, timeout=left)
-            except OutcomeUnknown as unknown:  # A client id is never registered twice (rule 1).
+            except OutcomeUnknown as unknown:
+                # The id is not used, because a delayed copy of the request could revive its session after an eviction.
                 why = unknown.why
             except NoSuchShard as missing:  # The node has missed a split, or a recovery has undone it.
                 why = missing.why
@@ -502,8 +546,10 @@ class Sessions:
                 return error.with_traceback(None)
             else:
                 session = Session(client, shard, key)
+                # A client that does not know the layout yet learns the shard's number from the reply.
                 for number in dict.fromkeys((shard, reply.register.header.shard)):
-                    if (other := self._current.get(number)) is not None and other.holder is not _LOOP:
+                    other = self._current.get(number)
+                    if other is not None and other.holder is not _LOOP:
                         self._spares.setdefault(number, []).append(other)
                     self._current[number] = session
                 return None
@@ -527,7 +573,8 @@ class Sessions:
             can_hand_off = self._caller.router.feature_level >= HAND_OFF_LEVEL
             if can_hand_off and await self._caller.hand_off(data, session.key, timeout=CLOSE_TIMEOUT_S):
                 return
-            if (left := deadline - self._clock.now()) > 0:
+            left = deadline - self._clock.now()
+            if left > 0:
                 await self._caller.call(data, session.key, write=True, timeout=left)
 
 

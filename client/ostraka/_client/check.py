@@ -11,6 +11,7 @@ from google.protobuf.message import Message
 
 from ostraka._client.base import core_of
 from ostraka._shared import row_hash
+from ostraka._shared.levels import CHECKSUMS_LEVEL
 from ostraka._shared.waiting import Backoff, Retry
 from ostraka.errors import Compacted, InvalidRequest, NoSuchShard, OstrakaError, Retryable, ServerFault
 from ostraka.transport import COMPARE_RANGE, HASH_RANGE, SCRUB_REPLICA, Method, Response
@@ -33,11 +34,6 @@ TIMEOUT_S: Final = 15.0
 ATTEMPTS: Final = 4
 """How often a range is tried while a split, a move or a leader change gets in the way."""
 
-CHECKSUMS_LEVEL: Final = 12
-"""The feature level from which every replica of a shard can hash by checksums."""
-
-SUMS_LEVEL: Final = 13
-"""The feature level from which every replica of a shard can compute row sums."""
 
 SCRUBBED_KEYS_MIN: Final = 100_000
 """In a shard with fewer keys, reading the values in key order is quick enough, so a check needs no scrub."""

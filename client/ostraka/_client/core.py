@@ -89,7 +89,10 @@ class Core:
         self._rng = options.rng or random.Random()
         self.ids = options.rng or random.SystemRandom()
         """The source of ids. `_rng` would repeat them in every process that is forked before the first call."""
-        self.caller = caller = _new_caller(options, router or _new_router(options, self._rng), self.meter)
+
+        # A write passes through the batcher, the writer and the caller, in that order. A read skips the writer.
+        caller = _new_caller(options, router or _new_router(options, self._rng), self.meter)
+        self.caller = caller
         self.writer = Writer(caller, clock, self.ids)
         self.batcher = Batcher(caller, self.writer, clock, self.timeout)
         self.leasing = Leasing(caller, self.batcher, clock, self.ids, self.timeout)
@@ -148,8 +151,10 @@ class Core:
 
         An object that works on any event loop keeps its tasks and futures here. They must not reference `owner`.
         """
-        if (state := self._states.get(owner)) is None:
-            state = self._states[owner] = create()
+        state = self._states.get(owner)
+        if state is None:
+            state = create()
+            self._states[owner] = state
         return cast(State, state)
 
     @property
@@ -171,6 +176,8 @@ class Core:
             if self.options.rng is None:
                 self._rng.seed()  # Otherwise all workers would choose the same nodes and retry at the same times.
             return self
+
+        # The parent's state is never finalized in the child, because finalizers would run the parent's tasks.
         process.retain(self)
         self.caller.disown()
         core = Core(self.options)
@@ -216,9 +223,12 @@ class Core:
         self._mark_retired()
         self.caller.close_unused()
         self.leasing.keeper.stop()
-        if (loop := self.caller.loop) is not None and loop.is_closed():
+
+        loop = self.caller.loop
+        if loop is not None and loop.is_closed():
             loops.discard_tasks(loop)
-        if (grpc := _grpc_of(self.options.transport)) is not None:
+        grpc = _grpc_of(self.options.transport)
+        if grpc is not None:
             grpc.abandon()
 
     def close_unused(self) -> None:
@@ -229,6 +239,7 @@ class Core:
     async def close(self) -> None:
         """Release the renewed locks and leases, and close the sessions, connections and watches."""
         try:
+            # The releases need the sessions, and closing the sessions needs the connections.
             await self.leasing.close(CLOSE_TIMEOUT_S)
             await self.reserver.close(CLOSE_TIMEOUT_S)
             await self.writer.close()

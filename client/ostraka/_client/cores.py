@@ -47,7 +47,7 @@ class Cores:
         self._bound: dict[int, weakref.ref[Core]] = {}
         """The core of each loop, by the loop's `id`. A core references its loop, so the id cannot be reused."""
         self._kept: set[Core] = set()
-        """The bound cores, except those of rule 4."""
+        """Keeps the bound cores alive, except those of stopped loops, which must be collected with their loops."""
 
     def __iter__(self) -> Iterator[Core]:
         bound = (reference() for reference in self._bound.copy().values())
@@ -69,7 +69,10 @@ class Cores:
 
     async def leave_loop(self) -> None:
         """Make the core of the running loop idle, because that loop is shutting down."""
-        if self.is_pinned or (core := self._core_of(asyncio.get_running_loop())) is None:
+        if self.is_pinned:
+            return
+        core = self._core_of(asyncio.get_running_loop())
+        if core is None:
             return
         try:
             await core.retire()
@@ -100,10 +103,13 @@ class Cores:
     def _bind(self, loop: asyncio.AbstractEventLoop) -> Core:
         self._sweep()
         was_closed = self.latest.leasing.is_closed
-        if (idle := self._take_idle()) is None:
+        idle = self._take_idle()
+        if idle is None:
             core = self.latest.twin()
-        else:
-            core = idle if idle.loop is None else idle.successor()
+        elif idle.loop is None:
+            core = idle
+        else:  # Taking over the routing and the sessions saves a discovery, and a write to the log.
+            core = idle.successor()
 
         core.loop = loop
         self._kept.add(core)
@@ -122,9 +128,10 @@ class Cores:
             return None
 
     def _sweep(self) -> None:
-        """Apply rules 2 and 4 to the loops that are not running."""
+        """Make the cores of closed loops idle, and leave those of stopped loops to be collected with their loops."""
         for key, reference in self._bound.copy().items():
-            if (core := reference()) is None or core.loop is None:
+            core = reference()
+            if core is None or core.loop is None:
                 self._bound.pop(key, None)
             elif core.loop.is_closed():
                 self._unbind(core, core.abandon)

@@ -6,12 +6,26 @@ import weakref
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
+from enum import Enum, auto
 from typing import Any, Final, Protocol, TypeVar
 
 from ostraka.txn import Operation
 from ostraka.values import TxnResult
 
 Job = TypeVar("Job")
+
+
+class TransactionState(Enum):
+    """The progress of a transaction's commit."""
+
+    OPEN = auto()
+    COMMITTED = auto()
+
+    ABORTED = auto()
+    """Nothing was written, because something that was read has changed, or because the transaction was discarded."""
+
+    COMMIT_FAILED = auto()
+    """The commit has raised an exception, which says whether it was applied. It is also the state during the commit."""
 
 
 class RunningAcks(Protocol[Job]):
@@ -31,7 +45,7 @@ class Transaction(Protocol):
 
     _is_active: bool
     _owns_reservation: bool
-    _outcome: bool | Exception | None
+    _state: TransactionState
 
     @property
     def _client(self) -> object: ...
@@ -48,7 +62,7 @@ block can be left in another context than the one in which it was entered."""
 
 def enter(transaction: Transaction) -> None:
     """Record that this thread or task runs a transaction. Raises RuntimeError if it would be nested."""
-    others = [each for each in _active() if each._outcome is None and each is not transaction]
+    others = [each for each in _active() if each._state is TransactionState.OPEN and each is not transaction]
     if any(each._client is transaction._client for each in others):
         raise RuntimeError(
             "transactions cannot be nested, because the inner one would commit even if the outer one fails: "
@@ -59,7 +73,9 @@ def enter(transaction: Transaction) -> None:
 
 def running_acks() -> list[RunningAcks[Any]]:
     """Return the acknowledgements of each enclosing transaction that has not committed."""
-    return [each._acks for each in _active() if each._outcome is not True] if _enclosing.get() else []
+    if not _enclosing.get():
+        return []
+    return [each._acks for each in _active() if each._state is not TransactionState.COMMITTED]
 
 
 def running_functions() -> list[Transaction]:
@@ -98,4 +114,7 @@ def outside_transactions() -> Iterator[None]:
 
 
 def _active() -> Iterator[Transaction]:
-    return (each for reference in _enclosing.get() if (each := reference()) and each._is_active)
+    for reference in _enclosing.get():
+        transaction = reference()
+        if transaction is not None and transaction._is_active:
+            yield transaction

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Iterable, Iterator
+from collections.abc import Awaitable, Iterable
 from datetime import datetime
 from functools import partial
 from typing import Any, overload
@@ -49,6 +49,7 @@ from ostraka._codec import (
     put_increment,
     put_order_and_filters,
     put_result,
+    reusable_fence,
     routing_key,
 )
 from ostraka._shared.deprecation import deprecated, warns_of_positional_end
@@ -104,11 +105,14 @@ class KeyMethods(BaseClient):
             found = await client.get("greeting")
             print(found.value if found else "no such key")
         """
+        # A batch of gets has only keys, so a get with any option needs a command of its own.
         if revision is None and at is None and max_staleness is None and min_revision is None and not serializable:
             core = self._core
             return await core.batcher.get(as_bytes(key), core.seconds(timeout))
+
         options = ReadOptions(revision, at, serializable, max_staleness, min_revision)
-        return get_result((await self._get(key, options, timeout)).get)
+        reply = await self._get(key, options, timeout)
+        return get_result(reply.get)
 
     @traced("read")
     async def read(
@@ -188,9 +192,13 @@ class KeyMethods(BaseClient):
                 print("the name is taken")
         """
         key, value = as_bytes(key), as_bytes(value)
+
+        # A put request has no such options, so the put becomes a transaction.
         if keep_ttl or if_absent or if_value is not None or if_revision is not None:
             put = Put(key, value, prev=prev, lease=lease, ttl=ttl, keep_ttl=keep_ttl)
             return await self._put_if(conditions_of(key, if_absent, if_value, if_revision), put, fence, timeout)
+
+        # A batch of puts has only keys and values.
         if not prev and ttl is None and lease is None and fence is None:
             core = self._core
             return await core.batcher.put(key, value, core.seconds(timeout))
@@ -282,7 +290,9 @@ class KeyMethods(BaseClient):
                 raise ValueError("if_value and if_revision apply to one key: use txn() to delete a range conditionally")
             delete, conditions = Delete(named, prev=prev), conditions_of(named, False, if_value, if_revision)
             done = await self._write_if(conditions, delete, named if prev else None, fence, timeout)
-            return done[delete] if done else DeleteResult(done.revision, 0, current_of(done), applied=False)
+            if done.succeeded:
+                return done[delete]
+            return DeleteResult(done.revision, 0, current_of(done), applied=False)
         if not request.range_end:
             return await self._delete(request, fence, seconds)
 
@@ -430,10 +440,13 @@ class KeyMethods(BaseClient):
         """
         if fence is not None:
             increment = Increment(key, by, min=min, max=max, ttl=ttl)
-            return (await untraced(KeyMethods.txn)(self, then=[increment], fence=fence, timeout=timeout))[increment]
+            done = await untraced(KeyMethods.txn)(self, then=[increment], fence=fence, timeout=timeout)
+            return done[increment]
+
         command, key = Command(), as_bytes(key)
         put_increment(command, key, by, ttl, min, max)
-        return (await self._core.batcher.update(command, key, self._core.seconds(timeout))).update.number
+        reply = await self._core.batcher.update(command, key, self._core.seconds(timeout))
+        return reply.update.number
 
     @traced("expire")
     async def expire(
@@ -467,11 +480,13 @@ class KeyMethods(BaseClient):
         """
         expire = Expire(key, ttl)
         if fence is not None:
-            return (await untraced(KeyMethods.txn)(self, then=[expire], fence=fence, timeout=timeout))[expire]
-        expire.put_into(command := Command())
-        return (
-            await self._core.batcher.update(command, command.update.key, self._core.seconds(timeout))
-        ).update.existed
+            done = await untraced(KeyMethods.txn)(self, then=[expire], fence=fence, timeout=timeout)
+            return done[expire]
+
+        command = Command()
+        expire.put_into(command)
+        reply = await self._core.batcher.update(command, command.update.key, self._core.seconds(timeout))
+        return reply.update.existed
 
     @traced("ttl")
     async def ttl(self, key: Bytes, *, timeout: Duration | None = None) -> float | None:
@@ -620,23 +635,35 @@ class KeyMethods(BaseClient):
         reservation = compares.reservation if type(compares) is CommitCompares else None
         if transaction.enqueues:
             return await queue_puts.execute(self, transaction, fence, timeout, reservation=reservation)
+
         command = Command()
         transaction.put_into(command)
         if reservation is not None:
             command.txn.reservation = reservation
         seconds = self._core.seconds(timeout)
-        if transaction.writes and fence is None and (keys := transaction.single_keys()):
-            return transaction.read(await self._core.batcher.txn(command, keys, seconds))
+
+        # Only a write of single keys can share a batch, whether it spans shards or not.
+        if transaction.writes and fence is None:
+            keys = transaction.single_keys()
+            if keys:
+                response = await self._core.batcher.txn(command, keys, seconds)
+                return transaction.read(response)
+
+        # The leader of the lowest key's shard coordinates a transaction that spans shards.
         key = routing_key(command.txn) or SMALLEST_KEY
-        if clusters := set(transaction._clusters()):
+
+        # The nodes do not check that a position belongs to their cluster.
+        clusters = set(transaction._clusters())
+        if clusters:
             began = self._core.clock.now()
             await check_cluster(clusters, self._core.caller, key, seconds)
             seconds -= self._core.clock.now() - began
+
         if transaction.writes or fence is not None:
             write = fenced(fence, txn=command.txn)
             send = partial(self._core.writer.write, write, lowest(key, write))
             reply = await self._core.leasing.put(transaction.leased(), send, seconds)
-        else:
+        else:  # A read is safe to repeat, so it needs no session.
             reply = await self._core.caller.call(command.SerializeToString(), key, write=False, timeout=seconds)
         return transaction.read(reply.txn)
 
@@ -706,7 +733,7 @@ class KeyMethods(BaseClient):
             return 1
 
         check_expiry(ttl, False, lease)
-        fence = list(fence) if isinstance(fence, Iterator) else fence  # Every put iterates over it.
+        fence = reusable_fence(fence)
         put_one = untraced(KeyMethods.put)
         seconds = self._core.seconds(timeout)
         pacer = pacer_for(lambda: self._core.caller, self._core.clock, seconds, writes=True)
@@ -716,7 +743,7 @@ class KeyMethods(BaseClient):
         async def delete(key: bytes) -> int:
             return (await self._delete(kv_pb2.DeleteRequest(key=key), fence, seconds)).deleted
 
-        fence = list(fence) if isinstance(fence, Iterator) else fence  # Every delete iterates over it.
+        fence = reusable_fence(fence)
         seconds = self._core.seconds(timeout)
         pacer = pacer_for(lambda: self._core.caller, self._core.clock, seconds, writes=True)
         return BulkWrite(delete, "delete_many has deleted", WindowSize(is_fenced=fence is not None), pacer)
@@ -730,7 +757,7 @@ class KeyMethods(BaseClient):
         if request.prev_kv:
             raise ValueError("prev cannot be combined with atomic=False: read the keys with range() first")
 
-        fence = list(fence) if isinstance(fence, Iterator) else fence  # Every page iterates over it.
+        fence = reusable_fence(fence)
         scan = partial(self.range, timeout=seconds)
         with PartialWrite("delete has removed") as progress:
             return await delete_in_pages(scan, delete, request.key, request.range_end, progress.add)
@@ -742,7 +769,9 @@ class KeyMethods(BaseClient):
         key, core = lowest(request.key, command), self._core
         shard_of = core.caller.router.shard_of
         is_small = not (request.prev_kv or request.range_end) and shard_of(key) == shard_of(request.key)
-        return delete_result((await (core.batcher if is_small else core.writer).write(command, key, seconds)).delete)
+        write = core.batcher.write if is_small else core.writer.write
+        reply = await write(command, key, seconds)
+        return delete_result(reply.delete)
 
     @traced("range")
     async def _page(self, request: kv_pb2.RangeRequest, timeout: float) -> kv_pb2.RangeResponse:
@@ -764,16 +793,25 @@ class KeyMethods(BaseClient):
             command, attached = fenced(fence, leased_put=expiring), expiring.lease
         key, core = request.key, self._core
         anchor, seconds = lowest(key, command), core.seconds(timeout)
-        alone = request.prev_kv or core.caller.router.shard_of(anchor) != core.caller.router.shard_of(key)
-        write = core.writer.write if alone else core.batcher.write
+
+        # A previous value can be large, and a lock in another shard makes the put a cross-shard transaction.
+        shard_of = core.caller.router.shard_of
+        is_alone = request.prev_kv or shard_of(anchor) != shard_of(key)
+        write = core.writer.write if is_alone else core.batcher.write
+
+        # If the key's shard does not have the lease yet, `leasing.put` copies it there and repeats the write.
         leased = [] if lease is None else [(key, lease)]
-        return put_result((await core.leasing.put(leased, partial(write, command, anchor), seconds)).put, attached)
+        reply = await core.leasing.put(leased, partial(write, command, anchor), seconds)
+        return put_result(reply.put, attached)
 
     async def _put_if(
         self, conditions: list[Compare], put: Put, fence: Fence | Iterable[Fence] | None, timeout: Duration | None
     ) -> PutResult:
         done = await self._write_if(conditions, put, as_bytes(put.key) if put.prev else None, fence, timeout)
-        return done[put] if done else PutResult(done.revision, next(iter(current_of(done)), None), applied=False)
+        if done.succeeded:
+            return done[put]
+        current = current_of(done)
+        return PutResult(done.revision, current[0] if current else None, applied=False)
 
     async def _write_if(
         self,
@@ -801,4 +839,5 @@ class KeyMethods(BaseClient):
         request.key = raw
         options.put_into(request)
         read = self._core.caller.read(command.SerializeToString(), raw, timeout=self._core.seconds(timeout))
-        return read_in(clusters, self._core.caller, read) if (clusters := options.clusters) else read
+        clusters = options.clusters
+        return read_in(clusters, self._core.caller, read) if clusters else read

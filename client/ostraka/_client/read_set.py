@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from functools import partial
-from typing import Final, Protocol, TypeVar
+from typing import Protocol, TypeVar
 
 from ostraka._calls.bulk import key_windows, read_window
 from ostraka._calls.reservations import Span, Values
@@ -16,14 +16,12 @@ from ostraka._calls.scan import Scan
 from ostraka._calls.tracing import traced
 from ostraka._client.base import HasCore, core_of
 from ostraka._codec import END_OF_KEYS
+from ostraka._shared.levels import UNCONFIRMED_READS_LEVEL
 from ostraka.errors import Compacted, InvalidRequest, NotUpgraded, Retryable, TooLarge
 from ostraka.position import Position
 from ostraka.txn import Compare
 from ostraka.v1 import kv_pb2
 from ostraka.values import KeyValue, TxnResult
-
-UNCONFIRMED_READS_LEVEL: Final = 13
-"""The feature level from which all nodes serve unconfirmed reads. An older node confirms them."""
 
 Result = TypeVar("Result")
 
@@ -65,11 +63,14 @@ class ReadSet:
     def allow_unconfirmed(self) -> None:
         """Skip the confirmation of the following reads, unless the cluster is known to confirm them anyway."""
         level = core_of(self._client).caller.router.feature_level
-        self.allows_unconfirmed = not 0 < level < UNCONFIRMED_READS_LEVEL
+        is_level_unknown = level == 0
+        self.allows_unconfirmed = is_level_unknown or level >= UNCONFIRMED_READS_LEVEL
 
     def spans(self) -> list[Span]:
         """Return the keys and ranges, each as its start and its range end, which is b"" for a key."""
-        return [*((key, b"") for key in self.keys), *((each.wire.key, each.wire.range_end) for each in self.ranges)]
+        of_keys = [(key, b"") for key in self.keys]
+        of_ranges = [(each.wire.key, each.wire.range_end) for each in self.ranges]
+        return of_keys + of_ranges
 
     # Reading
 
@@ -158,7 +159,10 @@ class ReadSet:
             return [await get(keys[0])]
 
         await core_of(self._client).reserver.move_to_loop()
-        return [found for window in key_windows(keys) for found in await read_window(get, window)]
+        results: list[Result] = []
+        for window in key_windows(keys):
+            results += await read_window(get, window)
+        return results
 
     # Validating
 
@@ -198,7 +202,9 @@ class ReadSet:
             raise
 
     def _needs_validation(self) -> bool:
-        return len(self) > (0 if self.has_unconfirmed else 1)
+        if self.has_unconfirmed:
+            return len(self) > 0
+        return len(self) > 1  # A single confirmed read was current at one instant by itself.
 
     def _can_recheck_separately(self) -> bool:
         """Return whether checks at different instants prove that the results were current at a common one.
@@ -206,11 +212,14 @@ class ReadSet:
         A key that still has its revision has had it ever since it was read. A key that is still absent, or a range that
         still has the same keys, may have had a key in between.
         """
-        return not self.ranges and (len(self.keys) == 1 or all(kv is not None for kv in self.keys.values()))
+        if self.ranges:
+            return False
+        return len(self.keys) == 1 or all(kv is not None for kv in self.keys.values())
 
     async def _recheck(self, keys: list[bytes]) -> bool:
         core = core_of(self._client)
-        current = await self._get_all(partial(core.batcher.get_at_leader, timeout=core.seconds(self._timeout())), keys)
+        get = partial(core.batcher.get_at_leader, timeout=core.seconds(self._timeout()))
+        current = await self._get_all(get, keys)
         return self.first_changed(dict(zip(keys, current, strict=True))) is None
 
 
@@ -220,7 +229,8 @@ def _unchanged_since(position: Position, start: bytes, range_end: bytes) -> Iter
     ends = [*(part.start for part in parts[1:]), END_OF_KEYS]
     for part, part_end in zip(parts, ends, strict=True):
         key = max(part.start, start)
-        until = min({part_end, range_end} - {END_OF_KEYS}, default=END_OF_KEYS)
+        bounded_ends = {part_end, range_end} - {END_OF_KEYS}  # That marker would sort before all keys.
+        until = min(bounded_ends, default=END_OF_KEYS)
         if until == END_OF_KEYS or key < until:
             yield Compare(kv_pb2.Compare(key=key, range_end=until, unchanged_since=part.revision))
 

@@ -7,6 +7,7 @@ import functools
 import inspect
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from itertools import pairwise
 from traceback import walk_tb
 from types import FrameType
 from typing import Any, Final
@@ -30,7 +31,8 @@ def decorate(function: Callable[..., Any], kind: type, transact: Callable[[Any],
     signature = None
     with suppress(TypeError, ValueError):  # Some callables that are implemented in C have no signature.
         signature = inspect.signature(function)
-    position = int(_is_method(function, signature.parameters if signature else ()))
+    is_method = _is_method(function, signature.parameters if signature else ())
+    position = 1 if is_method else 0
 
     def call(*args: Any, **kwargs: Any) -> Any:
         if len(args) > position and isinstance(args[position], kind):
@@ -50,10 +52,15 @@ def decorate(function: Callable[..., Any], kind: type, transact: Callable[[Any],
 
 def _is_method(function: Callable[..., Any], parameters: Iterable[str]) -> bool:
     """Return whether `function` is a method, whose transaction parameter comes second, after `self` or `cls`."""
-    first, second, *_ = *parameters, "", ""
+    names = iter(parameters)
+    first = next(names, "")
+    second = next(names, "")
+    if first in _OWNER_NAMES:
+        return True
+
     scope = getattr(function, "__qualname__", "").rpartition(".")[0]
     is_in_class = bool(scope) and not scope.endswith("<locals>") and not inspect.ismethod(function)
-    return first in _OWNER_NAMES or (is_in_class and first not in _TRANSACTION_NAMES and second in _TRANSACTION_NAMES)
+    return is_in_class and first not in _TRANSACTION_NAMES and second in _TRANSACTION_NAMES
 
 
 def check_not_generator(function: Callable[..., Any]) -> None:
@@ -79,7 +86,9 @@ def is_interruption(error: BaseException) -> bool:
         was_waiting = any(each.f_globals.get("__name__") == _WAITING_MODULE for each in frames)
         if was_waiting or any(_package(each.__module__) in _GREENLET_PACKAGES for each in type(error).__mro__):
             return True
-    return any(map(_is_signal_handler, frames[1:], frames))
+
+    # A signal handler can raise any class of exception, so only its frame identifies it.
+    return any(_is_signal_handler(frame, below) for below, frame in pairwise(frames))
 
 
 def _package(module: str) -> str:
@@ -90,5 +99,7 @@ def _is_signal_handler(frame: FrameType, interrupted: FrameType) -> bool:
     """Return whether a function was called with the frame below it as an argument, as Python calls signal handlers."""
     names, variadic, _, values = inspect.getargvalues(frame)
     rest = values.get(variadic or "")
-    arguments = (*map(values.get, names), *(rest if isinstance(rest, tuple) else ()))
+    arguments = [values.get(name) for name in names]
+    if isinstance(rest, tuple):
+        arguments.extend(rest)
     return any(each is interrupted for each in arguments)

@@ -10,8 +10,9 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, Self
 
 from ostraka._client.base import core_of
-from ostraka._client.check import CHECKSUMS_LEVEL, SUMS_LEVEL, lowest_level
+from ostraka._client.check import lowest_level
 from ostraka._shared import row_hash, row_sum
+from ostraka._shared.levels import CHECKSUMS_LEVEL, SUMS_LEVEL
 from ostraka._shared.row_hash import RowFields
 from ostraka.backup import source as sources
 from ostraka.backup.confirmation import HashedReplica, Witnesses, ask_replicas

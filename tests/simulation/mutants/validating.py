@@ -6,6 +6,7 @@ from collections.abc import Callable
 from unittest.mock import patch
 
 from ostraka._calls.batcher import Batcher
+from ostraka._client.enclosing import TransactionState
 from ostraka._client.read_set import ReadSet
 from ostraka.transactions import Transaction
 from tests.simulation.mutants.mutant import Patches
@@ -18,7 +19,7 @@ def single_read_trusted() -> Patches:
 
 def exception_not_validated() -> Patches:
     """A function's exception is raised whatever it has read."""
-    return _raised_if(lambda tx, error: tx._outcome is None and isinstance(error, Exception))
+    return _raised_if(lambda tx, error: tx._state is TransactionState.OPEN and isinstance(error, Exception))
 
 
 def exit_not_validated() -> Patches:
@@ -28,7 +29,7 @@ def exit_not_validated() -> Patches:
 
 def failed_commit_trusted() -> Patches:
     """A commit that the function has made itself counts as a validation, although it has failed."""
-    return _raised_if(lambda tx, error: isinstance(tx._outcome, Exception))
+    return _raised_if(lambda tx, error: tx._state is TransactionState.COMMIT_FAILED)
 
 
 def _raised_if(is_trusted: Callable[[Transaction, BaseException], bool]) -> Patches:
@@ -100,7 +101,7 @@ def unconfirmed_after_commit() -> Patches:
     original = Transaction._left
 
     def left(tx: Transaction) -> float | None:
-        tx._reads.allows_unconfirmed |= tx._outcome is True
+        tx._reads.allows_unconfirmed |= tx._state is TransactionState.COMMITTED
         return original(tx) or tx._timeout()
 
     return [patch.object(Transaction, "_left", left)]

@@ -22,7 +22,8 @@ from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, field
 from random import Random
 
-from ostraka._calls.reservations import RESERVATIONS_LEVEL, Reservation
+from ostraka._calls.reservations import Reservation
+from ostraka._shared.levels import RESERVATIONS_LEVEL
 from ostraka.aio import Transaction
 from ostraka.checking import Outcome
 from ostraka.errors import Aborted, AnswerLost, OstrakaError, OutcomeUnknown, Retryable
