@@ -9,6 +9,7 @@ from typing import Final
 
 from ostraka._client.base import core_of
 from ostraka._leases.lease import Leasing
+from ostraka._shared.levels import SERVICE_LEVEL
 from ostraka.errors import NotUpgraded, OstrakaError, OutcomeUnknown, QueueEmpty, Retryable, Unsupported
 from ostraka.recipes.queue.claims import Claim, Claimant
 from ostraka.recipes.queue.combiner import Combiner
@@ -16,7 +17,7 @@ from ostraka.recipes.queue.head import FloorHead
 from ostraka.recipes.queue.line import Line, Taker
 from ostraka.recipes.queue.matcher import Matcher
 from ostraka.recipes.queue.moves import UNUSED, Mover
-from ostraka.recipes.queue.remote import SERVICE_LEVEL, RemoteLine, RemoteTake
+from ostraka.recipes.queue.remote import RemoteLine, RemoteTake
 from ostraka.v1.queue_pb2 import AcknowledgeJobResponse
 from ostraka.values import TxnResult
 

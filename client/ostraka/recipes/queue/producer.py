@@ -9,10 +9,10 @@ from typing import Final, TypeVar
 from ostraka._client.base import core_of
 from ostraka._codec import Duration, at_ms_of, delay_of, ms_of
 from ostraka._shared import isolation
+from ostraka._shared.levels import SERVICE_LEVEL
 from ostraka.errors import OstrakaError, OutcomeUnknown, PermissionDenied
 from ostraka.recipes.queue.keys import Keys
 from ostraka.recipes.queue.puts import Call
-from ostraka.recipes.queue.remote import SERVICE_LEVEL
 from ostraka.recipes.store import Store
 from ostraka.transport import Method
 from ostraka.txn import Enqueue

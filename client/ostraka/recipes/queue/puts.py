@@ -15,7 +15,7 @@ from typing import Any, Final, cast
 
 from ostraka._calls.reservations import CommitCompares
 from ostraka._client.base import core_of
-from ostraka._codec import Bytes, Duration, Fence, at_ms_of, delay_of
+from ostraka._codec import Bytes, Duration, Fence, at_ms_of, delay_of, reusable_fence
 from ostraka.errors import AnswerLost, OstrakaError, OutcomeUnknown, PermissionDenied, Retryable, TooLarge
 from ostraka.recipes.queue.cluster_time import after_ms, estimate_ms
 from ostraka.recipes.queue.keys import Entry, Keys
@@ -144,7 +144,7 @@ async def put_many(
     client: KeyStore, jobs: Sequence[Enqueue], fence: Fence | Iterable[Fence] | None, timeout: Duration | None
 ) -> list[int]:
     """Add jobs with one transaction after another, so that they keep their order. Return their ids."""
-    fence = list(fence) if isinstance(fence, Iterator) else fence
+    fence = reusable_fence(fence)
     ids: list[int] = []
     jobs_max = BATCH_OPERATIONS // 2 if any(job.key for job in jobs) else BATCH_OPERATIONS  # A marker is a second put.
     while len(ids) < len(jobs):
@@ -175,7 +175,7 @@ async def _execute(
 ) -> tuple[TxnResult, _Plan]:
     """Execute a transaction that adds jobs, and return its result with the attempt that has succeeded."""
     client, jobs = call.client, list(enqueued([txn]))
-    fence = list(fence) if isinstance(fence, Iterator) else fence  # Every attempt iterates over it.
+    fence = reusable_fence(fence)
     while True:
         plan = _Plan(call, freed)
         await plan.read(jobs)

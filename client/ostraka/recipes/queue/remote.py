@@ -18,8 +18,6 @@ from ostraka.recipes.queue.moves import UNUSED, all_of
 from ostraka.transport import Method
 from ostraka.v1 import queue_pb2 as pb
 
-SERVICE_LEVEL: Final = 12
-"""The feature level from which the nodes offer the service."""
 POLL_S: Final = 12.0
 """The time for which one request waits for a job. It is below the 15 s after which many proxies end a request."""
 

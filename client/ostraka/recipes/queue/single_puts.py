@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final
 
 from ostraka._client.core import Core
-from ostraka._codec import Duration, Fence
+from ostraka._codec import Duration, Fence, reusable_fence
 from ostraka.clock import next_turn
 from ostraka.errors import AnswerLost, OutcomeUnknown
 from ostraka.recipes.queue import puts
@@ -51,7 +51,7 @@ async def add(client: KeyStore, keys: Keys, job: Enqueue, fence: Fences, timeout
     """Add a job unless its deduplication key is in use. Return the id, and whether the job is new."""
     call = puts.Call(client, timeout)
     counter = _counter_of(call.core, keys)
-    fence = list(fence) if isinstance(fence, Iterator) else fence  # Every attempt iterates over it.
+    fence = reusable_fence(fence)
 
     counter.running_puts += 1
     try:
