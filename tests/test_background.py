@@ -14,7 +14,7 @@ import pytest
 import uvloop
 
 from ostraka._shared.background import shielded
-from ostraka._shared.pacing import Pacer
+from ostraka._shared.pacing import BulkPacer
 from ostraka._shared.waiting import within
 from ostraka.backup import pages
 from ostraka.clock import BootClock, next_turn
@@ -96,7 +96,7 @@ def test_a_backups_failed_read_ahead_is_not_logged(monkeypatch: pytest.MonkeyPat
 
     monkeypatch.setattr(pages, "_read_rows", read)
     monkeypatch.setattr(pages, "check_cluster", lambda header, source: None)
-    monkeypatch.setattr(pages, "_pacer", lambda job: Pacer(BootClock(), lambda key: next_turn()))
+    monkeypatch.setattr(pages, "_pacer", lambda job: BulkPacer(BootClock(), lambda key: next_turn()))
     job: Any = SimpleNamespace(retry=lambda step: step(), observer=SimpleNamespace(advance=lambda rows: None))
     cut: Any = SimpleNamespace(position=Position.at(1, b"\0", b""), source=None)
     assert asyncio.run(logged_when_cancelled(lambda: pages.copy_rows(job, cut, lambda rows: None))) == []

@@ -9,7 +9,7 @@ from typing import Self, overload
 from ostraka._codec import Bytes, Duration, as_bytes
 from ostraka._leases.call_site import CallSite
 from ostraka._leases.lease import RETRY_PAUSE_S, Leasing, LeasingSource, describe, getter_of, logging_failure
-from ostraka._leases.waits import Waits, limit_of
+from ostraka._leases.waits import CancellableWaits, limit_of
 from ostraka._shared import isolation
 from ostraka.clock import interruptible
 from ostraka.errors import Retryable, WaitCancelled
@@ -40,7 +40,7 @@ class Election:
         """The lock that the election's leader holds. Read its `token` to fence the writes to another system."""
         self.lock._value = as_bytes(value)
         self._blocking_timeout = lock.blocking_timeout
-        self._observers = Waits()
+        self._observers = CancellableWaits()
 
     @property
     def _leasing(self) -> Leasing:

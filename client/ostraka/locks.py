@@ -38,7 +38,7 @@ from ostraka._leases.lease import (
 )
 from ostraka._leases.owners import current_actor, is_alive
 from ostraka._leases.validity import HeldLease
-from ostraka._leases.waits import Waits, limit_of
+from ostraka._leases.waits import CancellableWaits, limit_of
 from ostraka._shared import isolation
 from ostraka.errors import (
     LockError,
@@ -108,7 +108,7 @@ class BaseLock(ABC):
         self._label = label
         self._on_lost = on_lost
         self._value = b""
-        self._waits = Waits()
+        self._waits = CancellableWaits()
         self._failure: OstrakaError | None = None
         """The last error after which `acquire` is retrying its request, if any."""
         self._holds: dict[object, LockHold] = {}

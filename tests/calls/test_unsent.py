@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from ostraka.v1.exchange_pb2 import Error
-from ostraka_server.calls.unsent import CHECK_INTERVAL_S, STALLED_S, Backlog, UnsentResponses
+from ostraka_server.calls.unsent import CHECK_INTERVAL_S, STALLED_S, ResponseBacklog, UnsentResponses
 from tests.rigs.clocks import ManualClock
 
 
 def test_a_pause_of_the_node_is_not_held_against_its_clients() -> None:
     clock, errors = ManualClock(), list[Error]()
-    Backlog(UnsentResponses(100, clock), "host:1", "method", end=errors.append).begin(100)
+    ResponseBacklog(UnsentResponses(100, clock), "host:1", "method", end=errors.append).begin(100)
     clock.advance(10 * STALLED_S)
     assert not errors
 

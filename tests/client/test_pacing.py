@@ -2,7 +2,7 @@
 
 import pytest
 
-from ostraka._shared.pacing import SCALE_MAX, Pacer, growing
+from ostraka._shared.pacing import SCALE_MAX, BulkPacer, growing
 from ostraka.errors import ConnectionLost
 from tests.rigs.clocks import virtual_time
 
@@ -32,7 +32,7 @@ async def size_after_batches(pacer, duration_s=0.25):
 async def test_only_distance_makes_batches_grow(clock, probes_s, options, size):
     durations = iter(probes_s)
 
-    assert await size_after_batches(Pacer(clock, lambda _: clock.sleep(next(durations)), **options)) == size
+    assert await size_after_batches(BulkPacer(clock, lambda _: clock.sleep(next(durations)), **options)) == size
     assert clock.now() < 5
 
 
@@ -44,8 +44,8 @@ async def test_quick_batches_need_no_probe_and_a_failed_probe_is_ignored(clock):
         probes.append(key)
         raise ConnectionLost("the node is down")
 
-    assert (await size_after_batches(Pacer(clock, fail), 0.005), probes) == (1, [])
-    assert (await size_after_batches(Pacer(clock, fail)), probes) == (1, [b"key"] * 2)
+    assert (await size_after_batches(BulkPacer(clock, fail), 0.005), probes) == (1, [])
+    assert (await size_after_batches(BulkPacer(clock, fail)), probes) == (1, [b"key"] * 2)
 
 
 @virtual_time
@@ -67,7 +67,7 @@ async def test_a_window_is_bounded_and_an_error_leaves_nothing_running(clock):
         if number == 100:
             raise ConnectionLost("the node is down")
 
-    pacer = Pacer(clock, lambda _: clock.sleep(0.12))
+    pacer = BulkPacer(clock, lambda _: clock.sleep(0.12))
     assert await pacer.measure(b"key")
     with pytest.raises(ConnectionLost):
         await pacer.for_each(numbers(), send, 2)

@@ -13,13 +13,13 @@ from ostraka._leases.owners import calling_thread
 Result = TypeVar("Result")
 
 
-class Call(Generic[Result]):
+class BlockingCall(Generic[Result]):
     """One call of a synchronous client: a coroutine on the background event loop, for which a thread waits."""
 
     _is_cancelled = False
 
     def __init__(
-        self, coroutine: Coroutine[Any, Any, Result], on_end: Callable[[Call[Any]], None] = lambda _: None
+        self, coroutine: Coroutine[Any, Any, Result], on_end: Callable[[BlockingCall[Any]], None] = lambda _: None
     ) -> None:
         self.is_alone = False
         """Whether the call is short, and began while no other short call was in flight."""

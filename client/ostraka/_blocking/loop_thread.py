@@ -38,7 +38,7 @@ from dataclasses import dataclass
 from typing import Any, Final, TypeVar
 
 from ostraka._blocking import garbage, logs
-from ostraka._blocking.call import Call as Call
+from ostraka._blocking.call import BlockingCall
 from ostraka._blocking.waiting import current_caller, thread_id, uses_gevent
 from ostraka._calls.direct import DirectCall
 from ostraka._client.base import BaseClient
@@ -92,7 +92,7 @@ class Portal:
 
     def __init__(self, client: BaseClient, *, is_standby: bool = False) -> None:
         client._cores.is_pinned = True
-        link = _StandbyLink(client) if is_standby else _Link(client)
+        link = _StandbyLink(client) if is_standby else _LoopLink(client)
         self._link = link
         self.run, self.complete, self.start, self.close = link.run, link.complete, link.start, link.close
         self.needs_standby = link.needs_standby
@@ -108,7 +108,7 @@ class _Witness:
     """An object that is freed together with its owner, but is too new to be part of the current garbage collection."""
 
 
-class _Link(process.Local):
+class _LoopLink(process.Local):
     """Connects one synchronous client to the background event loop thread, and tracks whether the client is closed.
 
     The loop thread references it from the first call until the client is closed.
@@ -132,11 +132,11 @@ class _Link(process.Local):
         self._thread: LoopThread | None = None
         self._first: dict[str, Any] = {}
         """The winners among competing threads: the "registration" (None if `close` came first), and its "closer"."""
-        self._detached: set[Call[Any]] = set()
+        self._detached: set[BlockingCall[Any]] = set()
         """The calls that continue although their callers could not wait for them."""
-        self._in_flight: set[Call[Any]] = set()
+        self._in_flight: set[BlockingCall[Any]] = set()
         """The short calls that have not ended, and the interrupted calls that have not been cancelled yet."""
-        self._unattended: dict[Call[Any], None] = {}
+        self._unattended: dict[BlockingCall[Any], None] = {}
         """The interrupted calls whose withdrawal was interrupted as well. The next call withdraws them."""
 
     def run(self, coroutine: Coroutine[Any, Any, Result], *, is_short: bool = False) -> Result:
@@ -144,7 +144,7 @@ class _Link(process.Local):
 
         Raises LoopBlocked, and does not run the coroutine, on the client's own loop thread.
         """
-        call, thread = Call(coroutine, self._finish), None
+        call, thread = BlockingCall(coroutine, self._finish), None
         try:
             process.check_fork()
             if self._unattended:
@@ -184,7 +184,7 @@ class _Link(process.Local):
         """Run a coroutine like `run`. If this thread cannot wait for it, let it continue, and raise OutcomeUnknown."""
         if self._thread is None or not self._thread.current or self._closed:
             return self.run(coroutine)
-        call = Call(coroutine, self._finish)
+        call = BlockingCall(coroutine, self._finish)
         self._thread.submit(call)
         raise self._detach(call)
 
@@ -194,14 +194,14 @@ class _Link(process.Local):
         self._reopen_at_exit()
         return self._thread_name == THREAD_NAME and not self._closed and _main_loop_here() is not None
 
-    def _detach(self, call: Call[Any]) -> OutcomeUnknown:
+    def _detach(self, call: BlockingCall[Any]) -> OutcomeUnknown:
         """Let a submitted call continue without its caller, and return the exception for that caller."""
         assert self._thread is not None
         self._detached.add(call)
-        self._thread.submit(Call(self._follow(call)))
+        self._thread.submit(BlockingCall(self._follow(call)))
         return OutcomeUnknown(f"{_ON_LOOP}; it continues in the background, and a failure will be logged")
 
-    async def _follow(self, call: Call[Any]) -> None:
+    async def _follow(self, call: BlockingCall[Any]) -> None:
         try:
             await call.ended()
             call.result()
@@ -213,7 +213,7 @@ class _Link(process.Local):
     def _may_block(self) -> bool:
         return not self._closed and self._thread is not None and not self._thread.current
 
-    def _withdraw(self, call: Call[Any], *, is_submitted: bool) -> None:
+    def _withdraw(self, call: BlockingCall[Any], *, is_submitted: bool) -> None:
         if not is_submitted:
             call.discard()
         if self._thread is not None and (is_submitted or call.direct is not None):
@@ -231,7 +231,7 @@ class _Link(process.Local):
                 self._thread.withdraw(call)
             self._unattended.pop(call, None)
 
-    def _finish(self, call: Call[Any]) -> None:
+    def _finish(self, call: BlockingCall[Any]) -> None:
         """Record that a call has ended. This runs on the background event loop, possibly more than once."""
         if call.direct is not None:
             call.direct.finish()
@@ -249,7 +249,7 @@ class _Link(process.Local):
         The coroutine starts after the earlier calls of this thread.
         """
         process.check_fork()
-        call, thread = Call(coroutine), self._thread
+        call, thread = BlockingCall(coroutine), self._thread
         if thread is not None and not self._closed:
             thread.submit(call)
         if thread is None or self._closed:
@@ -283,7 +283,7 @@ class _Link(process.Local):
             self._reset()
             self._closed = False
 
-    def start_closing(self) -> Call[None] | None:
+    def start_closing(self) -> BlockingCall[None] | None:
         """Start closing the client without waiting, which is safe in a finalizer.
 
         Return None if there is nothing to close.
@@ -300,11 +300,11 @@ class _Link(process.Local):
         if self._first.setdefault("closer", closer) is not closer:
             return None
 
-        closing = Call(self._leave(registration))
+        closing = BlockingCall(self._leave(registration))
         registration.thread.submit(closing)
         return closing
 
-    def _entered(self, call: Call[Any]) -> LoopThread:
+    def _entered(self, call: BlockingCall[Any]) -> LoopThread:
         """Return the background event loop thread. Raises ClientClosed or LoopBlocked."""
         if self._closed or (thread := self._thread) is None:
             thread = self._open(call)
@@ -312,7 +312,7 @@ class _Link(process.Local):
             raise LoopBlocked(f"{_ON_LOOP}, so it would deadlock: make the call from another thread")
         return thread
 
-    def _open(self, call: Call[Any]) -> LoopThread:
+    def _open(self, call: BlockingCall[Any]) -> LoopThread:
         """Register with the loop thread, which is started on first use, and return it. Raises ClientClosed."""
         self._reopen_at_exit()
         if not self._closed:
@@ -326,7 +326,7 @@ class _Link(process.Local):
             raise _closed_error(call)
         return self._thread
 
-    async def _leave(self, registration: _Registration) -> None:
+    async def _leave(self, registration: _LoopRegistration) -> None:
         try:
             with suppress(TimeoutError):
                 async with time_limit(BootClock(), self._client._core.timeout):
@@ -337,7 +337,7 @@ class _Link(process.Local):
             registration.thread.leave(registration)
 
 
-class _StandbyLink(_Link):
+class _StandbyLink(_LoopLink):
     """The link of a standby client, which serves the finalizers that run on the main loop thread."""
 
     _thread_name = STANDBY_THREAD_NAME
@@ -361,9 +361,11 @@ class _StandbyLink(_Link):
             return call.result()
         raise self._detach(call)
 
-    def _run_briefly(self, coroutine: Coroutine[Any, Any, Result], blocked: LoopThread) -> tuple[Call[Result], bool]:
+    def _run_briefly(
+        self, coroutine: Coroutine[Any, Any, Result], blocked: LoopThread
+    ) -> tuple[BlockingCall[Result], bool]:
         """Submit a call, and wait for as long as the blocked loop can afford. Return it, and whether it has ended."""
-        call = Call(coroutine, self._finish)
+        call = BlockingCall(coroutine, self._finish)
         try:
             self._entered(call).submit(call)
             if self._closed and call.take_back():
@@ -380,18 +382,18 @@ class _StandbyLink(_Link):
         return call, has_ended
 
 
-def _closed_error(call: Call[Any]) -> Exception:
+def _closed_error(call: BlockingCall[Any]) -> Exception:
     if call.direct is not None and call.direct.may_have_written:
         return OutcomeUnknown("close() was called after the write had been sent")
     return ClientClosed("close() was called on this client")
 
 
 @dataclass(frozen=True, eq=False)
-class _Registration:
+class _LoopRegistration:
     """Keeps a loop thread running for one client."""
 
     thread: LoopThread
-    link: _Link
+    link: _LoopLink
 
 
 class LoopThread:
@@ -401,7 +403,7 @@ class LoopThread:
 
     def __init__(self, name: str) -> None:
         self.name = name
-        self.registrations: set[_Registration] = set()
+        self.registrations: set[_LoopRegistration] = set()
         self.is_retired = False
         """Whether the thread accepts no further clients."""
         selector = process.original(selectors, "DefaultSelector")()
@@ -431,7 +433,7 @@ class LoopThread:
         """Whether the calling code is running on the background event loop thread."""
         return thread_id() == self._id
 
-    def submit(self, call: Call[Any]) -> None:
+    def submit(self, call: BlockingCall[Any]) -> None:
         """Schedule a call on the background event loop. This is safe from any thread, finalizer or signal handler.
 
         The call may never begin if its client is closed. Check that afterwards, and take the call back.
@@ -442,7 +444,7 @@ class LoopThread:
             if not self._loop.is_closed():
                 raise
 
-    def withdraw(self, call: Call[Any]) -> None:
+    def withdraw(self, call: BlockingCall[Any]) -> None:
         """Cancel a call for which the calling thread has stopped waiting.
 
         The call or the event loop may already have ended.
@@ -470,7 +472,7 @@ class LoopThread:
         if not any(each.link._in_flight for each in self.registrations.copy()):
             self._blocked_since = self._clock.now()
 
-    def leave(self, registration: _Registration) -> None:
+    def leave(self, registration: _LoopRegistration) -> None:
         """Unregister a client, and stop the background thread if no client is left. This runs on that thread."""
         self.registrations.discard(registration)
         if not self.registrations and not self.is_retired:
@@ -479,7 +481,7 @@ class LoopThread:
         if self.is_retired and not self.registrations:  # `_register` may have added one just before the retirement.
             self._stop.set()
 
-    def leave_soon(self, registration: _Registration) -> None:
+    def leave_soon(self, registration: _LoopRegistration) -> None:
         """Call `leave` from any thread."""
         with suppress(RuntimeError):  # The loop has been closed.
             self._loop.call_soon_threadsafe(self.leave, registration)
@@ -491,7 +493,7 @@ class LoopThread:
                 with suppress(RuntimeError):  # A finalizer is running on a surplus thread.
                     join()
 
-    def _begin(self, call: Call[Any]) -> None:
+    def _begin(self, call: BlockingCall[Any]) -> None:
         if not self._stop.is_set():
             call.begin(self._loop)
 
@@ -524,12 +526,12 @@ class _ExitLoop(LoopThread):
 
     def __init__(self) -> None:
         super().__init__(_EXIT_LOOP_NAME)
-        self._calls: deque[Call[Any]] = deque()
+        self._calls: deque[BlockingCall[Any]] = deque()
 
     def start(self) -> None:
         _leak(self)  # Nothing runs after the last finalizer, so the clients cannot be closed.
 
-    def submit(self, call: Call[Any]) -> None:
+    def submit(self, call: BlockingCall[Any]) -> None:
         if thread_id() != _exiting_thread:
             raise ClientClosed("the interpreter is exiting")
         call.is_alone = False  # The loop could not recall a connection that it has lent.
@@ -546,7 +548,7 @@ class _ExitLoop(LoopThread):
             for handle in records:
                 handle()
 
-    def leave(self, registration: _Registration) -> None:
+    def leave(self, registration: _LoopRegistration) -> None:
         self.registrations.discard(registration)
 
 
@@ -554,14 +556,14 @@ _EXIT_LOOP_NAME: Final = "exit"
 _shared: dict[str, LoopThread] = {}
 """By name, the loop threads that accept clients. Only a thread itself removes its entry."""
 _alive: set[LoopThread] = set()
-_links: Final = weakref.WeakSet[_Link]()
+_links: Final = weakref.WeakSet[_LoopLink]()
 _exiting_thread: int | None = None
 _has_threads = True
 """False once the exiting interpreter can run no further thread."""
 _leak: Callable[[object], object] = process.retain
 
 
-def _register(link: _Link, name: str) -> _Registration:
+def _register(link: _LoopLink, name: str) -> _LoopRegistration:
     """Register a synchronous client with the background event loop thread that all clients share."""
     global _exiting_thread, _has_threads
     while True:
@@ -583,7 +585,7 @@ def _register(link: _Link, name: str) -> _Registration:
             continue
 
         # The check follows the registration, because the thread's last client can leave at any time until then.
-        registration = _Registration(thread, link)
+        registration = _LoopRegistration(thread, link)
         thread.registrations.add(registration)
         if not thread.is_retired:
             return registration

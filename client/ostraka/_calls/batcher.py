@@ -105,17 +105,19 @@ class Batcher:
         self._caller = caller
         self._writer = writer
         self._clock = clock
-        self._puts = _Queue(self._send_puts, caller, clock, writer, timeout)
-        self._gets = _Queue(partial(self._send_gets, self._read), caller, clock, None, timeout)
+        self._puts = _BatchQueue(self._send_puts, caller, clock, writer, timeout)
+        self._gets = _BatchQueue(partial(self._send_gets, self._read), caller, clock, None, timeout)
         at_leader = partial(self._send_gets, self._read_at_leader)
-        self._leader_gets = _Queue(at_leader, caller, clock, None, timeout)
-        self._unconfirmed_gets = _Queue(partial(at_leader, is_unconfirmed=True), caller, clock, None, timeout)
-        self._writes = defaultdict[Priority, _Queue[tuple[bytes, Command], Reply]](
-            partial(_Queue, self._send_writes, caller, clock, writer, timeout)
+        self._leader_gets = _BatchQueue(at_leader, caller, clock, None, timeout)
+        self._unconfirmed_gets = _BatchQueue(partial(at_leader, is_unconfirmed=True), caller, clock, None, timeout)
+        self._writes = defaultdict[Priority, _BatchQueue[tuple[bytes, Command], Reply]](
+            partial(_BatchQueue, self._send_writes, caller, clock, writer, timeout)
         )
-        self._renewals = _Queue(self._send_renewals, caller, clock, writer, timeout)
-        self._txns = _Queue(partial(self._send_txns, "txns"), caller, clock, writer, timeout)
-        self._cross_shard_txns = _Queue(partial(self._send_txns, "cross_shard_txns"), caller, clock, writer, timeout)
+        self._renewals = _BatchQueue(self._send_renewals, caller, clock, writer, timeout)
+        self._txns = _BatchQueue(partial(self._send_txns, "txns"), caller, clock, writer, timeout)
+        self._cross_shard_txns = _BatchQueue(
+            partial(self._send_txns, "cross_shard_txns"), caller, clock, writer, timeout
+        )
 
     def put(self, key: bytes, value: bytes, timeout: float) -> Coroutine[Any, Any, PutResult]:
         """Return a coroutine that sets a key."""
@@ -209,7 +211,7 @@ class Batcher:
         """Wait until every batch has ended. Close the caller first, which ends them."""
         gets = self._gets, self._leader_gets, self._unconfirmed_gets
         writes = *self._writes.values(), self._renewals
-        queues: list[_Queue[Any, Any]] = [self._puts, *gets, *writes, self._txns, self._cross_shard_txns]
+        queues: list[_BatchQueue[Any, Any]] = [self._puts, *gets, *writes, self._txns, self._cross_shard_txns]
         for queue in queues:
             await queue.close()
 
@@ -309,12 +311,12 @@ class Batcher:
         return self._caller.read_at_leader(command.SerializeToString(), key, timeout=timeout)
 
 
-class _Call(Generic[Request, Result]):
+class _BatchedCall(Generic[Request, Result]):
     """A request, the future of its result, and the batch that currently contains it."""
 
     __slots__ = ("batch", "request", "result")
 
-    def __init__(self, request: Request, result: asyncio.Future[Result], batch: _Batch[Request, Result]) -> None:
+    def __init__(self, request: Request, result: asyncio.Future[Result], batch: _CallBatch[Request, Result]) -> None:
         self.request = request
         self.result = result
         self.batch = batch
@@ -325,23 +327,23 @@ class _Call(Generic[Request, Result]):
             self.result.set_result(result)
 
 
-class _Batch(Generic[Request, Result]):
+class _CallBatch(Generic[Request, Result]):
     """Calls that are sent together by one task, with a common deadline."""
 
     def __init__(
-        self, lane: Lane, timeout: float, deadline: float, start: Callable[[_Batch[Request, Result]], Task]
+        self, lane: Lane, timeout: float, deadline: float, start: Callable[[_CallBatch[Request, Result]], Task]
     ) -> None:
         self.lane = lane
         self.timeout = timeout
         """The shortest timeout of the batch's calls."""
         self.deadline = deadline
-        self.calls: list[_Call[Request, Result]] = []
+        self.calls: list[_BatchedCall[Request, Result]] = []
         self.sent_at = math.inf
         """When the batch was sent, or infinity while it still accepts calls."""
         self.task = start(self)
 
     @property
-    def waiting(self) -> list[_Call[Request, Result]]:
+    def waiting(self) -> list[_BatchedCall[Request, Result]]:
         """The calls that have not been completed, cancelled or moved to another batch."""
         return [call for call in self.calls if call.batch is self and not call.result.done()]
 
@@ -351,7 +353,7 @@ class _Batch(Generic[Request, Result]):
             call.result.set_exception(error.again() if isinstance(error, OstrakaError) else error)
 
 
-class _Queue(Generic[Request, Result]):
+class _BatchQueue(Generic[Request, Result]):
     """The batches of one kind of call, in one independent queue (lane) per shard and timeout."""
 
     def __init__(
@@ -374,8 +376,8 @@ class _Queue(Generic[Request, Result]):
         self._writer = writer
         # The margin covers the rounding of a timeout that is computed from a deadline.
         self._lane_top = 1.001 * default_timeout if 0 < default_timeout < math.inf else 1.0
-        self._filling: dict[Lane, _Batch[Request, Result]] = {}
-        self._in_flight: dict[Lane, _Batch[Request, Result]] = {}
+        self._filling: dict[Lane, _CallBatch[Request, Result]] = {}
+        self._in_flight: dict[Lane, _CallBatch[Request, Result]] = {}
         """The most recently sent batch for each shard and timeout, until it has its response."""
         self._pending_calls = 0
 
@@ -403,13 +405,13 @@ class _Queue(Generic[Request, Result]):
         if batch is None or len(batch.calls) == CALLS_MAX:
             # The batch's task begins in the next iteration, so the other calls of this iteration can still join.
             previous = self._in_flight.get(lane) if router.is_sharded else None
-            batch = _Batch(lane, timeout, self._clock.now() + timeout, partial(self._start, after=previous))
+            batch = _CallBatch(lane, timeout, self._clock.now() + timeout, partial(self._start, after=previous))
             self._filling[lane] = batch
         elif timeout < batch.timeout:
             batch.timeout = timeout
             batch.deadline = min(batch.deadline, self._clock.now() + timeout)
 
-        call: _Call[Request, Result] = _Call(request, loop.create_future(), batch)
+        call: _BatchedCall[Request, Result] = _BatchedCall(request, loop.create_future(), batch)
         batch.calls.append(call)
         self._pending_calls += 1
         try:
@@ -425,7 +427,7 @@ class _Queue(Generic[Request, Result]):
         """Wait until every batch has ended."""
         await self._background.ended()
 
-    def _cancel(self, batch: _Batch[Request, Result], key: bytes, keys: Sequence[bytes]) -> None:
+    def _cancel(self, batch: _CallBatch[Request, Result], key: bytes, keys: Sequence[bytes]) -> None:
         """Handle a cancelled call. An unsent batch leaves it out, and a sent batch continues for its other calls."""
         was_sent = batch.sent_at < math.inf
         if not was_sent:
@@ -437,18 +439,18 @@ class _Queue(Generic[Request, Result]):
         if not batch.waiting:
             batch.task.cancel()
 
-    def _start(self, batch: _Batch[Request, Result], after: _Batch[Request, Result] | None = None) -> Task:
+    def _start(self, batch: _CallBatch[Request, Result], after: _CallBatch[Request, Result] | None = None) -> Task:
         task = self._background.start(self._run(batch, after))
         task.add_done_callback(partial(self._end, batch))
         return task
 
-    def _resend(self, calls: Sequence[_Call[Request, Result]], old: _Batch[Request, Result]) -> None:
-        batch = _Batch(old.lane, old.timeout, old.deadline, self._start)
+    def _resend(self, calls: Sequence[_BatchedCall[Request, Result]], old: _CallBatch[Request, Result]) -> None:
+        batch = _CallBatch(old.lane, old.timeout, old.deadline, self._start)
         batch.calls.extend(calls)
         for call in calls:
             call.batch = batch
 
-    async def _run(self, batch: _Batch[Request, Result], after: _Batch[Request, Result] | None) -> None:
+    async def _run(self, batch: _CallBatch[Request, Result], after: _CallBatch[Request, Result] | None) -> None:
         """Send a batch once the previous batch, `after`, no longer delays it, and complete its calls."""
         # Without this wait, the responses of several shards would divide the callers into ever smaller batches.
         if after is not None and len(batch.calls) < HALF_MIN:
@@ -486,7 +488,7 @@ class _Queue(Generic[Request, Result]):
             completed = list(zip(calls, results, strict=False))
             await resolve_in_halves(completed, self._pending_calls, _complete)
 
-    def _end(self, batch: _Batch[Request, Result], task: Task) -> None:
+    def _end(self, batch: _CallBatch[Request, Result], task: Task) -> None:
         _remove(self._filling, batch)
         _remove(self._in_flight, batch)
         if task.cancelled():
@@ -495,7 +497,7 @@ class _Queue(Generic[Request, Result]):
         batch.calls = []  # The calls would otherwise form reference cycles with their batch.
 
 
-def _complete(completed: tuple[_Call[Request, Result], Result]) -> None:
+def _complete(completed: tuple[_BatchedCall[Request, Result], Result]) -> None:
     call, result = completed
     call.complete(result)
 
@@ -525,6 +527,6 @@ def _has_bounds(request: TxnRequest) -> bool:
     return any(each.HasField("increment") for each in request.then[:] + request.otherwise[:])
 
 
-def _remove(batches: dict[Lane, _Batch[Request, Result]], batch: _Batch[Request, Result]) -> None:
+def _remove(batches: dict[Lane, _CallBatch[Request, Result]], batch: _CallBatch[Request, Result]) -> None:
     if batches.get(batch.lane) is batch:
         del batches[batch.lane]

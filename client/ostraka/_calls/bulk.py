@@ -16,7 +16,7 @@ from types import TracebackType
 from typing import Any, Final, Generic, Self, TypeAlias, TypeVar, cast
 
 from ostraka._codec import Bytes, as_bytes
-from ostraka._shared.pacing import SCALE_MAX, Pacer, growing
+from ostraka._shared.pacing import SCALE_MAX, BulkPacer, growing
 from ostraka.errors import DeadlineExceeded, OstrakaError, Permanent, Retryable, _PartlyApplied
 
 WINDOW_KEYS: Final = 1024
@@ -49,7 +49,7 @@ class WindowSize:
         """Return whether a window with this many keys and bytes has reached a limit."""
         return keys >= self.keys.size or size >= self.bytes.size
 
-    async def adapt(self, pacer: Pacer, began: float, key: bytes, keys: int, size: int) -> None:
+    async def adapt(self, pacer: BulkPacer, began: float, key: bytes, keys: int, size: int) -> None:
         """Adapt the limits to a window with `size` bytes that has just ended, unless it was the last one."""
         if not self.is_last:
             await pacer.after_batch(key, began, (self.keys, keys), (self.bytes, size))
@@ -97,7 +97,7 @@ class BulkRead(Generic[Result]):
     """Reads the windows of one `get_many`."""
 
     def __init__(
-        self, get: Callable[[bytes], Awaitable[Result]], limits: WindowSize, pacer: Pacer, timeout: float
+        self, get: Callable[[bytes], Awaitable[Result]], limits: WindowSize, pacer: BulkPacer, timeout: float
     ) -> None:
         self.limits = limits
         self._get = get
@@ -216,7 +216,7 @@ class BulkWrite(PartialWrite, Generic[Entry]):
     """Writes the windows of one `put_many` or `delete_many`."""
 
     def __init__(
-        self, write_one: Callable[[Entry], Awaitable[int]], progress: str, limits: WindowSize, pacer: Pacer
+        self, write_one: Callable[[Entry], Awaitable[int]], progress: str, limits: WindowSize, pacer: BulkPacer
     ) -> None:
         """Prepare the call. `write_one` returns how many keys it has changed, and `progress` begins error messages."""
         super().__init__(progress)

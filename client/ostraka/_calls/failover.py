@@ -57,7 +57,7 @@ Checks: TypeAlias = tuple[float, float | None]
 
 
 @dataclass(slots=True, eq=False)
-class Attempt:
+class MonitoredAttempt:
     """One attempt of a call at one node."""
 
     address: str
@@ -98,7 +98,7 @@ class Failover:
         self._connections = connections
         self._transport = transport
         self._clock = clock
-        self._attempts: dict[Attempt, None] = {}
+        self._attempts: dict[MonitoredAttempt, None] = {}
         self._timer: Timer | None = None
         self._background = Background()
         self._queried: set[str] = set()
@@ -114,20 +114,20 @@ class Failover:
         abandon: Callable[[Error], object],
         checks: Checks,
         command: bytes = b"",
-    ) -> Attempt:
+    ) -> MonitoredAttempt:
         """Start monitoring an attempt of a call. `abandon` must end the attempt with the error that it is given.
 
         `key` selects the shard whose leader the attempt depends on. Pass `command` if only that leader can execute it.
         """
         leader = None if key is None else self._router.last_leader(key)
         first_check_s, recheck_s = checks
-        attempt = Attempt(address, key, leader, now, now + first_check_s, command, abandon, recheck_s)
+        attempt = MonitoredAttempt(address, key, leader, now, now + first_check_s, command, abandon, recheck_s)
         self._attempts[attempt] = None
         if self._timer is None and not self._closed:
             self._timer = self._clock.call_at(now + OVERDUE_S, self._examine)
         return attempt
 
-    def forget(self, attempt: Attempt) -> None:
+    def forget(self, attempt: MonitoredAttempt) -> None:
         """Stop monitoring an attempt of a call."""
         self._attempts.pop(attempt, None)
 
@@ -160,7 +160,7 @@ class Failover:
             if witness is not None:
                 self._query(witness, now)
 
-    def _overdue(self, now: float) -> list[Attempt]:
+    def _overdue(self, now: float) -> list[MonitoredAttempt]:
         """Return the attempts that are due for a check. Only their commands are decoded, which saves CPU time."""
         for attempt in self._attempts:
             if attempt.recheck_s is None and attempt.due <= now:
@@ -230,11 +230,11 @@ class Failover:
                 silent.add(address)
         return silent
 
-    def _was_overtaken(self, attempt: Attempt, asked_at: float) -> bool:
+    def _was_overtaken(self, attempt: MonitoredAttempt, asked_at: float) -> bool:
         is_late = attempt.is_query and asked_at - attempt.began >= SILENT_S
         return is_late and self._router.nodes.is_shared(attempt.address)
 
-    def _abandon(self, attempt: Attempt, error: Error) -> None:
+    def _abandon(self, attempt: MonitoredAttempt, error: Error) -> None:
         self.forget(attempt)
         attempt.abandon(error)
 

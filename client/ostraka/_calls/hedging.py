@@ -40,7 +40,7 @@ BURST_MAX: Final = 10.0
 
 
 @dataclass(slots=True, eq=False)
-class _Read:
+class _MonitoredRead:
     node: Endpoint
     connection: Connection
     key: bytes
@@ -74,7 +74,7 @@ class HedgedReads:
         self._clock = clock
         self._probe = probe
         self._budget = RetryBudget(BURST_MAX)
-        self._in_flight: dict[Pending, _Read] = {}
+        self._in_flight: dict[Pending, _MonitoredRead] = {}
         self._timer: Timer | None = None
         self._check_at = 0.0
         self._background = Background()
@@ -87,7 +87,7 @@ class HedgedReads:
     ) -> None:
         """Start timing a read that was sent to `node`, so that it can also be sent to another node if it is slow."""
         due = now + (self._delay if is_small else HEDGE_AFTER_S)
-        self._in_flight[pending] = _Read(node, connection, key, is_small, due, {node})
+        self._in_flight[pending] = _MonitoredRead(node, connection, key, is_small, due, {node})
         if self._timer is None or due < self._check_at:
             self._schedule(due)
 
@@ -129,7 +129,7 @@ class HedgedReads:
         if self._in_flight:
             self._schedule(min(read.due for read in self._in_flight.values()))
 
-    def _hedge(self, pending: Pending, read: _Read, now: float) -> bool:
+    def _hedge(self, pending: Pending, read: _MonitoredRead, now: float) -> bool:
         """Also send an overdue read to another node (hedge it), and return whether it was sent.
 
         Unless its nodes are ejected as unhealthy, the read must be small and within the budget for hedged reads.
@@ -152,7 +152,7 @@ class HedgedReads:
         pending.answer.add_done_callback(lambda _: task.cancel())
         return True
 
-    async def _send(self, other: Endpoint, first: Pending, read: _Read) -> None:
+    async def _send(self, other: Endpoint, first: Pending, read: _MonitoredRead) -> None:
         """Send a duplicate of a slow read to the node `other`, and use that node's response if it arrives first."""
         began = self._clock.now()
         connection = self._connections.to(other.address)

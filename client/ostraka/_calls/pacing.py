@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from ostraka._calls.caller import Caller
 from ostraka._calls.discovery import probe_of
 from ostraka._shared.levels import BURSTS_LEVEL
-from ostraka._shared.pacing import Pacer
+from ostraka._shared.pacing import BulkPacer
 from ostraka.clock import Clock
 
 
@@ -18,7 +18,7 @@ def pacer_for(
     *,
     writes: bool = False,
     probe: Callable[[bytes], Awaitable[object]] | None = None,
-) -> Pacer:
+) -> BulkPacer:
     """Return the pacer of one transfer. By default, its probe passes the leader and a quorum, but no disk.
 
     `caller` returns the current caller, which changes if a scan continues after a fork or on another event loop.
@@ -30,4 +30,4 @@ def pacer_for(
     def may_burst() -> bool:
         return not writes or caller().router.feature_level >= BURSTS_LEVEL
 
-    return Pacer(clock, probe or read_revision, timeout, lambda: caller().is_limited, may_burst)
+    return BulkPacer(clock, probe or read_revision, timeout, lambda: caller().is_limited, may_burst)

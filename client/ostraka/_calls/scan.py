@@ -16,7 +16,7 @@ from typing import Any, Final, Self
 from ostraka._codec import key_values, next_key, position_of, position_range
 from ostraka._feed.cursor import check_same_cluster
 from ostraka._shared.background import ignore_outcome
-from ostraka._shared.pacing import Pacer, growing
+from ostraka._shared.pacing import BulkPacer, growing
 from ostraka.clock import next_turn
 from ostraka.errors import ServerFault, TooLarge
 from ostraka.position import Position
@@ -49,7 +49,7 @@ class Scan(AsyncIterator[KeyValue]):
         request: RangeRequest,
         limit: int | None,
         page_size: int = PAGE_KEYS,
-        pacer: Pacer | None = None,
+        pacer: BulkPacer | None = None,
     ) -> None:
         """Create an iterator over a key range. Applications use `Client.range` instead.
 

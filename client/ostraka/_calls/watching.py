@@ -29,7 +29,7 @@ _logger: Final = logging.getLogger("ostraka")
 
 
 class WatchSource:
-    """The `Source` of one watch's feed. `name` describes the watch in log messages.
+    """The `FeedSource` of one watch's feed. `name` describes the watch in log messages.
 
     `on_interrupted` is called whenever a request for changes fails, after which the watch may be behind.
     """

@@ -389,7 +389,7 @@ class Session(Exclusive):
         return self._next - 1
 
 
-class _Registration(NamedTuple):
+class _SessionRegistration(NamedTuple):
     """A request to register a client session in one shard, which all writes to that shard wait for together.
 
     It has the deadline of the first of those writes.
@@ -426,7 +426,7 @@ class Sessions:
         self._current: dict[int, Session] = {}  # The keys are shard numbers.
         self._spares: dict[int, list[Session]] = {}
         """For each shard, the other usable sessions. A shard needs a second one while its first is borrowed."""
-        self._registrations: dict[int, _Registration] = {}  # The latest registration in each shard.
+        self._registrations: dict[int, _SessionRegistration] = {}  # The latest registration in each shard.
         self._closed = False
 
     def current(self, key: bytes) -> Session | None:
@@ -496,13 +496,13 @@ class Sessions:
                     raise error.again()
         return session
 
-    def _registration(self, key: bytes, deadline: float) -> _Registration:
+    def _registration(self, key: bytes, deadline: float) -> _SessionRegistration:
         """Return the shard's session registration that is in flight, or start one."""
         shard = self._caller.router.shard_of(key)
         registration = self._registrations.get(shard)
         if registration is None or registration.task.done():
             task = asyncio.create_task(self._register(shard, key, deadline))
-            registration = self._registrations[shard] = _Registration(task, deadline)
+            registration = self._registrations[shard] = _SessionRegistration(task, deadline)
         return registration
 
     def discard(self, session: Session) -> None:

@@ -20,7 +20,7 @@ from typing import Any, Final, Literal, NamedTuple, Protocol
 
 from ostraka._feed.cursor import Cursor, check_same_cluster
 from ostraka._shared.background import Background
-from ostraka._shared.pacing import Pacer, growing
+from ostraka._shared.pacing import BulkPacer, growing
 from ostraka.clock import Clock
 from ostraka.errors import Compacted, FutureRevision, InvalidRequest, ServerFault
 from ostraka.v1.common_pb2 import SERIALIZABLE, ResponseHeader
@@ -33,7 +33,7 @@ CLUSTER_REPLACED: Final = "another cluster has replaced the one that was watched
 _END_OF_KEYS: Final = b"\0"
 
 
-class Source(Protocol):
+class FeedSource(Protocol):
     """Sends a feed's reads to the cluster. Both methods return a successful reply, or raise an OstrakaError."""
 
     async def call(self, command: Command) -> Reply:
@@ -60,7 +60,7 @@ class InitialPage(NamedTuple):
 
 
 @dataclass(slots=True, eq=False)
-class _Part:
+class _WatchedPart:
     """A part of the key range that lies in one shard, as far as the feed knows."""
 
     start: bytes
@@ -76,7 +76,12 @@ class Feed:
     """Produces the batches of one watch. Call `start` once, then `wait` and `take` in turn, and finally `close`."""
 
     def __init__(
-        self, request: WatchRequest, source: Source, background: Background, clock: Clock, pacer: Pacer | None = None
+        self,
+        request: WatchRequest,
+        source: FeedSource,
+        background: Background,
+        clock: Clock,
+        pacer: BulkPacer | None = None,
     ) -> None:
         """Create a feed. Raises ValueError if the options contradict each other, or a position is unsuitable.
 
@@ -107,8 +112,8 @@ class Feed:
 
         self.cluster = 0
         """The id of the cluster that has responded, or 0."""
-        self._parts: list[_Part] = []
-        self._ready: dict[_Part, Batch] = {}
+        self._parts: list[_WatchedPart] = []
+        self._ready: dict[_WatchedPart, Batch] = {}
         """The batch of each part that has not been taken yet."""
         self._page: InitialPage | None = None
         self._page_task: asyncio.Task[None] | None = None
@@ -136,7 +141,7 @@ class Feed:
         until = self._until
         origin = origin.divided(until.starts if until else ())
         self._parts = [
-            _Part(start, end, revision, until.revision_of(start) if until else inf)
+            _WatchedPart(start, end, revision, until.revision_of(start) if until else inf)
             for start, end, revision in origin.parts()
         ]
 
@@ -278,17 +283,17 @@ class Feed:
         for part in self._parts:
             self._follow(part)
 
-    def _follow(self, part: _Part) -> None:
+    def _follow(self, part: _WatchedPart) -> None:
         part.task = self._run(self._poll, part) if part.after < part.until else None
 
-    def _restart(self, part: _Part) -> None:
+    def _restart(self, part: _WatchedPart) -> None:
         """Replace the request that a part has in flight, if it has one."""
         if part.task is not None:
             was_running = part.task.cancel()
             if was_running:
                 self._follow(part)
 
-    async def _poll(self, part: _Part) -> None:
+    async def _poll(self, part: _WatchedPart) -> None:
         """Request a part's changes until there are events. A batch without events is replaced by the next one."""
         while part.after < part.until:
             events, through = await self._read_revisions(part)
@@ -297,7 +302,7 @@ class Feed:
             if events:
                 return
 
-    async def _read_revisions(self, part: _Part) -> tuple[Sequence[Event], int]:
+    async def _read_revisions(self, part: _WatchedPart) -> tuple[Sequence[Event], int]:
         """Return the next events of a part, in whole revisions, and the revision that they reach."""
         if part.goal > part.after:
             until = part.goal
@@ -321,14 +326,14 @@ class Feed:
             events += response.events
         return events, response.through
 
-    async def _read(self, part: _Part, after: int, from_key: bytes, until: int) -> ChangesResponse:
+    async def _read(self, part: _WatchedPart, after: int, from_key: bytes, until: int) -> ChangesResponse:
         command = self._changes(part, after, until=until)
         command.changes.from_key, command.changes.continuing = from_key, True
         response = (await self._source.follow(command)).changes
         self._check_cluster(response.header)
         return response
 
-    def _changes(self, part: _Part, after: int, *, until: int) -> Command:
+    def _changes(self, part: _WatchedPart, after: int, *, until: int) -> Command:
         command, options = Command(), self._request
         request = command.changes
         request.key, request.after, request.until = part.start, after, until
@@ -338,9 +343,9 @@ class Feed:
             request.prev_kv, request.no_puts, request.no_deletes = options.prev_kv, options.no_puts, options.no_deletes
         return command
 
-    def _divide(self, part: _Part, key: bytes) -> _Part:
+    def _divide(self, part: _WatchedPart, key: bytes) -> _WatchedPart:
         """Move the keys from `key` on to a new part at the same revision, and return that part."""
-        upper = _Part(key, part.end, part.after, part.until, part.goal)
+        upper = _WatchedPart(key, part.end, part.after, part.until, part.goal)
         self._parts.append(upper)
         part.end = key
 

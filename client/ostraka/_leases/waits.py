@@ -21,7 +21,7 @@ def limit_of(timeout: Duration | None, name: str) -> float:
     return seconds
 
 
-class Waits:
+class CancellableWaits:
     """The waits in progress that one object's `cancel` method ends. It is true while there are any."""
 
     def __init__(self) -> None:

@@ -7,7 +7,7 @@ from typing import Final
 
 from ostraka._codec import END_OF_KEYS, next_key, prefix_end
 from ostraka._migration.connection import LEASES, RANGE, TIME_TO_LIVE, Etcd, ResponseTooLarge, SourceError
-from ostraka._shared.pacing import Pacer, growing
+from ostraka._shared.pacing import BulkPacer, growing
 from ostraka.backup.model import TTL_MS_MAX, Lease
 from ostraka.transport import etcd_source_pb2 as pb
 from ostraka.transport.http2 import MESSAGE_BYTES_MAX
@@ -40,7 +40,7 @@ class Source:
         self.checked_revision = revision
         """The revision through which only the ends of leases have changed etcd's keys."""
         self._etcd = etcd
-        self._pacer = Pacer(etcd.clock, lambda _: self.current_revision())
+        self._pacer = BulkPacer(etcd.clock, lambda _: self.current_revision())
 
     @classmethod
     async def current(cls, etcd: Etcd) -> Source:

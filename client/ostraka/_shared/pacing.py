@@ -34,7 +34,7 @@ PROBE_TIMEOUT_BATCHES: Final = 4
 Item = TypeVar("Item")
 
 
-class Pacer:
+class BulkPacer:
     """Determines how long the requests of one transfer should take."""
 
     def __init__(

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Final
 
 from ostraka._shared import row_hash, row_sum
-from ostraka._shared.pacing import Pacer
+from ostraka._shared.pacing import BulkPacer
 from ostraka._shared.row_hash import RowFields
 from ostraka.backup.confirmation import HashedReplica
 from ostraka.backup.job import Job
@@ -120,7 +120,7 @@ class Export:
                 spool.add(map(row_fields, page.kvs))
             self._advance(len(ids))
 
-        pacer = Pacer(self._job.core.clock, lambda key: read(()), TIMEOUT_S)
+        pacer = BulkPacer(self._job.core.clock, lambda key: read(()), TIMEOUT_S)
         await pacer.measure(b"")
         await pacer.for_each(self._ascending_ids(), read, REQUESTS_MIN)
         return sum(map(len, self._buckets.values()))

@@ -18,7 +18,7 @@ from ostraka._calls.snapshots import read_range
 from ostraka._codec import END_OF_KEYS, SMALLEST_KEY, next_key
 from ostraka._feed.cursor import Cursor
 from ostraka._shared.background import Background, ignore_outcome
-from ostraka._shared.pacing import Pacer, growing
+from ostraka._shared.pacing import BulkPacer, growing
 from ostraka._shared.row_hash import RowFields
 from ostraka.backup.cuts import NewBackupNeeded, TakenCut
 from ostraka.backup.job import Job
@@ -139,7 +139,7 @@ def _split_off(request: ChangesRequest, key: bytes) -> ChangesRequest:
     return upper
 
 
-def _pacer(job: Job) -> Pacer:
+def _pacer(job: Job) -> BulkPacer:
     return pacer_for(lambda: job.core.caller, job.core.clock, job.core.timeout)
 
 

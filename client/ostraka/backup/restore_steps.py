@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 from ostraka._calls.pacing import pacer_for
 from ostraka._client.base import core_of
 from ostraka._leases.protocol import FIRST_KEY
-from ostraka._shared.pacing import Pacer
+from ostraka._shared.pacing import BulkPacer
 from ostraka.errors import TooLarge
 from ostraka.transport import WRITE_SETTINGS
 from ostraka.v1.common_pb2 import KeyValue
@@ -50,7 +50,7 @@ class Steps:
                 break
         return size
 
-    async def pacer(self, key: bytes) -> Pacer:
+    async def pacer(self, key: bytes) -> BulkPacer:
         """Return a pacer that has measured the round trip to the shard of `key`, which may be closed."""
         pacer = pacer_for(lambda: self._core.caller, self._core.clock, self.timeout_s, probe=self.state)
         await pacer.measure(key)

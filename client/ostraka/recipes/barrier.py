@@ -10,7 +10,7 @@ from ostraka._codec import Bytes, Duration, ttl_of
 from ostraka._leases.acquisition import release
 from ostraka._leases.lease import RETRY_PAUSE_S
 from ostraka._leases.validity import HeldLease
-from ostraka._leases.waits import Waits, limit_of
+from ostraka._leases.waits import CancellableWaits, limit_of
 from ostraka.errors import AnswerLost, OstrakaError, OutcomeUnknown, Retryable, WaitCancelled
 from ostraka.recipes.line import Contention, Line, Place, count_of
 from ostraka.recipes.store import Store
@@ -42,7 +42,7 @@ class Barrier:
         self._line = Line.of(store, "barrier", name, b"parties=%d" % parties)
         self._ttl = ttl_of(ttl)
         self._label = label
-        self._waits = Waits()
+        self._waits = CancellableWaits()
 
     def __repr__(self) -> str:
         return f"<ostraka barrier {self.name!r} of {self._parties}{', waiting' if self._waits else ''}>"

@@ -52,7 +52,7 @@ class _Failure(NamedTuple):
     has_received: bool = False
 
 
-class _Backoff(NamedTuple):
+class _ConnectBackoff(NamedTuple):
     message: str
     until: float
     seconds: float
@@ -70,7 +70,7 @@ class Connector:
         self._tls = tls
         self._contexts = None if tls is None else client_contexts(tls)
         self._lookups: dict[str, tuple[float, list[_Target] | Exception]] = {}
-        self._backoffs: dict[str, _Backoff] = {}
+        self._backoffs: dict[str, _ConnectBackoff] = {}
         self._avoided: dict[str, str] = {}
 
     def context(self) -> ssl.SSLContext | None:
@@ -98,7 +98,7 @@ class Connector:
 
         def back_off(message: str, shortest_s: float, longest_s: float, link: Link | None = None) -> None:
             seconds = min(max(shortest_s, 0.0 if last is None else 2 * last.seconds), longest_s)
-            self._backoffs[address] = _Backoff(message, self._clock.now() + seconds, seconds, context, link)
+            self._backoffs[address] = _ConnectBackoff(message, self._clock.now() + seconds, seconds, context, link)
 
         targets = _starting_after(self._avoided.get(address), await self._resolve(address))
         outcome = await self._race(address, targets, context)
@@ -242,7 +242,7 @@ def _starting_after(ip: str | None, targets: list[_Target]) -> list[_Target]:
     return targets[start:] + targets[:start]
 
 
-def _repeated(backoff: _Backoff) -> TransportError:
+def _repeated(backoff: _ConnectBackoff) -> TransportError:
     """Return the exception for an attempt during a backoff, which repeats the failure that caused the backoff."""
     status = None if backoff.link is None else backoff.link.last_status
     if status is None:

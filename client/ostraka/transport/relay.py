@@ -71,7 +71,7 @@ class Relay:
                 response.set_result((name, body))
 
     async def open(self, address: str) -> Stream:
-        return _Stream(self)
+        return _RelayStream(self)
 
     async def unary(self, address: str, method: str, request: bytes, timeout: float) -> bytes:
         number = next(self._ids)
@@ -92,7 +92,7 @@ class Relay:
         self._writer.close()
 
 
-class _Stream:
+class _RelayStream:
     """Sends each command as a request of its own. One that the client withdraws runs until its timeout."""
 
     def __init__(self, relay: Relay) -> None:

@@ -39,7 +39,7 @@ _NO_PASSWORD: Final = Password(salt=bytes(SALT_BYTES))
 
 
 @dataclass(slots=True)
-class _Queue:
+class _LoginQueue:
     """The logins for one stored password."""
 
     hashing: asyncio.Task[bytes] | None = None
@@ -53,8 +53,8 @@ class Passwords:
     def __init__(self, in_thread: Callable[[Callable[[], bytes]], Awaitable[bytes]]) -> None:
         self._in_thread = in_thread
         self._secret = secrets.token_bytes(KEY_BYTES)
-        self._queues: dict[bytes, _Queue] = {}
-        self._new_passwords = _Queue()
+        self._queues: dict[bytes, _LoginQueue] = {}
+        self._new_passwords = _LoginQueue()
         self._waiting = 0
 
     async def hash(self, password: str, level: int) -> Password:
@@ -75,7 +75,7 @@ class Passwords:
         if len(password.encode()) > PASSWORD_BYTES_MAX:
             return None
         stored = _NO_PASSWORD if stored is None else stored
-        queue = self._queues.setdefault(stored.hash, _Queue())
+        queue = self._queues.setdefault(stored.hash, _LoginQueue())
         mask = digest(self._secret, stored.salt + password.encode(), "sha256")
         await self._until_idle(queue)
         key = _xor(queue.masked_key, mask)
@@ -90,7 +90,7 @@ class Passwords:
         """Forget the passwords for whose hashes `is_current` returns false."""
         self._queues = {key: queue for key, queue in self._queues.items() if not key or is_current(key)}
 
-    async def _until_idle(self, queue: _Queue) -> None:
+    async def _until_idle(self, queue: _LoginQueue) -> None:
         """Wait until a queue has no hash in progress. All requests that need none then continue together."""
         while queue.hashing is not None:
             if self._waiting >= WAITING_MAX:
@@ -101,7 +101,7 @@ class Passwords:
             finally:
                 self._waiting -= 1
 
-    async def _derive(self, queue: _Queue, work: Callable[[], bytes]) -> bytes:
+    async def _derive(self, queue: _LoginQueue, work: Callable[[], bytes]) -> bytes:
         """Derive a key. The queue stays busy for the whole hash, so that cancelling a wrong guess saves no time."""
 
         async def run() -> bytes:

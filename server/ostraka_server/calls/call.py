@@ -29,7 +29,7 @@ from ostraka_server.commands.table import BATCH, COMMIT, FENCED, GETS, PUTS, STA
 _FIRST_PHASE: Final[Phase] = Phase.QUEUE
 
 
-class Queue(Protocol):
+class CallHolder(Protocol):
     """Holds a call while it waits (`deadlines.py`)."""
 
     def drop(self, call: Call) -> None:
@@ -133,7 +133,7 @@ class Call:
         """Whether a follower passes this read on: it is unconfirmed, or transactions kept claiming its keys."""
         self.is_done = False
         """Whether the caller has received its reply or has cancelled the call."""
-        self.queue: Queue | None = None
+        self.queue: CallHolder | None = None
         """The deadline queue in which the call currently waits."""
         self.caller: Caller | None = None
         """The client, if it must be checked again before the reply or must be notified of the reply."""

@@ -1,7 +1,7 @@
 """The one rule for clients that do not read their responses. `api/DESIGN.md` has its invariants, U1 to U7.
 
-Each stream has a `Backlog`, in which its transport and its service count their unsent data. `UnsentResponses` watches
-all backlogs of a node with one timer, which runs only while data waits for a client.
+Each stream has a `ResponseBacklog`, in which its transport and its service count their unsent data.
+`UnsentResponses` watches all backlogs of a node with one timer, which runs only while data waits for a client.
 """
 
 from __future__ import annotations
@@ -79,7 +79,7 @@ class Pool(Protocol):
     def shortage(self) -> int:
         """The number of bytes that must be freed before the next response can be built."""
 
-    def holders(self) -> Iterable[tuple[int, Backlog]]:
+    def holders(self) -> Iterable[tuple[int, ResponseBacklog]]:
         """Return the size of each finished response in the pool, and the backlog of its stream."""
 
 
@@ -88,7 +88,7 @@ def is_urgent(path: str) -> bool:
     return path.endswith(_URGENT_SUFFIXES)
 
 
-class Backlog:
+class ResponseBacklog:
     """The unsent responses of one stream. Its transport must call `close`, after which other calls have no effect."""
 
     __slots__ = (
@@ -236,11 +236,11 @@ class UnsentResponses:
         self.pools: list[Pool] = []
         self.delayed = Counter(dict.fromkeys(Delay, 0))
         self.ended = Counter(dict.fromkeys(Ending, 0))
-        self._sending: dict[Backlog, None] = {}
+        self._sending: dict[ResponseBacklog, None] = {}
         """The backlogs with a response that waits for the client."""
         self._holding = Counter[str]()
         """The number of unary responses in the backlogs of each connection."""
-        self._waiting = FairQueue[tuple[Backlog, int, asyncio.Future[None]]]()
+        self._waiting = FairQueue[tuple[ResponseBacklog, int, asyncio.Future[None]]]()
         self._endings = IterationBudget()
         self._log_limiter = LogLimiter(clock)
         self._timer: Timer | None = None
@@ -297,7 +297,7 @@ class UnsentResponses:
 
     # Stalled streams
 
-    def _watch(self, backlog: Backlog) -> None:
+    def _watch(self, backlog: ResponseBacklog) -> None:
         self._sending[backlog] = None
         self._schedule(self.clock.now() + STALLED_S)
 
@@ -338,14 +338,14 @@ class UnsentResponses:
         if self._sending:
             self._schedule(max(self._next_check(since), now + CHECK_INTERVAL_S))
 
-    def _next_check(self, since: dict[Backlog, float]) -> float:
+    def _next_check(self, since: dict[ResponseBacklog, float]) -> float:
         """Return when to check again: as soon as possible during a shortage, or else at the first write timeout."""
         is_short = self.is_exhausted or any(pool.shortage > 0 for pool in self.pools)
         if is_short or any(each.size > each.bytes_max for each in self._sending):
             return -inf
         return min(since.values(), default=-inf) + WRITE_TIMEOUT_MS / 1000
 
-    def _relieve(self, shortage: int, holders: list[tuple[int, Backlog]], cause: Ending) -> None:
+    def _relieve(self, shortage: int, holders: list[tuple[int, ResponseBacklog]], cause: Ending) -> None:
         """End the largest of the stalled holders of a pool, until they have freed `shortage` bytes."""
         shortage -= sum(size for size, each in holders if each.was_ended)  # Their memory is about to be returned.
         for size, backlog in sorted(holders, key=itemgetter(0), reverse=True):
@@ -353,7 +353,7 @@ class UnsentResponses:
                 shortage -= size
                 self._end(backlog, size, cause)
 
-    def _end(self, backlog: Backlog, size: int, cause: Ending) -> None:
+    def _end(self, backlog: ResponseBacklog, size: int, cause: Ending) -> None:
         end = backlog._end
         if end is None:  # The stream has closed.
             return

@@ -51,7 +51,7 @@ class AdmissionLimits(Protocol):
 
 
 @dataclass(slots=True)
-class _Usage:
+class _ShardUsage:
     """The calls in flight to one shard."""
 
     calls: int = 0
@@ -103,7 +103,7 @@ class Admission:
         self._has_shards = has_shards
         self.in_flight = 0
         self.in_flight_bytes = 0
-        self._shards: defaultdict[int, _Usage] = defaultdict(_Usage)
+        self._shards: defaultdict[int, _ShardUsage] = defaultdict(_ShardUsage)
         self._decoded_rejections = 0
         self._interval_end = -inf
 

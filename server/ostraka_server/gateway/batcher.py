@@ -53,13 +53,13 @@ STALLED_S = 0.05
 DEADLINE_SHARE = 0.05
 
 
-class Batcher:
+class UnaryBatcher:
     """Executes unary puts, gets and transactions, in batches where their options allow it."""
 
     def __init__(self, gateway: Gateway, clock: Clock) -> None:
         self._gateway = gateway
         self._clock = clock
-        self._queues: dict[tuple[str, int], _Queue] = {}
+        self._queues: dict[tuple[str, int], _UnaryQueue] = {}
 
     async def put(self, request: PutRequest, timeout_s: float | None) -> PutResponse | Reply:
         """Return the response to a put, or a Reply with its error. A timeout of None means the default."""
@@ -83,7 +83,7 @@ class Batcher:
         result: TxnResponse | Reply = await self._execute(_TXNS, request, timeout_s, key)
         return result
 
-    async def _execute(self, kind: _Kind, request: Any, timeout_s: float | None, key: bytes | None) -> Any:
+    async def _execute(self, kind: _RequestKind, request: Any, timeout_s: float | None, key: bytes | None) -> Any:
         """Execute a request in a batch for the shard of `key`, or separately if `key` is None."""
         gateway = self._gateway
         clock = self._clock
@@ -104,7 +104,7 @@ class Batcher:
 
         name = kind.name, gateway.shard_of(key)
         if name not in self._queues:
-            self._queues[name] = _Queue(kind, gateway, clock)
+            self._queues[name] = _UnaryQueue(kind, gateway, clock)
         result = await self._queues[name].submit(request, deadline, caller)
 
         if result is None:  # The batch has not executed this request.
@@ -117,12 +117,12 @@ class Batcher:
         caller.count_response(result)
         return result
 
-    async def _send_alone(self, kind: _Kind, request: Any, deadline: float, caller: Caller) -> Any:
+    async def _send_alone(self, kind: _RequestKind, request: Any, deadline: float, caller: Caller) -> Any:
         reply = await execute(self._gateway, Command(**{kind.name: request}), deadline - self._clock.now(), caller)
         return reply if reply.HasField("error") else getattr(reply, kind.name)
 
 
-class _Kind(NamedTuple):
+class _RequestKind(NamedTuple):
     """How one kind of request is batched."""
 
     name: str
@@ -132,7 +132,7 @@ class _Kind(NamedTuple):
 
 
 @dataclass(slots=True)
-class _Caller:
+class _BatchMember:
     """One caller's request in a batch."""
 
     request: Any
@@ -144,23 +144,23 @@ class _Caller:
     """Called if the caller is cancelled. It is set once the request has been sent."""
 
 
-class _Queue:
+class _UnaryQueue:
     """The requests of one kind for one shard that have not been sent yet."""
 
-    def __init__(self, kind: _Kind, gateway: Gateway, clock: Clock) -> None:
+    def __init__(self, kind: _RequestKind, gateway: Gateway, clock: Clock) -> None:
         self._kind = kind
         self._gateway = gateway
         self._clock = clock
-        self._waiting: list[_Caller] = []
+        self._waiting: list[_BatchMember] = []
         self._latest: Call | None = None
         """The batch that was sent last."""
         self._timer: Timer | None = None
         self._send_by = inf
 
     async def submit(self, request: Any, deadline: float, client: Caller) -> Any:
-        """Add a request to the next batch, and return its `_Caller.result`."""
+        """Add a request to the next batch, and return its `_BatchMember.result`."""
         loop, now = asyncio.get_running_loop(), self._clock.now()
-        caller = _Caller(request, deadline, client, loop.create_future())
+        caller = _BatchMember(request, deadline, client, loop.create_future())
         self._waiting.append(caller)
 
         if len(self._waiting) == BATCH_REQUESTS_MAX:
@@ -187,7 +187,7 @@ class _Queue:
             self._timer.cancel()
         self._send_by, self._timer = send_by, None if send_by == inf else self._clock.call_at(send_by, self._flush)
 
-    def _flush_when_drained(self, batch: list[_Caller], size: int, quiet_iterations: int = 0) -> None:
+    def _flush_when_drained(self, batch: list[_BatchMember], size: int, quiet_iterations: int = 0) -> None:
         """Send a batch as soon as the gRPC server has no more requests ready. `size` is the batch's previous size."""
         if batch is not self._waiting:  # It has been sent already.
             return
@@ -212,7 +212,7 @@ class _Queue:
                 self._send(callers, earliest)
             left = [each for each in left if each.deadline > latest]
 
-    def _send(self, callers: Sequence[_Caller], deadline: float) -> None:
+    def _send(self, callers: Sequence[_BatchMember], deadline: float) -> None:
         command = self._kind.combine([each.request for each in callers]).SerializeToString()
         clients = OnBehalfOf([each.client for each in callers])
         rejection = self._gateway.precheck(len(callers), len(command), caller=clients)
@@ -228,11 +228,11 @@ class _Queue:
             for each in callers:
                 each.on_cancel = on_cancel
 
-    def _withdraw_if_unwanted(self, call: Call, callers: Sequence[_Caller]) -> None:
+    def _withdraw_if_unwanted(self, call: Call, callers: Sequence[_BatchMember]) -> None:
         if all(each.result.done() for each in callers):
             self._gateway.cancel(call)
 
-    def _on_reply(self, callers: Sequence[_Caller], reply: Reply) -> None:
+    def _on_reply(self, callers: Sequence[_BatchMember], reply: Reply) -> None:
         if not reply.HasField("error"):
             results = self._kind.separate([each.request for each in callers], reply)
         elif should_retry_separately(reply):
@@ -245,10 +245,10 @@ class _Queue:
             self._flush_when_drained(self._waiting, len(self._waiting))
 
 
-def _by_connection(callers: Sequence[_Caller]) -> list[list[_Caller]]:
+def _by_connection(callers: Sequence[_BatchMember]) -> list[list[_BatchMember]]:
     """Divide a batch into one for each connection with many requests, and one for all others."""
     requests = Counter(each.client.peer for each in callers)
-    batches = defaultdict[str, list[_Caller]](list)
+    batches = defaultdict[str, list[_BatchMember]](list)
     for each in callers:
         peer = each.client.peer
         has_own_batch = requests[peer] >= OWN_BATCH_REQUESTS_MIN
@@ -256,7 +256,7 @@ def _by_connection(callers: Sequence[_Caller]) -> list[list[_Caller]]:
     return list(batches.values())
 
 
-def _complete(callers: Sequence[_Caller], results: Sequence[Any]) -> None:
+def _complete(callers: Sequence[_BatchMember], results: Sequence[Any]) -> None:
     """Give each caller its result, or None if there are fewer results than callers."""
     for index, each in enumerate(callers):
         if not each.result.done():
@@ -313,6 +313,6 @@ def _separate_txns(requests: Sequence[TxnRequest], reply: Reply) -> Sequence[Txn
     return responses
 
 
-_TXNS = _Kind("txn", _combine_txns, _separate_txns)
-_PUTS = _Kind("put", _combine_puts, _separate_puts)
-_GETS = _Kind("get", _combine_gets, _separate_gets)
+_TXNS = _RequestKind("txn", _combine_txns, _separate_txns)
+_PUTS = _RequestKind("put", _combine_puts, _separate_puts)
+_GETS = _RequestKind("get", _combine_gets, _separate_gets)

@@ -64,7 +64,7 @@ class Leases:
             self._gateway.tally.count(spec.label, denial)
             return denial
 
-        call = _LeaseCall(self._gateway, self._clock, self._copying, timeout_s)
+        call = _LeaseRequest(self._gateway, self._clock, self._copying, timeout_s)
         try:
             if leased:
                 return await call.put(command, leased)
@@ -79,7 +79,7 @@ class Leases:
             return Reply(error=call.shards.error_of(failure))
 
 
-class _LeaseCall:
+class _LeaseRequest:
     """One request that may concern several copies of a lease."""
 
     def __init__(self, gateway: Gateway, clock: Clock, copying: Copying, timeout_s: float | None) -> None:

@@ -93,8 +93,8 @@ class _Loopback:
         self._execute = execute
         self._caller = caller
 
-    async def open(self, address: str) -> _Stream:
-        return _Stream(self._gateway, self._caller)
+    async def open(self, address: str) -> _LocalStream:
+        return _LocalStream(self._gateway, self._caller)
 
     async def unary(self, address: str, method: str, request: bytes, timeout: float) -> bytes:
         return await self._execute(method, request, timeout)
@@ -103,7 +103,7 @@ class _Loopback:
         """Do nothing, because the client closes each of its streams."""
 
 
-class _Stream:
+class _LocalStream:
     """An Exchange stream without a network."""
 
     def __init__(self, gateway: Gateway, caller: Caller) -> None:

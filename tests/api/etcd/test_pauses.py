@@ -132,7 +132,7 @@ async def test_the_watches_of_a_stream_are_served_and_ended_in_steps(
     services, served, ended = filled(clock, 2100), Work(), Work()
     gateway = services.node.gateway
     gateway.stream_intake, gateway.feeds.intake = IterationBudget(10), IterationBudget(10)
-    monkeypatch.setattr(watch._Stream, "deliver", served.counting(watch._Stream.deliver, lambda *_: 1))
+    monkeypatch.setattr(watch._WatchStream, "deliver", served.counting(watch._WatchStream.deliver, lambda *_: 1))
     monkeypatch.setattr(watch._Watch, "stop", ended.counting(watch._Watch.stop, lambda _: 1))
 
     async def requests() -> AsyncIterator[etcd.WatchRequest]:

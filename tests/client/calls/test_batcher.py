@@ -324,7 +324,7 @@ async def test_calls_leave_no_reference_cycles(clock: VirtualClock) -> None:
             kept = [each for each in gc.get_objects() if type(each).__module__ == "ostraka._calls.batcher"]
         finally:
             gc.enable()
-        assert {type(each).__name__ for each in kept} == {"Batcher", "_Queue"}
+        assert {type(each).__name__ for each in kept} == {"Batcher", "_BatchQueue"}
 
 
 @virtual_time

@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from ostraka import Client, aio, errors
-from ostraka._blocking.loop_thread import Call as LoopCall
+from ostraka._blocking.call import BlockingCall
 from ostraka._blocking.loop_thread import LoopThread
 from ostraka.errors import Status
 from ostraka.v1 import common_pb2 as pb
@@ -52,7 +52,7 @@ def test_calls_of_many_threads_share_a_batch(monkeypatch: pytest.MonkeyPatch) ->
     node = cluster.nodes[0]
     holding, submitted, submit = threading.Event(), threading.Semaphore(0), LoopThread.submit
 
-    def counting(thread: LoopThread, call: LoopCall[object]) -> None:
+    def counting(thread: LoopThread, call: BlockingCall[object]) -> None:
         submit(thread, call)
         submitted.release()
 

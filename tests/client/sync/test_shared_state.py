@@ -8,8 +8,8 @@ from __future__ import annotations
 import random
 
 from ostraka import Client
-from ostraka._blocking.call import Call
-from ostraka._leases.waits import Waits
+from ostraka._blocking.call import BlockingCall
+from ostraka._leases.waits import CancellableWaits
 from ostraka._routing.nodes import Nodes
 from ostraka._routing.policies import SmoothWeighted, WeightedByLoad
 from ostraka.balancing import Endpoint
@@ -31,7 +31,7 @@ def contended(container):
 
 def test_a_call_begins_while_other_threads_begin_and_end_theirs():
     with Client("a1:1", _transport=FakeCluster(1)) as client:
-        client._portal._link._in_flight = in_flight = contended({Call(None)})
+        client._portal._link._in_flight = in_flight = contended({BlockingCall(None)})
         in_flight.copy = None  # The cost of a call must not depend on the number of other calls.
         assert client.put("key", "").revision == 2
 
@@ -73,7 +73,7 @@ def test_a_pick_during_an_ejection_does_not_keep_the_node_in_use():
 
 
 def test_waits_are_cancelled_while_the_loop_begins_another():
-    waits = Waits()
+    waits = CancellableWaits()
     waits._interrupts = contended({})
     waits.cancel()
     assert waits.cancellations == 1

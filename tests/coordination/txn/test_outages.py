@@ -9,8 +9,8 @@ from ostraka.v1.exchange_pb2 import Reply
 from ostraka.v1.transaction_pb2 import Attempt
 from ostraka_server.coordination.scatter import Slice
 from ostraka_server.coordination.txn.attempt import AttemptRun
-from ostraka_server.coordination.txn.plan import Plan
-from ostraka_server.coordination.txn.run import Retry
+from ostraka_server.coordination.txn.plan import TxnPlan
+from ostraka_server.coordination.txn.run import RetryReason
 from tests.machine.commands import put, txn
 from tests.rigs.clocks import turns, virtual_time
 from tests.shard.calls import RecordedCall
@@ -44,7 +44,7 @@ class ManualOutages:
 @virtual_time
 async def test_no_commit_is_sent_if_the_last_stage_responds_just_as_the_attempt_is_abandoned(clock):
     command = txn(then=[put(b"a"), put(b"z")])
-    plan = Plan(command.txn, (), [Slice(b"", b"m"), Slice(b"m", b"")])
+    plan = TxnPlan(command.txn, (), [Slice(b"", b"m"), Slice(b"m", b"")])
     shards = SilentShards()
     outages = ManualOutages()
     run = AttemptRun(shards, RecordedCall(command), plan, Attempt(anchor=b"a"), waits=False, has_priorities=True)
@@ -54,5 +54,5 @@ async def test_no_commit_is_sent_if_the_last_stage_responds_just_as_the_attempt_
     shards.reply.set_result(Reply(stage={"group": 2, "slot": 5, "held": [True]}))
     outages.on_down()
 
-    assert await running is Retry.MOVED
+    assert await running is RetryReason.MOVED
     assert (shards.kinds, run.in_doubt) == (["stage"], False)

@@ -14,9 +14,9 @@ from ostraka.errors import OutcomeUnknown
 from ostraka.transport.connection import Connection
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka.values import KeyValue
-from ostraka_server.api.v1.exchange_service import _Stream
+from ostraka_server.api.v1.exchange_service import _ExchangeStream
 from ostraka_server.calls.call import Call
-from ostraka_server.calls.unsent import Backlog
+from ostraka_server.calls.unsent import ResponseBacklog
 from ostraka_server.gateway.pacing import Pacer
 from ostraka_server.machine.sessions import Sessions
 from ostraka_server.shard.reads.read_index import PendingReads
@@ -56,13 +56,13 @@ def sent_calls_stay_counted() -> Patches:
 
 def unread_stays_counted() -> Patches:
     """The unread bytes of a closed stream stay counted, so eventually no client gets responses to reads."""
-    original = _Stream.close
+    original = _ExchangeStream.close
 
-    def close(self: _Stream) -> None:
+    def close(self: _ExchangeStream) -> None:
         self.unsent_bytes = 0
         original(self)
 
-    return [patch.object(_Stream, "close", close)]
+    return [patch.object(_ExchangeStream, "close", close)]
 
 
 def finished_calls_stay_paced() -> Patches:
@@ -80,13 +80,13 @@ def finished_calls_stay_paced() -> Patches:
 
 def sent_responses_stay_counted() -> Patches:
     """One byte of each response stays counted as unsent, so the node eventually delays all large reads."""
-    original = Backlog.finish
+    original = ResponseBacklog.finish
 
-    def finish(self: Backlog) -> None:
+    def finish(self: ResponseBacklog) -> None:
         self.unsent.size += self._sending_bytes > 0
         original(self)
 
-    return [patch.object(Backlog, "finish", finish)]
+    return [patch.object(ResponseBacklog, "finish", finish)]
 
 
 def truncated_gets_reported_missing() -> Patches:

@@ -13,7 +13,7 @@ from ostraka.v1.transaction_pb2 import Attempt, OutcomeRequest, ResolveRequest, 
 from ostraka_server.calls.call import Call
 from ostraka_server.coordination.scatter import Slice
 from ostraka_server.coordination.txn import resolver
-from ostraka_server.coordination.txn.resolver import Resolver
+from ostraka_server.coordination.txn.resolver import TxnResolver
 from ostraka_server.machine import Machine
 from ostraka_server.machine.claims import Claim, Claims
 from ostraka_server.machine.mvcc.stepwise import Steps
@@ -30,12 +30,12 @@ from tests.simulation.mutants.mutant import WAKES_AT, Patches
 def aborted_without_checking() -> Patches:
     """A participant aborts a recently staged part without checking whether it was committed."""
 
-    async def recover(self: Resolver, stage: Stage, keys: Slice) -> None:
+    async def recover(self: TxnResolver, stage: Stage, keys: Slice) -> None:
         if stage.slot >= WAKES_AT:
             await self._resolve(stage.attempt, [keys], ())
 
     return [
-        patch.object(Resolver, "_recover", recover),
+        patch.object(TxnResolver, "_recover", recover),
         patch.object(resolver, "ORPHANED_S", 0.02),
         patch.object(resolver, "SCAN_INTERVAL_S", 0.02),
     ]
@@ -142,31 +142,31 @@ def staged_parts_forgotten() -> Patches:
 
 def forgotten_after_one_resolve() -> Patches:
     """The anchor forgets a commit once any participant has resolved it. This needs three participants to show."""
-    original = Resolver._resolve
+    original = TxnResolver._resolve
 
     async def end(
-        self: Resolver, attempt: Attempt, ranges: Sequence[Slice | Staged], committed: Sequence[Staged]
+        self: TxnResolver, attempt: Attempt, ranges: Sequence[Slice | Staged], committed: Sequence[Staged]
     ) -> bool:
         return any(await asyncio.gather(*(original(self, attempt, [keys], committed) for keys in ranges)))
 
-    return [patch.object(Resolver, "_resolve", end)]
+    return [patch.object(TxnResolver, "_resolve", end)]
 
 
 def aborted_without_an_outcome() -> Patches:
     """A participant aborts its part if the anchor does not respond to the request for the outcome."""
 
-    async def recover(self: Resolver, stage: Stage, keys: Slice) -> None:
+    async def recover(self: TxnResolver, stage: Stage, keys: Slice) -> None:
         deadline = self._clock.now() + resolver.TIMEOUT_S
         reply = await self._shards.request(Command(outcome=OutcomeRequest(attempt=stage.attempt)), deadline)
         if not reply.outcome.pending:
             await self._resolve(stage.attempt, [keys], reply.outcome.staged)
 
-    return [patch.object(Resolver, "_recover", recover)]
+    return [patch.object(TxnResolver, "_recover", recover)]
 
 
 def aborted_in_doubt() -> Patches:
     """The coordinator aborts an attempt whose commit got no response."""
-    return [patch.object(Resolver, "settle", Resolver.abort)]
+    return [patch.object(TxnResolver, "settle", TxnResolver.abort)]
 
 
 def last_role_wins() -> Patches:

@@ -151,7 +151,7 @@ def cancelled_poll_not_replaced() -> Patches:
 
 def feed_ignores_split() -> Patches:
     """A feed continues after its shard has clipped the range, so the watches beyond the split miss their events."""
-    original = feed.Feed._send
+    original = feed.ShardFeed._send
 
     async def send(self: Any, *arguments: Any) -> Reply:
         reply = await original(self, *arguments)
@@ -161,7 +161,7 @@ def feed_ignores_split() -> Patches:
             reply.changes.end = b""
         return reply
 
-    return [patch.object(feed.Feed, "_send", send)]
+    return [patch.object(feed.ShardFeed, "_send", send)]
 
 
 def coverage_never_grows() -> Patches:

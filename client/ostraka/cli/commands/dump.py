@@ -24,7 +24,7 @@ from ostraka.cli.parameters import PathType, at_option, optional_bytes
 from ostraka.cli.session import Session, pass_session
 
 if TYPE_CHECKING:
-    from ostraka._shared.pacing import Pacer
+    from ostraka._shared.pacing import BulkPacer
     from ostraka._shared.transfer_size import TransferSize
     from ostraka.aio import Client
 
@@ -129,7 +129,9 @@ def dump(session: Session, file: Path, prefix: str | None, keep_ttl: bool, at: d
     click.echo(counted(records, "record"), err=True)
 
 
-async def _remaining_ms(client: Client, keys: Sequence[bytes], pacer: Pacer, reads: TransferSize) -> dict[bytes, int]:
+async def _remaining_ms(
+    client: Client, keys: Sequence[bytes], pacer: BulkPacer, reads: TransferSize
+) -> dict[bytes, int]:
     """Return the time that each key has left now. It is 0 if the key is gone, and absent if it has become permanent.
 
     Listing all leases would take fewer requests, but needs more than the permission to read these keys.

@@ -18,7 +18,7 @@ import click
 
 from ostraka._calls.pacing import pacer_for
 from ostraka._client.base import core_of
-from ostraka._shared.pacing import Pacer, growing
+from ostraka._shared.pacing import BulkPacer, growing
 from ostraka._shared.recipe_keys import QUEUES, is_holder_key
 from ostraka._shared.unix_time import timestamp
 from ostraka._shared.waiting import Backoff, Retry
@@ -290,7 +290,7 @@ class _Writer:
         self._advance = advance
         self._callers = callers
         self._window = growing(CALLERS, CALLERS_SCALE_MAX)
-        self._pacer: Pacer | None = None  # Only a distant cluster has one.
+        self._pacer: BulkPacer | None = None  # Only a distant cluster has one.
         self._pending_records = 0
         self._pending_bytes = 0
         self._put_finished = asyncio.Event()

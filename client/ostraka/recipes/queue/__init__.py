@@ -24,7 +24,7 @@ from ostraka._calls.scan import PAGE_KEYS
 from ostraka._client.base import core_of
 from ostraka._client.enclosing import outside_transactions
 from ostraka._codec import Bytes, Duration, Fence, seconds_of, ttl_of
-from ostraka._leases.waits import Waits
+from ostraka._leases.waits import CancellableWaits
 from ostraka._shared import isolation
 from ostraka.errors import WaitCancelled
 from ostraka.recipes.queue import puts, single_puts
@@ -81,7 +81,7 @@ class Queue:
         self._mover = Mover(client, self._keys, Policy.checked(backoff, max_deliveries))
         self._producer = Producer(client, self._keys)
         self._inspector = Inspector(client, self._keys.raw_name)
-        self._waits = Waits()
+        self._waits = CancellableWaits()
         self._is_stopped = False
         self._on_stop: set[Callable[[], object]] = set()
         """The functions that stop the workers which serve this object."""

@@ -26,7 +26,7 @@ _current: Final = ContextVar["tuple[ExecutorCalls, object] | None"]("ostraka_han
 
 
 @dataclass(eq=False, slots=True)
-class _Call:
+class _ExecutorCall:
     """One call of `run_in_executor` that has not ended."""
 
     job: object
@@ -40,19 +40,19 @@ class ExecutorCalls:
     """The calls that the handlers of one worker run on other threads."""
 
     def __init__(self, slots: int) -> None:
-        self.stuck: set[_Call] = set()
+        self.stuck: set[_ExecutorCall] = set()
         """The calls that still run although nothing waits for them."""
-        self._calls: set[_Call] = set()
+        self._calls: set[_ExecutorCall] = set()
         self._changed = asyncio.Event()
         self._loop: asyncio.AbstractEventLoop | None = None
         """The worker's loop, from its first job until `close`."""
         self._thread = 0
         """The id of that loop's thread."""
         self._active_max = slots * THREADS_PER_SLOT
-        self._active: set[_Call] = set()
+        self._active: set[_ExecutorCall] = set()
         """The calls that have one of the worker's threads, and are not stuck."""
-        self._waiting: deque[_Call] = deque()
-        self._assigned: queue.SimpleQueue[_Call | None] = queue.SimpleQueue()
+        self._waiting: deque[_ExecutorCall] = deque()
+        self._assigned: queue.SimpleQueue[_ExecutorCall | None] = queue.SimpleQueue()
         self._idle_threads = 0
 
     @contextmanager
@@ -70,7 +70,7 @@ class ExecutorCalls:
         finally:
             _current.reset(token)
 
-    def blockers_of(self, job: object) -> set[_Call]:
+    def blockers_of(self, job: object) -> set[_ExecutorCall]:
         """Return the stuck calls behind which a job waits in an application's executor, unless it runs a call."""
         own = [call for call in self._calls if call.job is job and not call.result.done()]
         if any(call.result.running() for call in own):
@@ -86,7 +86,7 @@ class ExecutorCalls:
         for call in own:
             self._abandon(call)
 
-    async def until_one_ends(self, calls: set[_Call]) -> None:
+    async def until_one_ends(self, calls: set[_ExecutorCall]) -> None:
         """Wait until one of these stuck calls has ended."""
         while calls <= self.stuck:
             await self._changed.wait()
@@ -105,7 +105,7 @@ class ExecutorCalls:
 
     def _submit(self, job: object, executor: Executor | None, function: Callable[[], object]) -> asyncio.Future[Any]:
         loop = asyncio.get_running_loop()
-        call = _Call(job, executor, function, Future() if executor is None else executor.submit(function))
+        call = _ExecutorCall(job, executor, function, Future() if executor is None else executor.submit(function))
         self._calls.add(call)
         call.result.add_done_callback(lambda _: _call_soon(loop, self._forget, call))
         if executor is None:
@@ -116,17 +116,17 @@ class ExecutorCalls:
         future.add_done_callback(lambda _: self._abandon(call))
         return future
 
-    def _abandon(self, call: _Call) -> None:
+    def _abandon(self, call: _ExecutorCall) -> None:
         if call.result.running():
             self.stuck.add(call)
             self._vacate(call)
 
-    def _forget(self, call: _Call) -> None:
+    def _forget(self, call: _ExecutorCall) -> None:
         self._calls.discard(call)
         self.stuck.discard(call)
         self._vacate(call)
 
-    def _vacate(self, call: _Call) -> None:
+    def _vacate(self, call: _ExecutorCall) -> None:
         self._active.discard(call)
         self._assign()
         self._changed.set()

@@ -19,7 +19,7 @@ from ostraka_server.api.etcd.errors import Known, catching_up, from_reply, not_e
 from ostraka_server.api.etcd.large.memory import ResponseMemory
 from ostraka_server.calls.call import Caller, current_caller
 from ostraka_server.calls.conditions import Condition, is_claimed, is_not_ready, is_overloaded, is_transient
-from ostraka_server.calls.unsent import Backlog
+from ostraka_server.calls.unsent import ResponseBacklog
 from ostraka_server.commands.bounds import FROM_KEY_ON, after_prefix
 from ostraka_server.commands.table import request_in
 from ostraka_server.gateway.gateway import Gateway
@@ -49,7 +49,7 @@ class Rpc:
     """
     copies: int = 1
     """How many times the size of a large response the transport holds in memory while it sends it."""
-    backlog: Callable[[], Backlog | None] = lambda: None
+    backlog: Callable[[], ResponseBacklog | None] = lambda: None
     """Returns the RPC's unsent responses, unless its transport cannot measure them."""
 
 

@@ -21,7 +21,7 @@ from ostraka_server.api.etcd.large.ranges import LargeResponse, copy_rows, is_wh
 from ostraka_server.api.etcd.large.transactions import LargeTxn, outline_of
 from ostraka_server.api.etcd.serializable import including_own_writes
 from ostraka_server.commands.txn_validation import is_read_only, pieces
-from ostraka_server.gateway.batcher import Batcher
+from ostraka_server.gateway.batcher import UnaryBatcher
 from ostraka_server.wire import etcd_pb2 as etcd
 
 SNAPSHOT_ATTEMPTS = 3
@@ -37,7 +37,7 @@ class KvService:
 
     def __init__(self, keyspace: Keyspace) -> None:
         self._keyspace = keyspace
-        self._batcher = Batcher(keyspace.gateway, keyspace.clock)
+        self._batcher = UnaryBatcher(keyspace.gateway, keyspace.clock)
 
     async def range(self, request: etcd.RangeRequest, rpc: Rpc) -> _Response[etcd.RangeResponse]:
         """Return all keys that the request selects, in one response."""

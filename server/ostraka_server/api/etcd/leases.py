@@ -82,7 +82,7 @@ class LeaseService:
         found no such lease. Every failure ends the stream instead, and so does a lease that the user may not renew.
         Only the response for a lease whose outcome is pending, during a large delete, is overtaken by later ones.
         """
-        backlog = _Backlog(requests)
+        backlog = _KeepAliveReader(requests)
         try:
             with current_caller().on_lockout(backlog.reject):
                 is_denied = is_last = False
@@ -185,7 +185,7 @@ class LeaseService:
         return bool(lease.lock or lease.keys) and not any(map(self._keyspace.contains, lease.keys))
 
 
-class _Backlog:
+class _KeepAliveReader:
     """Reads the requests of a keep-alive stream while earlier ones are being renewed."""
 
     def __init__(self, requests: AsyncIterator[etcd.LeaseId]) -> None:

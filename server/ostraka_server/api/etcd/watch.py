@@ -32,12 +32,12 @@ from ostraka_server.api.etcd.revisions import Revisions
 from ostraka_server.api.etcd.runs import in_parts
 from ostraka_server.calls.call import current_caller
 from ostraka_server.calls.conditions import is_overloaded
-from ostraka_server.calls.unsent import Backlog
+from ostraka_server.calls.unsent import ResponseBacklog
 from ostraka_server.commands.bounds import FROM_KEY_ON
 from ostraka_server.commands.table import CHANGES
-from ostraka_server.gateway.feeds.feed import Feed
+from ostraka_server.gateway.feeds.feed import ShardFeed
 from ostraka_server.gateway.feeds.inbox import Inbox
-from ostraka_server.gateway.feeds.subscription import Changes, Subscriber, Subscription
+from ostraka_server.gateway.feeds.subscription import Changes, FeedSubscription, Subscriber
 from ostraka_server.wire import etcd_pb2 as etcd
 
 NO_WATCH: Final = -1
@@ -79,7 +79,7 @@ class WatchService:
 
     async def watch(self, requests: AsyncIterator[etcd.WatchRequest], rpc: Rpc) -> AsyncGenerator[_Response]:
         """Serve one stream. It continues after the last request, until it fails or the generator is closed."""
-        stream = _Stream(self._keyspace, rpc, self._revisions, self._notifier)
+        stream = _WatchStream(self._keyspace, rpc, self._revisions, self._notifier)
         try:
             stream.start(requests)
             with self._leader_check.guarding(rpc, stream.fail):
@@ -97,17 +97,17 @@ class _Notifier:
         self._clock = keyspace.clock
         self._revisions = revisions
         self._interval_s = interval_s
-        self._due_at: dict[_Stream, float] = {}
+        self._due_at: dict[_WatchStream, float] = {}
         """The streams in the order of their next notifications."""
         self._background = Background()
         self._task: asyncio.Task[None] | None = None
 
-    def add(self, stream: _Stream) -> None:
+    def add(self, stream: _WatchStream) -> None:
         self._due_at.setdefault(stream, self._clock.now() + self._interval_s)
         if self._task is None:
             self._task = self._background.start(self._run())
 
-    def discard(self, stream: _Stream) -> None:
+    def discard(self, stream: _WatchStream) -> None:
         self._due_at.pop(stream, None)
         if not self._due_at and self._task is not None:
             self._task.cancel()
@@ -119,7 +119,7 @@ class _Notifier:
             with suppress(EtcdError):  # The node is out of service, which its streams notice themselves.
                 await self._notify(self._take_due())
 
-    def _take_due(self) -> list[_Stream]:
+    def _take_due(self) -> list[_WatchStream]:
         now = self._clock.now()
         horizon = now + EARLY_FRACTION * self._interval_s
         streams = list(takewhile(lambda each: self._due_at[each] <= horizon, self._due_at))
@@ -128,7 +128,7 @@ class _Notifier:
             self._due_at[stream] = now + self._interval_s
         return streams
 
-    async def _notify(self, streams: list[_Stream]) -> None:
+    async def _notify(self, streams: list[_WatchStream]) -> None:
         if streams:
             revision = await self._revisions.read()
             for stream in streams:
@@ -147,7 +147,7 @@ class _Watch:
     """The first revision whose events the client wants."""
     through: int
     """Every event up to this revision has been queued, and no later one. A live watch may be further."""
-    subscription: Subscription | None = None
+    subscription: FeedSubscription | None = None
     task: asyncio.Task[None] | None = None
     """The step by which it is catching up."""
     must_read: bool = True
@@ -173,7 +173,7 @@ class _Watch:
 class _Live:
     """The subscriber of a live watch."""
 
-    stream: _Stream
+    stream: _WatchStream
     watch: _Watch
 
     def accept(self, changes: Changes) -> bool:
@@ -186,7 +186,7 @@ class _Live:
 class _Outbox:
     """The unsent responses of a stream, in order, each with the watch to which it belongs."""
 
-    def __init__(self, backlog: Backlog | None) -> None:
+    def __init__(self, backlog: ResponseBacklog | None) -> None:
         self.backlog = backlog
         self._queue: deque[tuple[_Watch | None, _Response, int] | Reservation] = deque()
         self._is_discarded = False
@@ -258,7 +258,7 @@ class _Outbox:
             self.backlog.add(size)
 
 
-class _Stream:
+class _WatchStream:
     """The watches of one RPC. One task handles the client's requests in order."""
 
     def __init__(self, keyspace: Keyspace, rpc: Rpc, revisions: Revisions, notifier: _Notifier) -> None:
@@ -275,7 +275,7 @@ class _Stream:
 
         self._watches: dict[int, _Watch] = {}
         self._next_id = 0
-        self._feed: Feed | None = None
+        self._feed: ShardFeed | None = None
         """The feed of the live watches. There is only one, because their shard is never split."""
         self._lagging: set[_Watch] = set()
         """The watches that are catching up."""
@@ -398,7 +398,9 @@ class _Stream:
         if options.progress_notify:
             self._notifier.add(self)
 
-        if start > revision and isinstance(subscription := self._subscribe(watch, _Live(self, watch)), Subscription):
+        if start > revision and isinstance(
+            subscription := self._subscribe(watch, _Live(self, watch)), FeedSubscription
+        ):
             watch.must_read, request.continuing = False, True
             if subscription.since == watch.through:
                 self._feed = subscription.feed
@@ -480,11 +482,11 @@ class _Stream:
 
     # Live watches
 
-    def _subscribe(self, watch: _Watch, subscriber: Subscriber) -> Subscription | Reply:
+    def _subscribe(self, watch: _Watch, subscriber: Subscriber) -> FeedSubscription | Reply:
         """Subscribe a watch to the changes after its position. Return the subscription, or the error."""
         request = watch.request
         request.after, request.until, request.from_key = watch.through, 0, b""
-        subscription = Subscription(request, self._caller, subscriber)
+        subscription = FeedSubscription(request, self._caller, subscriber)
         if (
             rejection := self._keyspace.gateway.feeds.attach(subscription, self._revisions.header.revision)
         ) is not None:

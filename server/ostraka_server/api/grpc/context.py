@@ -12,7 +12,7 @@ from google.protobuf.message import Message
 from ostraka.transport import DETAIL_KEY
 from ostraka.v1.exchange_pb2 import Error
 from ostraka_server.calls.call import current_caller
-from ostraka_server.calls.unsent import Backlog
+from ostraka_server.calls.unsent import ResponseBacklog
 
 Metadata = Iterable[tuple[str, str | bytes]]
 
@@ -40,7 +40,7 @@ class Metered(ABC):
     __slots__ = ()
 
     @abstractmethod
-    def backlog(self) -> Backlog:
+    def backlog(self) -> ResponseBacklog:
         """Return the backlog of the RPC, which is created on the first call."""
 
     @abstractmethod
@@ -48,7 +48,7 @@ class Metered(ABC):
         """Call `callback` when it is known whether all responses were sent. Call this when the handler ends."""
 
 
-def backlog_of(context: Context) -> Backlog | None:
+def backlog_of(context: Context) -> ResponseBacklog | None:
     """Return the backlog of an RPC, unless its engine cannot measure it."""
     return context.backlog() if isinstance(context, Metered) else None
 

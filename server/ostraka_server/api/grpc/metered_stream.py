@@ -14,7 +14,7 @@ import grpc
 from ostraka.v1.exchange_pb2 import Error
 from ostraka_server.api.grpc.context import Context, Metered, size_of, status_code, trailers_of
 from ostraka_server.api.grpc.interceptor import Handler, Interceptor
-from ostraka_server.calls.unsent import Backlog, UnsentResponses
+from ostraka_server.calls.unsent import ResponseBacklog, UnsentResponses
 
 READ_BYTES_PER_S_MIN: Final = 128 << 10
 """The progress within a message is invisible, so a client is assumed to read it at this rate."""
@@ -89,12 +89,12 @@ class _MeteredStream(Metered):
         self._context = context
         self._send_headers = send_headers
         self._task = asyncio.current_task()
-        self._backlog = Backlog(unsent, context.peer(), method, end=self._end)
+        self._backlog = ResponseBacklog(unsent, context.peer(), method, end=self._end)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._context, name)
 
-    def backlog(self) -> Backlog:
+    def backlog(self) -> ResponseBacklog:
         return self._backlog
 
     def report_delivery(self, callback: Callable[[bool], None]) -> None:

@@ -29,7 +29,7 @@ from ostraka_server.api import PortTaken
 from ostraka_server.api.capacity import ConnectionQuota
 from ostraka_server.api.http2.sockets import configure
 from ostraka_server.calls.call import Caller, acting_as
-from ostraka_server.calls.unsent import Backlog, UnsentResponses
+from ostraka_server.calls.unsent import ResponseBacklog, UnsentResponses
 from ostraka_server.config import Address, Limits
 from ostraka_server.config.parsers import is_loopback
 from ostraka_server.flow.budget import IterationBudget
@@ -199,7 +199,7 @@ class Connection(asyncio.Protocol):
     """
 
     _transport: asyncio.Transport
-    backlog: Backlog
+    backlog: ResponseBacklog
 
     def __init__(self, server: HttpServer) -> None:
         self.http = h11.Connection(h11.SERVER, max_incomplete_event_size=HEADER_BYTES_MAX)
@@ -224,7 +224,7 @@ class Connection(asyncio.Protocol):
         if (connected := transport.get_extra_info("socket")) is not None:
             configure(connected, _KEEPALIVE_IDLE_S, _KEEPALIVE_INTERVAL_S)
         peer = self._server.peer_of(transport.get_extra_info)
-        self.backlog = Backlog(self._server.unsent, peer.address, "", end=lambda _: self.abort())
+        self.backlog = ResponseBacklog(self._server.unsent, peer.address, "", end=lambda _: self.abort())
         self._task = asyncio.create_task(self._run(peer))
         self._task.add_done_callback(forget_cancellation)
 
@@ -424,7 +424,7 @@ class Exchange(ABC):
     """One request and its response. The body may be read by another task while the response is being written."""
 
     def __init__(
-        self, peer: Peer, backlog: Backlog, method: bytes, target: bytes, headers: Iterable[tuple[bytes, bytes]]
+        self, peer: Peer, backlog: ResponseBacklog, method: bytes, target: bytes, headers: Iterable[tuple[bytes, bytes]]
     ) -> None:
         self.peer = peer
         self.backlog = backlog

@@ -30,7 +30,7 @@ from ostraka_server.api.http.server import (
 )
 from ostraka_server.api.http2 import frames
 from ostraka_server.api.http2.protocol import Http2, Stream
-from ostraka_server.calls.unsent import Backlog, UnsentResponses, is_urgent
+from ostraka_server.calls.unsent import ResponseBacklog, UnsentResponses, is_urgent
 from ostraka_server.config import Limits
 from ostraka_server.logging_setup import fields
 from ostraka_server.tls.node_names import Check
@@ -112,7 +112,9 @@ class _Http2Exchange(Exchange):
         named = dict(headers)
         peer = server.peer_of(host.extra_info.get)
         progressed_at = partial(host.http.progress_of, stream)
-        backlog = Backlog(server.unsent, peer.address, "", end=lambda _: self._reset(), progressed_at=progressed_at)
+        backlog = ResponseBacklog(
+            server.unsent, peer.address, "", end=lambda _: self._reset(), progressed_at=progressed_at
+        )
         super().__init__(peer, backlog, named.get(b":method", b""), named.get(b":path", b""), headers)
         self._server, self._host, self._stream = server, host, stream
         self._window_bytes = stream.window

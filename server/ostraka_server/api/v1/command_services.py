@@ -30,7 +30,7 @@ from ostraka_server.api.grpc.context import Context, abort, seconds_left
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import current_caller
 from ostraka_server.commands.table import RANGE
-from ostraka_server.gateway.batcher import Batcher
+from ostraka_server.gateway.batcher import UnaryBatcher
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.gateway.leases import Leases
 from ostraka_server.gateway.unary import acquire, execute, observe
@@ -71,7 +71,7 @@ class KvService(_LeasingService, KVServicer):
 
     def __init__(self, gateway: Gateway, clock: Clock) -> None:
         super().__init__(gateway, clock)
-        self._batcher = Batcher(gateway, clock)
+        self._batcher = UnaryBatcher(gateway, clock)
 
     async def Get(self, request: kv.GetRequest, context: Context) -> kv.GetResponse:
         return await _response(context, await self._batcher.get(request, seconds_left(context)))

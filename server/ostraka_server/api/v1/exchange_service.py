@@ -5,7 +5,7 @@ bytes. Replies that become ready in the same event loop iteration share a frame.
 
 A stream whose unsent replies fill half of `Limits.unsent_bytes_per_stream_max` delays all but its urgent calls.
 The reply to a write is always queued. A read whose reply does not fit joins the delayed calls, and is executed again.
-The stream's `Backlog` ends it if it stalls.
+The stream's `ResponseBacklog` ends it if it stalls.
 
 A stream that reaches `Limits.connection_age_ms` is asked to retire, and is terminated after a grace period.
 `api/DESIGN.md` explains why.
@@ -33,7 +33,7 @@ from ostraka_server.api.grpc.orca import Load
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call, current_caller
 from ostraka_server.calls.conditions import carries_rows, is_overloaded
-from ostraka_server.calls.unsent import SMALL_READ_BYTES, Backlog, Delay
+from ostraka_server.calls.unsent import SMALL_READ_BYTES, Delay, ResponseBacklog
 from ostraka_server.commands.table import CHANGES
 from ostraka_server.config import Limits
 from ostraka_server.flow.budget import IterationBudget
@@ -94,7 +94,7 @@ class ExchangeService:
         self.intake = IterationBudget(ITERATION_CALLS_MAX)
         self.output = IterationBudget()
         """Limits the number of streams that write in one event loop iteration."""
-        self._open: dict[_Stream, None] = {}
+        self._open: dict[_ExchangeStream, None] = {}
         self.streams = 0
         """The number of open streams."""
         self.streams_rejected = 0
@@ -127,7 +127,7 @@ class ExchangeService:
         backlog = backlog_of(context)
         assert backlog is not None, "both engines measure their streams"
         backlog.bytes_max = limits.unsent_bytes_per_stream_max
-        stream = _Stream(self, self._gateway, limits, clock, backlog)
+        stream = _ExchangeStream(self, self._gateway, limits, clock, backlog)
         writer = asyncio.create_task(stream.write(context, self._load))
 
         # A maximum age makes the clients behind a load balancer or a changed DNS name move to the current addresses.
@@ -159,7 +159,7 @@ class ExchangeService:
         for stream in self._open:
             stream.retire()
 
-    async def _read(self, stream: _Stream, context: Context) -> Reply | None:
+    async def _read(self, stream: _ExchangeStream, context: Context) -> Reply | None:
         """Read and submit the calls on a client's stream, and wait until all replies are sent.
 
         Return an error if the stream has to end earlier, or else None.
@@ -202,11 +202,11 @@ class _Delayed(NamedTuple):
     """The size of the reply that was discarded, or 0 if the call has not been executed."""
 
 
-class _Stream:
+class _ExchangeStream:
     """The calls in flight and the unsent replies of one stream. The task that creates it reads the stream."""
 
     def __init__(
-        self, service: ExchangeService, gateway: Gateway, limits: Limits, clock: Clock, backlog: Backlog
+        self, service: ExchangeService, gateway: Gateway, limits: Limits, clock: Clock, backlog: ResponseBacklog
     ) -> None:
         self._service = service
         self._clock = clock

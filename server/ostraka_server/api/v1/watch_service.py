@@ -21,11 +21,11 @@ from ostraka_server.api.grpc.context import Context, abort, backlog_of
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import current_caller
 from ostraka_server.calls.conditions import is_temporary, is_transient
-from ostraka_server.calls.unsent import Backlog
+from ostraka_server.calls.unsent import ResponseBacklog
 from ostraka_server.commands.table import CHANGES
 from ostraka_server.config import Limits
 from ostraka_server.gateway.feeds.inbox import Inbox
-from ostraka_server.gateway.feeds.subscription import Changes, Subscription
+from ostraka_server.gateway.feeds.subscription import Changes, FeedSubscription
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.gateway.routing import SHARDS_MAX
 from ostraka_server.gateway.unary import execute_for_stream
@@ -100,7 +100,7 @@ class _GatewaySource:
     toward that time, because a long poll that fails says nothing about when the failure began.
     """
 
-    def __init__(self, gateway: Gateway, limits: Limits, clock: Clock, backlog: Backlog | None = None) -> None:
+    def __init__(self, gateway: Gateway, limits: Limits, clock: Clock, backlog: ResponseBacklog | None = None) -> None:
         self.queued_bytes = 0
         """The size of the replies whose events have not been sent yet."""
         self._backlog = backlog
@@ -109,7 +109,7 @@ class _GatewaySource:
         self._send = partial(execute_for_stream, gateway, caller=current_caller())
         self._gateway = gateway
         self._caller = current_caller()
-        self._subscribed: dict[bytes, tuple[Subscription, Inbox]] = {}
+        self._subscribed: dict[bytes, tuple[FeedSubscription, Inbox]] = {}
         """The subscription of each part of the watched range, by its first key."""
         self._cluster = 0
         self._is_closed = False
@@ -177,7 +177,7 @@ class _GatewaySource:
                 break
         return None
 
-    def _subscription_for(self, request: ChangesRequest) -> tuple[Subscription, Inbox] | None:
+    def _subscription_for(self, request: ChangesRequest) -> tuple[FeedSubscription, Inbox] | None:
         """Return the subscription of a part, which may have been detached. Return None if it cannot have one now."""
         if request.key in self._subscribed:
             subscription, inbox = self._subscribed[request.key]
@@ -186,7 +186,7 @@ class _GatewaySource:
 
         self._unsubscribe(request.key)
         inbox = Inbox(self._backlog, self._gateway.stream_intake)
-        subscription = Subscription(request, self._caller, inbox, inbox.wake)
+        subscription = FeedSubscription(request, self._caller, inbox, inbox.wake)
         if self._is_closed:
             return None
         rejection = self._gateway.feeds.attach(subscription, request.after)

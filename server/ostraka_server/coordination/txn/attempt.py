@@ -28,8 +28,8 @@ from ostraka_server.calls.conditions import is_not_upgraded, is_out_of_bounds, i
 from ostraka_server.commands.spans import bounds_of, of_part
 from ostraka_server.commands.table import FENCED
 from ostraka_server.coordination.scatter import Slice, fan_out
-from ostraka_server.coordination.txn.plan import ANCHOR, Plan, as_reply, as_transaction
-from ostraka_server.coordination.txn.run import Retry, Run, after_error
+from ostraka_server.coordination.txn.plan import ANCHOR, TxnPlan, as_reply, as_transaction
+from ostraka_server.coordination.txn.run import RetryReason, Run, after_error
 from ostraka_server.gateway.shard_client import ShardClient
 from ostraka_server.machine.txn.evaluation import TXN_RESPONSE_BYTES_MAX
 
@@ -41,7 +41,7 @@ class AttemptRun(Run):
     """One attempt at a single cross-shard transaction of any kind."""
 
     def __init__(
-        self, shards: ShardClient, call: Call, plan: Plan, attempt: Attempt, *, waits: bool, has_priorities: bool
+        self, shards: ShardClient, call: Call, plan: TxnPlan, attempt: Attempt, *, waits: bool, has_priorities: bool
     ) -> None:
         """Set up one attempt to commit a cross-shard transaction with two-phase commit.
 
@@ -66,7 +66,7 @@ class AttemptRun(Run):
         prepare.
         """
 
-    async def _stage_and_commit(self) -> Reply | Retry:
+    async def _stage_and_commit(self) -> Reply | RetryReason:
         # In the first phase, every shard except the anchor checks its compares and claims its keys.
         rounds = self._rounds()
         begins_with_one_shard = bool(rounds) and len(rounds[0]) == 1
@@ -79,7 +79,7 @@ class AttemptRun(Run):
                 return failure
             self.holds_nothing = False
         if self._is_abandoned:
-            return Retry.MOVED
+            return RetryReason.MOVED
 
         # In the second phase, one entry in the anchor's log checks the remaining compares and decides the transaction.
         self._plan.set_anchor_checks([response.held for response in self._responses.values()])
@@ -93,7 +93,7 @@ class AttemptRun(Run):
         if self.attempt.is_read and isinstance(outcome, Reply):
             were_claims_held = await self._release_read()
             if not were_claims_held:
-                return Retry.MOVED
+                return RetryReason.MOVED
         return outcome
 
     async def _release_read(self) -> bool:
@@ -124,7 +124,7 @@ class AttemptRun(Run):
         # Writers of the same keys queue at their last shard, instead of aborting each other in all shards.
         return [participants[-1:], participants[:-1]]
 
-    async def _stage_all(self, indexes: Sequence[int]) -> Reply | Retry | None:
+    async def _stage_all(self, indexes: Sequence[int]) -> Reply | RetryReason | None:
         """Stage several parts concurrently, and return the first failure, if there is one."""
         if not self._waits or len(indexes) == 1:
             for failure in await fan_out(map(self._stage, indexes)):
@@ -143,7 +143,7 @@ class AttemptRun(Run):
             for stage in stages:
                 stage.cancel()
 
-    async def _stage(self, index: int) -> Reply | Retry | None:
+    async def _stage(self, index: int) -> Reply | RetryReason | None:
         """Prepare one shard's part of a cross-shard transaction.
 
         Return None on success, or else an error or a reason to retry.
@@ -173,7 +173,7 @@ class AttemptRun(Run):
         self._responses[index] = response
         return None
 
-    async def _handle_stage_error(self, index: int, request: StageRequest, reply: Reply) -> Reply | Retry | None:
+    async def _handle_stage_error(self, index: int, request: StageRequest, reply: Reply) -> Reply | RetryReason | None:
         """Return the result of `_stage` for a part whose request has failed."""
         if reply.error.detail.surely_not_done:
             del self.staged[index]
@@ -181,10 +181,10 @@ class AttemptRun(Run):
         uses_newer_fields = request.holds_nothing or self.attempt.priority_ms or self.attempt.is_read
         if is_not_upgraded(reply) and uses_newer_fields:
             self.has_priorities = False
-            return Retry.MOVED
+            return RetryReason.MOVED
 
         failure = after_error(reply)
-        if isinstance(failure, Retry) or is_reserved(reply):
+        if isinstance(failure, RetryReason) or is_reserved(reply):
             return failure
 
         part = self._plan.parts[index]
@@ -199,7 +199,7 @@ class AttemptRun(Run):
             return None
         return await self._stage(index)
 
-    async def _confirm(self, rejection: Reply) -> Reply | Retry:
+    async def _confirm(self, rejection: Reply) -> Reply | RetryReason:
         """Check that a failed operation is in the branch that the transaction really takes, without changing any shard.
 
         Return the operation's error `rejection` if it is, or a reason to retry if the compares select another branch.
@@ -216,7 +216,7 @@ class AttemptRun(Run):
             return self._guess_again(ANCHOR, reply.stage)
         return rejection if reply.HasField("commit") else after_error(reply)
 
-    async def _save_out_of_bounds(self, error: Error) -> Reply | Retry:
+    async def _save_out_of_bounds(self, error: Error) -> Reply | RetryReason:
         """Make a participant's error the result of the write, unless its session already has one.
 
         A delayed copy of the write could otherwise succeed later, when the counter allows it (rule X16).
@@ -228,7 +228,7 @@ class AttemptRun(Run):
         request.out_of_bounds.number = error.detail.number
         return await self._send_commit(request, Others())
 
-    async def _commit(self) -> Reply | Retry:
+    async def _commit(self) -> Reply | RetryReason:
         """Commit the anchor's part, and with it all staged parts."""
         request = self._commit_request()
         others = self._other_responses()
@@ -243,7 +243,7 @@ class AttemptRun(Run):
             request.others.CopyFrom(others)
         return await self._send_commit(request, others)
 
-    async def _send_commit(self, request: CommitRequest, others: Others) -> Reply | Retry:
+    async def _send_commit(self, request: CommitRequest, others: Others) -> Reply | RetryReason:
         """Send a commit to the anchor, and record its outcome. `others` has the responses of the staged parts."""
         is_write = not self._call.is_read
         # These are set first, because the call can time out or be cancelled while the commit is in flight.
@@ -294,16 +294,16 @@ class AttemptRun(Run):
             others.parts.add(start=keys.start, end=keys.end, responses=staged.responses if staged else ())
         return others
 
-    def _guess_again(self, index: int, response: StageResponse) -> Retry:
+    def _guess_again(self, index: int, response: StageResponse) -> RetryReason:
         self.guesses = self._plan.corrected_guesses(index, response.held)
-        return Retry.GUESSED
+        return RetryReason.GUESSED
 
     async def _reply(self, commit: CommitResponse) -> Reply:
         """Build the client's reply to a cross-shard transaction that this or an earlier attempt has committed."""
         command, others, plan = self._call.parsed, commit.others, self._plan
         if commit.attempt != self.attempt:  # That attempt may have had other guesses and other shards.
             slices = [Slice(part.start, part.end) for part in others.parts]
-            plan = Plan(as_transaction(command), others.guesses, slices)
+            plan = TxnPlan(as_transaction(command), others.guesses, slices)
 
         response = TxnResponse(header=commit.header)
         plan.merge([commit.responses, *(part.responses for part in others.parts[1:])], response)
@@ -324,6 +324,6 @@ class AttemptRun(Run):
         )
 
 
-def is_wide(plan: Plan) -> bool:
+def is_wide(plan: TxnPlan) -> bool:
     """Return whether a transaction has too many participants to stage them one after another."""
     return len(plan.participants) > ORDERED_MAX

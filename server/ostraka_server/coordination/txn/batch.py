@@ -14,7 +14,7 @@ from ostraka_server.commands.members import committed_parts
 from ostraka_server.coordination.scatter import fan_out
 from ostraka_server.coordination.txn.batch_plan import BatchPlan, committed_members, merge
 from ostraka_server.coordination.txn.plan import ANCHOR
-from ostraka_server.coordination.txn.run import Retry, Run, after_error
+from ostraka_server.coordination.txn.run import RetryReason, Run, after_error
 from ostraka_server.gateway.shard_client import ShardClient
 
 
@@ -26,10 +26,10 @@ class BatchRun(Run):
         self._plan = plan
         self._responses: dict[int, StageResponse] = {}
 
-    async def _stage_and_commit(self) -> Reply | Retry:
+    async def _stage_and_commit(self) -> Reply | RetryReason:
         may_continue = await fan_out(map(self._stage, self._participants))
         if not all(may_continue) or self._is_abandoned:
-            return Retry.MOVED
+            return RetryReason.MOVED
 
         # Even a batch without a remaining member commits, because only the session can make a skip final (rule B5).
         request = CommitRequest(attempt=self.attempt, start=self.attempt.anchor, end=self._slices[ANCHOR].end)

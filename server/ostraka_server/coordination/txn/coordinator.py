@@ -25,9 +25,9 @@ from ostraka_server.coordination.txn.attempt import AttemptRun, is_wide
 from ostraka_server.coordination.txn.batch import BatchRun
 from ostraka_server.coordination.txn.batch_plan import BatchPlan
 from ostraka_server.coordination.txn.outages import Outages
-from ostraka_server.coordination.txn.plan import Plan, as_transaction, cross_shard_problem
-from ostraka_server.coordination.txn.resolver import Resolver, UnfinishedTransaction
-from ostraka_server.coordination.txn.run import Retry, Run
+from ostraka_server.coordination.txn.plan import TxnPlan, as_transaction, cross_shard_problem
+from ostraka_server.coordination.txn.resolver import TxnResolver, UnfinishedTransaction
+from ostraka_server.coordination.txn.run import RetryReason, Run
 from ostraka_server.gateway.routing import Shard
 from ostraka_server.gateway.shard_client import ShardClient
 from ostraka_server.levels import Level
@@ -52,7 +52,7 @@ class TransactionStats:
     def __init__(self) -> None:
         self.ended = Counter(dict.fromkeys(("committed", "refused", "in doubt", "passed on"), 0))
         """Transactions by their outcome, as the metrics name it. A "refused" one was definitely not applied."""
-        self.repeated = Counter(dict.fromkeys((each.name.lower() for each in Retry), 0))
+        self.repeated = Counter(dict.fromkeys((each.name.lower() for each in RetryReason), 0))
         """The transaction attempts that had to be retried, by reason."""
         self.seconds = seconds()
         """The latency of cross-shard transactions, from their admission to their reply."""
@@ -68,7 +68,7 @@ class Coordinator:
         """
         self._shards = shards
         self._clock = clock
-        self._resolver = Resolver(shards, clock)
+        self._resolver = TxnResolver(shards, clock)
         self._outages = Outages(shards, clock)
         self._tasks = CallTasks(route, clock, self._may_be_applied)
         self.stats = TransactionStats()
@@ -159,7 +159,7 @@ class Coordinator:
             slices = split(shards)
             if problem := cross_shard_problem(request, slices):
                 return errors.invalid(f"the transaction spans {len(shards)} shards: {problem}")
-            plan = Plan(request, guesses, slices)
+            plan = TxnPlan(request, guesses, slices)
             attempt = self._next_attempt(anchor, bounds.start)
 
             # The commit of an attempt ends its reservation, which a transaction with a false compare must keep.
@@ -191,14 +191,14 @@ class Coordinator:
             self.stats.repeated[outcome.name.lower()] += 1
             guesses = run.guesses
             has_priorities = run.has_priorities
-            if outcome is Retry.MOVED:
+            if outcome is RetryReason.MOVED:
                 await self._clock.sleep(RETRY_BACKOFF.pause_s(1, self._shards.random))
             elif aborting is not None:
                 await asyncio.shield(aborting)  # Otherwise the next attempt would conflict with this one's claims.
 
-            if outcome is Retry.CLAIMED and not waits:
+            if outcome is RetryReason.CLAIMED and not waits:
                 waits = True
-            elif outcome is Retry.CLAIMED:
+            elif outcome is RetryReason.CLAIMED:
                 # The attempt was prepared to wait, so it has yielded to one of a higher priority (rule X13).
                 if not run.holds_nothing:
                     yields += 1
@@ -243,7 +243,7 @@ class Coordinator:
         self.stats.ended["passed on"] += call.size
         return None
 
-    async def _run(self, call: Call, run: Run, anchor: Group) -> Reply | Retry:
+    async def _run(self, call: Call, run: Run, anchor: Group) -> Reply | RetryReason:
         """Run one attempt at a cross-shard transaction.
 
         If the call times out or is cancelled first, release the keys that the attempt has prepared in other shards

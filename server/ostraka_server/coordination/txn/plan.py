@@ -68,7 +68,7 @@ class _Location(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class _Condition:
+class _GuessedCompares:
     """The compares of one (possibly nested) transaction, with the outcome that the coordinator assumes for them."""
 
     compares: Sequence[Compare]
@@ -77,7 +77,7 @@ class _Condition:
     """The compares of cross-shard ranges that are false if the range is empty. A key in any shard is enough."""
 
 
-class Plan:
+class TxnPlan:
     """Divides a cross-shard transaction into one part per shard for one attempt, and merges the shards' responses."""
 
     def __init__(self, request: TxnRequest, guesses: Sequence[bool], slices: Sequence[Slice]) -> None:
@@ -93,7 +93,7 @@ class Plan:
         The last is unbounded, so it also gets an empty range at its end.
         """
         self._request = request
-        self._conditions: list[_Condition] = []
+        self._conditions: list[_GuessedCompares] = []
         self._operations: list[Operation] = []
         self._flatten(request, iter(guesses))
         self.guesses = [condition.guess for condition in self._conditions]
@@ -158,7 +158,7 @@ class Plan:
         guess = next(guesses, True)
         ranges = (each for each in request.compares if each.range_end and _is_cross_shard(each, self.slices))
         need_a_key = [each for each in ranges if not _holds_if_absent(each)]
-        self._conditions.append(_Condition(request.compares, guess, need_a_key))
+        self._conditions.append(_GuessedCompares(request.compares, guess, need_a_key))
 
         branch = request.then if guess else request.otherwise
         for operation in branch:
@@ -242,7 +242,7 @@ def _is_cross_shard(piece: Any, slices: Sequence[Slice]) -> bool:
     return len(_overlapping(piece, slices)) > 1
 
 
-def _check(condition: _Condition, keys: Slice) -> Part.Check:
+def _check(condition: _GuessedCompares, keys: Slice) -> Part.Check:
     """Return one shard's compares of a (nested) transaction, with their expected outcome."""
     # If the guess is "false", the false compare may be in any shard, so nothing is expected of this one.
     check = Part.Check(expected=_ALL_HOLD if condition.guess else Part.Check.ANY)

@@ -61,7 +61,7 @@ class UnfinishedTransaction:
         return self.attempt.anchor
 
 
-class Resolver:
+class TxnResolver:
     """Finishes cross-shard transactions: applies or discards their prepared parts, and removes their commit records."""
 
     def __init__(self, shards: ShardClient, clock: Clock) -> None:

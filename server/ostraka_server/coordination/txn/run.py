@@ -19,7 +19,7 @@ from ostraka_server.coordination.txn.plan import never_true
 from ostraka_server.gateway.shard_client import ShardClient
 
 
-class Retry(Enum):
+class RetryReason(Enum):
     """Why a transaction attempt had no effect although the next one may succeed.
 
     The names are labels in the metrics.
@@ -59,7 +59,7 @@ class Run(ABC):
         """The number of transactions that get their outcome from this attempt, if it is the last one."""
 
     @abstractmethod
-    async def _stage_and_commit(self) -> Reply | Retry:
+    async def _stage_and_commit(self) -> Reply | RetryReason:
         """Send the stages and then the commit, unless the attempt has failed or was abandoned by then."""
 
     @abstractmethod
@@ -84,7 +84,7 @@ class Run(ABC):
             return None
         return reply  # The session has saved it when all keys of this write were in one shard.
 
-    async def run(self, outages: Outages) -> Reply | Retry:
+    async def run(self, outages: Outages) -> Reply | RetryReason:
         """Run two-phase commit once. Return the reply, or the reason why the transaction must be retried.
 
         The attempt takes no claims while one of its shards is down, and ends if one fails. Its claims would otherwise
@@ -93,12 +93,12 @@ class Run(ABC):
         keys = (self._slices[index].start for index in self._participants)
         are_shards_up = await outages.wait_for(keys, self._call.deadline)
         if not are_shards_up:
-            return Retry.MOVED
+            return RetryReason.MOVED
 
         async with interruptible() as interrupt:
             with outages.watch(self._awaited_with_claims, partial(self._abandon, interrupt)):
                 return await self._stage_and_commit()
-        return Retry.MOVED  # `_abandon` has interrupted the block.
+        return RetryReason.MOVED  # `_abandon` has interrupted the block.
 
     def _abandon(self, interrupt: Interrupt) -> None:
         # The interrupt takes effect one iteration later. A commit that was sent meanwhile would leave a write in doubt.
@@ -132,10 +132,10 @@ class Run(ABC):
         return await self._shards.request(command, self._call.deadline)
 
 
-def after_error(reply: Reply) -> Reply | Retry:
+def after_error(reply: Reply) -> Reply | RetryReason:
     """Return the reason to retry a cross-shard transaction after a shard's error, or the error if it is final."""
     if is_claimed(reply):
-        return Retry.CLAIMED
+        return RetryReason.CLAIMED
     if is_transient(reply):
-        return Retry.MOVED
+        return RetryReason.MOVED
     return reply

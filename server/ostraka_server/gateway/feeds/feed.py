@@ -21,7 +21,7 @@ from ostraka_server.calls.conditions import Condition, is_temporary
 from ostraka_server.flow.budget import IterationBudget
 from ostraka_server.gateway.feeds.coverage import Coverage
 from ostraka_server.gateway.feeds.source import ChangeSource
-from ostraka_server.gateway.feeds.subscription import Changes, Subscription
+from ostraka_server.gateway.feeds.subscription import Changes, FeedSubscription
 from ostraka_server.gateway.routing import Shard
 from ostraka_server.shard.watches.index import RangeIndex
 
@@ -54,10 +54,10 @@ class Feeds:
         self.clock = clock
         self.intake = IterationBudget()
         self.background = Background()
-        self.running: dict[int, Feed] = {}
+        self.running: dict[int, ShardFeed] = {}
         """The feeds by the numbers of their shards."""
 
-    def attach(self, subscription: Subscription, recent: int) -> Reply | None:
+    def attach(self, subscription: FeedSubscription, recent: int) -> Reply | None:
         """Start a subscription, or return the error that rejects it.
 
         `recent` is the latest revision that the watch knows its shard to have reached.
@@ -75,7 +75,7 @@ class Feeds:
         shard = self.gateway.layout.shard_of(subscription.request.key)
         feed = self.running.get(shard.shard)
         if feed is None:
-            feed = Feed(self, shard.shard, subscription.coverage, recent)
+            feed = ShardFeed(self, shard.shard, subscription.coverage, recent)
             self.running[shard.shard] = feed
         feed.add(subscription, shard, recent)
         return None
@@ -86,7 +86,7 @@ class Feeds:
             feed.end()
 
 
-class Feed:
+class ShardFeed:
     """One loop of `changes` requests, and the subscriptions that share it."""
 
     def __init__(self, feeds: Feeds, shard: int, coverage: Coverage, revision: int) -> None:
@@ -104,10 +104,10 @@ class Feed:
         """The coverage that applies after the revision `_wider_after`, which the feed has yet to reach."""
         self._wider_after = 0
 
-        self._subscriptions: dict[Subscription, None] = {}
-        self._reporting: dict[Subscription, None] = {}
+        self._subscriptions: dict[FeedSubscription, None] = {}
+        self._reporting: dict[FeedSubscription, None] = {}
         """The subscriptions that report progress."""
-        self._index = RangeIndex[Subscription]()
+        self._index = RangeIndex[FeedSubscription]()
         self._may_shrink = False
         self._callbacks: dict[Hashable, tuple[int, Callable[[], None]]] = {}
         self._goal = 0
@@ -121,7 +121,7 @@ class Feed:
 
     # Subscriptions
 
-    def add(self, subscription: Subscription, shard: Shard, recent: int) -> None:
+    def add(self, subscription: FeedSubscription, shard: Shard, recent: int) -> None:
         """Attach a subscription. It starts at the first revision from which the feed covers it."""
         if self._coverage.includes(subscription.coverage):
             subscription.start(self, self._head)
@@ -141,7 +141,7 @@ class Feed:
             self._linger.cancel()
             self._linger = None
 
-    def remove(self, subscription: Subscription) -> None:
+    def remove(self, subscription: FeedSubscription) -> None:
         """Forget a subscription that is being detached."""
         del self._subscriptions[subscription]
         self._index.remove((subscription.coverage.start, subscription.coverage.end), subscription)
@@ -293,7 +293,7 @@ class Feed:
 
         self._gateway.count_watch_events(self._shard, delivered)
 
-    def _match(self, page: ChangesResponse) -> Iterator[tuple[list[Subscription], list[int]]]:
+    def _match(self, page: ChangesResponse) -> Iterator[tuple[list[FeedSubscription], list[int]]]:
         """Yield the subscriptions of each range that has events in a page, and the indexes of those events."""
         keys = [event.kv.key for event in page.events]
         for subscriptions, found in self._index.match(enumerate(keys)):

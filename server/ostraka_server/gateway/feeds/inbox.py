@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
-from ostraka_server.calls.unsent import Backlog
+from ostraka_server.calls.unsent import ResponseBacklog
 from ostraka_server.flow.budget import IterationBudget
 from ostraka_server.gateway.feeds.subscription import Changes
 
@@ -21,7 +21,7 @@ class Inbox:
 
     __slots__ = ("_backlog", "_held", "_intake", "_size_bytes", "_waiter")
 
-    def __init__(self, backlog: Backlog | None, intake: IterationBudget) -> None:
+    def __init__(self, backlog: ResponseBacklog | None, intake: IterationBudget) -> None:
         self._backlog = backlog
         self._intake = intake
         self._held: list[Changes] = []

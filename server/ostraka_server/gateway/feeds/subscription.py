@@ -11,7 +11,7 @@ from ostraka_server.calls.call import Call, Caller
 from ostraka_server.gateway.feeds.coverage import Coverage
 
 if TYPE_CHECKING:
-    from ostraka_server.gateway.feeds.feed import Feed
+    from ostraka_server.gateway.feeds.feed import ShardFeed
 
 
 class Changes:
@@ -52,7 +52,7 @@ class Subscriber(Protocol):
         """Note that no further changes follow. This is called for thousands of subscriptions in one step."""
 
 
-class Subscription:
+class FeedSubscription:
     """The part of a feed that one watch receives. Its owner must call `close`, even after it has been detached."""
 
     __slots__ = (
@@ -88,7 +88,7 @@ class Subscription:
         self.caller = caller
         self.subscriber: Subscriber | None = subscriber
         self.on_progress = on_progress
-        self.feed: Feed | None = None
+        self.feed: ShardFeed | None = None
         """The feed, while the subscription is attached."""
         self.call: Call | None = None
         """The request that stands for the subscription in the gateway."""
@@ -106,7 +106,7 @@ class Subscription:
         """The revision up to which the subscriber has accepted all changes after `since`."""
         return self._through if self.feed is None else max(self._through, self.feed.through)
 
-    def start(self, feed: Feed, revision: int) -> None:
+    def start(self, feed: ShardFeed, revision: int) -> None:
         """Record that a feed offers the changes after a revision."""
         self.feed = feed
         self.since = self._through = max(self.since, revision)

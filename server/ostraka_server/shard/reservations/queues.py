@@ -77,7 +77,7 @@ class Place:
             yield Item(key, key + b"\0", use)
 
 
-class _Queue:
+class _KeyQueue:
     """The holders of one key, counted by their use, and its waiters in order of arrival."""
 
     __slots__ = ("readers", "waiters", "writers")
@@ -103,7 +103,7 @@ class Queues:
     def __init__(self) -> None:
         self.places: dict[int, Place] = {}
         """The reservations by their id, in order of arrival. Callers must not modify them."""
-        self._queues: dict[bytes, _Queue] = {}
+        self._queues: dict[bytes, _KeyQueue] = {}
         self._with_ranges: dict[Place, None] = {}
         self._numbers = count()
 
@@ -203,7 +203,7 @@ class Queues:
         has_all = True
         while place.wanted:
             key, use = place.wanted[-1]
-            queue = self._queues.get(key) or self._queues.setdefault(key, _Queue())
+            queue = self._queues.get(key) or self._queues.setdefault(key, _KeyQueue())
             if not queue.waiters and queue.admits(use):
                 self._hold(place, queue)
             elif may_wait:
@@ -214,7 +214,7 @@ class Queues:
                 has_all = False
         return has_all
 
-    def _hold(self, place: Place, queue: _Queue) -> None:
+    def _hold(self, place: Place, queue: _KeyQueue) -> None:
         key, use = place.wanted.pop()
         place.held[key] = use
         queue.count(use, 1)

@@ -63,7 +63,7 @@ KEPT: Mapping[str, Set[str]] = {
     "shard.waits.claim_waits.ClaimWaits": {"_checked_state", "_last_id", "_aborted"},
     "machine.txn.staging.Staging": {"_ballot", "ended_reads"},
     "coordination.txn.coordinator.Coordinator": {"_attempts_started"},
-    "coordination.txn.resolver.Resolver": set(),
+    "coordination.txn.resolver.TxnResolver": set(),
     "shard.applier.Backlog": {"_last"},
     "shard.snapshots.source.SnapshotSource": {"_used_at", "taken", "sent_bytes"},
     "shard.snapshots.sink.SnapshotSink": {
@@ -83,7 +83,7 @@ KEPT: Mapping[str, Set[str]] = {
     "peers.send_queue.Reassembler": set(),
     # in clients, and between nodes
     "_calls.batcher.Batcher": {"_writes"},  # It has the queues, which the next row covers.
-    "_calls.batcher._Queue": {"_lane_top"},
+    "_calls.batcher._BatchQueue": {"_lane_top"},
     "_calls.writer.Sessions": {"_current", "_registrations", "_closed"},
     "_calls.writer.Writer": set(),
     "_calls.writer.Session": {"client", "shard", "key", "_next", "_lowest", "_slot"},
@@ -98,15 +98,15 @@ Every other number or collection must be empty, so a new field is checked automa
 COUNTED: Mapping[str, Set[str]] = {
     # requests and responses on nodes
     "api.grpc.interceptor.Interceptor": {"running"},
-    "api.v1.exchange_service._Stream": {
+    "api.v1.exchange_service._ExchangeStream": {
         "_calls", "_watches", "_delayed", "_delayed_bytes", "_overtaking", "_overtaking_bytes", "_repeated",
         "_repeated_bytes", "_replies", "_unsent_polls", "unsent_bytes",
     },
     "api.capacity.LongRpcs": {"_by_connection"},
     "calls.unsent.UnsentResponses": {"size", "_sending", "_holding"},
-    "calls.unsent.Backlog": {"queued_bytes", "_sending_bytes"},
+    "calls.unsent.ResponseBacklog": {"queued_bytes", "_sending_bytes"},
     "api.etcd.large.memory._Pool": {"finished"},
-    "gateway.batcher._Queue": {"_waiting"},
+    "gateway.batcher._UnaryQueue": {"_waiting"},
     "gateway.pacing._Pipeline": {"running", "running_cost", "backlogs"},
     "access.rate_limits.Usage": {"watches"},
     "access.guard.ClientCaller": {"_watches"},

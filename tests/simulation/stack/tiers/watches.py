@@ -16,7 +16,7 @@ from unittest.mock import patch
 from ostraka._calls.watching import WatchSource
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.watch_pb2 import ChangesRequest
-from ostraka_server.gateway.feeds.subscription import Subscription
+from ostraka_server.gateway.feeds.subscription import FeedSubscription
 from ostraka_server.machine import Machine, ScanBudget
 from ostraka_server.shard.group import Group
 from ostraka_server.shard.watches.buffer import BUFFERS_BYTES_MAX, ChangeBuffer, ChangeBuffers
@@ -133,7 +133,7 @@ def _observed(trace: Trace, previous: list[tuple[bytes, int]]) -> Iterator[None]
         patch.object(WatchSource, "follow", observed_follow),
         patch.object(Group, "install", observed_install),
         patch.object(ChangeBuffer, "evict", counting("changes evicted", ChangeBuffer.evict)),
-        patch.object(Subscription, "offer", counting("changes offered by a feed", Subscription.offer)),
+        patch.object(FeedSubscription, "offer", counting("changes offered by a feed", FeedSubscription.offer)),
         patch.object(Machine, "scan_changes", counting("changes replayed", Machine.scan_changes)),
     ):
         yield

@@ -37,7 +37,7 @@ from ostraka_server.api.grpc.context import size_of
 from ostraka_server.api.grpc.interceptor import MethodStats, RpcStats
 from ostraka_server.api.http.pages import PROMETHEUS_TEXT
 from ostraka_server.api.http.server import JSON, Exchange, Headers, HttpError, InvalidHttp, Page
-from ostraka_server.calls.unsent import Backlog
+from ostraka_server.calls.unsent import ResponseBacklog
 from ostraka_server.config import Limits
 
 PREFIXES: Final = ("/v3/", "/v3beta/", "/v3alpha/")
@@ -250,7 +250,7 @@ def _timeout_s(exchange: Exchange) -> float:
 
 
 @contextmanager
-def _queued(backlog: Backlog, response: Message | Parted[Any]) -> Iterator[None]:
+def _queued(backlog: ResponseBacklog, response: Message | Parted[Any]) -> Iterator[None]:
     """Count a response while it is being encoded and sent."""
     size = size_of(response)
     backlog.add(size)

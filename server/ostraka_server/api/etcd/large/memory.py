@@ -22,7 +22,7 @@ from typing import Final, TypeVar
 from ostraka.clock import Clock, time_limit
 from ostraka.errors import Status
 from ostraka_server.api.etcd.errors import EtcdError, Known
-from ostraka_server.calls.unsent import Backlog, Delay
+from ostraka_server.calls.unsent import Delay, ResponseBacklog
 from ostraka_server.flow.fair_queue import FairQueue
 
 ORDINARY_BYTES: Final = 64 << 20
@@ -43,17 +43,17 @@ class _Pool:
         self.capacity = self.free = capacity
         self.share = capacity // BUILDERS_MAX
         self.waiting = FairQueue[tuple[int, asyncio.Future[None]]]()
-        self.finished: dict[Reservation, tuple[int, Backlog]] = {}
+        self.finished: dict[Reservation, tuple[int, ResponseBacklog]] = {}
         """The responses that have been built, with their memory and their streams."""
 
     @property
     def shortage(self) -> int:
         return self.waiting.first[0] - self.free if self.waiting else 0
 
-    def holders(self) -> Iterator[tuple[int, Backlog]]:
+    def holders(self) -> Iterator[tuple[int, ResponseBacklog]]:
         return iter(self.finished.values())
 
-    async def take(self, size: int, backlog: Backlog | None) -> None:
+    async def take(self, size: int, backlog: ResponseBacklog | None) -> None:
         granted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         peer = "" if backlog is None else backlog.peer
         self.waiting.add(peer, (size, granted))
@@ -101,7 +101,9 @@ class ResponseMemory:
 class Reservation:
     """The memory of one response. Its owner must call `release` when the response has been sent or abandoned."""
 
-    def __init__(self, memory: ResponseMemory, copies: int, advice: str, backlog: Backlog | None = None) -> None:
+    def __init__(
+        self, memory: ResponseMemory, copies: int, advice: str, backlog: ResponseBacklog | None = None
+    ) -> None:
         """Reserve nothing yet. Sending needs `copies` times a response's size, and `advice` ends the error messages.
 
         `backlog` is that of the response's stream, which is ended if it stalls while others need the memory.

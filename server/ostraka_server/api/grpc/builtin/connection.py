@@ -20,7 +20,7 @@ from ostraka_server.api.grpc.builtin.rpc import Rpc
 from ostraka_server.api.grpc.builtin.wire import CONTENT_TYPE
 from ostraka_server.api.http2.frames import PREFACE, Headers
 from ostraka_server.api.http2.protocol import STREAM_COST, Http2, Receiver, Stream
-from ostraka_server.calls.unsent import WRITE_TIMEOUT_MS, Backlog, Delay, Ending, is_urgent
+from ostraka_server.calls.unsent import WRITE_TIMEOUT_MS, Delay, Ending, ResponseBacklog, is_urgent
 from ostraka_server.logging_setup import fields
 from ostraka_server.tls.certificates import names_in
 from ostraka_server.tls.listening import reason
@@ -74,7 +74,7 @@ class Connection(asyncio.Protocol):
         """The RPCs that wait until they may receive a large request."""
         self._reserved_bytes = self.incomplete_requests = 0
         """This connection's parts of the server's totals."""
-        self._backlog: Backlog | None = None
+        self._backlog: ResponseBacklog | None = None
         """The output that waits for the socket, while there is any."""
         self._is_read: asyncio.Event | None = None
         """Set when the client reads again. It exists only while requests are delayed."""
@@ -151,7 +151,7 @@ class Connection(asyncio.Protocol):
     def pause_writing(self) -> None:
         self._is_writing_paused = True
         if self._backlog is None and not self._is_closing:
-            self._backlog = Backlog(self.server.unsent, self.peer, "", end=lambda _: self.abort())
+            self._backlog = ResponseBacklog(self.server.unsent, self.peer, "", end=lambda _: self.abort())
             self._backlog.begin(self._last_write_bytes)
 
     def resume_writing(self) -> None:

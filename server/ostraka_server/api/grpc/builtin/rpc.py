@@ -27,7 +27,7 @@ from ostraka_server.api.grpc.policy import AHEAD_BYTES_MAX, METADATA_BYTES_MAX
 from ostraka_server.api.http2.frames import ErrorCode, Headers
 from ostraka_server.api.http2.protocol import Stream
 from ostraka_server.calls.conditions import Condition
-from ostraka_server.calls.unsent import Backlog, is_urgent
+from ostraka_server.calls.unsent import ResponseBacklog, is_urgent
 from ostraka_server.logging_setup import fields
 
 if TYPE_CHECKING:
@@ -103,7 +103,7 @@ class Rpc(Metered):
         self._parts: deque[bytes] | None = None
         """The rest of a response that was given in parts."""
         self._read_ahead: ReadAhead | None = None
-        self._backlog: Backlog | None = None
+        self._backlog: ResponseBacklog | None = None
         self._on_delivery: Callable[[bool], None] | None = None
         self._path = named.get(b":path", b"")
         self._wants_data = True
@@ -157,9 +157,9 @@ class Rpc(Metered):
         else:
             asyncio.get_running_loop().call_soon(callback, self)
 
-    def backlog(self) -> Backlog:
+    def backlog(self) -> ResponseBacklog:
         if self._backlog is None:
-            self._backlog = Backlog(
+            self._backlog = ResponseBacklog(
                 self._connection.server.unsent,
                 self._connection.peer,
                 self._path.decode(),

@@ -56,7 +56,7 @@ CLEANUP_S: Final = 1.0
 log = logging.getLogger("ostraka.node")
 
 
-class _Call(NamedTuple):
+class _CallDetails(NamedTuple):
     """The `grpc.HandlerCallDetails` with which the services are asked for a method."""
 
     method: str
@@ -121,7 +121,7 @@ class BuiltinServer:
         return int(bound.getsockname()[1])
 
     async def start(self) -> None:
-        self._serves_operators = any(self._services.service(_Call(each)) for each in OPERATOR_METHODS)
+        self._serves_operators = any(self._services.service(_CallDetails(each)) for each in OPERATOR_METHODS)
         for each in self._sockets:
             self._resume_accepting(each)
 
@@ -149,7 +149,7 @@ class BuiltinServer:
     def handler_of(self, path: bytes) -> Any:
         """Return the `grpc.RpcMethodHandler` of a method. Raises RpcFailure."""
         if (handler := self._handlers.get(path)) is None:
-            if (handler := self._services.service(_Call(path.decode("latin-1")))) is None:
+            if (handler := self._services.service(_CallDetails(path.decode("latin-1")))) is None:
                 raise RpcFailure(grpc.StatusCode.UNIMPLEMENTED, "Method not found!")
             self._handlers[path] = handler
         return handler
