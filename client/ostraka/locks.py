@@ -509,7 +509,7 @@ class BaseLock(ABC):
         hold = self._hold()
         self._check_loop(hold)
 
-        # A lock that was reported lost stays lost, even if the cluster still has it. That can happen during the call.
+        # A lock that is reported lost, before or during the renewal, stays lost even if the cluster still has it.
         held = hold.held
         remaining_s = 0.0
         if not held.is_lost:

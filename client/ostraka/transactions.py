@@ -546,7 +546,7 @@ class Transaction:
         """
         reads = self._reads
         reads.allows_unconfirmed = False
-        if error is reads.outage:  # That error says nothing about any data, so an outdated value cannot have caused it.
+        if error is reads.outage:  # That error says nothing about any data, so it reveals no outdated value.
             reads.has_unconfirmed = False
 
         if self._state is TransactionState.COMMIT_FAILED and error is self._commit_error:
@@ -743,7 +743,7 @@ class Attempts:
         if reservation.is_supported and reservation.values is None:  # Otherwise the commit has already waited.
             await self._current._reserve_again(self._deadline, was_rejected=False)
 
-        if reservation.is_supported:  # The cluster may just have rejected the reservation permanently.
+        if reservation.is_supported:  # This is checked again, because that request can disable the reservation.
             return
 
         # Without reservations, at least the transactions of this client take turns.

@@ -339,7 +339,7 @@ class _CallBatch(Generic[Request, Result]):
         self.deadline = deadline
         self.calls: list[_BatchedCall[Request, Result]] = []
         self.sent_at = math.inf
-        """When the batch was sent, or infinity while it still accepts calls."""
+        """When the batch was sent, or infinity until then."""
         self.task = start(self)
 
     @property

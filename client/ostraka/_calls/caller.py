@@ -702,10 +702,10 @@ class Caller:
         self._suspect_stream(address, error, step, attempt, deadline - timeout)
         self._discovery.poll()
 
-        # If the time is up, the causes of earlier failures explain more than the last attempt's timeout.
         if self._closed and isinstance(step, float | Retryable):
             raise ClientClosed("close() was called during the call")
         if isinstance(step, DeadlineExceeded) and failures.has_cause:
+            # The causes of earlier failures explain more than the last attempt's timeout.
             raise self._out_of_time(failures, timeout)
         if type(step) is DeadlineExceeded:
             step = self.timed_out(step.why, step.detail)

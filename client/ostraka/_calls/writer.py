@@ -239,9 +239,8 @@ class Writer:
         shard_of = self._caller.router.shard_of
         shards, may_cross_shards = set(map(shard_of, keys)), _may_cross_shards(command)
         for task, (own, spans_shards) in list(self._orphaned.items()):
-            if (
-                spans_shards
-            ):  # That batch may be waiting for another shard, which must not delay all writes to this one.
+            if spans_shards:
+                # That batch may be waiting for another shard, which must not delay all writes to this one.
                 must_wait = not own.isdisjoint(keys)
             else:
                 must_wait = may_cross_shards or not shards.isdisjoint(map(shard_of, own))

@@ -113,8 +113,8 @@ class HeldLease:
         for new in self.pending_ttls:
             remaining_s = min(remaining_s, new.seconds)
 
-        # Counting from the time of sending, the holder notices a loss before the cluster can pass its lock on.
         self.is_confirmed = True
+        # Counting from the time of sending, the holder notices a loss before the cluster can pass its lock on.
         valid_until = sent_at + remaining_s * (1 - DRIFT)
         if remaining_s and sent_at < self.renewed_at:  # The response to a later renewal has overtaken this one.
             self.valid_until = max(self.valid_until, valid_until)

@@ -617,7 +617,7 @@ class Gateway:
         elif call.spec is OUTCOME and call.parsed.client:  # A checkpoint cannot store this result in a session.
             call.respond(errors.invalid("a query for the outcome of a transaction has no session: omit `client`"))
         elif call.spec is OUTCOME and self._backend.transactions.may_commit(call.parsed.outcome.attempt, group):
-            # The log has no commit for this attempt yet, and would therefore report it as aborted.
+            # The log would report an attempt whose commit has not arrived yet as aborted.
             call.respond(Reply(outcome=OutcomeResponse(pending=True)))
         else:
             group.submit(call)
