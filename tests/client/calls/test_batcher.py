@@ -9,6 +9,8 @@ import pytest
 
 from ostraka import errors
 from ostraka._calls.batcher import CALL_BYTES_MAX, CALLS_MAX
+from ostraka._routing.router import Router
+from ostraka._shared.levels import WRITE_BATCHES_LEVEL
 from ostraka.aio import Client
 from ostraka.clock import next_turn
 from ostraka.errors import Status
@@ -412,3 +414,33 @@ async def test_the_lane_of_the_default_timeout_extends_to_almost_5_percent_below
         timeouts = None, 0.98 * client._core.timeout, 0.955 * client._core.timeout, 0.94 * client._core.timeout
         await asyncio.gather(*(client.get(f"k{at}", timeout=each) for at, each in enumerate(timeouts)))
         assert batch_sizes(cluster) == [3, 1]
+
+
+@pytest.mark.parametrize("are_puts_sent", [False, True])
+@virtual_time
+async def test_a_new_lock_does_not_wait_behind_the_stalled_puts_of_its_client(clock, monkeypatch, are_puts_sent):
+    monkeypatch.setattr(Router, "is_sharded", True)  # Only then does a batch wait for the previous one in its lane.
+    cluster = FakeCluster(1)
+    cluster.feature_level = WRITE_BATCHES_LEVEL
+    node = cluster.nodes[0]
+
+    def stall_puts(call):
+        has_put = any(each.HasField("leased_put") for each in (call.command, *call.command.batch.commands))
+        return None if has_put else node.serve(call)
+
+    async with client_of(cluster, clock) as client:
+        await client.put("k", "before")
+        node.behaviour = stall_puts
+        began = clock.now()
+
+        # Unlike plain puts, those with a ttl use the same kind of batch as the requests for locks.
+        puts = [asyncio.create_task(client.put(key, "v", ttl=60)) for key in ("a", "b")]
+        if are_puts_sent:
+            await turns()
+        assert await asyncio.create_task(client.lock("job").acquire(blocking=False))
+
+        assert clock.now() == began
+        assert batch_sizes(cluster) == [1, 2, 1]
+        for put in puts:
+            with pytest.raises(errors.OutcomeUnknown):
+                await put
