@@ -359,7 +359,7 @@ class BaseLock(ABC):
 
         if not is_stuck:
             return False
-        if has_limit:  # Such a wait ends by itself, so only a repeated call by this object's owner is an error.
+        if has_limit:  # Such a wait cannot hang, so only a repeated call by this object's owner is an error.
             return hold is own and self.thread_local
         return True
 

@@ -204,7 +204,7 @@ class ReadSet:
     def _needs_validation(self) -> bool:
         if self.has_unconfirmed:
             return len(self) > 0
-        return len(self) > 1  # A single confirmed read was current at one instant by itself.
+        return len(self) > 1  # A single confirmed read is known to have been current at one instant.
 
     def _can_recheck_separately(self) -> bool:
         """Return whether checks at different instants prove that the results were current at a common one.

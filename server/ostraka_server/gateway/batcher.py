@@ -133,7 +133,7 @@ class _RequestKind(NamedTuple):
 
 @dataclass(slots=True)
 class _BatchMember:
-    """One caller's request in a batch."""
+    """A request in a batch, and the future for which its caller waits."""
 
     request: Any
     deadline: float
