@@ -137,14 +137,17 @@ class Acceptor:
         return False
 
     def _has_room(self, entry: Entry) -> bool:
+        # The next slot is exempt from the limits, because the later ones cannot be decided and freed without it.
         if entry.slot == self.decided_through + 1:
             return True
-        near = entry.slot <= self.decided_through + AHEAD_ENTRIES_MAX
-        return near and self._accepted_bytes + len(entry.payload) <= AHEAD_BYTES_MAX
+        is_near = entry.slot <= self.decided_through + AHEAD_ENTRIES_MAX
+        return is_near and self._accepted_bytes + len(entry.payload) <= AHEAD_BYTES_MAX
 
     def _hold(self, entry: Entry) -> None:
-        known = self.accepted.get(entry.slot)
-        self._accepted_bytes += len(entry.payload) - (len(known.payload) if known else 0)
+        replaced = self.accepted.get(entry.slot)
+        if replaced is not None:
+            self._accepted_bytes -= len(replaced.payload)
+        self._accepted_bytes += len(entry.payload)
         self.accepted[entry.slot] = entry
         self.faulty.pop(entry.slot, None)
 
@@ -165,8 +168,10 @@ class Acceptor:
 
         `since_round` is a round in which a leader has served, so no earlier seal of that leader's epoch was chosen.
         """
-        own = (each for each in self.accepted.values() if each.ballot.epoch == self.promised.epoch)
-        return self.is_sealed or any(each.ballot.round >= since_round and ends_epoch(each) for each in own)
+        if self.is_sealed:
+            return True
+        of_this_epoch = (entry for entry in self.accepted.values() if entry.ballot.epoch == self.promised.epoch)
+        return any(entry.ballot.round >= since_round and ends_epoch(entry) for entry in of_this_epoch)
 
     def faulty_from(self, first: int) -> tuple[Faulty, ...]:
         """The slots at or above `first` whose accepted entry is damaged on disk, in slot order."""
@@ -175,8 +180,11 @@ class Acceptor:
     def report(self, first: int) -> Promise | None:
         """Build the promise for the slots from `first` on, or return None if it would exceed PROMISE_BYTES_MAX."""
         accepted, faulty = self.accepted_from(first), self.faulty_from(first)
-        size = sum(len(entry.payload) for entry in accepted) + SLOT_BYTES * (len(accepted) + len(faulty))
-        return Promise(self.promised, accepted, self.decided_through, faulty) if size <= PROMISE_BYTES_MAX else None
+        payload_bytes = sum(len(entry.payload) for entry in accepted)
+        overhead_bytes = SLOT_BYTES * (len(accepted) + len(faulty))
+        if payload_bytes + overhead_bytes > PROMISE_BYTES_MAX:
+            return None
+        return Promise(self.promised, accepted, self.decided_through, faulty)
 
     def mark_decided(self, ballot: Ballot, through: int, ready: Ready) -> bool:
         """Mark slots as decided because the leader of `ballot` reports that all slots through `through` are.
@@ -222,7 +230,8 @@ class Acceptor:
         or above the ballot of a decided entry has the same payload.
         """
         by_slot = {copy.slot: copy for copy in copies}
-        while (slot := self.decided_through + 1) <= self._marked_through:
+        while self.decided_through < self._marked_through:
+            slot = self.decided_through + 1
             entry, lost, copy = self.accepted.get(slot), self.faulty.get(slot), by_slot.get(slot)
             if lost and copy and copy.ballot.epoch == lost.ballot.epoch and copy.ballot >= lost.ballot:
                 entry = copy
@@ -233,7 +242,8 @@ class Acceptor:
     def install(self, through: int) -> None:
         """Advance the decided prefix to `through`, because a snapshot of that slot has been durably installed."""
         assert through > self.decided_through
-        for slot in [slot for slot in self.accepted if slot <= through]:
+        covered = [slot for slot in self.accepted if slot <= through]
+        for slot in covered:
             self._accepted_bytes -= len(self.accepted.pop(slot).payload)
         self.faulty = {slot: each for slot, each in self.faulty.items() if slot > through}
         self.decided_through = through
@@ -244,5 +254,7 @@ class Acceptor:
         self._accepted_bytes -= len(entry.payload)
         self.decided_through = entry.slot
         ready.decided.append(entry)
+
+        # A seal of an earlier epoch ends nothing here, because this replica has already left that epoch.
         if entry.payload.startswith(SEAL_TAG) and entry.ballot.epoch == self.promised.epoch:
             self.is_sealed = ends_epoch(entry)

@@ -16,6 +16,7 @@ Until one of these holds, the candidate keeps collecting promises.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection
 
 from ostraka_server.paxos.messages import Promise
@@ -30,23 +31,29 @@ def adopt(promises: Collection[Promise], first: int) -> list[tuple[int, bytes]]:
     """
     assert all(promise.decided_through < first for promise in promises)
     highest = _highest(promises, first)
-    faulty = (each.slot for promise in promises for each in promise.faulty)
-    last = max((*highest, *faulty), default=first - 1)
+    faulty_slots = (lost.slot for promise in promises for lost in promise.faulty)
+    last = max((*highest, *faulty_slots), default=first - 1)
     return [(slot, highest[slot].payload if slot in highest else NO_OP) for slot in range(first, last + 1)]
 
 
 def open_slots(promises: Collection[Promise], first: int, members: int, quorum: int) -> list[int]:
     """Return the slots from `first` on for which these promises do not determine what may have been chosen."""
+    # Not every copy of a chosen entry is lost, so the promises of all voters include one (case 3).
     if len(promises) == members:
         return []
+
+    # A lost entry does not matter if an intact one has at least its ballot (case 2).
     highest = _highest(promises, first)
-    faulty = [each for promise in promises for each in promise.faulty if each.slot >= first]
-    unknown = {each.slot for each in faulty if each.slot not in highest or highest[each.slot].ballot < each.ballot}
-    reports = [each.slot for each in faulty]
-    return sorted(slot for slot in unknown if len(promises) - reports.count(slot) < quorum)
+    faulty = [lost for promise in promises for lost in promise.faulty if lost.slot >= first]
+    unknown = {lost.slot for lost in faulty if lost.slot not in highest or highest[lost.slot].ballot < lost.ballot}
+
+    # Nor does it matter if the replicas that have not lost the slot are a quorum by themselves (case 1).
+    losses = Counter(lost.slot for lost in faulty)
+    return sorted(slot for slot in unknown if len(promises) - losses[slot] < quorum)
 
 
 def _highest(promises: Collection[Promise], first: int) -> dict[int, Entry]:
+    """Return the reported entry with the highest ballot for each slot from `first` on."""
     highest: dict[int, Entry] = {}
     for promise in promises:
         for entry in promise.accepted:

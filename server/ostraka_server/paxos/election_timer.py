@@ -38,10 +38,13 @@ class ElectionTimer:
     def __init__(self, config: PaxosConfig, random: Random, now: float) -> None:
         self._config = config
         self._random = random
-        self._leader_heard_at = self._entering_until = self._succession_until = -inf
+        self._leader_heard_at = -inf
+        self._entering_until = -inf
+        self._succession_until = -inf
         self._deferring_since = inf
         self._order: Sequence[ReplicaId] = ()
         self._denied: dict[ReplicaId, tuple[PrePrepare, float]] = {}
+        """The latest pre-vote request of each candidate that was denied while vouching, and the time of the denial."""
         self.restart(now)
 
     def restart(self, now: float) -> None:
@@ -69,17 +72,22 @@ class ElectionTimer:
 
     def forget_leader(self) -> None:
         """Stop vouching for the leader, and end any succession."""
-        self._leader_heard_at = self._succession_until = -inf
+        self._leader_heard_at = -inf
+        self._succession_until = -inf
 
     def allows(self, candidate: ReplicaId, request: PrePrepare, own: Campaign | None, now: float) -> bool:
         """Return whether a pre-vote may be granted now. `own` is this replica's election, unless it cannot win."""
         if self.vouches(now):
+            # The candidate may have noticed a lost leader sooner, so `begin_succession` reconsiders its request.
             self._denied[candidate] = request, now
             return False
         if own is None or not self.is_in_succession(now):
             return True
-        first = next((each for each in self._order if each in (candidate, own.ballot.replica)), None)
-        return own.phase is Phase.PRE_VOTING and first == candidate
+
+        # Two requests have crossed. The later voter in the order yields, so that the candidates do not duel.
+        rivals = (candidate, own.ballot.replica)
+        earlier = next((voter for voter in self._order if voter in rivals), None)
+        return own.phase is Phase.PRE_VOTING and earlier == candidate
 
     def vouches(self, now: float) -> bool:
         """Return whether the leader has sent a message within the last election timeout."""
@@ -101,8 +109,10 @@ class ElectionTimer:
 
     def begin_succession(self, succession: Succession, now: float) -> list[tuple[ReplicaId, PrePrepare]]:
         """Stop vouching and schedule this replica's election. Return the pre-vote requests to reconsider."""
+        # A request from before the leader's last message was not a reaction to this loss.
         recent = {sender: request for sender, (request, at) in self._denied.items() if at >= self._leader_heard_at}
         self._denied.clear()
+
         self.forget_leader()
         self._order, self._succession_until = succession.order, now + self._config.election_timeout_s
         self.due_at = min(self.due_at, now + succession.rank * self._config.election_step_s)

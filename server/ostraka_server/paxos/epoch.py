@@ -80,7 +80,11 @@ class Epoch:
 
     def election_rank(self, former_leader: ReplicaId) -> int:
         """Return how many voters should try to win the epoch's first election before this one."""
-        return sorted(self.voters, key=lambda voter: (voter != former_leader, voter)).index(self._replica)
+        order = sorted(self.voters)
+        if former_leader in order:
+            order.remove(former_leader)
+            order.insert(0, former_leader)
+        return order.index(self._replica)
 
     def succession(self, lost: ReplicaId, connected: Collection[ReplicaId], rotation: int) -> Succession | None:
         """Return the order in which the voters try to replace a lost leader, or None if this replica takes no part.
@@ -91,10 +95,13 @@ class Epoch:
         others = sorted(self.voters - {lost})
         if self._replica not in others:
             return None
+
         first = rotation % len(others)
         order = others[first:] + others[:first]
         available = [each for each in order if each == self._replica or each in connected]
-        return Succession(order, available.index(self._replica)) if len(available) >= self.quorum else None
+        if len(available) < self.quorum:
+            return None
+        return Succession(order, rank=available.index(self._replica))
 
     def _assign_roles(self) -> None:
         self.voters = frozenset(self.configuration.voters)

@@ -48,8 +48,10 @@ class Follower:
         """Return the first entries, as many as the follower has room for, and count them as in flight."""
         for index, entry in enumerate(entries):
             size = len(entry.payload)
-            if (ahead := entry.slot - self._has_through) > 1:  # The next slot is always accepted.
-                self._is_paused |= ahead > AHEAD_ENTRIES_MAX or self._bytes + size > AHEAD_BYTES_MAX
+            ahead = entry.slot - self._has_through
+            if ahead > 1:  # The next slot is always accepted.
+                if ahead > AHEAD_ENTRIES_MAX or self._bytes + size > AHEAD_BYTES_MAX:
+                    self._is_paused = True
                 if self._is_paused:
                     return entries[:index]
             self.in_flight[entry.slot] = nonce
@@ -61,6 +63,7 @@ class Follower:
         """Record the follower's votes."""
         for slot in slots:
             if slot in self.in_flight:
+                # The follower votes in the order of arrival, so the entries that were sent before this one are lost.
                 while (earliest := next(iter(self.in_flight))) != slot:
                     self._forget(earliest)
                 del self.in_flight[slot]
@@ -69,20 +72,27 @@ class Follower:
     def acknowledged(self, ack: HeartbeatAck, decided_through: int, now: float) -> None:
         """Record the acknowledgement of a heartbeat. `decided_through` is the leader's."""
         through = min(ack.decided_through, decided_through)  # The leader needs votes for all later slots.
-        if through > self._has_through or not self._acknowledged_nonce:
+        is_first_ack = not self._acknowledged_nonce  # Until then, `_has_through` is only an assumption.
+        if through > self._has_through or is_first_ack:
             self._has_through = through
             for slot in [slot for slot in self._sizes if slot <= through]:
                 self._forget(slot)
             self._advance()
         self._acknowledged_nonce = max(self._acknowledged_nonce, ack.nonce)
 
-        if self.in_flight and (settled := self._settled_nonce(ack, now)) > self.overtaken_nonce:
-            for slot in [slot for slot, nonce in self.in_flight.items() if nonce < settled]:
-                self._forget(slot)
+        # An entry without a vote is lost if it was sent before a settled heartbeat, unless that one has overtaken it.
+        if self.in_flight:
+            settled = self._settled_nonce(ack, now)
+            if settled > self.overtaken_nonce:
+                lost = [slot for slot, nonce in self.in_flight.items() if nonce < settled]
+                for slot in lost:
+                    self._forget(slot)
 
+        # Resuming only at half of the limit leaves the follower few large gaps to fetch, instead of many small ones.
         if self._is_paused:
             missing = decided_through - self._has_through
-            self._is_paused = missing > 0 and (2 * missing > AHEAD_ENTRIES_MAX or 2 * self._bytes > AHEAD_BYTES_MAX)
+            is_over_half = 2 * missing > AHEAD_ENTRIES_MAX or 2 * self._bytes > AHEAD_BYTES_MAX
+            self._is_paused = missing > 0 and is_over_half
 
     def fetch_through(self, first: int, decided_through: int) -> int | None:
         """Return the last slot to send for a fetch from `first` on, or None if that slot was merely overtaken."""
@@ -90,14 +100,20 @@ class Follower:
         if was_sent and self._acknowledged_nonce <= self.overtaken_nonce:
             return None
 
-        # If the first slot was lost without other evidence so far, the later ones in flight probably were too.
-        held = self._sizes.keys() - self.in_flight.keys() if first in self.in_flight else self._sizes.keys()
-        return min([decided_through, *(slot - 1 for slot in held if slot > first)])
+        held = set(self._sizes)
+        if first in self.in_flight:
+            # The first slot was lost without other evidence so far, so the later ones in flight probably were too.
+            held.difference_update(self.in_flight)
+
+        next_held = min((slot for slot in held if slot > first), default=decided_through + 1)
+        return min(decided_through, next_held - 1)
 
     def _settled_nonce(self, ack: HeartbeatAck, now: float) -> int:
         """Return a nonce such that the follower has voted for all entries that it received before it, or 0."""
         if ack.is_syncing is not None:
             return 0 if ack.is_syncing else ack.nonce
+
+        # An older release does not report its syncs, so its acknowledgement counts once it has had time for one.
         nonce, synced_by = self._syncing
         if now < synced_by:
             return 0
@@ -105,6 +121,7 @@ class Follower:
         return nonce
 
     def _advance(self) -> None:
+        """Extend `_has_through` over the consecutive slots for which the follower has voted."""
         while (slot := self._has_through + 1) in self._sizes and slot not in self.in_flight:
             self._bytes -= self._sizes.pop(slot)
             self._has_through = slot

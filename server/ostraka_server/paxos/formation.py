@@ -78,9 +78,9 @@ class Formation:
     @property
     def missing(self) -> list[str]:
         """The nodes that the next stage of cluster formation waits for."""
-        need = Stage.FORMATTED if self._own.stage is Stage.FORMATTED else Stage.RECORDED
+        needed = Stage.FORMATTED if self._own.stage is Stage.FORMATTED else Stage.RECORDED
         others = self.expected - {self._own.identity.node}
-        return sorted(n for n in others if n not in self._heard or self._heard[n].stage < need)
+        return sorted(node for node in others if node not in self._heard or self._heard[node].stage < needed)
 
     def receive(self, theirs: Announcement) -> bool:
         """Process another node's announcement of its progress in the initial cluster formation.
@@ -95,6 +95,7 @@ class Formation:
             self._check_own_place(theirs)
         else:
             self._check_members(theirs)
+
         earlier = self._heard.get(node, theirs)  # Announcements arrive on several connections, so in any order.
         if earlier.identity != theirs.identity or earlier.stage <= theirs.stage:
             self._heard[node] = theirs
@@ -123,7 +124,7 @@ class Formation:
             raise PeerRejected(f"node {theirs.node!r} does not have exactly one replica in each of the groups {groups}")
         others = [each.identity for node, each in self._heard.items() if node != theirs.node]
         taken = {replica for each in (self._own.identity, *others) for replica in each.replicas}
-        if any(replica in taken or replica[1] == 0 for replica in theirs.replicas):
+        if any(replica == 0 or (group, replica) in taken for group, replica in theirs.replicas):
             raise PeerRejected(f"node {theirs.node!r} announced a replica id that is 0 or belongs to another node")
 
     def _check_members(self, theirs: Announcement) -> None:
@@ -155,8 +156,10 @@ class Formation:
         return self._own != before
 
     def _all_recorded(self, others: frozenset[str]) -> bool:
-        heard = {node: each for node, each in self._heard.items() if each.members == self._own.members}
-        return any(each.stage is Stage.STARTED for each in heard.values()) or heard.keys() == others
+        agreeing = {node: each for node, each in self._heard.items() if each.members == self._own.members}
+        # A node starts only after every member has recorded the ids, so one such node is proof for all of them.
+        any_has_started = any(each.stage is Stage.STARTED for each in agreeing.values())
+        return any_has_started or agreeing.keys() == others
 
 
 def replacement_after_upgrade(node: str) -> str:

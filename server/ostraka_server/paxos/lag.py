@@ -55,6 +55,7 @@ class Lag:
             self.is_behind = False
             return
 
+        # Under steady writes, a replica may never reach the latest report. Reaching an earlier one dates its state.
         if applied >= self._goal:
             self._current_at = self._goal_at
             self._goal = goal
@@ -66,8 +67,11 @@ class Lag:
         applied = self.applied_through()
         if applied >= self.reported:
             return 0.0
-        return self._since(self._goal_at if applied >= self._goal else self._current_at, applied, now)
+        current_at = self._goal_at if applied >= self._goal else self._current_at
+        return self._since(current_at, applied, now)
 
     def _since(self, current_at: float, applied: int, now: float) -> float:
+        # A few missing entries may be slow on every replica, so time counts only while the others decide more.
         has_moved_on = self.reported - applied > self._config.window_entries
-        return max(0.0, (now if has_moved_on else self._grown_at) - current_at)
+        until = now if has_moved_on else self._grown_at
+        return max(0.0, until - current_at)

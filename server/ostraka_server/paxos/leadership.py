@@ -124,11 +124,13 @@ class Leadership:
             assert proposed == slot, "adopted entries must be proposed in consecutive slots"
             if self.is_sealing:
                 break
-        else:
+
+        if not self.is_sealing:
             # This replica's own promise need not be among those that were adopted, so it can have orphans too.
             for _ in range(self.next_slot, self._acceptor.last_orphan):
                 self.propose(NO_OP, now, ready)
             self.barrier = self.propose(NO_OP, now, ready)
+
         self._spare_reset_slot = self.next_slot
         self.send_heartbeats(now, ready)
 
@@ -149,10 +151,9 @@ class Leadership:
         """Whether the leader accepts proposals: it `may_seal`, is not paused, and its window is not full."""
         if not self.serving or self.transfer is not None or self.is_paused or self.is_sealing:
             return False
-        config = self._config
-        return not self.pending or (
-            len(self.pending) < config.window_entries and self.pending_bytes < config.window_bytes
-        )
+        if not self.pending:
+            return True
+        return len(self.pending) < self._config.window_entries and self.pending_bytes < self._config.window_bytes
 
     @property
     def is_congested(self) -> bool:
@@ -185,6 +186,7 @@ class Leadership:
         """Send the new proposals, and start a round of heartbeats if reads are waiting for one."""
         if self._unsent:
             self._send_proposals(ready)
+        # Before the barrier is decided, the decided prefix may lack writes that an earlier leader has acknowledged.
         if self.reads.wants_round and self.serving:
             self._begin_round(ready)
         if self._successor is not None:
@@ -196,8 +198,8 @@ class Leadership:
         entries, self._unsent = tuple(self._unsent), []
         for other in self._others:
             self._replicate(other, entries, ready)
-        own = Accepted(self.ballot, tuple([entry.slot for entry in entries]))
-        ready.after_sync.append(Send(self.ballot.replica, own))
+        own_vote = Accepted(self.ballot, tuple([entry.slot for entry in entries]))
+        ready.after_sync.append(Send(self.ballot.replica, own_vote))
 
     def accepted(self, replica: ReplicaId, slots: Collection[int], now: float, ready: Ready) -> None:
         """Count a replica's durable accepts under this ballot, and decide the entries that have a quorum."""
@@ -205,6 +207,7 @@ class Leadership:
             self.heard[replica] = now
             if replica in self._followers:
                 self._followers[replica].voted(slots)
+
         for slot in slots:
             pending = self.pending.get(slot)
             if pending is not None:
@@ -213,15 +216,22 @@ class Leadership:
 
     def _decide_chosen(self, now: float, ready: Ready) -> None:
         """Decide the gapless prefix of chosen entries, and remove it from the pending proposals."""
-        through = before = self._acceptor.decided_through
-        while (pending := self.pending.get(through + 1)) and len(pending.accepted_by) >= self._quorum:
-            del self.pending[through + 1]
-            self.pending_bytes -= len(pending.entry.payload)
-            if pending.backlog_bytes >= BACKLOG_BYTES_MIN:
-                self._measure_rate(pending, now)
+        before = self._acceptor.decided_through
+        through = before
+        while through + 1 in self.pending:
+            proposal = self.pending[through + 1]
+            if len(proposal.accepted_by) < self._quorum:
+                break
+
             through += 1
+            del self.pending[through]
+            self.pending_bytes -= len(proposal.entry.payload)
+            if proposal.backlog_bytes >= BACKLOG_BYTES_MIN:
+                self._measure_rate(proposal, now)
+            # An entry from before the reset may have been deferred for some followers, so it says nothing of speed.
             if through >= self._spare_reset_slot:
-                self.spare = self.heard.keys() - pending.accepted_by
+                self.spare = self.heard.keys() - proposal.accepted_by
+
         if through > before:
             known = self._acceptor.mark_decided(self.ballot, through, ready)
             assert known, "a leader must hold every entry that it has proposed"
@@ -238,17 +248,20 @@ class Leadership:
     def has_active_quorum(self, now: float) -> bool:
         """Return whether a quorum, counting the leader, has responded within an election timeout."""
         since = now - self._config.election_timeout_s
-        return 1 + sum(heard >= since for heard in self.heard.values()) >= self._quorum
+        active_followers = sum(heard_at >= since for heard_at in self.heard.values())
+        return 1 + active_followers >= self._quorum
 
     def tick(self, now: float, ready: Ready) -> None:
         """Abandon a transfer that has timed out, and send any retransmissions and heartbeats that are due."""
         if self.transfer is not None and now >= self.transfer.deadline:
             self.transfer = None
+
         if now >= self.heartbeat_at:
             self._retransmit(ready)
             self.send_heartbeats(now, ready)
-            self.reads.fastest = ()
+            self.reads.fastest = ()  # The next round goes to all followers, to find the fastest ones again.
         elif now >= self.reads.late_at:
+            # One of the fastest followers has stalled. A heartbeat to all lets the others confirm the reads.
             self.announce_decided(now, ready)
 
     @property
@@ -281,9 +294,11 @@ class Leadership:
 
     def receive_learner_ack(self, sender: ReplicaId, ack: HeartbeatAck, now: float) -> bool:
         """Record that a learner receives heartbeats, which confirms nothing else. Return False for any other sender."""
-        if sender in self.learners and ack.ballot == self.ballot:
+        if sender not in self.learners:
+            return False
+        if ack.ballot == self.ballot:
             self._learners_heard[sender] = now
-        return sender in self.learners
+        return True
 
     def reaches(self, replica: ReplicaId, now: float) -> bool:
         """Return whether a voter or learner has responded to this leader within the last election timeout."""
@@ -305,28 +320,39 @@ class Leadership:
         self.heartbeat_at = again_at
         if self.next_slot >= self._spare_reset_slot + SPARE_RESET_ENTRIES:
             self.spare, self._spare_reset_slot = (), self.next_slot
-        self._heartbeat_times.append((self._next_nonce(), now))
-        self.reads.record_broadcast(self.nonce)
-        return Heartbeat(self.ballot, self.nonce, self.decided_through, self.unapplied())
+
+        nonce = self._next_nonce()
+        self._heartbeat_times.append((nonce, now))
+        self.reads.record_broadcast(nonce)
+        return Heartbeat(self.ballot, nonce, self.decided_through, self.unapplied())
 
     def is_responsive(self, follower: ReplicaId, now: float) -> bool:
         """Return whether the follower has responded recently, with a latency below half an election timeout."""
         if follower not in self._acks:
             return False
-        (ack, at), timeout_s = self._acks[follower], self._config.election_timeout_s
-        sent_at = next((sent_at for nonce, sent_at in self._heartbeat_times if nonce >= ack.nonce), at)
-        return now - at < timeout_s and at - sent_at < timeout_s / 2
+        ack, received_at = self._acks[follower]
+        sent_at = next((at for nonce, at in self._heartbeat_times if nonce >= ack.nonce), received_at)
+
+        timeout_s = self._config.election_timeout_s
+        is_recent = now - received_at < timeout_s
+        is_fast = received_at - sent_at < timeout_s / 2
+        return is_recent and is_fast
 
     def is_behind(self, follower: ReplicaId) -> bool:
         """Return whether the follower has reported that it would have to catch up before it could serve."""
-        return follower in self._acks and self._acks[follower][0].is_behind
+        if follower not in self._acks:
+            return False
+        ack, _ = self._acks[follower]
+        return ack.is_behind
 
     # Replication
 
     def _replicate(self, to: ReplicaId, entries: Sequence[Entry], ready: Ready) -> None:
         """Send as many of these entries as the follower has room for."""
         taken = self._followers[to].take(entries, self.nonce)
+        # Small Accepts let the follower sync and vote while later entries arrive.
         batches = (taken,) if len(taken) == 1 else batches_by_size(taken, _payload_bytes, self._config.accept_bytes)
+        # They need not wait for the leader's sync, because its own vote does. The syncs of all replicas thus overlap.
         for batch in batches:
             ready.before_sync.append(Send(to, Accept(self.ballot, tuple(batch), self.decided_through)))
 
@@ -349,7 +375,9 @@ class Leadership:
     def fetch_through(self, replica: ReplicaId, first: int) -> int | None:
         """Return the last slot to send to a replica that fetches from `first` on, or None if that slot is in flight."""
         follower = self._followers.get(replica)
-        return self.decided_through if follower is None else follower.fetch_through(first, self.decided_through)
+        if follower is None:  # A learner is sent no proposals, so nothing is in flight to it.
+            return self.decided_through
+        return follower.fetch_through(first, self.decided_through)
 
     # Reads
 
@@ -361,21 +389,26 @@ class Leadership:
     def read_index_for(self, replica: ReplicaId, ballot: Ballot) -> int | None:
         """Return the read index for a replica that has promised `ballot`, or None if heartbeats must confirm it.
 
-        No heartbeats are needed if that replica is a voter, and forms a quorum with the leader at the leader's ballot
-        (rule 5 in `reads.py`).
+        No heartbeats are needed if that replica is a voter, and forms a quorum with the leader at the leader's ballot.
+        Had another leader decided anything before the request, one of the two would have promised a higher ballot.
         """
         is_quorum = self._quorum == 2 and replica in self._others and ballot == self.ballot
         return self.decided_through if is_quorum and self.serving else None
 
     def _begin_round(self, ready: Ready) -> None:
+        """Ask the followers to confirm that this replica still leads, which makes its decided prefix a read index."""
         nonce = self._next_nonce()
-        heartbeat = Heartbeat(self.ballot, nonce, self.decided_through)
-        if fastest := self.reads.fastest:
-            ready.before_sync.extend([Send(other, heartbeat) for other in fastest])
-            self.reads.begin(nonce, self.decided_through, self._read_at + self._config.late_round_s)
+        read_index = self.decided_through
+        heartbeat = Heartbeat(self.ballot, nonce, read_index)
+        if self.reads.fastest:
+            ready.before_sync.extend([Send(other, heartbeat) for other in self.reads.fastest])
+            late_at = self._read_at + self._config.late_round_s
+            self.reads.begin(nonce, read_index, late_at)
         else:
-            self.reads.begin(nonce, self.decided_through)
+            self.reads.begin(nonce, read_index)
             self._broadcast(heartbeat, ready)
+
+        # A sole voter is a quorum by itself, and gets no acknowledgement.
         self._confirm_reads(ready)
 
     def _confirm_reads(self, ready: Ready) -> None:
@@ -388,6 +421,8 @@ class Leadership:
         self._record_ack(replica, ack, now)
         self.reads.record_ack(replica, ack.nonce)
         self._confirm_reads(ready)
+
+        # A former leader may be waiting for the outcome of that slot, even if no further write arrives.
         if ack.last_orphan:
             self._fill_through(ack.last_orphan, now, ready)
 
@@ -412,26 +447,31 @@ class Leadership:
         prefers those in `best`, then the most advanced, and then the fastest. It keeps leading until that follower's
         ballot deposes it. The message is sent with the driver's next iteration or with the next heartbeat.
         """
-        acks = {other: each for other, each in self._acks.items() if other in candidates and not self.is_behind(other)}
-        if self._successors_tried >= acks.keys():
+        suitable = {other for other in self._acks if other in candidates and not self.is_behind(other)}
+        if suitable.issubset(self._successors_tried):
             self._successors_tried.clear()
+        if not suitable:
+            return False
 
-        ranked = [(other in best, ack.decided_through, ack.nonce, -at, other) for other, (ack, at) in acks.items()]
-        if untried := [each for each in ranked if each[-1] not in self._successors_tried]:
-            self._successor = max(untried)[-1]
-            self._successors_tried.add(self._successor)
-        return bool(untried)
+        def preference(follower: ReplicaId) -> tuple[float, ...]:
+            ack, received_at = self._acks[follower]
+            return follower in best, ack.decided_through, ack.nonce, -received_at, follower
+
+        self._successor = max(suitable - self._successors_tried, key=preference)
+        self._successors_tried.add(self._successor)
+        return True
 
     def _hand_over(self, transfer: LeadershipTransfer, ack: HeartbeatAck, now: float, ready: Ready) -> None:
         """Ask the target of a leadership transfer to start an election if it has caught up.
 
         Otherwise, send it the decided prefix soon.
         """
-        if ack.decided_through == self.decided_through and not (transfer.asked or ack.is_behind):
+        has_caught_up = ack.decided_through == self.decided_through and not ack.is_behind
+        if has_caught_up and not transfer.asked:
             transfer.asked = True
             ready.before_sync.append(Send(transfer.target, TakeOver(self.ballot)))
         elif ack.decided_through < self.decided_through and ack.nonce == self.nonce:
-            # Only a response to the latest heartbeat triggers an early one (rule 6).
+            # Only a response to the latest heartbeat triggers an early one, because duplicates would multiply.
             self.heartbeat_at = now
 
     # Output

@@ -64,7 +64,7 @@ class ReadRounds:
     @property
     def in_flight(self) -> int:
         """The number of rounds in flight. Reads that wait for the barrier count as one."""
-        return len(self._rounds) + bool(self._waiting)
+        return len(self._rounds) + (1 if self._waiting else 0)
 
     @property
     def wants_round(self) -> bool:
@@ -77,7 +77,9 @@ class ReadRounds:
         assert nonce > max(self._acknowledged.values(), default=0), "a heartbeat nonce must not be reused"
         self._rounds.append(Round(nonce, read_index, tuple(self._waiting), late_at))
         self._waiting.clear()
-        if late_at == inf:
+
+        is_sent_to_all = late_at == inf
+        if is_sent_to_all:
             self.record_broadcast(nonce)
         elif self.late_at == inf:
             self.late_at = late_at
@@ -96,14 +98,18 @@ class ReadRounds:
         if not self._rounds:
             return None
         oldest = self._rounds[0]
+        # The acknowledgement of a later nonce counts too, because it was sent after this round began.
         responders = [replica for replica, nonce in self._acknowledged.items() if nonce >= oldest.nonce]
         if len(responders) < self._others_needed:
             return None
         self._rounds.popleft()
 
         # A round that went only to some followers must not end the search for the fastest ones (rule 6).
-        if self.fastest or oldest.late_at == inf:
+        was_sent_to_all = oldest.late_at == inf
+        if self.fastest or was_sent_to_all:
             self.fastest = responders
+
+        # Every follower can confirm the rounds up to the last broadcast, so only a later round can become late.
         self.late_at = inf
         for later in self._rounds:
             if later.nonce > self._broadcast_nonce:

@@ -69,10 +69,10 @@ class Ready:
 
     def take_durable(self) -> Sequence[Entry]:
         """Remove and return the decided entries that an earlier sync has already made durable."""
-        unsynced = min((entry.slot for entry in (*self.entries, *self.learned)), default=None)
+        first_unsynced = min((entry.slot for entry in (*self.entries, *self.learned)), default=None)
         end = len(self.decided)
-        if unsynced is not None:
-            end = bisect_left(self.decided, unsynced, key=lambda entry: entry.slot)
+        if first_unsynced is not None:
+            end = bisect_left(self.decided, first_unsynced, key=lambda entry: entry.slot)
         durable, self.decided = self.decided[:end], self.decided[end:]
         return durable
 

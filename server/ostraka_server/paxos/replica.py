@@ -85,6 +85,8 @@ class Replica:
         """Whether the driver holds messages of this replica that wait for a sync."""
         self._reported = NO_BALLOT, 0
         """The decided prefix that a leader has reported last while entries were missing, and that leader's ballot."""
+
+        # The state machine can be in a later epoch than the log, for example after a crash just after a snapshot.
         if self.epoch > max(durable.promised.epoch, FIRST_EPOCH):
             self.acceptor.enter(self._epoch.opening, self._ready)
 
@@ -162,7 +164,11 @@ class Replica:
     @property
     def role(self) -> str:
         """The current role: "leader", "candidate", "follower" or "learner"."""
-        return "leader" if self.leads else "candidate" if self._campaign else "follower" if self.is_voter else "learner"
+        if self.leads:
+            return "leader"
+        if self._campaign is not None:
+            return "candidate"
+        return "follower" if self.is_voter else "learner"
 
     @property
     def ballot(self) -> Ballot:
@@ -191,8 +197,10 @@ class Replica:
     def deadline(self) -> float:
         """The next time at which `tick` has work to do."""
         lead = self.leadership
-        own = self._timer.due_at if lead is None else min(lead.heartbeat_at, lead.reads.late_at)
-        return own if self.acceptor.is_sealed else min(own, self.catchup.deadline)
+        role_due_at = self._timer.due_at if lead is None else min(lead.heartbeat_at, lead.reads.late_at)
+        if self.acceptor.is_sealed:
+            return role_due_at
+        return min(role_due_at, self.catchup.deadline)
 
     # Input
 
@@ -206,6 +214,7 @@ class Replica:
             return self._ignore("absurd round")
         if sender == self.id and not isinstance(message, Prepare | Promise | Accepted):
             return self._ignore("not a message to oneself")
+
         if ballot.round > epoch.highest_round:
             epoch.note_round(ballot)
         _HANDLERS[type(message)](self, sender, message, now)
@@ -222,8 +231,12 @@ class Replica:
             self._step_down(now)
             # The request follows any delayed heartbeats, and shows the followers that those are outdated.
             self._start_pre_vote(now)
-        if not self.acceptor.is_sealed and (source := self.catchup.due(now)) is not None:
-            self._before_sync(source, Fetch(self.ballot, self.decided_through + 1))
+
+        # A sealed replica decides nothing until it enters the next epoch, so it could not use fetched entries.
+        if not self.acceptor.is_sealed:
+            source = self.catchup.due(now)
+            if source is not None:
+                self._before_sync(source, Fetch(self.ballot, self.decided_through + 1))
 
     def idle_heartbeats(self, now: float, again_at: float) -> Sequence[Send]:
         """Return the heartbeats that an idle leader has due, instead of adding them to the `Ready`."""
@@ -231,9 +244,11 @@ class Replica:
 
     def receive_idle_heartbeat(self, sender: ReplicaId, message: Heartbeat, now: float) -> HeartbeatAck | None:
         """Acknowledge a heartbeat that has no new information. Return None if `step` must handle it instead."""
-        known = (self._leader, self.ballot, self.acceptor.promised_durably, self.decided_through)
-        if self._campaign is not None or known != (sender, message.ballot, message.ballot, message.decided_through):
+        follows_sender = self._campaign is None and sender == self._leader
+        is_promised_durably = message.ballot == self.ballot == self.acceptor.promised_durably
+        if not (follows_sender and is_promised_durably) or message.decided_through != self.decided_through:
             return None
+
         self._timer.hear_leader(now)
         self.lag.report(message.decided_through, now, message.unapplied)
         return self._acknowledge(message, is_syncing=False)
@@ -244,7 +259,7 @@ class Replica:
 
     def receive_decided(self, leader: ReplicaId, ballot: Ballot, through: int, now: float) -> None:
         """Process a leader's report of its decided prefix that arrived outside a heartbeat."""
-        if (leader, ballot) == (self._leader, self.ballot):
+        if leader == self._leader and ballot == self.ballot:
             self._mark_decided(leader, ballot, through, now)
 
     def propose(self, payload: bytes, now: float) -> int | None:
@@ -253,9 +268,13 @@ class Replica:
         A seal of this epoch is also proposed while the window is full or proposals are paused.
         """
         lead = self.leadership
-        if lead is not None and (lead.has_room or (lead.may_seal and next_configuration(self.epoch, 0, payload))):
-            return lead.propose(payload, now, self._ready)
-        return None
+        if lead is None:
+            return None
+        if not lead.has_room:
+            is_allowed_seal = lead.may_seal and next_configuration(self.epoch, 0, payload) is not None
+            if not is_allowed_seal:
+                return None
+        return lead.propose(payload, now, self._ready)
 
     def pause_proposals(self, is_paused: bool) -> None:
         """Reject all proposals except a seal, or accept them again. A pause ends with the leadership."""
@@ -285,10 +304,16 @@ class Replica:
 
     def suspect(self, lost: ReplicaId, connected: Collection[ReplicaId], rotation: int, now: float) -> None:
         """Replace the leader early if it is `lost`, whose connections have ended. See `Epoch.succession`."""
-        if lost == self.ballot.replica and (succession := self._epoch.succession(lost, connected, rotation)):
-            self._leader = None
-            for sender, request in self._timer.begin_succession(succession, now):
-                self._on_pre_prepare(sender, request, now)
+        if lost != self.ballot.replica:
+            return
+        succession = self._epoch.succession(lost, connected, rotation)
+        if succession is None:
+            return
+
+        self._leader = None
+        # Other voters may have noticed the loss sooner. Their denied requests are answered again, which saves a retry.
+        for sender, request in self._timer.begin_succession(succession, now):
+            self._on_pre_prepare(sender, request, now)
 
     def resign(self, now: float) -> None:
         """Step down and stay out of elections until `may_lead` is set again, because no entries can be applied."""
@@ -363,7 +388,8 @@ class Replica:
         if self.leadership is not None:
             self.leadership.flush(self._ready)
         ready, self._ready = self._ready, Ready()
-        self._is_syncing |= bool(ready.after_sync)
+        if ready.after_sync:
+            self._is_syncing = True
         return ready
 
     def _before_sync(self, to: ReplicaId, message: Message) -> None:
@@ -386,17 +412,26 @@ class Replica:
         epoch = message.ballot.epoch
         if sender not in self._epoch.known:
             self._ignore("unlisted sender")
-        elif epoch < FIRST_EPOCH:
+            return False
+        if epoch < FIRST_EPOCH:
             self._ignore("other epoch")
-        elif epoch < self.epoch or isinstance(message, Fetch | Probe):
+            return False
+
+        # A decision is final, so any peer may catch up from this replica, whatever their epochs are.
+        if epoch < self.epoch or isinstance(message, Fetch | Probe):
             return True
-        elif epoch > self.epoch:
+
+        # A replica enters an epoch only through its own state machine. The message only shows where to fetch the seal.
+        if epoch > self.epoch:
             self._ignore("other epoch")
             if sender != self.id and isinstance(message, PrePrepare | Accept | Heartbeat):
                 self._on_later_epoch(sender, message.decided_through, now)
-        elif isinstance(message, Decided | Progress | Nack):  # These need no vote of their sender.
+            return False
+
+        # The sender is a learner of this epoch, so nothing that it sends may count toward a quorum.
+        if isinstance(message, Decided | Progress | Nack):
             return True
-        elif not isinstance(message, HeartbeatAck):
+        if not isinstance(message, HeartbeatAck):
             self._ignore("not a voter")
         elif self.leadership is not None:
             self.leadership.receive_learner_ack(sender, message, now)
@@ -426,6 +461,7 @@ class Replica:
         copies: tuple[Entry, ...] = ()
         if message.ballot.epoch > self.epoch:
             self._on_later_epoch(sender, message.decided_through, now)
+            # The prober's disk may have lost an entry of this epoch, for which there may never be a quorum again.
             report = self.acceptor.report(message.decided_through + 1)
             copies = report.accepted if report else ()
         if copies or self.decided_through > message.decided_through:
@@ -477,8 +513,10 @@ class Replica:
         self._on_leader_contact(sender, message.ballot, now)
         if self.acceptor.contradicts(message.ballot, message.entries):
             return self._ignore("entries that no leader proposes")
+
         accepted = self.acceptor.accept(message.ballot, message.entries, self._ready)
         if accepted:
+            # The leader counts a vote as a durable copy, so the vote must wait for the sync.
             self._after_sync(sender, Accepted(message.ballot, tuple(accepted)))
         self._mark_decided(sender, message.ballot, message.decided_through, now)
 
@@ -516,7 +554,9 @@ class Replica:
         self._timer.hear_leader(now)
 
     def _mark_decided(self, leader: ReplicaId, ballot: Ballot, through: int, now: float, unapplied: int = 0) -> None:
-        if not self.acceptor.mark_decided(ballot, through, self._ready):
+        """Decide the prefix that a leader has reported, and schedule a fetch if some of its entries are missing."""
+        has_all_entries = self.acceptor.mark_decided(ballot, through, self._ready)
+        if not has_all_entries:
             self._reported = ballot, through
             self.catchup.behind(leader, through, now, urgent=not self.is_voter)  # No Accept reaches a learner.
         self.catchup.reached(self.decided_through)
@@ -545,12 +585,19 @@ class Replica:
             return self._ignore("decided entries of no use")
         if not is_gapless(message):
             return self._ignore("decided entries with a gap")
+
+        # An epoch decides nothing above its seal. The later entries are fetched again in the next epoch.
         entries = self.acceptor.up_to_seal(message.entries, self.epoch)
         if any(entry.ballot.epoch > self.epoch or entry.ballot.round > ROUND_MAX for entry in entries):
             return self._ignore("decided entries of an absurd ballot")
-        is_useful = bool(entries) and message.ballot.epoch == self.epoch
-        if not (self.catchup.answered(sender, now) or (is_useful and self.catchup.continued(sender, now))):
+
+        # One fetch may be answered with several batches.
+        is_requested = self.catchup.answered(sender, now)
+        if not is_requested and entries and message.ballot.epoch == self.epoch:
+            is_requested = self.catchup.continued(sender, now)
+        if not is_requested:
             return self._ignore("decided entries not asked for")
+
         highest = max((entry.ballot for entry in entries), default=self.ballot)
         if highest > self.ballot:  # Learned entries count as accepted, so they raise the promise.
             self._epoch.note_round(highest)
@@ -566,9 +613,12 @@ class Replica:
         if ballot == self.ballot:  # The entries that were accepted above the gap need not be fetched.
             self.acceptor.mark_decided(ballot, through, self._ready)
         self.catchup.reached(self.decided_through)
+
+        campaign = self._campaign
         if self.acceptor.is_sealed:
             self._on_sealed(now)
-        elif (campaign := self._campaign) is not None and campaign.phase is Phase.RECOVERING:
+        elif campaign is not None and campaign.phase is Phase.RECOVERING:
+            # The election must not time out while the candidate's fetches make progress.
             self._timer.restart(now)
             self._recover(campaign, now)
 
@@ -585,13 +635,15 @@ class Replica:
             if self.epoch > FIRST_EPOCH or not self.is_voter or self._needs_learners:  # Older releases get no probe.
                 self._probe()
             return
+
         if self.ballot == self._epoch.opening:
             self._timer.repeat_while_entering(now)
         ballot = Ballot(self.epoch, self._epoch.highest_round + 1, self.id)
         self._campaign = Campaign(ballot, self.quorum)
         for other in self.others:
             self._before_sync(other, PrePrepare(ballot, self.decided_through))
-        if self._campaign.granted(self.id):
+        has_quorum = self._campaign.granted(self.id)
+        if has_quorum:  # This replica is the only voter.
             self._prepare(now)
 
     def _defer_election(self, now: float) -> bool:
@@ -610,10 +662,17 @@ class Replica:
                 return self._before_sync(sender, PrePromise(message.ballot, False, self.ballot, self.decided_through))
             self._timer.forget_leader()  # The other voters are no quorum without it.
 
-        lag, lag_max = self.decided_through - message.decided_through, self.config.election_lag_entries
-        is_eligible = is_new and not self.leads and lag <= lag_max
-        granted = is_eligible and self._timer.allows(sender, message, self._campaign if -lag <= lag_max else None, now)
+        # A candidate that lags far would pause the group while it catches up. For the same reason, this replica's own
+        # election cannot win if the candidate is far ahead, and is then no reason to deny the request.
+        lag_max = self.config.election_lag_entries
+        is_far_behind = message.decided_through < self.decided_through - lag_max
+        is_far_ahead = message.decided_through > self.decided_through + lag_max
+        own_campaign = None if is_far_ahead else self._campaign
+
+        is_eligible = is_new and not self.leads and not is_far_behind
+        granted = is_eligible and self._timer.allows(sender, message, own_campaign, now)
         if granted and self._timer.is_in_succession(now):
+            # This replica skips its own turn, so that it does not duel with the candidate.
             self._campaign = None
             self._timer.restart(now)
         self._before_sync(sender, PrePromise(message.ballot, granted, self.ballot, self.decided_through))
@@ -627,9 +686,11 @@ class Replica:
             # A replica that returns after the leader has failed learns only now that it is behind.
             self.lag.report(max(message.decided_through, self.lag.reported), now)
             self.catchup.behind(sender, message.decided_through, now)
+
         if campaign is None or campaign.phase is not Phase.PRE_VOTING or message.ballot != campaign.ballot:
             return self._ignore("late pre-promise")
-        if not (message.granted and campaign.granted(sender)):
+        has_quorum = message.granted and campaign.granted(sender)
+        if not has_quorum:
             return None
 
         if self._defer_election(now):
@@ -645,6 +706,8 @@ class Replica:
         self._campaign = Campaign(ballot, self.quorum, Phase.PREPARING)
         self._leader = None
         self._timer.restart(now)
+
+        # If the requests left before the sync, a restart could forget the ballot and use it again for other payloads.
         self.acceptor.promise(ballot, self._ready)
         for voter in (self.id, *self.others):
             self._after_sync(voter, Prepare(ballot, self.decided_through + 1))
@@ -653,8 +716,11 @@ class Replica:
         if self._reject(sender, message.ballot):
             return
         self._follow(message.ballot, now)
-        if (promise := self.acceptor.report(message.first)) is None:
+
+        promise = self.acceptor.report(message.first)
+        if promise is None:
             return self._ignore("more to report than a promise holds")
+        # The candidate relies on this replica to reject lower ballots even after a restart.
         self._after_sync(sender, promise)
 
     def _on_promise(self, sender: ReplicaId, message: Promise, now: float) -> None:
@@ -663,7 +729,9 @@ class Replica:
             return self._ignore("late promise")
         if not is_within_bounds(message):
             return self._ignore("promise out of bounds")
-        if campaign.promised(sender, message):
+
+        has_quorum = campaign.promised(sender, message)
+        if has_quorum:
             campaign.phase = Phase.RECOVERING
             self._recover(campaign, now)
 
@@ -687,10 +755,14 @@ class Replica:
         self.catchup.stop()
         self.lag.report(self.decided_through, now)
         self._timer.stop_deferring()
+
         lead = Leadership(campaign.ballot, self.others, self.quorum, self.config, self.acceptor, now)
         lead.learners = self._epoch.learners
         lead.unapplied = self._unapplied
-        lead.begin(adopt(campaign.promises.values(), self.decided_through + 1), now, self._ready)
+
+        # An earlier leader may have had these entries chosen, so their slots must get the same payloads again.
+        adopted = adopt(campaign.promises.values(), self.decided_through + 1)
+        lead.begin(adopted, now, self._ready)
         self.leadership = lead
 
     def _unapplied(self) -> int:
@@ -701,6 +773,7 @@ class Replica:
             return self._ignore("take-over from a leader of the past")
         if not self._may_campaign or self._is_behind(now):  # A leader before 0.5 does not check the lag.
             return self._ignore("take-over by one that may not lead")
+        # There is no pre-vote, because the other voters still vouch for the leader and would deny it.
         self._prepare(now)
 
     # Leader
@@ -724,9 +797,11 @@ class Replica:
     # Yielding to higher ballots
 
     def _reject(self, sender: ReplicaId, ballot: Ballot) -> bool:
+        """Reject a request whose ballot is not its sender's, or is below the promise. Return whether it did."""
         if ballot.replica != sender:
             self._ignore("ballot of another replica")
-        return ballot.replica != sender or self._reject_lower(sender, ballot)
+            return True
+        return self._reject_lower(sender, ballot)
 
     def _reject_lower(self, sender: ReplicaId, ballot: Ballot) -> bool:
         if ballot >= self.ballot:
@@ -755,7 +830,8 @@ class Replica:
         if self.leadership is not None and self.leadership.ballot < ballot:
             self._step_down(now)
         if ballot > self.ballot:
-            self._campaign = self._leader = None
+            self._campaign = None
+            self._leader = None
             self._timer.restart(now)
         self.acceptor.promise(ballot, self._ready)
 
@@ -773,7 +849,8 @@ class Replica:
     def _step_down(self, now: float) -> None:
         assert self.leadership is not None
         self._ready.failed_reads.extend(self.leadership.reads.abandon())
-        self.leadership = self._leader = None
+        self.leadership = None
+        self._leader = None
         self._led_through = self.decided_through
         self._timer.restart(now)
 
