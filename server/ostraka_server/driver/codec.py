@@ -54,21 +54,26 @@ def encode_beats(sender: ReplicaId, receiver: ReplicaId, beats: Sequence[Beat]) 
     """Return one serialized `wire.Message` for the heartbeats of many groups, or for their acknowledgements."""
     envelope = wire.Message(sender=sender, receiver=receiver)
     body = envelope.beats
-    body.answers = isinstance(beats[0][1], m.HeartbeatAck)
     groups, messages = zip(*beats, strict=True)
+    body.answers = isinstance(messages[0], m.HeartbeatAck)
     body.group.extend(groups)
-    ballots, nonces, decided = zip(*((each.ballot, each.nonce, each.decided_through) for each in messages), strict=True)
-    body.epoch.extend([ballot.epoch for ballot in ballots])
-    body.round.extend([ballot.round for ballot in ballots])
-    body.nonce.extend(nonces)
-    body.decided_through.extend(decided)
+
+    # A ballot's replica is left out: it is the sender of a heartbeat, and the receiver of an acknowledgement.
+    body.epoch.extend([message.ballot.epoch for message in messages])
+    body.round.extend([message.ballot.round for message in messages])
+    body.nonce.extend([message.nonce for message in messages])
+    body.decided_through.extend([message.decided_through for message in messages])
+
     body.behind_groups.extend([group for group, each in beats if isinstance(each, m.HeartbeatAck) and each.is_behind])
     if body.answers:
-        body.is_syncing.extend([bool(each.is_syncing) for each in messages])
-        if any(orphans := [each.last_orphan for each in messages]):
+        body.is_syncing.extend([bool(ack.is_syncing) for ack in messages])
+        orphans = [ack.last_orphan for ack in messages]
+        if any(orphans):
             body.last_orphan.extend(orphans)
-    elif any(unapplied := [each.unapplied for each in messages]):
-        body.unapplied.extend(unapplied)
+    else:
+        unapplied = [heartbeat.unapplied for heartbeat in messages]
+        if any(unapplied):
+            body.unapplied.extend(unapplied)
     return envelope.SerializeToString()
 
 
@@ -93,10 +98,13 @@ def _parse(data: bytes) -> wire.Message:
 def _read_beats(envelope: wire.Message) -> Sequence[Addressed]:
     sender, receiver, beats = envelope.sender, envelope.receiver, envelope.beats
     columns = (beats.group, beats.epoch, beats.round, beats.nonce, beats.decided_through)
+
+    # Older releases do not send these columns, and the last two are also left out if they hold only zeros.
     syncing: Sequence[bool | None] = beats.is_syncing or [None] * len(beats.group)
     backlogs = beats.unapplied or [0] * len(beats.group)
     orphans = beats.last_orphan or [0] * len(beats.group)
-    if len({len(syncing), len(backlogs), len(orphans), *map(len, columns)}) != 1:
+    lengths = set(map(len, (*columns, syncing, backlogs, orphans)))
+    if len(lengths) != 1:
         raise MalformedMessage("a batch of heartbeats has fields of different lengths")
 
     rows = zip(*columns, strict=True)
@@ -155,12 +163,14 @@ def _promise(to: wire.Message, message: m.Promise) -> None:
 
 
 def _accept(envelope: bytes, message: m.Accept) -> bytes:
+    """Serialize an Accept by hand, because protobuf would copy each payload into a message and out of it again."""
     parts: list[bytes] = []
     for slot, _, payload in message.entries:
         head = wire.Slot(slot=slot).SerializeToString() + field_prefix(_PAYLOAD, len(payload))
         parts += field_prefix(_ENTRIES, len(head) + len(payload)), head, payload
     parts.append(wire.Accept(decided_through=message.decided_through).SerializeToString())
-    return b"".join((envelope, field_prefix(_ACCEPT, sum(map(len, parts))), *parts))
+    body_bytes = sum(map(len, parts))
+    return b"".join((envelope, field_prefix(_ACCEPT, body_bytes), *parts))
 
 
 def _read_index_request(to: wire.Message, message: r.ReadIndexRequest) -> None:

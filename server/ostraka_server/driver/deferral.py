@@ -44,11 +44,14 @@ class Deferral:
 
     def put(self, group: Group, to: ReplicaId, message: ReplicaMessage) -> None:
         """Put a message into the outbox, or defer it if it is an Accept that the quorum does not need."""
-        if (earlier := self._deferred.pop((group, to), None)) is not None:
+        # No message may overtake a deferred Accept, because the leader would then take its entries for lost.
+        earlier = self._deferred.pop((group, to), None)
+        if earlier is not None:
             if isinstance(message, Accept) and _continues(earlier, message):
                 message = Accept(message.ballot, earlier.entries + message.entries, message.decided_through)
             else:
                 self._pass_on(group, to, earlier)
+
         if isinstance(message, Accept) and self._can_wait(group, to, message):
             self._deferred[group, to] = message
             self._set_timer(self._clock.now() + DEFERRED_S)
@@ -72,20 +75,27 @@ class Deferral:
 
     def _send_needed(self, by: float) -> None:
         self._has_timer = False
-        for group, to in [each for each in self._deferred if _needed_at(each[0]) <= by]:
+        needed = [(group, to) for group, to in self._deferred if _needed_at(group) <= by]
+        for group, to in needed:
             self._pass_on(group, to, self._deferred.pop((group, to)))
         self._outbox.send()
-        self._set_timer(min((_needed_at(group) for group, _ in self._deferred), default=inf))
+
+        next_needed_at = min((_needed_at(group) for group, _ in self._deferred), default=inf)
+        self._set_timer(next_needed_at)
 
     def _pass_on(self, group: Group, to: ReplicaId, message: ReplicaMessage) -> None:
-        if (node := group.names.get(to)) is not None:  # A voter's node may have been replaced under its name.
+        node = group.names.get(to)
+        if node is not None:  # A voter's node may have been replaced under its name.
             self._outbox.put(node, group.id, group.replica.id, to, message)
 
 
 def _needed_at(group: Group) -> float:
     """Return the time from which the group needs the votes of the followers whose Accepts are deferred."""
-    lead = group.replica.leadership
-    return -inf if lead is None else next((each.sent_at + DEFERRED_S for each in lead.pending.values()), inf)
+    leadership = group.replica.leadership
+    if leadership is None:  # No further heartbeat will release the deferred Accepts.
+        return -inf
+    oldest = next(iter(leadership.pending.values()), None)
+    return inf if oldest is None else oldest.sent_at + DEFERRED_S
 
 
 def _continues(earlier: Accept, later: Accept) -> bool:

@@ -133,7 +133,8 @@ class Driver:
         self._hosted[group.id] = hosted
         self._groups[group.id] = group
         self._fetch_streams[group.id] = {}
-        self._outbox.batches_heartbeats |= len(self._groups) > UNBATCHED_GROUPS
+        if len(self._groups) > UNBATCHED_GROUPS:
+            self._outbox.batches_heartbeats = True
         self._schedule.update(group)
         self._schedule.wake(group)
         for subscriber in self._subscribers:
@@ -165,8 +166,10 @@ class Driver:
     def long_disk_waits(self) -> list[tuple[float, float]]:
         """Return the start and the end of the latest long waits for the disk, including one that has not ended."""
         now = self._clock.now()
-        is_waiting = now - self.disk_busy_since >= LONG_DISK_WAIT_S
-        return [*self._long_disk_waits, *[(self.disk_busy_since, now)] * is_waiting]
+        waits = list(self._long_disk_waits)
+        if now - self.disk_busy_since >= LONG_DISK_WAIT_S:
+            waits.append((self.disk_busy_since, now))
+        return waits
 
     def take_sync_times(self) -> list[float]:
         """Remove and return the seconds that the latest syncs took, each for at most `ORDINARY_SYNC_BYTES`."""
@@ -202,6 +205,7 @@ class Driver:
         """
         self._post_to(group, to, message)
         if isinstance(message, ReadIndexRequest):
+            # The request may be sent outside an iteration, while the driver sleeps past its timeout.
             self._schedule.set_timer_for(group, group.read_index.timeout_at)
         if self._outbox.batches_heartbeats and isinstance(message, ReadIndexMessage):
             self._outbox.send_soon()
@@ -216,7 +220,8 @@ class Driver:
         while True:
             while not schedule.has_work:
                 await schedule.sleep(schedule.next_deadline)
-            if not await self.iterate() and schedule.has_work:
+            has_synced = await self.iterate()
+            if not has_synced and schedule.has_work:
                 await next_turn()  # Without a sync, nothing has yielded to the event loop.
 
     async def iterate(self) -> bool:
@@ -224,21 +229,32 @@ class Driver:
         began = self._clock.now()
         if self._outbox.batches_heartbeats and began >= self._schedule.next_deadline:
             self._send_idle_heartbeats(began)
+
         groups = self._schedule.start_iteration(began)
-        steps = [(group, ready) for group in groups if (ready := group.step(began)) or group.has_changed]
+        steps = []
+        for group in groups:
+            ready = group.step(began)
+            if ready or group.has_changed:
+                steps.append((group, ready))
+
+        # These messages assert nothing about durability. Sending them first lets the followers sync in parallel.
         for group, ready in steps:
-            self._post(group, ready.before_sync)  # These messages assert nothing about durability.
+            self._post(group, ready.before_sync)
         self._outbox.send()
 
         must_sync = self._persist(steps)
         if must_sync:
             await self._sync(steps)
+            # The event loop has run during the sync, and may have removed groups.
             groups = [group for group in groups if not group.is_closed]
-            steps = [step for step in steps if not step[0].is_closed]
+            steps = [(group, ready) for group, ready in steps if not group.is_closed]
+
+        # Votes are sent before anything is applied, because the leader and its clients wait for them.
         self._send(steps)
         self._apply(groups, steps)
-
         self._step_scans()
+
+        # The log allows one call at a time, so all other work on it runs here, between two syncs.
         if self._truncations:
             await self._truncate()
         if self._wants_probe:
@@ -249,13 +265,15 @@ class Driver:
             result = await self._on_disk(work)
             if not done.cancelled():
                 done.set_result(result)
+
         self.iteration_seconds.observe(self._clock.now() - began)
         return must_sync
 
     def _persist(self, steps: Steps) -> bool:
         """Append promises and entries to the log. Return whether they must be synced before the driver continues."""
         must_sync = False
-        entries = payload_bytes = 0
+        entries = 0
+        payload_bytes = 0
         for group, ready in steps:
             if ready.promise is not None:
                 self._log.promise(group.id, ready.promise)
@@ -263,10 +281,13 @@ class Driver:
                 self._log.accept(group.id, entry.slot, entry.ballot, entry.payload)
                 entries += 1
                 payload_bytes += len(entry.payload)
+
             # The promise of a new epoch must not become durable without the record that the seal is decided.
-            if ready.decided or (ready.promise is not None and ready.promise.epoch > FIRST_EPOCH):
+            promises_later_epoch = ready.promise is not None and ready.promise.epoch > FIRST_EPOCH
+            if ready.decided or promises_later_epoch:
                 self._log.decided(group.id, group.replica.decided_through)
             must_sync = must_sync or ready.must_sync()
+
         if must_sync:
             self.sync_entries.observe(entries)
             self.sync_bytes.observe(payload_bytes)
@@ -280,16 +301,19 @@ class Driver:
         """
         syncing = self._start_on_disk(self._flush_log)
         try:
-            if led := [(group, ready) for group, ready in steps if (ready.decided or ready.confirmed) and group.leads]:
+            led = [(group, ready) for group, ready in steps if (ready.decided or ready.confirmed) and group.leads]
+            if led:
                 await next_turn()  # This lets the sync start.
             for group, ready in led:
                 if not group.is_closed:
                     group.apply_durable(ready)
             await self._wait_for_disk(syncing)
         finally:
+            # Even after an error, the log must not be used or closed while its thread is still writing.
             sync_s = await syncing
             self.sync_seconds.observe(sync_s)
-            self._sync_times.append(sync_s / max(1, self._syncing_bytes / ORDINARY_SYNC_BYTES))
+            ordinary_syncs = max(1, self._syncing_bytes / ORDINARY_SYNC_BYTES)
+            self._sync_times.append(sync_s / ordinary_syncs)
 
     def _send(self, steps: Steps) -> None:
         """Send the messages that had to wait for the sync, and respond to fetches."""
@@ -304,26 +328,33 @@ class Driver:
         self.apply_budget.renew()
         for group, ready in steps:
             group.finish(ready)
+
         for group in groups:
             if group.applier.lags:
                 self._apply_backlog(group)
             self._hosted[group.id].on_applied()
+            # Applying can leave work for another step, so the deadline is read only now.
             self._schedule.update(group)
 
     def _apply_backlog(self, group: Group) -> None:
         """Apply entries that were decided earlier. After a restart or a long lag, they are read from the log."""
-        if (unread := group.applier.unread) is not None:
-            entries = self._read_decided(group.id, *unread)
-            assert entries, f"group {group.id}: the log has lost slot {unread[0]}, which was decided"
-            group.applier.refill(entries)
-        else:
+        unread = group.applier.unread
+        if unread is None:
             group.applier.resume()
+            return
+
+        first, through = unread
+        entries = self._read_decided(group.id, first, through)
+        assert entries, f"group {group.id}: the log has lost slot {first}, which was decided"
+        group.applier.refill(entries)
 
     def _send_idle_heartbeats(self, now: float) -> None:
         """Send the heartbeats of idle groups without stepping them. They are aligned in time to share one message."""
         for group in self._schedule.due_and_idle(now):
             interval_s = group.replica.config.idle_heartbeat_s
-            next_at = ((now + interval_s / 4) // interval_s + 1) * interval_s
+            # All groups choose a multiple of the interval. One that is about to be reached is skipped.
+            not_before = now + interval_s / 4
+            next_at = (not_before // interval_s + 1) * interval_s
             self._post(group, group.idle_heartbeats(now, next_at))
             self._schedule.update(group)
 
@@ -371,7 +402,9 @@ class Driver:
     async def _wait_for_disk(self, working: asyncio.Future[T]) -> None:
         """Keep heartbeats and range reads going until `working` is done, so that a slow sync deposes no leader."""
         self.disk_busy_since = self._clock.now()
-        schedule, silent_from = self._schedule, self.disk_busy_since + SLOW_DISK_S
+        schedule = self._schedule
+        # A leader that cannot write for this long should be replaced, so its heartbeats stop then.
+        silent_from = self.disk_busy_since + SLOW_DISK_S
         while not working.done():
             now = self._clock.now()
             if schedule.has_work:
@@ -381,7 +414,9 @@ class Driver:
                     await next_turn()
                     continue
             await schedule.sleep(schedule.next_consensus_deadline if now < silent_from else inf)
-        if (now := self._clock.now()) - self.disk_busy_since >= LONG_DISK_WAIT_S:
+
+        now = self._clock.now()
+        if now - self.disk_busy_since >= LONG_DISK_WAIT_S:
             self._long_disk_waits.append((self.disk_busy_since, now))
         self.disk_busy_since = inf
 
@@ -417,6 +452,7 @@ class Driver:
         size: int,
     ) -> None:
         group = self._groups.get(number)
+        # A node may have been replaced under its name, so the replica IDs on both sides must match too.
         if group is None or receiver != group.replica.id or sender != node.replica_in(number):
             self.rejected_messages += 1
         elif isinstance(message, Accepted):
@@ -426,9 +462,11 @@ class Driver:
         elif isinstance(message, SnapshotMessage):
             self._hosted[number].receive_snapshot_message(sender, message)
             self._schedule.wake(group)
-        elif not (isinstance(message, _Beat) and self._handle_heartbeat(group, sender, message)):
-            group.receive(sender, message, size)
-            self._schedule.wake(group)
+        else:
+            is_handled = isinstance(message, _Beat) and self._handle_heartbeat(group, sender, message)
+            if not is_handled:
+                group.receive(sender, message, size)
+                self._schedule.wake(group)
 
     def _count_vote(self, group: Group, sender: ReplicaId, vote: Accepted) -> None:
         """Count a follower's vote (an Accepted message) immediately. Wake the driver only if it decides an entry."""
@@ -447,7 +485,8 @@ class Driver:
                 group.receive_ack(sender, message, now)
             return True
 
-        if (ack := group.replica.receive_idle_heartbeat(sender, message, now)) is None:
+        ack = group.replica.receive_idle_heartbeat(sender, message, now)
+        if ack is None:
             return False
         self._post_to(group, sender, ack)
         self._schedule.update(group)
@@ -470,7 +509,8 @@ class Driver:
         if fetch.first <= max(group.applier.base, group.machine.forced_slot):
             self._hosted[group.id].offer_snapshot(fetch.to, fetch.ballot)
             return
-        if (node := group.names.get(fetch.to)) is None:
+        node = group.names.get(fetch.to)
+        if node is None:
             return
 
         streams = self._fetch_streams[group.id]
@@ -488,8 +528,10 @@ class Driver:
         return self._log.read(group, first, through, DECIDED_BYTES_MAX)
 
     def _on_backlog(self, node: str, number: int) -> None:
+        """Report that proposals wait for the link to a node. The leader would otherwise take them for lost."""
         group = self._groups.get(number)
-        if group is not None and (leadership := group.replica.leadership) is not None:
-            for replica in group.replica.others:
-                if group.names.get(replica) == node:
-                    leadership.overtake(replica)
+        if group is None or group.replica.leadership is None:
+            return
+        for replica in group.replica.others:
+            if group.names.get(replica) == node:
+                group.replica.leadership.overtake(replica)

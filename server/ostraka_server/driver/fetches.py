@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Sequence
 from math import inf
+from typing import NamedTuple
 
 from ostraka_server.paxos import ServeDecided
 from ostraka_server.paxos.messages import Decided
@@ -23,6 +24,11 @@ IN_FLIGHT_BYTES_MAX = 8 << 20
 """Half of what the receiver's inbox holds."""
 
 
+class _SentBatch(NamedTuple):
+    first: int
+    payload_bytes: int
+
+
 class FetchStream:
     """The batches of one group that are in flight to one replica."""
 
@@ -30,8 +36,7 @@ class FetchStream:
         """Create the stream. `read(first, through)` returns one batch, which arrives `arrival_s` after it has left."""
         self._read = read
         self._arrival_s = arrival_s
-        self._in_flight = deque[tuple[int, int]]()
-        """The first slot and the payload bytes of each batch."""
+        self._in_flight = deque[_SentBatch]()
         self._next_slot = 0
         self._epoch = 0
         self._sent_at = -inf
@@ -42,25 +47,31 @@ class FetchStream:
         if fetch.ballot.epoch != self._epoch:  # The replica has discarded the entries after a seal.
             self._epoch = fetch.ballot.epoch
             in_flight.clear()
-        elif in_flight and fetch.first <= in_flight[0][0]:
-            if now < max(self._sent_at, last_queued_at) + self._arrival_s:
+        elif in_flight and fetch.first <= in_flight[0].first:
+            # The fetch is a repetition, which shows a loss only if the batches have had time to arrive.
+            left_at = max(self._sent_at, last_queued_at)
+            if now < left_at + self._arrival_s:
                 return []
             in_flight.clear()
 
-        while in_flight and in_flight[0][0] != fetch.first:
+        # A fetch acknowledges all entries before its first slot.
+        while in_flight and in_flight[0].first != fetch.first:
             in_flight.popleft()
         if not in_flight:
             self._next_slot = fetch.first
 
         batches = list[Decided]()
         for _ in range(BATCHES_PER_FETCH if fetch.is_pipelined else 1):
-            if self._next_slot > fetch.through or sum(size for _, size in in_flight) >= IN_FLIGHT_BYTES_MAX:
+            in_flight_bytes = sum(batch.payload_bytes for batch in in_flight)
+            if self._next_slot > fetch.through or in_flight_bytes >= IN_FLIGHT_BYTES_MAX:
                 break
             entries = tuple(self._read(self._next_slot, fetch.through))
             if not entries:  # The log has lost this slot.
                 break
+
             batches.append(Decided(fetch.ballot, self._next_slot, entries, fetch.through))
-            in_flight.append((self._next_slot, sum([len(entry.payload) for entry in entries])))
+            payload_bytes = sum([len(entry.payload) for entry in entries])
+            in_flight.append(_SentBatch(self._next_slot, payload_bytes))
             self._next_slot += len(entries)
             self._sent_at = now
         return batches

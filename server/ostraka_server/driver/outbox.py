@@ -89,14 +89,17 @@ class Outbox:
         if self._heartbeats:
             for (node, sender, to, _), heartbeats in self._heartbeats.items():
                 if len(heartbeats) == 1:  # A batch costs three times as much, and a lone read waits for it.
-                    self._messages[node].append(codec.encode(heartbeats[0][0], sender, to, heartbeats[0][1]))
+                    group, heartbeat = heartbeats[0]
+                    self._messages[node].append(codec.encode(group, sender, to, heartbeat))
                 else:
                     self._messages[node].append(codec.encode_beats(sender, to, heartbeats))
                 self._lanes[node].append(None)
             self._heartbeats.clear()
+
         if self._messages:
             for node, messages in self._messages.items():
-                for waiting in self._transport.send(node, messages, self._lanes.pop(node)):
+                waiting_lanes = self._transport.send(node, messages, self._lanes.pop(node))
+                for waiting in waiting_lanes:
                     group, lane = divmod(waiting, _LANES_PER_GROUP)
                     if lane == Lane.PROPOSALS:
                         self._on_backlog(node, group)

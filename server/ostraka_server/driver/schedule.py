@@ -84,8 +84,12 @@ class Schedule:
     def start_iteration(self, now: float) -> list[Group]:
         """Return the groups that have new input or have reached their deadline, and mark their input as handled."""
         awake, self._awake, self.has_work = self._awake, {}, False
-        if len(awake) == 1 and now < self.next_deadline and (group := next(iter(awake))) in self._deadlines:
-            return [group]  # A lone request need not visit every group.
+
+        # A lone request need not visit every group.
+        if len(awake) == 1 and now < self.next_deadline:
+            (group,) = awake
+            if group in self._deadlines:
+                return [group]
         return [group for group, at in self._deadlines.items() if at <= now or group in awake]
 
     def wake_due_for_consensus(self, now: float) -> list[Group]:
