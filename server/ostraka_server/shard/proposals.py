@@ -98,6 +98,7 @@ class PendingWrites:
         self._must_wait: Callable[[Call], bool] | None = None
         self._bulk = DeadlineQueue[None](clock)  # The large renewals that wait for their turn.
         self._due = inf
+        # A proposed write may still be decided after its timeout, so its outcome is then unknown.
         self._in_flight = DeadlineQueue[None](
             clock, lambda call: call.respond(errors.deadline(surely_not_done=False)), phase=Phase.CONSENSUS
         )
@@ -129,11 +130,13 @@ class PendingWrites:
             self._queued.add(call, None)
 
     def admit_bulk(self) -> None:
-        """Queue the large renewals whose turn has come (rule 5)."""
-        leases = self._admitted_leases() if self._bulk else 0
+        """Queue the large renewals whose turn has come. Only a few at a time may be ahead of another client's write."""
+        if not self._bulk:
+            return
+        leases = self._admitted_leases()
         while self._bulk and leases < BULK_LEASES_MAX:
             call = next(iter(self._bulk))
-            self._queued.add(call, None)
+            self._queued.add(call, None)  # A call is in one queue at a time, so this removes it from `_bulk`.
             self._due = -inf
             leases += _renewed_leases(call)
 
@@ -154,14 +157,18 @@ class PendingWrites:
             self._must_wait = must_wait
             for call in self._deferred.take():
                 self.add(call)
-        if must_wait is not None:
-            self._deferred.phase = phase
-            mixed = []
-            for call in [each for each in self._queued if must_wait(each)]:
-                self._deferred.add(call, None)
-                if call.spec is BATCH and mixed_batches.has_renewal(call.parsed.batch):
-                    mixed.append(call)
-            for call in mixed:  # A reply may cancel other calls, so it follows the loop above.
+        if must_wait is None:
+            return
+
+        self._deferred.phase = phase
+        set_aside = [call for call in self._queued if must_wait(call)]
+        for call in set_aside:
+            self._deferred.add(call, None)
+
+        # A renewal must not wait with the data in its batch, so such a batch is returned to be divided.
+        # A reply may cancel other calls, so this follows the loop above.
+        for call in set_aside:
+            if call.spec is BATCH and mixed_batches.has_renewal(call.parsed.batch):
                 call.respond(mixed_batches.division())
 
     def waiting(self) -> Iterable[Call]:
@@ -197,23 +204,29 @@ class PendingWrites:
 
         calls: list[Call] = []
         bytes_max = min(bytes_max, self._entry_bytes_max)
-        size = replaced = 0
+        size = 0
+        replaced = 0
         for call in list(self._queued if among is None else among):
             if call not in self._queued:  # Rejecting an earlier write may have cancelled this one.
                 continue
+
             size += len(call.command) + _COMMAND_FRAME_BYTES
-            size += self._entry_bytes_max if call.spec.deletes_ranges(call.request) else 0
+            if call.spec.deletes_ranges(call.request):
+                size += self._entry_bytes_max  # It counts as a full entry, so that no other write joins it.
             replaced += self._replaced_bytes(call)
-            if calls and (size > bytes_max or replaced > REPLACED_BYTES_MAX or len(calls) >= ENTRY_COMMANDS_MAX):
+            replaces_too_much = replaced > REPLACED_BYTES_MAX
+            if calls and (size > bytes_max or replaces_too_much or len(calls) >= ENTRY_COMMANDS_MAX):
                 break
-            if replaced > REPLACED_BYTES_MAX and (call.spec.size is not None or call.batch_part is not None):
-                call.respond(
-                    errors.too_large(
-                        f"this batch of writes replaces or deletes more than {REPLACED_BYTES_MAX} bytes of old values "
-                        "(REPLACED_BYTES_MAX): send the writes in smaller batches"
-                    )
+
+            # The first write may exceed the limits, unless it is a batch, which its sender can divide.
+            if replaces_too_much and (call.spec.size is not None or call.batch_part is not None):
+                message = (
+                    f"this batch of writes replaces or deletes more than {REPLACED_BYTES_MAX} bytes of old values "
+                    "(REPLACED_BYTES_MAX): send the writes in smaller batches"
                 )
-                size = replaced = 0
+                call.respond(errors.too_large(message))
+                size = 0
+                replaced = 0
             else:
                 self._in_flight.add(call, None)
                 calls.append(call)
@@ -241,7 +254,10 @@ class PendingWrites:
         if entry.slot not in self._proposed:
             return (), ()
         payload, calls = self._take_slot(entry.slot)
-        return (calls, ()) if payload == entry.payload else ((), calls)
+        # Every entry is unique, so equal bytes mean this proposal, even if a later leader has decided it.
+        if payload == entry.payload:
+            return calls, ()
+        return (), calls
 
     def forget(self, through: float = inf, *, above: int = 0) -> list[Call]:
         """Remove and return the writes proposed for these slots, whose outcome this replica will not learn."""
@@ -266,9 +282,8 @@ class Proposer:
     def __init__(
         self, replica: Replica, applier: Applier, clock: Clock, wall: WallClock, wake: Callable[[], None]
     ) -> None:
-        self.writes = PendingWrites(
-            clock, lambda call: replaced_sizes(call, applier.machine), min(ENTRY_BYTES_MAX, replica.config.window_bytes)
-        )
+        entry_bytes_max = min(ENTRY_BYTES_MAX, replica.config.window_bytes)
+        self.writes = PendingWrites(clock, lambda call: replaced_sizes(call, applier.machine), entry_bytes_max)
         self.is_holding_back = False
         """Whether writes of data were held back in the last call of `propose_writes` (rule 4)."""
         self.own_change_slot = 0
@@ -284,6 +299,7 @@ class Proposer:
         self._wake = wake
         self._sequence = 0
         self._raised = NO_BALLOT, 0
+        """The ballot and the feature level of the latest proposal of `raise_level`."""
         self._metering: Metering | None = None
         self.duty = Duty("writes", self._has_work, lambda: self.deadline)
         """Announced while `propose_writes` has work."""
@@ -298,7 +314,9 @@ class Proposer:
     def deadline(self) -> float:
         """The time at which `propose_writes` can propose the queued writes."""
         due = self.writes.due
-        return max(due, self._not_before) if due < inf and self._replica.has_room and not self._applier.lags else inf
+        if due == inf or not self._replica.has_room or self._applier.lags:
+            return inf
+        return max(due, self._not_before)
 
     def _has_stranded_writes(self) -> bool:
         return self.writes.has_proposals and not self._replica.leads
@@ -319,13 +337,15 @@ class Proposer:
 
     def add(self, call: Call, *, lazily: bool = False) -> None:
         """Queue a write. With `lazily`, it waits up to `LAZY_S` for another write to share its entry."""
-        self.writes.add(call, self._clock.now() + LAZY_S if lazily else -inf)
+        due = self._clock.now() + LAZY_S if lazily else -inf
+        self.writes.add(call, due)
         self.duty.announce()
         self._wake()
 
     def hurry(self) -> None:
         """Propose writes added with `lazily` without further delay, because another request may be waiting for them."""
-        if -inf < self.writes.due < inf:
+        has_only_lazy_writes = -inf < self.writes.due < inf
+        if has_only_lazy_writes:
             self.writes.hurry()
             self._wake()
 
@@ -338,6 +358,7 @@ class Proposer:
             self._propose(now, metering=self._metering)
             self._metering = None
 
+        # Nothing can overtake an entry in the log. Data therefore waits here, where renewals can still pass it.
         self.is_holding_back = self._applier.is_near_limit
         leadership = self._replica.leadership
         self._set_writes_aside(is_congested=leadership is not None and leadership.is_congested)
@@ -347,7 +368,8 @@ class Proposer:
             return
 
         while now >= self.writes.due and self._replica.has_room:
-            if not (calls := self.writes.next_batch(bytes_max=leadership.backlog_bytes_max)):
+            calls = self.writes.next_batch(bytes_max=leadership.backlog_bytes_max)
+            if not calls:
                 return
             self.propose_calls(now, calls, stamp(now))
             if self.is_holding_back:
@@ -360,8 +382,11 @@ class Proposer:
             self.writes.defer(_is_data)
         elif is_congested:
             self.writes.defer(_is_data, Phase.CONSENSUS)
-        else:  # A second large delete would wait for the flush of the first, and with it all later entries.
-            self.writes.defer(_deletes_ranges if self._applier.must_flush_delete else None)
+        elif self._applier.must_flush_delete:
+            # A second large delete would wait for the flush of the first, and with it all later entries.
+            self.writes.defer(_deletes_ranges)
+        else:
+            self.writes.defer(None)
 
     def propose_calls(self, now: float, calls: Sequence[Call], group_ms: int) -> int:
         """Propose the writes from `next_batch`, and return their slot. The proposal window must have room."""
@@ -372,6 +397,7 @@ class Proposer:
     def _commands_of(self, calls: Sequence[Call]) -> list[bytes]:
         if self._applier.machine.level >= Level.EXEMPT_SINGLE_DELETES:
             return [call.command for call in calls]
+        # Replicas of release 0.4 can disagree about the limits of some deletes, so those must not be proposed as sent.
         return [
             made_deterministic(call.command) if call.spec.deletes_ranges(call.request) else call.command
             for call in calls
@@ -400,13 +426,15 @@ class Proposer:
         if not self._replica.has_room or self._raised == (self._replica.ballot, level):
             return False
         self._raised = self._replica.ballot, level
-        self.own_change_slot = max(self.own_change_slot, self._propose(self._clock.now(), level=level))
+        slot = self._propose(self._clock.now(), level=level)
+        self.own_change_slot = max(self.own_change_slot, slot)
         self._wake()
         return True
 
     def is_raising_to(self, level: int) -> bool:
         """Return whether this leader has proposed a feature level that is at least `level`."""
-        return self._raised[0] == self._replica.ballot and self._raised[1] >= level
+        ballot, proposed_level = self._raised
+        return ballot == self._replica.ballot and proposed_level >= level
 
     def split(self, group: int, at: bytes) -> bool:
         """Propose that the keys from `at` on move to a new shard, number `group`. Return whether it was proposed."""
@@ -466,6 +494,7 @@ class Proposer:
         marks_time: bool = False,
         metering: Metering | None = None,
     ) -> int:
+        # The proposer, its round and this number make the entry unique, so that `settle` can recognize it.
         self._sequence += 1
         head = EntryPayload(
             format=level or self._applier.machine.level,
@@ -473,6 +502,7 @@ class Proposer:
             round=self._replica.ballot.round,
             number=self._sequence,
         )
+        # The state machine reads no clock, so the times travel in the entry.
         tail = EntryPayload(
             wall_ms=self._wall.unix_ms(),
             group_ms=group_ms,
@@ -520,5 +550,10 @@ def replaced_sizes(call: Call, machine: Machine) -> Iterator[int]:
         except DamagedStore:  # The damage is reported when the write is applied.
             row = None
         yield 0 if row is None else len(row.value)
+
+    # The end of a lease deletes its keys.
     if call.spec.level >= Level.LEASES:
-        yield from (lease.size for each in call.requests if (lease := machine.lessor.lease_ended_by(*each)) is not None)
+        for spec, request in call.requests:
+            lease = machine.lessor.lease_ended_by(spec, request)
+            if lease is not None:
+                yield lease.size

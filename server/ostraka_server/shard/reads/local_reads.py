@@ -76,7 +76,9 @@ class RangeRead:
         self.as_of = -inf
         self._replies = replies
         self._scan: RangeScan | None = None
-        self._revision = self._read_revision = 0
+        self._revision = 0
+        """The shard's revision at the first step. A client that follows the changes from there misses none."""
+        self._read_revision = 0
 
     def step(self, machine: Machine, budget: ScanBudget, *, as_of: float, ballot_round: int) -> Reply | None:
         rows = self._rows(machine, as_of)
@@ -86,14 +88,18 @@ class RangeRead:
         found = self._scan.advance(rows, budget)
         if found is None:
             return None
+
         header = {"read_revision": self._read_revision, "revision": self._revision, "ballot_round": ballot_round}
         if self.call.spec is GET:
-            return self._replies.to_key(next(iter(found.rows), None), **header)
+            row = found.rows[0] if found.rows else None
+            return self._replies.to_key(row, **header)
 
         reply = self._replies.to_range(found, **header)
         request = self.call.parsed.range
-        if request.revision and not request.range_end and not request.count_only:
-            reply.written_unix_ms = machine.time_of(found.rows[0].mod_revision if found.rows else request.revision)
+        is_one_past_key = request.revision and not request.range_end and not request.count_only
+        if is_one_past_key:
+            written_revision = found.rows[0].mod_revision if found.rows else request.revision
+            reply.written_unix_ms = machine.time_of(written_revision)
         return reply
 
     @property
@@ -104,12 +110,17 @@ class RangeRead:
         self._scan = None
 
     def _rows(self, machine: Machine, as_of: float) -> Rows | Rejected:
+        """Return the rows of the scan's revision. The first step chooses that revision and starts the scan."""
         request = self.call.read_options
         if self._scan is not None:
             rows = machine.rows_at(self._read_revision)
-            if not isinstance(rows, Rejected) or request.revision or request.at_unix_ms:
+            # If the revision has been compacted, a read that did not name it can start again at the current one.
+            may_restart = not (request.revision or request.at_unix_ms)
+            if not (isinstance(rows, Rejected) and may_restart):
                 return rows
-        self._scan = self._replies.scan(request if isinstance(request, RangeRequest) else RangeRequest(key=request.key))
+
+        range_request = request if isinstance(request, RangeRequest) else RangeRequest(key=request.key)
+        self._scan = self._replies.scan(range_request)
         self._revision, self.as_of = machine.revision, as_of
         self._read_revision, rows = state_of(request, machine)
         return rows
@@ -133,8 +144,10 @@ class TransactionRead:
             self._steps = self._begin(machine)
             self._began, self.as_of = (machine, machine.compact_revision), as_of
         elif self._began != (machine, machine.compact_revision):
+            # A snapshot or a compaction may have removed the revision that the earlier steps have read.
             self.reset()
             return None
+
         try:
             next(self._steps)
         except StopIteration as end:
@@ -198,34 +211,35 @@ class LocalReads:
 
     def read(self, call: Call, machine: Machine) -> bool:
         """Reply from the current state and return True, or queue a scan for `step` and return False."""
-        if call.spec.has_read_options and (needed := call.read_options.min_revision) > machine.revision:
-            message = (
-                f"min_revision is {needed}, but this replica of the shard is at revision "
-                f"{machine.revision}: retry, or pass a revision that this shard has returned"
-            )
-            call.respond(errors.future_revision(message))
-        elif (
-            call.spec.has_read_options
-            and (at_ms := call.read_options.at_unix_ms)
-            and not machine.knows_revision_at(at_ms, self._wall.unix_ms())
-        ):
-            message = (
-                "the state of the shard at that time is unknown, because the clock of a node is or was wrong: "
-                "read at a revision or at another time, and synchronize the clocks"
-            )
-            call.respond(errors.rejected(Rejected(COMPACTED, message, machine.compact_revision)))
-        elif call.spec is RANGE and needs_scan(call.parsed.range):
+        spec = call.spec
+        if spec.has_read_options:
+            options = call.read_options
+            if options.min_revision > machine.revision:
+                call.respond(_below_min_revision(options.min_revision, machine))
+                return True
+            if options.at_unix_ms and not machine.knows_revision_at(options.at_unix_ms, self._wall.unix_ms()):
+                call.respond(_unknown_time(machine))
+                return True
+
+        if spec is RANGE and needs_scan(call.parsed.range):
             self.add(RangeRead(call, self._replies))
             return False
-        elif call.spec is TXN or call.spec is RESTORE_STATE or (call.spec.has_read_options and _may_skip_rows(call)):
-            scan = (RangeRead if call.spec.has_read_options else TransactionRead)(call, self._replies)
-            if not self._advance(scan, machine, ScanBudget(PAGE_STEPS * self._step_rows)):
-                self._continue_later(scan)
-                return False
-        else:
+
+        scan: Scan
+        if spec is TXN or spec is RESTORE_STATE:
+            scan = TransactionRead(call, self._replies)
+        elif spec.has_read_options and _may_skip_rows(call):
+            scan = RangeRead(call, self._replies)
+        else:  # This is the path of an ordinary get.
             reply = self._replies.to_read(call, machine, self._replica.ballot.round)
             self._respond(call, reply, self._pending.as_of(machine.applied_slot))
-        return True
+            return True
+
+        # Nearly all of these scans end within one longer step, and then need not wait for the driver.
+        is_finished = self._advance(scan, machine, ScanBudget(PAGE_STEPS * self._step_rows))
+        if not is_finished:
+            self._continue_later(scan)
+        return is_finished
 
     def add(self, scan: Scan) -> None:
         """Queue a scan for `step`."""
@@ -234,10 +248,15 @@ class LocalReads:
     def step(self, machine: Machine) -> None:
         """Run one step for all new range scans and one for a long scan. Each iteration of the driver calls this."""
         self._step_new(machine)
-        if len(self._running) < PAGES_MAX:
-            for call, scan in self._waiting.items()[: PAGES_MAX - len(self._running)]:
+
+        vacancies = PAGES_MAX - len(self._running)
+        if vacancies > 0:
+            for call, scan in self._waiting.items()[:vacancies]:
                 self._running.add(call, scan)
-        for call, scan in self._running.items()[:1]:
+
+        running = self._running.items()
+        if running:
+            call, scan = running[0]
             if not self._step(scan, machine, ScanBudget(self._step_rows)):
                 self._running.add(call, scan)  # This moves it to the end of the queue.
 
@@ -248,8 +267,11 @@ class LocalReads:
     def _step_new(self, machine: Machine) -> None:
         budget = ScanBudget(self._step_rows)
         for index, (call, scan) in enumerate(self._new.items()):
-            if call not in self._new or self._step(scan, machine, budget):
+            if call not in self._new:  # An earlier reply has cancelled it.
                 continue
+            if self._step(scan, machine, budget):
+                continue
+
             if index > 0:  # It had only a part of the budget, and gets a whole step in the next iteration.
                 scan.reset()
             else:
@@ -260,25 +282,29 @@ class LocalReads:
         if len(self._running) < PAGES_MAX and not self._waiting:
             self._running.add(scan.call, scan)
         else:
-            scan.reset()
+            scan.reset()  # Only the running scans may hold rows, which bounds their memory.
             self._waiting.add(scan.call, scan)
 
     def _step(self, scan: Scan, machine: Machine, budget: ScanBudget) -> bool:
         """Advance a scan within the budget. Return whether it has left its queue, with a reply or to wait elsewhere."""
-        return (scan.may_block and self._take_blocked(scan.call)) or self._advance(scan, machine, budget)
+        if scan.may_block and self._take_blocked(scan.call):
+            return True
+        return self._advance(scan, machine, budget)
 
     def _advance(self, scan: Scan, machine: Machine, budget: ScanBudget) -> bool:
         as_of, ballot_round = self._pending.as_of(machine.applied_slot), self._replica.ballot.round
         call = scan.call
         before = budget.left
         reply = scan.step(machine, budget, as_of=as_of, ballot_round=ballot_round)
+        # Each step is counted, so that even a scan that times out is attributed to its client.
         call.scanned_rows += (before - budget.left) // ROW_COST
+        if reply is None:
+            return False
 
-        if reply is not None:
-            if call.client is NODE and call.scanned_rows >= REPORTED_ROWS_MIN:
-                reply.scanned_rows = call.scanned_rows
-            self._respond(call, reply, scan.as_of)
-        return reply is not None
+        if call.client is NODE and call.scanned_rows >= REPORTED_ROWS_MIN:
+            reply.scanned_rows = call.scanned_rows
+        self._respond(call, reply, scan.as_of)
+        return True
 
     def _respond(self, call: Call, reply: Reply, as_of: float) -> None:
         if call.is_local_read and call.read_options.strength == BOUNDED and not reply.HasField("error"):
@@ -288,6 +314,21 @@ class LocalReads:
         if self._sample.interval:
             self._sample.add_read(call, reply)
         call.respond(reply)
+
+
+def _below_min_revision(min_revision: int, machine: Machine) -> Reply:
+    return errors.future_revision(
+        f"min_revision is {min_revision}, but this replica of the shard is at revision "
+        f"{machine.revision}: retry, or pass a revision that this shard has returned"
+    )
+
+
+def _unknown_time(machine: Machine) -> Reply:
+    message = (
+        "the state of the shard at that time is unknown, because the clock of a node is or was wrong: "
+        "read at a revision or at another time, and synchronize the clocks"
+    )
+    return errors.rejected(Rejected(COMPACTED, message, machine.compact_revision))
 
 
 def _may_skip_rows(call: Call) -> bool:

@@ -17,7 +17,7 @@ Between sites, that would add half a round trip to the average read, so they sta
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from dataclasses import dataclass
 from math import inf
 from typing import NamedTuple
@@ -52,7 +52,7 @@ WATCHER_S = 2.5 * WATCHED_INTERVAL_S
 """A follower counts as serving watches for this long after it has said so."""
 
 
-@dataclass(slots=True)  # A frozen class takes three times as long to construct.
+@dataclass(slots=True)
 class ReadIndexRequest:
     """A follower's request for the current read index."""
 
@@ -62,7 +62,7 @@ class ReadIndexRequest:
     """Whether the follower serves watches, and therefore needs to learn of each decision immediately."""
 
 
-@dataclass(slots=True)  # A frozen class takes three times as long to construct.
+@dataclass(slots=True)
 class ReadIndexResponse:
     """The leader's response to the read index request with the same ballot and nonce."""
 
@@ -120,8 +120,12 @@ class OutgoingRequests:
 
     def abandon(self, leader: ReplicaId | None, now: float) -> list[int]:
         """Abandon all requests and return their nonces if the oldest has timed out or went to another leader."""
-        if not self.in_flight or (self.in_flight[0].leader == leader and now < self.deadline):
+        if not self.in_flight:
             return []
+        oldest = self.in_flight[0]
+        if oldest.leader == leader and now < oldest.deadline:
+            return []
+
         nonces = [request.nonce for request in self.in_flight]
         self.in_flight.clear()
         self._timeouts += 1
@@ -221,6 +225,7 @@ class PendingReads:
 
     def add(self, call: Call) -> None:
         """Queue a read for the next read index request."""
+        # A request that is already in flight may miss a write that was acknowledged before this read arrived.
         self._calls.add(call, self._next_number, call.waits_until)
         self._on_queued()
 
@@ -241,13 +246,11 @@ class PendingReads:
     def fail(self, number: int) -> list[Call]:
         """Remove and return the reads whose read index request will not be confirmed."""
         del self._requested_at[number]
-        return self._take(lambda _, each: each == number)
+        return self._take((number,))
 
     def take_queued(self, *, only_for_leader: bool = False) -> list[Call]:
         """Remove and return the reads without a read index request, or only those that a follower cannot serve."""
-        return self._take(
-            lambda call, number: number == self._next_number and not (only_for_leader and call.spec.any_replica)
-        )
+        return self._take((self._next_number,), only_for_leader=only_for_leader)
 
     def take_all(self) -> list[Call]:
         """Remove and return all reads."""
@@ -257,15 +260,16 @@ class PendingReads:
         """Remove and return the reads whose read index has been confirmed and applied."""
         if not self._confirmed:
             return []
-        ready = [number for number, each in self._confirmed.items() if each.slot <= applied_slot]
-        for confirmed in map(self._confirmed.pop, ready):
-            if confirmed.requested_at > self._fresh.requested_at or self._fresh.slot > applied_slot:
-                self._fresh = confirmed
 
-        calls = [call for call, number in self._calls.items() if number in ready] if ready else []
-        for call in calls:
-            self._calls.remove(call)
-        return calls
+        ready = []
+        for number, confirmed in list(self._confirmed.items()):
+            if confirmed.slot <= applied_slot:
+                ready.append(number)
+                del self._confirmed[number]
+                # `_fresh` is also outdated if a snapshot has moved the state back before its slot.
+                if confirmed.requested_at > self._fresh.requested_at or self._fresh.slot > applied_slot:
+                    self._fresh = confirmed
+        return self._take(ready) if ready else []
 
     def as_of(self, applied_slot: int) -> float:
         """Return a time before which every acknowledged write is in the state at `applied_slot`, or `-inf`.
@@ -274,8 +278,10 @@ class PendingReads:
         """
         return self._fresh.requested_at if self._fresh.slot <= applied_slot else -inf
 
-    def _take(self, matches: Callable[[Call, int], bool]) -> list[Call]:
-        calls = [call for call, number in self._calls.items() if matches(call, number)]
+    def _take(self, numbers: Container[int], *, only_for_leader: bool = False) -> list[Call]:
+        calls = [call for call, number in self._calls.items() if number in numbers]
+        if only_for_leader:
+            calls = [call for call in calls if not call.spec.any_replica]
         for call in calls:
             self._calls.remove(call)
         return calls
@@ -339,16 +345,20 @@ class ReadIndex:
         return self._outgoing.deadline
 
     def _next_request_at(self) -> float:
-        """Return the earliest time for the next request or round, unless a response arrives first (rule 4)."""
+        """Return the earliest time for the next request or round, unless a response arrives first."""
         leadership = self._replica.leadership
         in_flight = len(self._outgoing.in_flight) if leadership is None else leadership.reads.in_flight
         if not in_flight:
             return -inf
+
+        # Waiting for the response makes larger batches, but between sites it would add half a round trip to a read.
         if self._interval_s is None:
             round_trip_s = self._round_trip_s()
             is_distant = round_trip_s >= OVERLAP_ROUND_TRIP_S_MIN
             self._interval_s = round_trip_s / REQUESTS_PER_ROUND_TRIP if is_distant else inf
-        return self._requested_at + self._interval_s if in_flight < IN_FLIGHT_MAX else inf
+        if in_flight >= IN_FLIGHT_MAX:
+            return inf
+        return self._requested_at + self._interval_s
 
     def _round_trip_s(self) -> float:
         """Return the round trip to the leader, or on a leader to its nearest quorum. It is 0 if it is unknown."""
@@ -370,24 +380,29 @@ class ReadIndex:
         Those are all queued reads if no leader is known, or if the replica is a learner or its state is `lost`.
         """
         replica, leader, pending = self._replica, self._replica.leader, self.pending
+
+        # A nonce is never used twice, so the reads of an abandoned request join the next one.
         for abandoned in self._outgoing.abandon(leader, now):
             for call in pending.fail(abandoned):
                 pending.add(call)
+
         if replica.leads:
             if self.has_queued and now >= self._next_request_at():
                 number = self._start_request(now)
                 self._incoming.assign(number)
                 replica.read(number, now)
             return []
+
         self._incoming.clear()
         if not pending.has_queued:
             return []
-        elsewhere = pending.take_queued(only_for_leader=leader is not None and not lost and replica.is_voter)
+        can_serve = leader is not None and not lost and replica.is_voter
+        elsewhere = pending.take_queued(only_for_leader=can_serve)
         self.request_from_leader(now)
         return elsewhere
 
     def request_from_leader(self, now: float) -> bool:
-        """Request a read index for the queued reads, as soon as rule 4 allows.
+        """Request a read index for the queued reads, unless it is too early after the requests in flight.
 
         Return False if the group needs a step, because no other replica is known to lead or a timer must be set.
         """
@@ -396,7 +411,8 @@ class ReadIndex:
             return False
         next_at = self._next_request_at()
         if now < next_at:
-            return next_at == inf
+            waits_for_response = next_at == inf  # That needs no timer.
+            return waits_for_response
 
         if self.pending.has_queued:
             nonce = self._start_request(now)
@@ -408,11 +424,15 @@ class ReadIndex:
         """Handle a message from another replica. Return False if the group needs a step to finish handling it."""
         if message.ballot.epoch != self._replica.epoch:
             return True
+
         if isinstance(message, ReadIndexRequest):
+            # The sender's reads wait for entries, so for a while its Accepts must not be deferred.
             if message.is_watched:
-                self.watched_until = self._reads_until[sender] = now + WATCHER_S
+                self.watched_until = now + WATCHER_S
+                self._reads_until[sender] = self.watched_until
             elif self._reads_until.get(sender, -inf) < now + READER_S:
                 self._reads_until[sender] = now + READER_S
+
             leadership = self._replica.leadership
             slot = None if leadership is None else leadership.read_index_for(sender, message.ballot)
             if slot is None:
@@ -422,10 +442,12 @@ class ReadIndex:
             self._send(sender, ReadIndexResponse(message.ballot, message.nonce, slot, decided=True))
         elif isinstance(message, QuorumReadRequest):
             self._send(sender, QuorumReadDeclined(message.ballot, message.nonce))
-        elif isinstance(message, ReadIndexResponse) and (nonces := self._outgoing.complete(message.nonce)):
+        elif isinstance(message, ReadIndexResponse):
+            # The reads of earlier requests also arrived before this one was sent, so its index serves them too.
+            nonces = self._outgoing.complete(message.nonce)
             for nonce in nonces:
                 self.pending.confirm(nonce, message.slot)
-            if message.decided and message.slot > self._replica.decided_through:
+            if nonces and message.decided and message.slot > self._replica.decided_through:
                 self._decided = sender, message
                 return False
         return True
@@ -433,7 +455,8 @@ class ReadIndex:
     def report_decided(self, now: float) -> None:
         """Pass the decided slot of the last response to the replica, after it has processed the preceding Accepts."""
         if self._decided is not None:
-            (sender, response), self._decided = self._decided, None
+            sender, response = self._decided
+            self._decided = None
             self._replica.receive_decided(sender, response.ballot, response.slot, now)
 
     def take_confirmed(self, confirmed: list[tuple[int, int]]) -> None:
