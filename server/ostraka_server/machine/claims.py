@@ -22,6 +22,7 @@ from ostraka_server.commands.spans import KEYS, LOCKS, Span
 
 _KEY, _LEASE, _LOCK = b"k", b"e", b"n"
 _AFTER_KEYS = b"l"
+"""The byte after `_KEY`, which ends a claim on an unbounded range of keys."""
 
 
 class Claim(NamedTuple):
@@ -37,7 +38,7 @@ class Claim(NamedTuple):
     @property
     def is_single(self) -> bool:
         """Whether a transaction's claim (intent) covers exactly one key, lease or lock."""
-        return len(self.end) == len(self.start) + 1 and self.end[:-1] == self.start and not self.end[-1]
+        return self.end == self.start + b"\0"
 
     def within(self, start: bytes, end: bytes) -> Claim | None:
         """Return the part of a claim (intent) that belongs to the shard with the keys [start, end), if any.
@@ -97,7 +98,10 @@ def claims_in(spans: Iterable[Span]) -> Iterator[Claim]:
 
 def claims_of_share(share: TxnRequest) -> list[Claim]:
     """Return the claims (intents) of a member of a cross-shard batch. This is a shortcut for `claims_in` its spans."""
-    writes = {(_LOCK if each.HasField("held") else _KEY) + each.key: False for each in share.compares[:]}
+    writes: dict[bytes, bool] = {}
+    for compare in share.compares[:]:
+        space = _LOCK if compare.HasField("held") else _KEY
+        writes[space + compare.key] = False
     for operation in share.then[:]:
         if operation.HasField("get"):
             writes.setdefault(_KEY + operation.get.key, False)
@@ -111,7 +115,9 @@ class Claims:
 
     def __init__(self) -> None:
         self._singles: SortedDict[bytes, dict[bytes, Claim]] = SortedDict()
+        """The claims on one key, lease or lock, by their start and then by their holder."""
         self._ranges: dict[bytes, Sequence[Claim]] = {}
+        """The other claims, by their holder."""
 
     def __bool__(self) -> bool:
         return bool(self._singles) or bool(self._ranges)
@@ -126,7 +132,9 @@ class Claims:
         for each in claimed:
             if each.is_single:
                 held = self._singles.setdefault(each.start, {})
-                held[holder] = each._replace(writes=each.writes or (holder in held and held[holder].writes))
+                # A part may both write and read a key, and the read must not weaken its claim.
+                was_written = holder in held and held[holder].writes
+                held[holder] = each._replace(writes=each.writes or was_written)
             else:
                 ranges.append(each)
         if ranges:
@@ -147,13 +155,15 @@ class Claims:
 
         Holders whose names start with `ignoring` do not count.
         """
-        return any(
-            each.conflicts_with(claim) and not (ignoring and holder.startswith(ignoring))
-            for each in wanted
-            for holder, claim in self._near(each)
-        )
+        for claim in wanted:
+            for holder, held in self._near(claim):
+                is_ignored = ignoring and holder.startswith(ignoring)
+                if not is_ignored and claim.conflicts_with(held):
+                    return True
+        return False
 
     def _near(self, wanted: Claim) -> Iterator[tuple[bytes, Claim]]:
+        """Yield the claims that may overlap `wanted`, each with its holder."""
         if wanted.is_single:
             yield from self._singles.get(wanted.start, {}).items()
         else:

@@ -81,6 +81,7 @@ Handler = Callable[[Any, StateDigest], Outcome]
 """The type of a function that executes a valid request whose keys are all in the shard."""
 
 _SYSTEM_GROUP = 0
+_FINISHED = object()
 
 
 class Machine:
@@ -120,16 +121,30 @@ class Machine:
         self.restore = Restore(self._layers, self.key_range, self.lessor, self.staging, self._discard_history)
         """The state of the latest restore from a backup. Callers must not modify it."""
         self.usage = Usage(self._layers, self.key_range)
-        parts = self.key_range, self._history, self._times, self._sessions, leases, locks, self.staging, self.usage
-        self._records = Records(
-            base.records() if records is None else records, (*parts, self._configuration, self.restore)
+
+        # The parts are loaded in this order, and the locks need their leases.
+        parts = (
+            self.key_range,
+            self._history,
+            self._times,
+            self._sessions,
+            leases,
+            locks,
+            self.staging,
+            self.usage,
+            self._configuration,
+            self.restore,
         )
+        self._records = Records(base.records() if records is None else records, parts)
         self._configuration.begin_after(self.key_range.began, self.key_range.first_configuration)
         self._applied_slot, self._revision, self._digest, self._level = state
+
+        # `_flushed_*` describes the checkpoint on disk, and `_flushing_*` the one that is being written, if any.
         self._flushed_slot = self._flushing_slot = state.applied_slot
         self._flushed_revision = self._flushing_revision = self._revision_before_entry = state.revision
         self._flushed_garbage = self._flushing_garbage = self._history.changes_after
         self._flushed_range = self._flushing_range = self.key_range.range
+
         if self._level >= Level.WATCHES:
             self._layers.keep_leases()
         self._deleter = self.lessor.deleter
@@ -142,7 +157,9 @@ class Machine:
         self.large_changes: Sequence[ChangedKeys] = ()
         """All keys that the last entry has changed, if it had a large delete. Their consumer resets this."""
         self._steps: Steps[None] | None = None
+        """The rest of the current entry, while it is paused."""
         self._executed: tuple[list[Result], bytes] | None = None
+        """The results and the digest of the current entry, from its last step until `apply` publishes them."""
         self.handlers = self._create_handlers()
         """Maps each kind of write command to the function that executes it."""
 
@@ -265,9 +282,12 @@ class Machine:
         """
         while self.advance(slot, payload):
             pass
+
         assert self._executed is not None
-        (results, self._digest), self._applied_slot = self._executed, slot
-        self._steps = self._executed = None
+        results, self._digest = self._executed
+        self._applied_slot = slot
+        self._steps = None
+        self._executed = None
         self.is_applying = False
         return results
 
@@ -276,11 +296,19 @@ class Machine:
 
         Only large deletes, long reads, metering and the entry after a split take steps. It raises like `apply`.
         """
-        if self._executed is None:
-            steps, self._steps, self.is_applying = self._steps or self._execute_entry(slot, payload), None, False
-            if next(steps, True) is None:
-                self._steps = steps
-            self.is_applying = True
+        if self._executed is not None:
+            return False
+
+        steps = self._steps or self._execute_entry(slot, payload)
+        self._steps = None
+
+        # The entry's own commands must see its changes so far. Readers between two steps must not.
+        self.is_applying = False
+        has_paused = next(steps, _FINISHED) is not _FINISHED
+        self.is_applying = True
+
+        if has_paused:
+            self._steps = steps
         return self._executed is None
 
     def _execute_entry(self, slot: int, payload: bytes) -> Steps[None]:
@@ -328,7 +356,10 @@ class Machine:
             self._revision = yield from self.lessor.expire_after_commands(self._revision, digest)
 
         # These two examine all changes of the entry, including those of the expired leases.
-        self.large_changes = (yield from self._deleter.changed_keys(before)) if self._deleter.has_removed_large else ()
+        if self._deleter.has_removed_large:
+            self.large_changes = yield from self._deleter.changed_keys(before)
+        else:
+            self.large_changes = ()
         if self.usage.meters or entry.metering is not None:
             yield from self.usage.end_entry(before, entry.metering)
 
@@ -390,7 +421,8 @@ class Machine:
         return NumbersResult(self._revision, ())
 
     def _seal(self, slot: int, payload: bytes, digest: StateDigest) -> None:
-        if (configuration := next_configuration(self._configuration.epoch, slot, payload)) is not None:
+        configuration = next_configuration(self._configuration.epoch, slot, payload)
+        if configuration is not None:
             self._configuration.enter(configuration)
             self._sessions.is_incomplete = False
             digest.seal(configuration)
@@ -400,11 +432,14 @@ class Machine:
             command = Command.FromString(data)
         except DecodeError:
             return Rejected(common_pb2.INVALID, "the command is not a valid protobuf message")
+
         spec, request = table.request_in(command)
         if self._level < HIGHEST:
+            # Replicas of an older release ignore the fields that they do not know, and this one must agree with them.
             clear_newer_fields(spec, request, self._level)
         is_stamped = command.HasField("actor") and self._level >= Level.LEASE_OWNERS
         self.lessor.actor = command.actor if is_stamped else None
+
         if command.client:
             return self._perform_once(command, spec, request, digest)
         return self._perform(spec, request, digest)
@@ -412,9 +447,11 @@ class Machine:
     def _perform_once(self, command: Command, spec: CommandSpec[Any], request: Any, digest: StateDigest) -> Outcome:
         """Execute a write at most once, even if its client retries it."""
         sequence = command.sequence
+        # The session comes before all other checks, so a retry gets its original result even if its keys have moved.
         found = self._sessions.enter(command.client, sequence, command.answered_below, digest)
         if not isinstance(found, Session):
-            return found
+            return found  # This is the saved result, or an error.
+
         # Sessions are opened and closed outside of any session.
         outcome = _UNKNOWN if spec is table.REGISTER or spec is table.CLOSE else self._perform(spec, request, digest)
         if isinstance(outcome, Unfinished):
@@ -436,37 +473,57 @@ class Machine:
 
         The checks must run in the same order in every release, so replicas agree.
         """
-        if self._level < spec.level or (spec is table.TXN and self._level < Level.LEASES and needs_leases(request)):
-            return _UNKNOWN  # Reject it like an older release, which does not know these fields.
-        if not self.key_range.has_all_keys and (rejected := self.key_range.check(spec, request)) is not None:
-            return _PARTLY_ELSEWHERE if spec.cross_shard in _PLANNED_AGAIN else rejected
+        # A request above the shard's level is rejected exactly as by an older release, which does not know it.
+        if self._level < spec.level:
+            return _UNKNOWN
+        if spec is table.TXN and self._level < Level.LEASES and needs_leases(request):
+            return _UNKNOWN
+
+        # The shard may have been split since the request was routed.
+        if not self.key_range.has_all_keys:
+            rejected = self.key_range.check(spec, request)
+            if rejected is not None:
+                return _PARTLY_ELSEWHERE if spec.cross_shard in _PLANNED_AGAIN else rejected
         if self.restore.is_closed and not spec.while_closed:
             return CLOSED
+
         claims = self.staging.claims
         # The participant checks the claims of transactions itself, because an attempt never conflicts with its own,
         # and a batch skips only the transactions that conflict.
         if claims and not (spec.internal or spec in _TXNS) and claims.conflict_with(self.claims_of(spec, request)):
             return CLAIMED
+
         handler = self.handlers.get(spec)
-        outcome: Outcome = _UNKNOWN if handler is None else spec.check(request) or handler(request, digest)
+        if handler is None:
+            return _UNKNOWN
+        if (rejected := spec.check(request)) is not None:
+            return rejected
+
+        outcome = handler(request, digest)
         if self._level != Level.LEASES:
             return outcome
         # Results are replicated in sessions, and the release of level 9 reports no leases in them.
-        return _without_leases(outcome) if isinstance(outcome, Unfinished) else cast(Result, without_leases(outcome))
+        if isinstance(outcome, Unfinished):
+            return _without_leases(outcome)
+        return cast(Result, without_leases(outcome))
 
     def claims_of(self, spec: CommandSpec[Any], request: Any) -> Sequence[Claim]:
         """Return the claims (intents) on the keys, locks and leases that a request would access in the current state.
 
         The request must wait for cross-shard transactions that hold conflicting claims.
         """
-        ended = self.lessor.lease_ended_by(spec, request)
-        return [*claims_in(spec.spans(request)), *(() if ended is None else self.lessor.claims_of(ended))]
+        claims = list(claims_in(spec.spans(request)))
+        ended_lease = self.lessor.lease_ended_by(spec, request)
+        if ended_lease is not None:
+            claims.extend(self.lessor.claims_of(ended_lease))
+        return claims
 
     def _perform_fenced(self, request: FencedRequest, digest: StateDigest) -> Outcome:
         """Execute a fenced write, or return an error unless each lock that it names is held with the given token."""
         if (rejected := self.lessor.check_fences(request)) is not None:
             return rejected
-        return self._perform(*table.request_in(request), digest)
+        spec, write = table.request_in(request)
+        return self._perform(spec, write, digest)
 
     def _perform_batch(self, request: BatchRequest, digest: StateDigest) -> Steps[Result]:
         # The checks of the whole batch have covered the level, the key range and the claims of its updates.
@@ -476,7 +533,9 @@ class Machine:
                 results.append(check_update(inner) or self._update(inner, digest))
             else:
                 outcome = self._perform(spec, inner, digest)
-                results.append((yield from outcome) if isinstance(outcome, Unfinished) else outcome)
+                result = (yield from outcome) if isinstance(outcome, Unfinished) else outcome
+                results.append(result)
+
         for result in results:
             if type(result) is Rejected:
                 digest.reject(result.reason)
@@ -491,17 +550,18 @@ class Machine:
 
     def _put(self, request: PutRequest, digest: StateDigest) -> PutResult:
         result = self._write(request, digest)
+        # A put without a lease removes the key's lease. This comes last, so that the previous row still names it.
         self.lessor.leases.detach((request.key,))
         return result
 
     def _write(self, request: PutRequest, digest: StateDigest, lease: int = 0) -> PutResult:
         key = request.key
         prev = self._layers.get(key)
-        self._revision = revision = self._revision + 1
-        row = row_put(key, request.value, prev, revision, lease)
+        self._revision += 1
+        row = row_put(key, request.value, prev, self._revision, lease)
         self._layers.put(row, prev)
         digest.put(row)
-        return PutResult(revision, prev if request.prev_kv else None)
+        return PutResult(self._revision, prev if request.prev_kv else None)
 
     def _put_leased(self, request: LeasedPutRequest, digest: StateDigest) -> PutResult | Rejected:
         too_many = self.lessor.grant_for(request, digest) if request.ttl_ms else None
@@ -519,14 +579,17 @@ class Machine:
         prev = self._layers.get(key)
         outcome = evaluate(request, prev, self.lessor, self._revision)
         if outcome is None:
-            return UpdateResult(self._revision, None, False, 0, 0)
+            return UpdateResult(self._revision, prev=None, existed=False, number=0, lease=0)
         if isinstance(outcome, Rejected):
             return outcome
+
         value, number, lease = outcome
-        self._revision = revision = self._revision + 1
+        self._revision += 1
+        revision = self._revision
         row = row_put(key, value, prev, revision, 0 if lease is None else lease.id)
         self._layers.put(row, prev)
         digest.put(row)
+
         if lease is None:
             self.lessor.leases.detach((key,))
         else:
@@ -537,7 +600,7 @@ class Machine:
         if (rejected := check_counter(request, self._layers.get(request.key))) is not None:
             return rejected
         if request.check_only:
-            return UpdateResult(self._revision, None, False, 0, 0)
+            return UpdateResult(self._revision, prev=None, existed=False, number=0, lease=0)
         return self._update(as_update(request), digest)
 
     def _put_many(self, request: PutsRequest, digest: StateDigest) -> PutResult:
@@ -549,22 +612,28 @@ class Machine:
 
     def _delete(self, request: DeleteRequest, digest: StateDigest) -> Outcome:
         """Execute a delete. One key of an ordinary size can reach no limit, and is deleted without a generator."""
-        row = None if request.range_end else self._layers.get(request.key)
-        if request.range_end or (row is not None and len(row[1]) > DELETE_PREV_BYTES_MAX // 2):
+        if request.range_end:
             return self._delete_in_steps(request, digest)
+        row = self._layers.get(request.key)
         if row is None:
             return DeleteResult(self._revision, 0, ())
-        self._revision = revision = self._revision + 1
+        if len(row.value) > DELETE_PREV_BYTES_MAX // 2:
+            return self._delete_in_steps(request, digest)
+
+        self._revision += 1
+        revision = self._revision
+        rows = (row,)
         digest.begin_delete(revision, 1)
-        digest.deleted(rows := (row,))
+        digest.deleted(rows)
         self._layers.delete(row, revision)
-        self.lessor.leases.detach((row[0],))
+        self.lessor.leases.detach((row.key,))
         return DeleteResult(revision, 1, rows if request.prev_kv else ())
 
     def _delete_in_steps(self, request: DeleteRequest, digest: StateDigest) -> Steps[Result]:
         found = yield from self._deleter.find(self._layers, request, Allowance(DELETE_BYTES_MAX))
         if isinstance(found, Rejected):
             return found
+
         rows = found.rows
         if rows:
             self._revision += 1
@@ -572,7 +641,7 @@ class Machine:
             if found.is_large:
                 yield from self.lessor.leases.detach_large(found)
             elif self.lessor.leases.attached:
-                self.lessor.leases.detach([row[0] for row in rows])
+                self.lessor.leases.detach([row.key for row in rows])
         return DeleteResult(self._revision, len(rows), rows if request.prev_kv else ())
 
     def read_transaction(self, request: TxnRequest) -> TxnResult | Rejected:
@@ -587,6 +656,7 @@ class Machine:
         begun = self._revision
 
         def rows_at(revision: int) -> Rows | Rejected:
+            # A revision that is created during a pause is still in the future for this transaction.
             rejected = self._history.check_read(revision, begun) if revision > begun else None
             return rejected or self.rows_at(revision or begun)
 
@@ -605,6 +675,7 @@ class Machine:
             self._history.discard_changes()  # Only a leader proposes this. The gateway rejects revision 0.
             digest.compact(revision)
             return CompactResult(self._revision)
+
         rejected = self._history.compact(revision, self._revision, keep_changes=self._level >= Level.WATCHES)
         if rejected is not None:
             return rejected
@@ -774,7 +845,8 @@ class Machine:
 
 
 def _without_leases(steps: Steps[Result]) -> Steps[Result]:
-    return cast(Result, without_leases((yield from steps)))
+    result = yield from steps
+    return cast(Result, without_leases(result))
 
 
 _UNKNOWN = Rejected(common_pb2.INVALID, "the command carries no write that is known here")

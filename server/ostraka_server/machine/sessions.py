@@ -98,22 +98,31 @@ class Sessions:
 
     def __init__(self) -> None:
         self._table: OrderedDict[int, Session] = OrderedDict()
+        """The sessions by client id, the least recently used first."""
         self._gone: dict[bytes, None] = {}
-        self._bytes = self._level = 0
+        """The names of the records of the sessions that were removed since the last call of `changed`."""
+        self._bytes = 0
+        self._level = 0
         self.evicted = 0
         """The number of client sessions that were evicted since this replica loaded the shard's state."""
         self.repeats = 0
         """The number of retried writes that were deduplicated since this replica loaded the shard's state."""
-        self._uses = self._recorded = 0
-        self.is_incomplete = self._was_incomplete = False
+        self._uses = 0
+        """The logical clock for `Session.used`."""
+        self._recorded = 0
+        """The value of `_uses` at the last call of `changed`."""
+        self._was_incomplete = False
+        self.is_incomplete = False
         """Whether a recovery is applying entries whose clients may have registered in entries that are lost."""
 
     def load(self, records: Mapping[bytes, bytes]) -> None:
         """Load the client sessions from the records of a checkpoint."""
         self.is_incomplete = self._was_incomplete = _INCOMPLETE in records
         stored = [(int.from_bytes(name), decode_session(data)) for name, data in named(records, PREFIX)]
+        # The order of eviction must survive a restart, because all replicas must evict the same clients.
         for client, record in sorted(stored, key=lambda each: each[1].used):
-            session = self._table[client] = Session(record.used)
+            session = Session(record.used)
+            self._table[client] = session
             session.answered_below = record.answered_below
             for sequence, result in record.results:
                 self._add(session, sequence, result, content_bytes(result))
@@ -159,14 +168,18 @@ class Sessions:
         """
         session = self._table.get(client)
         if session is None:
+            # An evicted session may have executed this write already, so a new session could apply it a second time.
             if not self.is_incomplete:
                 return _UNKNOWN
             self.register(client, digest)
             session = self._table[client]
-        self._uses = session.used = self._uses + 1
+
+        self._uses += 1
+        session.used = self._uses
         self._table.move_to_end(client)
         if answered_below > session.answered_below:
             self._drop(session, answered_below)
+
         result = session.results.get(sequence)
         digest.numbered(client, sequence, session.answered_below, again=result is not None)
         if result is not None:
@@ -174,7 +187,9 @@ class Sessions:
             return result
         if sequence < session.answered_below:
             return _PASSED
-        return session if sequence - session.answered_below < SESSION_WINDOW else _TOO_FAR
+        if sequence >= session.answered_below + SESSION_WINDOW:
+            return _TOO_FAR
+        return session
 
     def keep(self, session: Session, sequence: int, result: Result, digest: StateDigest) -> None:
         """Save the result of an executed write in its client's session, so that a retry returns the same result."""
@@ -189,12 +204,15 @@ class Sessions:
     def changed(self) -> dict[bytes, bytes | None]:
         """Return the session records that changed since the previous call, with None for a deleted record."""
         changed: dict[bytes, bytes | None] = dict(self._gone)
+        # The table is in the order of use, so all changed sessions are at its end.
         for client, session in reversed(self._table.items()):
             if session.used <= self._recorded:
                 break
             changed[_name(client)] = encode_session(session.used, session.answered_below, session.results)
         if self.is_incomplete != self._was_incomplete:
-            changed[_INCOMPLETE], self._was_incomplete = b"1" if self.is_incomplete else None, self.is_incomplete
+            changed[_INCOMPLETE] = b"1" if self.is_incomplete else None
+            self._was_incomplete = self.is_incomplete
+
         self._gone.clear()
         self._recorded = self._uses
         return changed
@@ -205,9 +223,7 @@ class Sessions:
         self._bytes += RESULT_BYTES + size
 
     def _drop(self, session: Session, answered_below: int) -> None:
-        """Drop a session's saved results for sequence numbers below `answered_below`, which the client has
-        acknowledged.
-        """
+        """Drop the saved results below `answered_below`, which the client has acknowledged."""
         results = session.results
         gone: Iterable[int] = range(session.answered_below, answered_below)
         if answered_below - session.answered_below > len(results):  # A client may skip any number of sequences.
@@ -238,11 +254,15 @@ def is_final(command: Command, result: Result) -> bool:
     If it is not, the client may send the same write again: to the shard that has its keys, after a conflicting
     transaction or a restore has finished, or in another attempt of a cross-shard transaction.
     """
-    if type(result) is Rejected:
-        if result.reason == common_pb2.OUT_OF_BOUNDS:
-            return True  # It also decides a cross-shard transaction (rule X16 in `coordination/txn/DESIGN.md`).
-        return result.reason not in _RETRYABLE and not command.HasField("commit")
-    return type(result) is not StagedResult
+    if type(result) is not Rejected:
+        # A commit returns this if the coordinator has guessed the wrong branch, and another attempt follows.
+        return type(result) is not StagedResult
+
+    if result.reason == common_pb2.OUT_OF_BOUNDS:
+        # This is final even for a commit, because the counter might allow a retry a moment later (rule X16 in
+        # `coordination/txn/DESIGN.md`).
+        return True
+    return result.reason not in _RETRYABLE and not command.HasField("commit")
 
 
 def is_never_done(command: Command, error: Rejected) -> bool:

@@ -18,7 +18,8 @@ def marks_holder(key: bytes, lease: int) -> bool:
     """Return whether a key makes its lease a holder. etcd's recipes end their keys with the signed id of the lease."""
     if key.startswith(_QUEUES):
         return key.endswith(_CLAIM)
-    return key.endswith(b"/%x" % (lease - (lease >> 63 << 64)))
+    signed_id = lease - (1 << 64) if lease >= 1 << 63 else lease
+    return key.endswith(b"/%x" % signed_id)
 
 
 class Holders:
@@ -46,9 +47,12 @@ class Holders:
 
     def due(self, time_ms: int, deadline_of: Callable[[int], int | None]) -> int | None:
         """Return the id of the first expired holder, or None. `deadline_of` returns None for any other lease."""
-        while self._order and self._order[0][0] <= time_ms:
+        while self._order:
             filed_ms, lease = self._order[0]
-            if (deadline_ms := deadline_of(lease)) == filed_ms:
+            if filed_ms > time_ms:
+                break
+            deadline_ms = deadline_of(lease)
+            if deadline_ms == filed_ms:
                 return int(lease)
 
             self.discard(lease)

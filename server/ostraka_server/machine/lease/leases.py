@@ -275,7 +275,9 @@ class Leases:
                 record.ttl_ms, record.deadline_ms = lease.ttl_ms, lease.deadline_ms
                 record.lock, record.of_key, record.owner = lease.lock, lease.of_key, lease.owner
                 if shards != (lease.also, lease.confirmed):  # These are slow to assign, and nearly always empty.
-                    record.also[:], record.confirmed[:] = shards = lease.also, lease.confirmed
+                    shards = lease.also, lease.confirmed
+                    record.also[:] = lease.also
+                    record.confirmed[:] = lease.confirmed
                 data = record.SerializeToString()
             changed[PREFIX + each.to_bytes(8)] = data
         self._touched.clear()
@@ -313,16 +315,19 @@ class Leases:
         """Return the next expired lease, or None."""
         order, time_ms = self._order, self.time_ms
         while order and order[0][0] <= time_ms:
-            due_ms, name = order[0]
-            if not self._is_valid(order[0]):
-                heappop(order)
-            elif (lease := self._table[name]).deadline_ms == due_ms:
-                return lease
-            else:
+            due_ms, lease_id = order[0]
+            if self._is_valid(order[0]):
+                lease = self._table[lease_id]
+                if lease.deadline_ms == due_ms:
+                    return lease
+
+                # The lease was renewed. Renewals leave the heap alone, which keeps them cheap, so it is moved only now.
                 lease.due_ms = lease.deadline_ms
-                heapreplace(order, (lease.due_ms, name))
+                heapreplace(order, (lease.due_ms, lease_id))
                 if self._changes is not None:  # No record changes, but the heap of a half is now wrong.
-                    self._changes.ids.add(name)
+                    self._changes.ids.add(lease_id)
+            else:
+                heappop(order)
             self._restore_first()
         self._drop_stale()
         return None
@@ -435,13 +440,13 @@ class Leases:
         if not self.attached:  # This is the common case.
             return
         for key in keys:
-            lease = self.attached.pop(key, 0)
-            if lease:
-                holder = self._table[lease]
-                holder.remove_key(key)
+            lease_id = self.attached.pop(key, 0)
+            if lease_id:
+                lease = self._table[lease_id]
+                lease.remove_key(key)
                 self._touched_keys[key] = None
-                if holder.of_key and not (holder.keys or lease in spared or self._is_claimed(lease)):
-                    self.end(holder)
+                if lease.of_key and not (lease.keys or lease_id in spared or self._is_claimed(lease_id)):
+                    self.end(lease)
 
     def detach_large(self, found: Found, spared: Container[int] = ()) -> Steps[None]:
         """Detach the keys of a large delete. Their records are encoded in the same steps, and not by the next flush."""
@@ -591,8 +596,9 @@ class Leases:
             dropped += 1
 
     def _is_valid(self, item: tuple[int, int]) -> bool:
-        lease = self._table.get(item[1])
-        return lease is not None and lease.due_ms == item[0]
+        due_ms, lease_id = item
+        lease = self._table.get(lease_id)
+        return lease is not None and lease.due_ms == due_ms
 
     def _restore_first(self) -> None:
         """Make the first item of `_order` the first of both heaps again."""

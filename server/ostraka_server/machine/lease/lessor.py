@@ -237,18 +237,23 @@ class Lessor:
         for lease in expired:
             if expiry.examined >= last:
                 break
+
             size, units = expiry.size + lease.size, expiry.units + lease.units
-            # Puts that were staged concurrently may have filled a lease beyond the limit.
-            if expiry.examined and (units > DELETE_KEYS_MAX if self.deleter.allows_large else size > DELETE_BYTES_MAX):
+            exceeds_one_delete = units > DELETE_KEYS_MAX if self.deleter.allows_large else size > DELETE_BYTES_MAX
+            # The first lease is exempt, because puts that were staged concurrently may have filled it beyond the limit.
+            if exceeds_one_delete and expiry.examined:
                 break
             expiry.size, expiry.units = size, units
             expiry.examined += 1
+
+            # A staged transaction relies on the lease, its lock or its keys, and may already be committed.
             if self._claims and self._claims.conflict_with(self.claims_of(lease)):
                 leases.renew(lease, POSTPONED_MS, add=True)
                 self.overdue.add(lease)
                 continue
             self.expired += 1
             revision = yield from self._end(lease, revision, digest, lost=True)
+
         if self.overdue:
             self.overdue.prune()
         return revision
@@ -432,13 +437,15 @@ class Lessor:
         A forced release of a lock finds those shards with a renewal that changes nothing, which an admin may send.
         """
         leases, actor, user = self.leases, self.actor, self._user
-        is_allowed = may_manage if request.add and not (request.ttl_ms or request.shards) else may_use
+        changes_nothing = request.add and not (request.ttl_ms or request.shards)
+        is_allowed = may_manage if changes_nothing else may_use
         left, elsewhere = list[int](), set[int]()
         for each in request.leases:
             lease = leases.get(each)
             if lease is None or not is_allowed(actor, lease.owner):
                 left.append(0)
                 continue
+
             left.append(leases.renew(lease, request.ttl_ms, add=request.add))
             leases.adopt(lease, user)
             if request.shards and not self._key_range.has_all_keys:
@@ -504,20 +511,25 @@ class Lessor:
         lock = locks.get(name)
         if not may_use(self.actor, self._user_of(lock, owner)):
             return not_the_owner(self._user, owner), revision
+
         if lock is not None and lock.holder is not None:
             lease = self.leases.get(owner)
             if lock.holder.owner == owner and lease is not None:
-                left = lease.deadline_ms - self.leases.time_ms
+                # The holder has repeated its request, for example because the response was lost.
+                remaining_ms = lease.deadline_ms - self.leases.time_ms
                 locks.note_repeat(lock, lock.holder)
-                return NumbersResult(revision, (lock.holder.token, left, 0, owner)), revision
+                return NumbersResult(revision, (lock.holder.token, remaining_ms, 0, owner)), revision
             if request.no_wait and owner not in lock.queue:
                 return NumbersResult(revision, (0, 0, 0, owner)), revision
+            # Waiting is not in the log. The client gets its position, and then polls the leader (`lock_waits.py`).
             return self._queue(lock, request, revision, digest), revision
+
+        # The lock is free. It is held through a new lease, whose id is the owner id.
         rejected = self._check_lease_id(owner)
         if rejected is not None:
             return rejected, revision
         contender = self._contender(request)
-        revision += 1
+        revision += 1  # The fencing token follows from the revision, so each grant needs a new one.
         locks.grant(name, contender, revision)
         digest.lock(name, b"granted", owner, contender.token, contender.user)
         return NumbersResult(revision, (contender.token, contender.ttl_ms, 0, owner)), revision
@@ -526,7 +538,7 @@ class Lessor:
         self, lock: Lock, request: AcquireRequest, revision: int, digest: StateDigest
     ) -> NumbersResult | Rejected:
         owner = request.owner
-        if owner not in lock.queue:
+        if owner not in lock.queue:  # A repeated request keeps its place.
             if not self.leases.is_free(owner):
                 return Rejected(
                     common_pb2.INVALID, f"owner {owner} is already in use as a lease id: choose a different owner"
@@ -554,20 +566,30 @@ class Lessor:
     def release(self, request: ReleaseRequest, revision: int, digest: StateDigest) -> Steps[Applied]:
         """Release a lock or leave its queue. The result says whether it was released, and with how many keys."""
         lock, owner = self.locks.get(request.name), request.owner
-        if lock is not None and owner in lock.queue:
+        if lock is None:
+            return _not_released(revision)
+
+        if owner in lock.queue:
             if not may_manage(self.actor, lock.queue[owner].user):
                 return not_the_owner(self._user, owner), revision
             self.locks.leave(lock, owner)
             digest.lock(lock.name, b"left", owner, 0)
-        elif lock is not None and lock.holder is not None and (request.force or lock.holder.owner == owner):
-            lease = self.leases.get(lock.holder.owner)
-            if lease is not None and not request.only_waiting:
-                if not may_manage(self.actor, lease.owner):
-                    return not_the_owner(self._user, lease.id), revision
-                keys = len(lease.keys) if self.level >= Level.RELEASE_0_6 else 0  # Sessions replicate the result.
-                revision = yield from self._end(lease, revision, digest, lost=request.force)
-                return NumbersResult(revision, (1, keys) if keys else (1,)), revision
-        return NumbersResult(revision, (0,)), revision
+            return _not_released(revision)
+
+        if lock.holder is None or request.only_waiting:
+            return _not_released(revision)
+        if lock.holder.owner != owner and not request.force:
+            return _not_released(revision)
+        lease = self.leases.get(lock.holder.owner)
+        if lease is None:  # The lease has expired, and its end will pass the lock on.
+            return _not_released(revision)
+        if not may_manage(self.actor, lease.owner):
+            return not_the_owner(self._user, lease.id), revision
+
+        # Sessions replicate the result, so it must equal that of older releases, which do not count the keys.
+        keys = len(lease.keys) if self.level >= Level.RELEASE_0_6 else 0
+        revision = yield from self._end(lease, revision, digest, lost=request.force)
+        return NumbersResult(revision, (1, keys) if keys else (1,)), revision
 
     def proclaim(self, request: ProclaimRequest, revision: int, digest: StateDigest) -> Applied:
         lock, token = self.locks.get(request.name), self.locks.token(request.name)
@@ -587,12 +609,15 @@ class Lessor:
     def _end(self, lease: Lease, revision: int, digest: StateDigest, *, lost: bool) -> Steps[int]:
         """End a lease, delete its keys and pass its lock to the next waiter. Return the new revision."""
         found = yield from self.deleter.find_keys(lease.sorted_keys(), lease.size)
-        revision += bool(found.rows or lease.lock)
+        # The keys and the lock change in one revision, so no reader of this shard sees only one of the two changes.
+        if found.rows or lease.lock:
+            revision += 1
         digest.lease(lease.id, 0)
         if found.rows:
             yield from self.deleter.remove(found, revision, digest)
         if found.is_large:
             yield from self.leases.detach_large(found, spared=(lease.id,))
+
         self.leases.end(lease)
         if lease.lock:
             self.locks.pass_on(lease.lock, revision, lost=lost)
@@ -633,6 +658,10 @@ def no_such_lease(lease: int, *, has_owners: bool = False) -> Rejected:
         else "does not exist: it was never granted, has expired or was revoked"
     )
     return Rejected(common_pb2.NO_SUCH_LEASE, f"lease {lease} {problem}. Grant a new lease")
+
+
+def _not_released(revision: int) -> Applied:
+    return NumbersResult(revision, (0,)), revision
 
 
 def _too_many_leases(leases_max: int) -> Rejected:

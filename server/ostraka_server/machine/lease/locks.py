@@ -149,10 +149,13 @@ class Locks:
                     f"a lock in the checkpoint is held by lease {lock.holder.owner}, which is not in the checkpoint"
                 )
             self._table[name] = lock
-            self.held += lock.holder is not None
+            if lock.holder is not None:
+                self.held += 1
             self._waiters.update({(name, owner): None for owner in lock.queue})
             self._rank(name)
         self._names.update(self._table)
+
+        # All replicas must forget the same free locks, so the order in which they were freed is restored.
         free = (lock for lock in self._table.values() if lock.holder is None)
         self._free.update((lock.name, None) for lock in sorted(free, key=lambda lock: lock.revision))
 
@@ -192,7 +195,8 @@ class Locks:
         No lock may change meanwhile.
         """
         names = self._names.irange(max(prefix, after + b"\0"))
-        return map(self._table.__getitem__, takewhile(lambda name: name.startswith(prefix), names))
+        matching = takewhile(lambda name: name.startswith(prefix), names)
+        return (self._table[name] for name in matching)
 
     def most_contended(self, count: int) -> Sequence[Lock]:
         """Return up to `count` held locks, ordered by longest queue and then by longest hold."""
@@ -216,8 +220,10 @@ class Locks:
 
     def grant(self, name: bytes, contender: Contender, revision: int) -> None:
         """Grant a lock that is free and has no waiters. The new holder's id must not be in use as a lease id."""
-        if (lock := self._table.get(name)) is None:
-            lock = self._table[name] = Lock(name)
+        lock = self._table.get(name)
+        if lock is None:
+            lock = Lock(name)
+            self._table[name] = lock
             self._names.add(name)
         self._free.pop(name, None)
         self._hold(lock, contender, revision)
@@ -252,6 +258,7 @@ class Locks:
         lock.past = [holder, *lock.past[: PAST_MAX - 1]]
         self.held -= 1
         self._note(lock, Change.LOST if lost else Change.RELEASED, holder)
+
         while lock.queue and lock.holder is None:
             owner = next(iter(lock.queue))
             if self._leases.is_free(owner):
@@ -259,6 +266,7 @@ class Locks:
                 self._hold(lock, lock.queue.pop(owner), revision)
             else:  # The waiter's id has been used for another lease in the meantime.
                 self.leave(lock, owner)
+
         if lock.holder is None:
             self._free[name] = None
             if len(self._free) > FREE_MAX:
@@ -295,6 +303,7 @@ class Locks:
         contender.token = self.token_at(revision)
         lock.holder, lock.revision = contender, revision
         self.held += 1
+        # The lease starts only with the grant, so the time in the queue does not count against it.
         self._leases.grant(contender.owner, contender.ttl_ms, lock.name, owner=contender.user)
         self._note(lock, Change.GRANTED, contender)
 
@@ -307,8 +316,10 @@ class Locks:
         """Update the place of a lock in `_ranking`."""
         if name in self._ranks:
             self._ranking.remove(self._ranks.pop(name))
-        if (lock := self._table.get(name)) is not None and lock.holder is not None:
-            self._ranks[name] = rank = len(lock.queue), -lock.holder.held_ms, name
+        lock = self._table.get(name)
+        if lock is not None and lock.holder is not None:
+            rank = len(lock.queue), -lock.holder.held_ms, name
+            self._ranks[name] = rank
             self._ranking.add(rank)
 
 
@@ -322,7 +333,9 @@ def token_base_at(wall_ms: int) -> int:
 
     The result is capped, so that a clock that is far ahead cannot make tokens inexact as floating-point numbers.
     """
-    return min(max(0, wall_ms - FIRST_HOUR * HOUR_MS) * 1000, (1 << 53) - (1 << REVISION_BITS))
+    elapsed_us = max(0, wall_ms - FIRST_HOUR * HOUR_MS) * 1000
+    base_max = (1 << 53) - (1 << REVISION_BITS)
+    return min(elapsed_us, base_max)
 
 
 def _contender(record: LockClaim) -> Contender:

@@ -73,6 +73,7 @@ class ChangeScan:
         self._sorted: list[KeyChange] | None = []
         """The result of `_truncate`, until another version is added."""
         self._cutoff: Place = query.through + 1, b""
+        """Changes from this place on are beyond the page."""
         self._interval_end = self._cutoff
         """Changes from this place on are left to a later interval of the scan by revision."""
         self._is_truncated = False
@@ -92,6 +93,7 @@ class ChangeScan:
         yield from self._scan(overlays, needs_checkpoint=needs_checkpoint)
         changes = self._truncate()
         page = page_of(changes, self._query, self._bytes_max, self._cutoff if self._is_truncated else None)
+
         orders: dict[int, bytes] = {}
         for found in find_orders(self._layers, revisions_to_order(self._query, page)):
             orders |= found
@@ -102,7 +104,8 @@ class ChangeScan:
     @property
     def _through(self) -> int:
         """The last revision that can still be part of the page."""
-        return min(self._query.through, self._cutoff[0])
+        cutoff_revision, _ = self._cutoff
+        return min(self._query.through, cutoff_revision)
 
     @property
     def _count(self) -> int:
@@ -115,8 +118,11 @@ class ChangeScan:
 
     def _scan(self, overlays: list[Overlay], *, needs_checkpoint: bool) -> Iterator[None]:
         yield from self._index(overlays)
+
+        # A scan by key is cheapest for a narrow or idle range, so it is tried first, with a limited amount of work.
         query = self._query
-        allowed = ScanBudget(min(BY_KEY_ROWS_MIN + (query.through - query.after) // 16, BY_KEY_ROWS_MAX))
+        revisions = query.through - query.after
+        allowed = ScanBudget(min(BY_KEY_ROWS_MIN + revisions // 16, BY_KEY_ROWS_MAX))
         left = self._budget.left
         for _ in self._scan_by_key(overlays, needs_checkpoint=needs_checkpoint):
             allowed.charge_count(left - self._budget.left)
@@ -124,17 +130,26 @@ class ChangeScan:
                 break
             yield
             left = self._budget.left
-        else:
-            return
-        overlays.clear()
-        if (yield from self._scan_by_revision()):
+        else:  # The scan by key has finished.
             return
 
-        self._created, self._ended, self._content_bytes, self._sorted = {}, {}, 0, []
+        overlays.clear()  # This list would keep them in memory after their flush.
+        is_complete = yield from self._scan_by_revision()
+        if is_complete:
+            return
+
+        # A part of the change log is unusable, so only a scan by key can find all changes.
+        self._discard_found()
         self._interval_end = self._cutoff
         overlays += self._layers.overlays()
         yield from self._index(overlays)
         yield from self._scan_by_key(overlays, needs_checkpoint=True)
+
+    def _discard_found(self) -> None:
+        self._created = {}
+        self._ended = {}
+        self._content_bytes = 0
+        self._sorted = []
 
     def _index(self, overlays: list[Overlay]) -> Iterator[None]:
         while not all(overlay.index_some() for overlay in overlays):
@@ -142,6 +157,7 @@ class ChangeScan:
             yield
 
     def _scan_by_key(self, overlays: list[Overlay], *, needs_checkpoint: bool) -> Iterator[None]:
+        # Flushes move versions through these places in the same order, so none can slip past the scan.
         while overlays:  # Each is removed from the list, so that its memory is freed once it has been flushed.
             yield from self._scan_overlay(overlays.pop())
         if needs_checkpoint:
@@ -155,13 +171,15 @@ class ChangeScan:
         expected_bytes = CHANGE_OVERHEAD_BYTES + self._content_bytes * 7 // 8 // max(1, self._count)
         length = 1 if from_key else self._bytes_max // expected_bytes + 2
         # Most changes that were found by key lie beyond the page, and the others are found again.
-        self._created, self._ended, self._content_bytes, self._sorted = {}, {}, 0, []
+        self._discard_found()
+
         while after < self._through:
             last = after + length
             self._interval_end = last + 1, b""
             for overlay in reversed(self._layers.overlays()):
                 yield from self._filter_overlay(overlay, after, last)
-            if not (yield from self._scan_log(after, last)):
+            is_log_usable = yield from self._scan_log(after, last)
+            if not is_log_usable:
                 return False
             # The span is read last, so that it covers each flush whose overlay the scan has not seen.
             yield from self._scan_old_versions(after, last, self._layers.base.log_span(after))
@@ -172,21 +190,31 @@ class ChangeScan:
 
     def _selection(self, after: int, last: int) -> tuple[bytes, bytes | None, int, int]:
         """Return the keys and the revisions in `(after, last]` that can still be part of the page."""
-        (start, end), (first, from_key), through = self._query[:2], self._query.first, min(last, self._through)
-        if through == first:  # One revision may fill many pages.
+        start = self._query.start
+        end = self._query.end
+        through = min(last, self._through)
+
+        # One revision may fill many pages. If only that revision is left, the page's bounds narrow the keys too.
+        first_revision, from_key = self._query.first
+        if through == first_revision:
             start = max(start, from_key)
-            end = self._cutoff[1] if self._cutoff[0] == first else end
+            cutoff_revision, cutoff_key = self._cutoff
+            if cutoff_revision == first_revision:
+                end = cutoff_key
         return start, end, after, through
 
     def _filter_overlay(self, overlay: Overlay, after: int, last: int) -> Iterator[None]:
         rows, ended = list(overlay.rows.values()), overlay.past(after)
         for first in range(0, max(len(rows), len(ended)), OVERLAY_ROWS_PER_STEP):
-            (start, end, _, through), part = self._selection(after, last), slice(first, first + OVERLAY_ROWS_PER_STEP)
+            start, end, _, through = self._selection(after, last)
+            part = slice(first, first + OVERLAY_ROWS_PER_STEP)
             written = [row for row in rows[part] if row and after < row[MOD] <= through]
-            self._add_created([row for row in written if start <= row[0] and (end is None or row[0] < end)])
+            self._add_created([row for row in written if start <= row.key and (end is None or row.key < end)])
+
             changed = [past for past in ended[part] if past[END] <= through or after < past[MOD] <= through]
             for past in changed:
-                if start <= past[0] and (end is None or past[0] < end):
+                key = past[0]
+                if start <= key and (end is None or key < end):
                     self._add_old((past,))
                     if self._budget.is_spent:  # The value may have been read from the store.
                         yield
@@ -196,7 +224,9 @@ class ChangeScan:
     def _scan_log(self, after: int, last: int) -> Generator[None, None, bool]:
         cursor = None
         while True:
-            if (part := self._layers.base.logged(*self._selection(after, last), cursor)) is None:
+            start, end, _, through = self._selection(after, last)
+            part = self._layers.base.logged(start, end, after, through, cursor)
+            if part is None:
                 return False
             rows, cursor = part
             self._add_created(rows)
@@ -207,7 +237,9 @@ class ChangeScan:
             yield
 
     def _scan_overlay(self, overlay: Overlay) -> Iterator[None]:
-        start, end, after = self._query[:3]
+        start = self._query.start
+        end = self._query.end
+        after = self._query.after
         while keys := list(islice(overlay.keys(start, end), OVERLAY_KEYS_PER_STEP)):
             for key in keys:
                 row, ended = overlay.versions(key, after, self._through)
@@ -265,26 +297,39 @@ class ChangeScan:
         for past in versions:
             key, value, create_revision, mod_revision, version, lease, end = past
             is_created, is_ended = first <= (mod_revision, key) < cutoff, first <= (end, key) < cutoff
+            # A large delete leaves the values in the store. One is read only if the page returns it.
             if value is STORED and (is_created or (is_ended and prev)):
                 value = self._layers.value_of(past)
             read_bytes += len(key) + len(value)
+
             if is_created:
                 created[mod_revision, key] = row_of((key, value, create_revision, mod_revision, version, lease))
                 size += len(key) + len(value)
             if is_ended:
-                ended[end, key] = key, value if prev else b"", create_revision, mod_revision, version, lease, end
-                size += len(key) + len(value) if prev else 0 if is_created else len(key)
+                previous_value = value if prev else b""
+                ended[end, key] = key, previous_value, create_revision, mod_revision, version, lease, end
+                if prev or not is_created:
+                    size += len(key) + len(previous_value)
+
         self._budget.charge_rows(len(versions))
         self._budget.charge_bytes(read_bytes)
         self._grow(size)
 
     def _add_created(self, rows: Sequence[Row]) -> None:
         first, cutoff = self._query.first, self._cutoff
-        selected = {place: row for row in rows if first <= (place := (row[MOD], row[0])) < cutoff}
-        self._created.update(selected)
+        size = 0
+        read_bytes = 0
+        for row in rows:
+            row_bytes = len(row.key) + len(row.value)
+            read_bytes += row_bytes
+            place = row.mod_revision, row.key
+            if first <= place < cutoff:
+                self._created[place] = row
+                size += row_bytes
+
         self._budget.charge_rows(len(rows))
-        self._budget.charge_bytes(sum([len(row[0]) + len(row[1]) for row in rows]))
-        self._grow(sum([len(row[0]) + len(row[1]) for row in selected.values()]))
+        self._budget.charge_bytes(read_bytes)
+        self._grow(size)
 
     def _grow(self, size: int) -> None:
         """Count the versions that were added, and drop the changes beyond the first page once there are many."""
@@ -299,16 +344,25 @@ class ChangeScan:
 
     def _truncate(self) -> list[KeyChange]:
         """Drop the changes beyond the first page, and return the others in order."""
-        if self._sorted is None:
-            self._sorted = changes = changes_of(self._created.values(), self._ended.values())
-            prev = self._query.prev
-            totals = list(accumulate([change_bytes(change, prev=prev) for change in changes], initial=0))
-            count = bisect_left(totals, self._bytes_max, hi=len(changes))
-            if count < len(changes):
-                self._cutoff, self._is_truncated = changes[count][:2], True
-                for revision, key, _, _ in changes[count:]:
-                    self._created.pop((revision, key), None)
-                    self._ended.pop((revision, key), None)
-                del changes[count:]
-            self._content_bytes = totals[count] - CHANGE_OVERHEAD_BYTES * count
-        return self._sorted
+        if self._sorted is not None:
+            return self._sorted
+
+        changes = changes_of(self._created.values(), self._ended.values())
+        prev = self._query.prev
+        sizes = [change_bytes(change, prev=prev) for change in changes]
+        bytes_before = list(accumulate(sizes, initial=0))
+        kept = bisect_left(bytes_before, self._bytes_max, hi=len(changes))
+
+        if kept < len(changes):
+            # A page must have no gaps, so no change after the first dropped one may be added later.
+            revision, key, _, _ = changes[kept]
+            self._cutoff = revision, key
+            self._is_truncated = True
+            for revision, key, _, _ in changes[kept:]:
+                self._created.pop((revision, key), None)
+                self._ended.pop((revision, key), None)
+            del changes[kept:]
+
+        self._content_bytes = bytes_before[kept] - CHANGE_OVERHEAD_BYTES * kept
+        self._sorted = changes
+        return changes

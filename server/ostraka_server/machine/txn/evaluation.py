@@ -71,8 +71,9 @@ def execute(
     `view` provides the rows to read, and `bytes_max` limits the response. After an error the workspace may hold
     partial writes, and must not be committed.
     """
+    reader = Reader(view, lessor, ScanLimit(TXN_ROWS_MAX))
+    execution = _Execution(workspace, reader, lessor, bytes_max)
     try:
-        execution = _Execution(workspace, Reader(view, lessor, ScanLimit(TXN_ROWS_MAX)), lessor, bytes_max)
         for _ in execution.choose(request):
             if not view.compares_at_once:
                 yield
@@ -100,14 +101,21 @@ def execute_part(part: Part, workspace: Workspace, view: View, lessor: Lessor) -
     try:
         for check in part.checks:
             holds = yield from reader.all_hold(check.compares)
-            held.append(holds and (yield from reader.all_hold(check.partial, if_empty=True)))
-        if any(
-            check.expected == (_SOME_FAIL if holds else _ALL_HOLD)
-            for check, holds in zip(part.checks, held, strict=True)
-        ):
-            return PartDone(held, None)
+            if holds:
+                # These ranges extend into other shards, so having no key in this one does not make them false.
+                holds = yield from reader.all_hold(check.partial, if_empty=True)
+            held.append(holds)
+
+        # The operations are those of the branches that the coordinator has guessed. After a wrong guess, it needs only
+        # the outcomes of the compares for its next attempt.
+        for check, holds in zip(part.checks, held, strict=True):
+            wrong_guess = _SOME_FAIL if holds else _ALL_HOLD
+            if check.expected == wrong_guess:
+                return PartDone(held, None)
+
         execution = _Execution(workspace, reader, lessor, TXN_RESPONSE_BYTES_MAX)
-        return PartDone(held, (yield from execution.do_all(part.operations)))
+        results = yield from execution.do_all(part.operations)
+        return PartDone(held, results)
     except Abort as error:
         return error.rejected
     except LimitExceeded:
@@ -127,9 +135,10 @@ def staged_writes(operations: Iterable[Operation], workspace: Workspace) -> list
             writes.append(operation)
         elif is_update and (row := workspace.get(key_of(operation))) is not None:
             put = PutRequest(key=row.key, value=row.value)
-            writes.append(
-                Operation(leased_put=LeasedPutRequest(put=put, lease=row.lease)) if row.lease else Operation(put=put)
-            )
+            if row.lease:
+                writes.append(Operation(leased_put=LeasedPutRequest(put=put, lease=row.lease)))
+            else:
+                writes.append(Operation(put=put))
     return writes
 
 
@@ -157,6 +166,8 @@ def apply_staged(writes: Iterable[Operation], workspace: Workspace, lessor: Less
 
 
 class _Execution:
+    """The progress of one transaction and its nested ones, which share the limits on responses and deletes."""
+
     def __init__(self, workspace: Workspace, reader: Reader, lessor: Lessor, bytes_max: int) -> None:
         self._reader = reader
         self._lessor = lessor
@@ -170,7 +181,8 @@ class _Execution:
         """Evaluate the compares of a transaction, and those of each nested one that will run."""
         # Slicing a repeated field is faster than iterating over it.
         succeeded = yield from self._reader.all_hold(request.compares[:])
-        operations = (request.then if succeeded else request.otherwise)[:]
+        branch = request.then if succeeded else request.otherwise
+        operations = branch[:]
         self._chosen.append((succeeded, operations))
         for operation in operations:
             if operation.HasField("txn"):
@@ -188,19 +200,22 @@ class _Execution:
         for operation in operations:
             self._spend(_OPERATION_BYTES)
             kind = operation.WhichOneof("request")
+            result: OperationResult
             if kind == "delete":
-                results.append((yield from self._delete(operation.delete)))
+                result = yield from self._delete(operation.delete)
             elif kind == "get":
-                results.append((yield from self._get(operation.get)))
+                result = yield from self._get(operation.get)
             elif kind == "range":
-                results.append((yield from self._range(operation.range)))
+                result = yield from self._range(operation.range)
             elif kind == "txn":
-                results.append((yield from self.run()))
+                result = yield from self.run()
             else:
-                results.append(self._do(kind, operation))
+                result = self._do(kind, operation)
+            results.append(result)
         return results
 
     def _do(self, kind: str | None, operation: Operation) -> OperationResult:
+        """Execute an operation that never pauses."""
         if kind == "put":
             return self._put(operation.put)
         if kind == "leased_put":
@@ -219,7 +234,8 @@ class _Execution:
     def _range(self, request: RangeRequest) -> Steps[ReadResult]:
         found = yield from self._reader.range(request, self._bytes_left)
         self._spend(sum(map(response_bytes, found.rows)))
-        if found.more and len(found.rows) != request.limit:
+        is_cut_by_size = found.more and len(found.rows) != request.limit
+        if is_cut_by_size:
             raise _too_large()
         return self._read_result(request.revision, found)
 
@@ -241,18 +257,21 @@ class _Execution:
         workspace, key = self._workspace, request.key
         outcome = evaluate(request, workspace.get(key), self._lessor, workspace.revision, workspace.leased)
         if outcome is None:
-            return UpdateResult(workspace.revision, None, False, 0, 0)
+            return UpdateResult(workspace.revision, prev=None, existed=False, number=0, lease=0)
         if isinstance(outcome, Rejected):
             raise Abort(outcome)
+
         value, number, lease = outcome
         if not request.HasField("change"):  # The value is written again, and the request's size does not bound it.
             self._allowance.bytes -= len(value)
             if self._allowance.bytes < 0:
                 raise Abort(_TOO_MUCH_REWRITTEN if self._lessor.deleter.allows_large else _TOO_MUCH_KEPT)
+
         if lease is not None:
             if workspace.staged_leases:
                 lease = workspace.staged_leases.get(key, lease)
             workspace.leased.append((PutRequest(key=key, value=value), lease))
+
         lease_id = 0 if lease is None else lease.id
         prev = workspace.put(key, value, lease_id)
         if prev is not None and request.prev_kv:
@@ -263,7 +282,7 @@ class _Execution:
         if (rejected := check_counter(request, self._workspace.get(request.key))) is not None:
             raise Abort(rejected)
         if request.check_only:
-            return UpdateResult(self._workspace.revision, None, False, 0, 0)
+            return UpdateResult(self._workspace.revision, prev=None, existed=False, number=0, lease=0)
         return self._update(as_update(request))
 
     def _delete(self, request: DeleteRequest) -> Steps[DeleteResult]:

@@ -89,12 +89,15 @@ class Participant:
     ) -> Steps[TxnResult | Rejected]:
         """Execute a read-only transaction at `revision`, which is the current one during its first step."""
         compares = list(compares_in(request))
+        # Other entries may be applied between the steps. Locks have no history, so their tokens are taken now.
         tokens = {each.key: self._lessor.locks.token(each.key) for each in compares if each.HasField("held")}
+        # Below feature level 10, old versions have no leases either, so compares of leases must not pause.
         at_once = not self._layers.keeps_leases and any(each.WhichOneof("target") in LEASE_FIELDS for each in compares)
         view = View(lambda: rows_at(revision), rows_at, new_step(), tokens, at_once)
         return execute(request, Workspace(self._layers, revision), view, self._lessor, TXN_RESPONSE_BYTES_MAX)
 
     def _view(self, workspace: Workspace) -> View:
+        # The transactions of an entry share one budget, so that many small ones also pause.
         if self._step_slot != self.slot:
             self._step_slot, self._step = self.slot, new_step()
         return View(lambda: workspace, self._rows_at, self._step)
@@ -103,14 +106,19 @@ class Participant:
         self, request: TxnRequest, revision: int, digest: StateDigest, bytes_max: int | None = None
     ) -> Steps[tuple[TxnResult | Rejected, int]]:
         """Execute a well-formed transaction. It fails without any effect if its response exceeds `bytes_max`."""
-        if (claims := self._staging.claims) and claims.conflict_with(claims_in(of_transaction(request))):
+        claims = self._staging.claims
+        if claims and claims.conflict_with(claims_in(of_transaction(request))):
             return CLAIMED, revision
+
+        # The writes are buffered, so that an error in a later operation leaves the shard unchanged.
         workspace = Workspace(self._layers, revision)
         bytes_max = TXN_RESPONSE_BYTES_MAX if bytes_max is None else bytes_max
         result = yield from execute(request, workspace, self._view(workspace), self._lessor, bytes_max)
         if isinstance(result, Rejected):
             return result, revision
-        return result, (yield from self._write(workspace, digest, succeeded=result.succeeded))
+
+        revision = yield from self._write(workspace, digest, succeeded=result.succeeded)
+        return result, revision
 
     def transact_each(self, request: TxnsRequest, revision: int, digest: StateDigest) -> Steps[Applied]:
         """Execute the transactions of a batch in order. One that fails has no effect, and the others continue."""
@@ -128,12 +136,15 @@ class Participant:
     ) -> Steps[tuple[list[TxnResult | Rejected], int]]:
         results: list[TxnResult | Rejected] = []
         bytes_left = BATCH_RESPONSE_BYTES_MAX
-        for index, each in enumerate(transactions):
-            result: TxnResult | Rejected = _NOT_SIMPLE
+        for index, transaction in enumerate(transactions):
+            result: TxnResult | Rejected
             if index in reserved:
                 result = _RESERVED
-            elif keys_if_allowed(each) is not None:
-                result, revision = yield from self.transact(each, revision, digest, bytes_left)
+            elif keys_if_allowed(transaction) is None:
+                result = _NOT_SIMPLE
+            else:
+                result, revision = yield from self.transact(transaction, revision, digest, bytes_left)
+
             if type(result) is Rejected:
                 digest.reject(result.reason)
             else:
@@ -148,55 +159,75 @@ class Participant:
             if isinstance(write, Found):
                 yield from self._lessor.deleter.remove(write, workspace.revision, digest)
             else:
-                self._layers.put(*write)
-                digest.put(write[0])
+                row, prev = write
+                self._layers.put(row, prev)
+                digest.put(row)
+
+        # etcd's keys are in a pinned shard, and its watchers expect the events in the order of the writes.
         if self._key_range.is_pinned and len(workspace.writes) > 1 and self.level >= Level.WRITE_ORDER:
             self._record_order(workspace)
         if not (workspace.leased or self._lessor.leases.attached):  # This is the common case.
             return workspace.revision
+
+        # A lease may lose its last key to one put and get a new key from a later one, so it must not end in between.
         named = {lease.id for _, lease in workspace.leased}
         for put, lease in workspace.leased:
             self._lessor.attach(put.key, put.value, lease, digest, spared=named)
-        leased = {put.key for put, _ in workspace.leased}
-        self._lessor.leases.detach(key for key in workspace.changed if key not in leased)
+        leased_keys = {put.key for put, _ in workspace.leased}
+        self._lessor.leases.detach(key for key in workspace.changed if key not in leased_keys)
         for write in workspace.writes:
             if isinstance(write, Found) and write.is_large:
                 yield from self._lessor.leases.detach_large(write)
         return workspace.revision
 
     def _record_order(self, workspace: Workspace) -> None:
-        spans = [
-            (write.rows[0].key, write.rows[-1].key) if isinstance(write, Found) else (write[0].key, write[0].key)
-            for write in workspace.writes
-        ]
+        spans = []
+        for write in workspace.writes:
+            if isinstance(write, Found):
+                spans.append((write.rows[0].key, write.rows[-1].key))
+            else:
+                row, _ = write
+                spans.append((row.key, row.key))
         if (order := order_of(spans)) is not None:
             self._layers.set_order(workspace.revision, order)
 
     def stage(self, request: StageRequest, revision: int, digest: StateDigest) -> Steps[Applied]:
+        """Prepare this shard's part of a cross-shard transaction, which is the first phase of its commit.
+
+        The part is executed, but its writes are only stored. Its claims keep the results valid until `resolve`.
+        """
         part, attempt, claims = request.part, request.attempt, self._staging.claims
         if self._is_batch(part):
             return (yield from self._stage_batch(request, revision, digest))
         if (rejected := check_part(part)) is not None:
             return rejected, revision
+
         wanted = tuple(claims_in(of_part(part)))
         if claims and claims.conflict_with(wanted, ignoring=name_of(attempt)):
             return CLAIMED, revision
+
+        # A part is identified by the entry that staged it, so a second copy in this entry is the same part.
+        duplicate = None
+        for earlier in self._staging.of(attempt):
+            if earlier.group == self._group and earlier.slot == self.slot:
+                duplicate = earlier
+                break
+
         workspace = Workspace(self._layers, revision)
-        duplicate = next(
-            (each for each in self._staging.of(attempt) if (each.group, each.slot) == (self._group, self.slot)), None
-        )
         if duplicate is not None:  # The coordinator may use either response, so both must report the same leases.
             workspace.staged_leases = self._leases_of(duplicate)
         done = yield from execute_part(part, workspace, self._view(workspace), self._lessor)
         if isinstance(done, Rejected):
             return done, revision
-        if done.results is None:
-            return StagedResult(revision, 0, 0, done.held, ()), revision
+        if done.results is None:  # The coordinator has guessed the wrong branch.
+            return StagedResult(revision, group=0, slot=0, held=done.held, results=()), revision
+
         revision = workspace.revision  # A replica that has reached this revision knows the claims, so its reads wait.
         stage = duplicate
         if stage is None:
-            claimed = (*wanted, *self._grant_new_leases(workspace, digest))
-            stage = Stage(attempt, self._group, self.slot, claimed, staged_writes(part.operations, workspace))
+            lease_claims = self._grant_new_leases(workspace, digest)
+            writes = staged_writes(part.operations, workspace)
+            stage = Stage(attempt, self._group, self.slot, (*wanted, *lease_claims), writes)
             self._staging.stage(stage)
         digest.stage(b"staged", stage.name)
         return StagedResult(revision, self._group, self.slot, done.held, done.results), revision
@@ -220,6 +251,7 @@ class Participant:
         for member, share in shares_of(request.part):
             if keys_if_share(share) is None:
                 continue
+            # The commit may apply any subset of the members, so none of them may depend on another.
             wanted = claims_of_share(share)
             if (claims and claims.conflict_with(wanted)) or _conflicts_within(wanted, claimed):
                 continue
@@ -250,39 +282,56 @@ class Participant:
         The client may renew such a lease as soon as it has the response, which can be before the part is resolved.
         """
         leases = self._lessor.leases
-        new = [leases.insert(lease) for _, lease in workspace.leased if leases.is_free(lease.id)]
-        for lease in new:
-            digest.lease(lease.id, lease.deadline_ms, lease.owner)
+        new = []
+        for _, lease in workspace.leased:
+            if leases.is_free(lease.id):
+                leases.insert(lease)
+                digest.lease(lease.id, lease.deadline_ms, lease.owner)
+                new.append(lease)
         return [of_lease(lease.id, writes=False) for lease in new]
 
     def _leases_of(self, stage: Stage) -> dict[bytes, Lease]:
         """Return the lease to which a staged part attaches each of its leased keys."""
-        puts = (each.leased_put for each in stage.writes)
-        return {each.put.key: lease for each in puts if (lease := self._lessor.leases.get(each.lease)) is not None}
+        leases = {}
+        for write in stage.writes:
+            lease = self._lessor.leases.get(write.leased_put.lease)
+            if lease is not None:
+                leases[write.leased_put.put.key] = lease
+        return leases
 
     def commit(self, request: CommitRequest, revision: int, digest: StateDigest) -> Steps[Applied]:
+        """Decide a cross-shard transaction in its anchor, after all other shards have staged their parts.
+
+        The anchor's own part needs no staging, because the transaction commits exactly if that part succeeds here.
+        """
         attempt = request.attempt
+        # A later leader may already have reported the attempt as aborted.
         if not self._staging.may_commit(attempt):
             return _DEPOSED, revision
         if self._is_batch(request.part):
             return (yield from self._commit_batch(request, revision, digest))
         if (rejected := check_part(request.part)) is not None:
             return rejected, revision
+
         claims = self._staging.claims
         if claims and claims.conflict_with(claims_in(of_part(request.part)), ignoring=name_of(attempt)):
             return CLAIMED, revision
+
         workspace = Workspace(self._layers, revision)
         done = yield from execute_part(request.part, workspace, self._view(workspace), self._lessor)
         if isinstance(done, Rejected):
             return done, revision
-        if done.results is None:
-            return StagedResult(revision, 0, 0, done.held, ()), revision
+        if done.results is None:  # The coordinator has guessed the wrong branch.
+            return StagedResult(revision, group=0, slot=0, held=done.held, results=()), revision
         if request.HasField("out_of_bounds"):
+            # Another shard has reported this error. It passes through the anchor so that the session saves it.
             error = request.out_of_bounds
             return Rejected(common_pb2.OUT_OF_BOUNDS, error.message, key=error.key, number=error.number), revision
+
         digest.stage(b"commits", name_of(attempt))
         revision = yield from self._write(workspace, digest)
         if request.staged:
+            # With this record, the other shards learn the outcome even if the coordinator crashes.
             self._staging.commit(attempt, list(request.staged))
         return CommitResult(revision, attempt, done.results, request.others), revision
 
@@ -299,15 +348,24 @@ class Participant:
         return CommitResult(revision, attempt, list(results.values()), request.others, tuple(results)), revision
 
     def resolve(self, request: ResolveRequest, revision: int, digest: StateDigest) -> Steps[Applied]:
+        """Apply or discard the parts that an attempt has staged here, and release their claims.
+
+        Only the parts that the commit lists are applied, so a request that lists none aborts the attempt.
+        """
         committed = {(each.group, each.slot): each for each in request.staged}
         for stage in self._staging.of(request.attempt):
             staged = committed.get((stage.group, stage.slot))
-            for writes in () if staged is None else stage.committed_writes(staged):
-                workspace = Workspace(self._layers, revision)
-                yield from apply_staged(writes, workspace, self._lessor)
-                revision = yield from self._write(workspace, digest)
+            if staged is not None:
+                # Each member of a batch gets a revision of its own.
+                for writes in stage.committed_writes(staged):
+                    workspace = Workspace(self._layers, revision)
+                    yield from apply_staged(writes, workspace, self._lessor)
+                    revision = yield from self._write(workspace, digest)
+
             digest.stage(b"ended", stage.name)
             self._staging.end(stage)
+
+            # Only the claim may have kept a lease without keys alive, such as one that an aborted update has created.
             if self.level >= Level.UPDATES:
                 for lease in leases_in(stage.claimed):
                     self._lessor.leases.end_if_unused(lease)
@@ -318,6 +376,7 @@ class Participant:
         return OutcomeResult(revision, self._staging.committed(request.attempt)), revision
 
     def forget(self, request: ForgetRequest, revision: int, digest: StateDigest) -> Applied:
+        """Remove the commit records of attempts that every shard has resolved, so that none needs their outcome."""
         self._staging.forget(request.attempts)
         for attempt in request.attempts:
             digest.stage(b"forgot", name_of(attempt))

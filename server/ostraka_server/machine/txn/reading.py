@@ -96,11 +96,15 @@ class Reader:
     def _get(self, key: bytes, revision: int) -> Steps[Row | None]:
         if self._view.step.is_spent:
             yield from self._pause_if_due()
-        if isinstance(rows := self._rows(revision), RowsAt):
+
+        rows = self._rows(revision)
+        if isinstance(rows, RowsAt):  # A historical read may have to skip many versions, so it runs in steps.
             found = yield from self._finish(RangeScan(RangeRequest(key=key), 0), revision)
-            return next(iter(found.rows), None)
-        if (row := rows.get(key)) is not None and len(row[1]) > _SHORT_VALUE_BYTES:
-            self._view.step.charge_bytes(len(row[1]))
+            return found.rows[0] if found.rows else None
+
+        row = rows.get(key)
+        if row is not None and len(row.value) > _SHORT_VALUE_BYTES:
+            self._view.step.charge_bytes(len(row.value))
         return row
 
     def range(self, request: RangeRequest, bytes_max: int) -> Steps[RangeResult]:
@@ -124,22 +128,37 @@ class Reader:
                 holds = yield from self._is_unchanged(compare)
             elif compare.range_end:
                 test = self._test(compare, target)
-                rows = yield from self._count_passing(compare, test, values=target == "value")
-                holds = rows is not None and (rows > 0 or if_empty or test(None))
+                passing = yield from self._count_passing(compare, test, values=target == "value")
+                if passing is None:
+                    return False
+                holds = passing > 0 or if_empty or test(None)
             else:
-                holds = self._test(compare, target)((yield from self._get(compare.key, 0)))
+                test = self._test(compare, target)
+                row = yield from self._get(compare.key, 0)
+                holds = test(row)
             if not holds:
                 return False
         return True
 
     def _test(self, compare: Compare, target: str) -> Callable[[Row | None], bool]:
-        wanted, related, lessor = getattr(compare, target), OPERATORS[compare.operator], self._lessor
-        field = _FIELDS.get(target)
-        if field is None and self._view.tokens is not None:
+        """Return a function that evaluates a compare for one row, or for None if the key is absent."""
+        wanted = getattr(compare, target)
+        operator = OPERATORS[compare.operator]
+        if target in _FIELDS:
+            field = _FIELDS[target]
+        elif self._view.tokens is not None:  # The lessor may change during a pause, but the rows of a revision do not.
             field = LEASE_FIELDS[target]
-        elif field is None:
-            field = lessor.lease_of if target == "lease" else lessor.signed_lease_of
-        return lambda row: related(field(row), wanted) if row is not None else target != "value" and related(0, wanted)
+        elif target == "lease":
+            field = self._lessor.lease_of
+        else:
+            field = self._lessor.signed_lease_of
+
+        def test(row: Row | None) -> bool:
+            if row is None:  # As in etcd, an absent key has no value to compare, and its other fields are 0.
+                return target != "value" and operator(0, wanted)
+            return operator(field(row), wanted)
+
+        return test
 
     def _count_passing(self, compare: Compare, test: Callable[[Row], bool], *, values: bool) -> Steps[int | None]:
         """Return the number of rows in a compare's range, or None as soon as one of them fails the test."""
@@ -163,11 +182,14 @@ class Reader:
         kept = yield from self._count_passing(compare, lambda row: row.mod_revision <= since, values=False)
         if kept is None:
             return False
+
+        # No current key was written since. If the range had more keys at that revision, some have been deleted.
         walk = Walk(key_bounds(compare.key, compare.range_end))
-        while walk.rest is not None and kept >= 0:  # Each further key at that revision has been deleted since.
+        existed = 0
+        while walk.rest is not None and existed <= kept:
             yield from self._pause_if_due()
-            kept -= walk.count(self._rows(since), self._view.step)
-        return kept == 0
+            existed += walk.count(self._rows(since), self._view.step)
+        return existed == kept
 
     def _finish(self, scan: RangeScan, revision: int) -> Steps[RangeResult]:
         while (found := scan.advance(self._rows(revision), self._view.step)) is None:

@@ -98,8 +98,9 @@ class Staging:
 
     def load(self, records: Mapping[bytes, bytes]) -> None:
         ballot = decoded(HighestBallot, records.get(BALLOT, b""))
-        if ballot.group == self._key_range.group:
+        if ballot.group == self._key_range.group:  # A child shard inherits the record, but has its own ballots.
             self._ballot = ballot.round, ballot.replica
+
         stages = []
         for _, data in named(records, STAGE):
             record = decoded(StagedPart, data)
@@ -108,6 +109,7 @@ class Staging:
             stages.append(Stage(record.attempt, record.group, record.slot, claimed, writes, members))
         for stage in sorted(stages, key=lambda each: (each.slot, each.name)):
             self._keep(stage)
+
         for name, data in named(records, COMMIT):
             commit = decoded(CommitRecord, data)
             self.commits[name] = Commit(commit.attempt, list(commit.staged))
@@ -121,12 +123,14 @@ class Staging:
         if name == BALLOT:
             round_, replica = self._ballot
             return HighestBallot(group=self._key_range.group, round=round_, replica=replica).SerializeToString()
+
         if name.startswith(COMMIT):
-            commit = self.commits.get(name[len(COMMIT) :])
+            commit = self.commits.get(name.removeprefix(COMMIT))
             if commit is None:
                 return None
             return CommitRecord(attempt=commit.attempt, staged=commit.staged).SerializeToString()
-        stage = self.stages.get(name[len(STAGE) :])
+
+        stage = self.stages.get(name.removeprefix(STAGE))
         if stage is None:
             return None
         record = StagedPart(attempt=stage.attempt, writes=stage.writes, group=stage.group, slot=stage.slot)
@@ -199,9 +203,12 @@ class Staging:
             writes = [clipped_operation(each, start, end) for each in stage.writes]
             stage.members = [member for member, each in zip(stage.members, writes, strict=False) if each is not None]
             stage.writes = [each for each in writes if each is not None]
-            stage.claimed = [part for each in stage.claimed if (part := each.within(start, end)) is not None]
+            claims = [each.within(start, end) for each in stage.claimed]
+            stage.claimed = [each for each in claims if each is not None]
             if stage.claimed:
                 self.stage(stage)
+
+        # A commit record follows the anchor key, because that is where the other shards ask for the outcome.
         for name, commit in list(self.commits.items()):
             if not self._key_range.has(commit.attempt.anchor):
                 del self.commits[name]

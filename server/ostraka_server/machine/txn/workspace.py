@@ -32,6 +32,7 @@ class Workspace(Rows):
         self._changes: dict[bytes, Row | None] = {}
         """The changed rows. The first range read replaces this with a SortedDict, which is expensive to create."""
         self._new: set[bytes] = set()
+        """The keys that the transaction has created."""
         self._cleared: list[Bounds] = []
         """The ranges of large deletes, whose keys are too many to be added to `_changes` or to be skipped singly."""
         self.writes: list[Write] = []
@@ -60,18 +61,29 @@ class Workspace(Rows):
             yield rows
 
     def _scan(self, start: bytes, end: bytes | None, *, values: Values, descending: bool) -> Generator[Row, None, None]:
-        for bounds in self._remaining(start, end)[:: -1 if descending else 1]:
+        parts = self._remaining(start, end)
+        if descending:
+            parts.reverse()
+
+        for bounds in parts:
             changes = ((key, self._changes[key]) for key in self._changed(*bounds, descending=descending))
             if values is CHECKSUMS or not values:
                 changes = ((key, row and row._replace(value=shown_value(row.value, values))) for key, row in changes)
             with self._below.scan(*bounds, values=values, descending=descending) as found:
-                yield from chain.from_iterable(merge_overlay(changes, zip(found), descending=descending))
+                batches = zip(found)  # The merge takes batches, so each row becomes a batch of one.
+                yield from chain.from_iterable(merge_overlay(changes, batches, descending=descending))
 
     def count(self, start: bytes, end: bytes | None) -> int:
         count = 0
         for bounds in self._remaining(start, end):
             count += self._below.count(*bounds)
-            count += sum((self._changes[key] is not None) - (key not in self._new) for key in self._changed(*bounds))
+            for key in self._changed(*bounds):
+                exists = self._changes[key] is not None
+                existed = key not in self._new
+                if exists and not existed:
+                    count += 1
+                elif existed and not exists:
+                    count -= 1
         return count
 
     def _remaining(self, start: bytes, end: bytes | None) -> list[Bounds]:
@@ -100,8 +112,9 @@ class Workspace(Rows):
         prev = self.get(key)
         if prev is None:
             self._new.add(key)
-        self.revision = self._begun + 1
-        self._changes[key] = row = row_put(key, value, prev, self.revision, lease)
+        self.revision = self._begun + 1  # All writes of a transaction share one revision.
+        row = row_put(key, value, prev, self.revision, lease)
+        self._changes[key] = row
         self.writes.append((row, prev))
         return prev
 
@@ -115,6 +128,7 @@ class Workspace(Rows):
         self.writes.append(found)
 
     def _changed(self, start: bytes, end: bytes | None, *, descending: bool = False) -> Iterator[bytes]:
-        self._changes = changes = self._changes if isinstance(self._changes, SortedDict) else SortedDict(self._changes)
+        changes = self._changes if isinstance(self._changes, SortedDict) else SortedDict(self._changes)
+        self._changes = changes
         keys: Iterator[bytes] = changes.irange(start, end, inclusive=(True, False), reverse=descending)
         return keys
