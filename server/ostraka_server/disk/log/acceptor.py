@@ -166,8 +166,10 @@ class AcceptorLog:
         if len(payload) > self._config.max_payload_bytes:
             raise ValueError(f"payload must be at most {self._config.max_payload_bytes} bytes; got {len(payload)}")
         self._check_repair(group, slot, payload)
+
         record = Pending(pack_name(group, slot, ballot), payload)
-        self._raise_promise(group, state := self._state(group), ballot)
+        state = self._state(group)
+        self._raise_promise(group, state, ballot)
         if slot > state.base:  # Otherwise a snapshot has just covered the slot.
             self._records.append(record)
 
@@ -300,7 +302,9 @@ class AcceptorLog:
             self._reader.close()
 
     def _confirm_last(self) -> None:
-        self._segment.confirm(self._last, [1 - self._last.sequence % 2])
+        # The last batch's own mark stays untouched, so that one mark is readable even if this write is torn.
+        other_mark = (self._last.sequence + 1) % 2
+        self._segment.confirm(self._last, [other_mark])
 
     def _check_repair(self, group: int, slot: int, payload: bytes) -> None:
         faulty = self._reader.faulty_slot(group, slot)
@@ -340,13 +344,16 @@ class AcceptorLog:
 
     def _append_all(self, relocated: Sequence[Pending] = ()) -> None:
         rest = [*relocated, *self._records]  # The last record of a slot wins.
+        # There is at least one batch even without records, because its manifest carries the promises.
         while True:
             batch, rest = self._split(rest)
             self._append(batch, is_last=not rest)
             if not rest:
                 break
+
         self._records = []
-        self._has_promise = self._has_decided = False
+        self._has_promise = False
+        self._has_decided = False
 
     def _split(self, records: list[Pending]) -> tuple[list[Pending], list[Pending]]:
         """Split `records` into those that can be written with one sync and the rest."""
@@ -358,11 +365,15 @@ class AcceptorLog:
         return records, []
 
     def _append(self, records: list[Pending], *, is_last: bool = True) -> None:
+        """Write and sync one batch. `is_last` is false if further batches of the same flush follow."""
         if not self._segment.has_room(batch_bytes(records, len(self._packed))):
             self._roll()
+
+        # A crash may lose the later batches, so this one must not mark their slots as decided.
         states = b"".join(self._packed.values()) if is_last else self._states_so_far()
         batch = seal(records, states, self._segment.start, self._last, self._oldest)
         self._segment.append(batch)
+
         self._last = batch.manifest
         self._reader.note(self._last)
 
@@ -376,6 +387,8 @@ class AcceptorLog:
         for record in self._records:
             group, slot = unpack_name(record.name)
             decided[group] = min(decided[group], slot - 1)
+
+        # A pending record may repair a slot that is already marked as decided, and that mark must never decrease.
         for group, durable in self._last.groups().items():
             decided[group] = max(decided[group], durable.decided_through)
         return b"".join(
@@ -384,6 +397,7 @@ class AcceptorLog:
         )
 
     def _roll(self) -> None:
+        """Continue in a new segment. It starts with the state of all groups, so no older one is needed for that."""
         last = self._last
         first = first_manifest(last.segment + 1, self._oldest, last.sequence, last.chain, self._states_so_far())
         identity = Identity(first.segment, self._config.segment_bytes, self._owner)

@@ -63,8 +63,13 @@ def seal(pending: Sequence[Pending], states: bytes, start: int, last: Manifest, 
     `states` is the encoded state of all groups.
     """
     headers = [pack_header(name, payload) for name, payload in pending]
+    # The manifest repeats the headers, so that a damaged record can still be identified.
     listed = b"".join(headers)
-    records = [part for header, (_, payload) in zip(headers, pending, strict=True) for part in (header, payload)]
+    records: list[bytes] = []
+    for header, record in zip(headers, pending, strict=True):
+        records += header, record.payload
+
+    # The footer starts at a sector boundary, so that it can be found even if the records are unreadable.
     records_bytes = sum(map(len, records))
     padding = bytes(-records_bytes % SECTOR)
     footer_bytes = align(manifest_bytes(len(states) // STATE_BYTES, len(pending)), SECTOR)
@@ -80,8 +85,10 @@ def seal(pending: Sequence[Pending], states: bytes, start: int, last: Manifest, 
         states=states,
         headers=listed,
     )
+
     mark = manifest.pack()
-    return Sealed(b"".join((*records, padding, mark.ljust(footer_bytes, b"\0"))), mark, manifest)
+    footer = mark.ljust(footer_bytes, b"\0")
+    return Sealed(b"".join((*records, padding, footer)), mark, manifest)
 
 
 class Image:

@@ -207,8 +207,10 @@ def unpack_header(data: bytes | memoryview, at: int) -> Record:
 
 def unpack_headers(data: bytes | memoryview) -> list[Record]:
     """Decode consecutive record headers that have already been verified."""
-    rows = _HEADER.iter_unpack(data)
-    return [Record(row[2], row[3], Ballot(*row[4:7]), row[1], row[7]) for row in rows]
+    return [
+        Record(group, slot, Ballot(epoch, round_, replica), length, payload_hash)
+        for _kind, length, group, slot, epoch, round_, replica, payload_hash, _crc in _HEADER.iter_unpack(data)
+    ]
 
 
 def payload_at(data: memoryview, at: int, record: Record) -> memoryview:
@@ -248,7 +250,7 @@ def pack_state(group: int, state: GroupState) -> bytes:
 
     Raises struct.error if a number is outside [0, 2**64).
     """
-    return _STATE.pack(group, *state.promised, *state[1:])
+    return _STATE.pack(group, *state.promised, state.decided_through, state.base)
 
 
 def manifest_bytes(groups: int, records: int) -> int:
@@ -295,8 +297,10 @@ class Manifest:
 
     def groups(self) -> dict[int, GroupState]:
         """Return each Paxos group's promised ballot, decided slot and truncated slot as of this log write."""
-        rows = _STATE.iter_unpack(self.states)
-        return {row[0]: GroupState(Ballot(*row[1:4]), row[4], row[5]) for row in rows}
+        return {
+            group: GroupState(Ballot(epoch, round_, replica), decided_through, base)
+            for group, epoch, round_, replica, decided_through, base in _STATE.iter_unpack(self.states)
+        }
 
     def records(self) -> list[tuple[int, Record]]:
         """Return (offset in the segment, header) for each record of the batch."""

@@ -62,15 +62,20 @@ class SlotIndex:
 
     def note(self, record: Record, segment: int, at: int) -> None:
         """Record that `record` is at offset `at` of `segment`."""
+        # Ballots rarely change, so a slot stores only the number of its ballot in `_ballots`.
         ballot = record.ballot
         number = self._numbers.get(ballot)
         if number is None:
-            number = self._numbers[ballot] = len(self._ballots)
+            number = len(self._ballots)
+            self._numbers[ballot] = number
             self._ballots.append(ballot)
+
         chunk_number, place = divmod(record.slot, _CHUNK_SLOTS)
         chunk = self._chunks.get(chunk_number)
         if chunk is None:
-            chunk = self._chunks[chunk_number] = _EMPTY[:]
+            chunk = _EMPTY[:]
+            self._chunks[chunk_number] = chunk
+
         self._forget(chunk, place)
         self._slots += 1
         self.segments[segment] += record.size
@@ -110,7 +115,8 @@ class SlotIndex:
                 del self._chunks[number]
 
     def _forget(self, chunk: array[int], place: int) -> None:
-        if where := chunk[2 * place]:
+        where = chunk[2 * place]
+        if where:
             segment = where >> _OFFSET_BITS
             self._slots -= 1
             self.segments[segment] -= HEADER_BYTES + (chunk[2 * place + 1] & _LENGTH_MASK)

@@ -86,12 +86,19 @@ class Segment:
 
     def append(self, batch: Sealed) -> None:
         """Append a batch of log records to the segment file, write a second copy of its metadata, and sync both."""
+        # The next batch starts in a new block, so that no page with acknowledged data is written again.
         end = align(batch.manifest.end, BLOCK)
+
+        # Recovery recognizes a torn write by the blank sectors in it, so the space must be durably blank beforehand.
         if self._blanked < min(end + BLOCK, self.size):
             self.blank(end)
             self.file.sync()
+
         self.file.write(self.start, batch.data)
+        # The marks alternate, so that a torn write leaves one of them readable.
         self.file.write(MARKS_AT[batch.manifest.sequence % 2], batch.mark)
+
+        # Blanking ahead under this sync spares later batches the additional sync above.
         if self._blanked < end + self._blank_ahead // 2:
             self.blank(end)
         self.file.sync()
