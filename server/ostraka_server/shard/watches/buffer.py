@@ -30,13 +30,14 @@ class _Segment:
 
     def __init__(self) -> None:
         self.changes: list[KeyChange] = []
-        self.size_bytes = self.through = 0
+        self.size_bytes = 0
+        self.through = 0
         self._keys: list[bytes] = []
 
     def touches(self, start: bytes, end: bytes | None) -> bool:
         """Return whether any change is to a key in `[start, end)`. The segment must be full."""
         if not self._keys:
-            self._keys = sorted([change[1] for change in self.changes])
+            self._keys = sorted([key for _, key, _, _ in self.changes])
         index = bisect_left(self._keys, start)
         return index < len(self._keys) and (end is None or self._keys[index] < end)
 
@@ -76,27 +77,41 @@ class ChangeBuffer:
         self.after = max(self.after, segment.through)
         self.size_bytes -= segment.size_bytes
 
-        if puts := [change for change in segment.changes if change[2]]:
+        puts = []
+        deletes = []
+        for change in segment.changes:
+            _, key, row, _ = change
+            if row is not None:
+                puts.append(change)
+            elif key != ORDER_KEY:  # The record of a write order looks like a delete, but changes no key.
+                deletes.append(change)
+
+        if puts:
             self.omitted.add(ChangedKeys(puts, are_deletes=False))
-        if deletes := [change for change in segment.changes if not change[2] and change[1] != ORDER_KEY]:
+        if deletes:
             self.omitted.add(ChangedKeys(deletes, are_deletes=True))
 
     def select(self, query: ChangeQuery) -> Iterator[KeyChange]:
         """Yield the changes within a query's keys and revisions. The buffer must not change meanwhile."""
         segments, start, end = self._segments, query.start, query.end
-        for segment in segments[bisect_left(segments, query.after + 1, key=attrgetter("through")) :]:
-            if segment.size_bytes >= self._segment_bytes and not segment.touches(start, end):
+        first_segment = bisect_left(segments, query.after + 1, key=attrgetter("through"))
+        for segment in segments[first_segment:]:
+            # After a failover, thousands of idle watchers search the whole buffer, so they must skip most of it.
+            is_full = segment.size_bytes >= self._segment_bytes
+            if is_full and not segment.touches(start, end):
                 continue
-            changes = segment.changes
-            for change in changes[bisect_left(changes, query.first) : bisect_left(changes, (query.through + 1,))]:
-                if start <= change[1] and (end is None or change[1] < end):
+
+            first = bisect_left(segment.changes, query.first)
+            stop = bisect_left(segment.changes, (query.through + 1,))
+            for change in segment.changes[first:stop]:
+                key = change[1]
+                if start <= key and (end is None or key < end):
                     yield change
 
     def order_at(self, revision: int) -> bytes | None:
         """Return the order of the writes of a buffered revision that has changes, unless it is that of the keys."""
-        return order_in(
-            self._segments[bisect_left(self._segments, revision, key=attrgetter("through"))].changes, revision
-        )
+        index = bisect_left(self._segments, revision, key=attrgetter("through"))
+        return order_in(self._segments[index].changes, revision)
 
 
 class ChangeBuffers:
@@ -110,7 +125,8 @@ class ChangeBuffers:
 
     def open(self, revision: int) -> ChangeBuffer:
         """Create an empty buffer for a shard that is at `revision`."""
-        self._buffers.append(buffer := ChangeBuffer(revision, self._bytes_max // SEGMENTS))
+        buffer = ChangeBuffer(revision, self._bytes_max // SEGMENTS)
+        self._buffers.append(buffer)
         return buffer
 
     def close(self, buffer: ChangeBuffer) -> None:
@@ -129,7 +145,8 @@ class ChangeBuffers:
         buffer.append(changes, through)
         self._size_bytes += buffer.size_bytes - before
         while self._size_bytes > self._bytes_max:
-            max(self._buffers, key=attrgetter("size_bytes")).evict()
+            largest = max(self._buffers, key=attrgetter("size_bytes"))
+            largest.evict()
             self._size_bytes = sum(each.size_bytes for each in self._buffers)
             self._limit_omitted()
 
@@ -140,5 +157,12 @@ class ChangeBuffers:
 
 
 def _memory_of(changes: Sequence[KeyChange]) -> int:
-    sizes = [len(key) + (len(row[1]) if row else 0) + (len(past[1]) if past else 0) for _, key, row, past in changes]
-    return CHANGE_MEMORY_BYTES * len(changes) + sum(sizes)
+    size = CHANGE_MEMORY_BYTES * len(changes)
+    for _, key, row, past in changes:
+        size += len(key)
+        if row is not None:
+            size += len(row.value)
+        if past is not None:
+            previous_value = past[1]
+            size += len(previous_value)
+    return size

@@ -38,7 +38,8 @@ class RangeIndex(Generic[T]):
             if _is_single(keys):
                 self._singles[keys[0]] = keys
             else:
-                self._by_prefix.setdefault(prefix := shared_prefix(keys), {})[keys] = None
+                prefix = shared_prefix(keys)
+                self._by_prefix.setdefault(prefix, {})[keys] = None
                 self._lengths[len(prefix)] += 1
         self._items[keys][item] = None
 
@@ -47,10 +48,12 @@ class RangeIndex(Generic[T]):
         del self._items[keys][item]
         if self._items[keys]:
             return
+
         del self._items[keys]
         if _is_single(keys):
             del self._singles[keys[0]]
             return
+
         prefix = shared_prefix(keys)
         del self._by_prefix[prefix][keys]
         if not self._by_prefix[prefix]:
@@ -70,13 +73,15 @@ class RangeIndex(Generic[T]):
             for length in lengths:
                 if length <= len(key):
                     for keys in by_prefix.get(key[:length], ()):
-                        if keys[0] <= key and (keys[1] is None or key < keys[1]):
+                        start, end = keys
+                        if start <= key and (end is None or key < end):
                             matched.setdefault(keys, []).append(change)
         return [(list(self._items[keys]), found) for keys, found in matched.items()]
 
 
 def _is_single(keys: Range) -> bool:
-    return keys[1] == keys[0] + b"\0"
+    start, end = keys
+    return end == start + b"\0"
 
 
 def shared_prefix(keys: Range) -> bytes:
@@ -84,5 +89,9 @@ def shared_prefix(keys: Range) -> bytes:
     start, end = keys
     if end is None:
         return b""
-    length = next((index for index, (a, b) in enumerate(zip(start, end, strict=False)) if a != b), len(start))
-    return start[: length + 1] if end == after_prefix(start[: length + 1]) else start[:length]
+    differences = (index for index, (a, b) in enumerate(zip(start, end, strict=False)) if a != b)
+    common_length = next(differences, len(start))
+
+    # The end is exclusive, so the keys may share one more byte than the bounds: all of ["ab", "ac") begin with "ab".
+    longer = start[: common_length + 1]
+    return longer if end == after_prefix(longer) else start[:common_length]

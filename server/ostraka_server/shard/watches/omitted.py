@@ -47,7 +47,7 @@ class OmittedChanges:
 
     def unchanged_through(self, query: ChangeQuery, budget: ScanBudget) -> int:
         """Return the last of a query's revisions up to which it certainly selects no omitted change."""
-        if query.after < self._after:
+        if query.after < self._after:  # No record covers these revisions, so any key may have changed.
             return query.after
 
         later = []
@@ -58,7 +58,8 @@ class OmittedChanges:
         budget.charge_rows(len(later) // 4)  # The bounds alone exclude most records.
 
         for keys in reversed(later):  # After a match in an old record, the newer ones need no search.
-            if (through := keys.unchanged_through(query)) < query.through:
+            through = keys.unchanged_through(query)
+            if through < query.through:
                 query = query._replace(through=through)
         return query.through
 

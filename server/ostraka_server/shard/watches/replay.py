@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from math import inf
+from typing import NamedTuple
 
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.calls import errors
@@ -17,6 +18,12 @@ REPLAY_COST_ROWS = 16
 """What a replay costs in addition to the rows that it reads, so that one step serves only a limited number of them."""
 
 
+class _StartedScan(NamedTuple):
+    machine: Machine
+    query: ChangeQuery
+    scan: ChangeScan
+
+
 class Replay:
     """The progress of one such request. `LocalReads` schedules it together with the scans of range reads."""
 
@@ -26,7 +33,7 @@ class Replay:
         self._watches = watches
         self._replies = replies
         self._stats = stats
-        self._started: tuple[Machine, ChangeQuery, ChangeScan] | None = None
+        self._started: _StartedScan | None = None
 
     @property
     def may_block(self) -> bool:
@@ -41,19 +48,23 @@ class Replay:
         """Examine rows within the budget, and return the reply once finished."""
         if budget.is_spent:
             return None
+
+        # A compaction can pass the request between any two steps. The buffer may then show that it has missed nothing.
         request = self.call.parsed.changes
         if (rejected := machine.check_changes(request.after)) is not None:
             budget.charge_rows(REPLAY_COST_ROWS)
             reply = self._watches.reply_without_history(request, budget)
             return errors.rejected(rejected) if reply is None else self._counted(reply)
 
-        if self._started is None or self._started[0] is not machine:  # A snapshot may have replaced the machine.
+        if self._started is None or self._started.machine is not machine:  # A snapshot may have replaced the machine.
             if required_revision(request) > machine.revision:
                 return errors.no_read_index()  # That snapshot is older than the state that the replica had lost.
             query = query_of(request, machine)
-            self._started = machine, query, self._replies.scan_changes(query, machine)
+            self._started = _StartedScan(machine, query, self._replies.scan_changes(query, machine))
+
         _, query, scan = self._started
-        if (page := scan.advance(budget)) is None:
+        page = scan.advance(budget)
+        if page is None:
             return None
         budget.charge_rows(REPLAY_COST_ROWS)
         self._stats.watch_replays += 1

@@ -82,19 +82,32 @@ class Watches:
     def serve(self, call: Call) -> bool:
         """Reply to a request or hold it. Return False if its changes have to be replayed from the history."""
         request, machine, buffer = call.parsed.changes, self._applier.machine, self._activate()
-        check = machine.check_lost if request.continuing else machine.check_changes
-        if self._last_reply is not None and self._last_reply[0] == call.command:
-            self._respond(call, self._last_reply[1])
-        elif (named := required_revision(request)) > machine.revision:
+        if self._last_reply is not None:
+            last_command, last_reply = self._last_reply
+            if call.command == last_command:
+                self._respond(call, last_reply)
+                return True
+
+        named = required_revision(request)
+        if named > machine.revision:
             why = f"revision {named} does not exist yet: the shard is at revision {machine.revision}"
             call.respond(errors.future_revision(f"{why}, so use a revision or position that this shard has returned"))
-        elif (rejected := check(request.after) or machine.check_lost(named)) is not None:
+            return True
+
+        # A running watch may continue after a compaction, which would otherwise end every watch between two requests.
+        check_position = machine.check_lost if request.continuing else machine.check_changes
+        rejected = check_position(request.after) or machine.check_lost(named)
+        if rejected is not None:
             call.respond(errors.rejected(rejected))
-        elif (query := query_of(request, machine)).after < min(buffer.after, query.through):
+            return True
+
+        query = query_of(request, machine)
+        needs_history = query.after < buffer.after and query.after < query.through
+        if needs_history:
             return False
-        else:
-            page = self._replies.page_of(buffer.select(query), query)
-            self._serve_buffered(call, query, with_orders(query, page, buffer.order_at))
+
+        page = self._replies.page_of(buffer.select(query), query)
+        self._serve_buffered(call, query, with_orders(query, page, buffer.order_at))
         return True
 
     def reply_without_history(self, request: ChangesRequest, budget: ScanBudget) -> Reply | None:
@@ -106,6 +119,7 @@ class Watches:
         if required_revision(request) > machine.revision or machine.check_lost(request.after) is not None:
             return None
 
+        # The buffer is complete for this request up to the first omitted change that the request selects.
         query = query_of(request, machine)
         query = query._replace(through=buffer.omitted.unchanged_through(query, budget))
         if query.through <= query.after:
@@ -118,13 +132,17 @@ class Watches:
     def on_applied(self) -> None:
         """Buffer the changes of the entry that was just applied, and reply to the requests that wait for them."""
         machine = self._applier.machine
-        if large := machine.large_changes:
+        large = machine.large_changes
+        if large:
             machine.large_changes = ()  # An idle shard would otherwise keep their memory.
-        if (buffer := self._buffer) is None:
+        buffer = self._buffer
+        if buffer is None:
             return
 
         self._last_reply = None
-        if large:  # The watchers of these keys replay the entry in pages.
+        if large:
+            # A large delete cannot be sorted and matched in one step, so the watchers of its keys replay it in pages.
+            # They are released before the buffer advances, so that their position stays before this entry.
             low = min(keys.lowest for keys in large)
             high = max(keys.highest for keys in large)
             waiting = self._waiting.items()
@@ -137,9 +155,13 @@ class Watches:
                 order_at = partial(order_in, changes)  # The buffer may have evicted them already.
                 for calls, matching in self._index.match(changes):
                     self._wake(calls, matching, order_at)
+
+        # Idle watchers with old positions get a new one, before the next compaction invalidates theirs.
         if machine.compact_revision != self._compact_revision:
             self._compact_revision = machine.compact_revision
             self._release(call for call, query in self._waiting.items() if self._is_near_compaction(query))
+
+        # This shard will see no further change of the keys that have moved, so their watchers must go to the child.
         if machine.key_range.was_split_at(machine.applied_slot):
             end = machine.key_range.end
             self._release(call for call, query in self._waiting.items() if query.end is None or query.end > end)
@@ -149,12 +171,15 @@ class Watches:
         self._release(self._waiting)
         if self._buffer is not None:
             self._buffers.close(self._buffer)
-        self._buffer = self._last_reply = None
+        self._buffer = None
+        self._last_reply = None
 
     def _activate(self) -> ChangeBuffer:
+        """Record that a request has arrived, and start buffering changes and confirming the state if necessary."""
         now, machine = self._clock.now(), self._applier.machine
         if self._buffer is None:
             self._buffer, self._compact_revision = self._buffers.open(machine.revision), machine.compact_revision
+
         was_idle, self._requested_at = not self._is_watched(now), now
         if was_idle:
             self._confirm()
@@ -170,8 +195,10 @@ class Watches:
             self.reset()
         elif self._is_watched(now):
             if not self._is_current():
+                # This replica may be cut off. The next requests then get no read index, and move to another node.
                 self._release(self._waiting)
             self._confirm()
+
         self._has_timer = self._buffer is not None
         if self._has_timer:
             self._clock.call_at(now + WATCHED_INTERVAL_S, self._tick)
@@ -189,13 +216,15 @@ class Watches:
     def _serve_buffered(self, call: Call, query: ChangeQuery, page: ChangePage) -> None:
         request = call.parsed.changes
         if page.changes:
-            self._last_reply = call.command, self._reply(query, page)
-            self._respond(call, self._last_reply[1])
+            reply = self._reply(query, page)
+            self._last_reply = call.command, reply
+            self._respond(call, reply)
         elif request.until or request.from_key or query.is_clipped or self._is_near_compaction(query):
+            # Even without events, the watcher needs its new position, or the key at which another shard continues.
             call.respond(self._reply(query, page))
         elif not call.is_done:
             self._waiting.add(call, query, min(call.deadline, call.received_at + WAIT_S_MAX))
-            self._index.add(query[:2], call)
+            self._index.add((query.start, query.end), call)
             self._queries[call] = query
 
     def _wake(
@@ -204,13 +233,19 @@ class Watches:
         """Reply to the requests that wait for one key range, unless their filters exclude all of these changes."""
         replies: dict[tuple[bool, ...], Reply | None] = {}
         for call in calls:
-            if (query := self._queries.get(call)) is None:  # An earlier reply has cancelled this request.
+            query = self._queries.get(call)
+            if query is None:  # An earlier reply has cancelled this request.
                 continue
-            if (options := (query.puts, query.deletes, query.prev, query.write_order)) not in replies:
+
+            # A range may have thousands of watchers, so those with the same options share one reply.
+            options = (query.puts, query.deletes, query.prev, query.write_order)
+            if options not in replies:
                 query = query._replace(through=self._applier.machine.revision)
                 page = with_orders(query, self._replies.page_of(changes, query), order_at)
                 replies[options] = self._reply(query, page) if page.changes else None
-            if (reply := replies[options]) is not None:
+
+            reply = replies[options]
+            if reply is not None:
                 self._respond(call, reply)
 
     def _release(self, calls: Iterable[Call]) -> None:
@@ -234,5 +269,5 @@ class Watches:
         call.respond(reply)
 
     def _unindex(self, call: Call, query: ChangeQuery) -> None:
-        self._index.remove(query[:2], call)
+        self._index.remove((query.start, query.end), call)
         del self._queries[call]
