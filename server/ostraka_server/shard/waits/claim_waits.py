@@ -92,6 +92,7 @@ class ClaimWaits:
         wanted = machine.claims_of(call.spec, call.request)
         if not machine.staging.claims.conflict_with(wanted):
             return False
+        # The transaction may already be committed and acknowledged, although its writes are not visible here yet.
         self._hold(call, wanted, machine)
         return True
 
@@ -100,15 +101,19 @@ class ClaimWaits:
 
         Return False if there is no conflict and the caller must propose the write.
         """
+        # A resolve without parts is an abort. A stage that followed it would block others until the resolver finds it.
         if call.spec is RESOLVE and not call.parsed.resolve.staged:
             self._abort(name_of(call.parsed.resolve.attempt))
         elif call.spec is STAGE and self._reject_if_aborted(call):
             return True
+
         if not (self._waiting or machine.lessor.overdue):
             return False
         if call.batch_part is not None:
+            # A batch has no place in the order that prevents deadlocks, so it never waits.
             call.skip_members(lambda share: self._would_wait(call, claims_of_share(share), machine))
             return False
+
         wanted = machine.claims_of(call.spec, call.request)
         if not self._would_wait(call, wanted, machine):
             return False
@@ -131,9 +136,15 @@ class ClaimWaits:
 
     def take_unblocked(self, machine: Machine) -> list[Call]:
         """Remove and return the calls that conflict with no unfinished transaction and with no earlier waiting call."""
-        if not self._waiting or (state := (id(machine), machine.applied_slot)) == self._checked_state:
+        if not self._waiting:
             return []
-        self._checked_state, unblocked, ahead = state, [], Claims()
+        state = (id(machine), machine.applied_slot)
+        if state == self._checked_state:
+            return []
+        self._checked_state = state
+
+        unblocked = []
+        ahead = Claims()  # The claims of the earlier calls, which later ones must not overtake.
         # Sorting by arrival lets a call keep its place if it was released and then blocked again.
         for call, (number, wanted, _) in sorted(self._waiting.items(), key=lambda item: item[0].received_at):
             if (
@@ -150,11 +161,12 @@ class ClaimWaits:
         return unblocked
 
     def take_overtaken(self, machine: Machine) -> list[Call]:
-        """Remove and return the calls that are blocked only by transactions that came after them (rule 8)."""
+        """Remove and return the calls that are blocked only by transactions that came after them."""
         overtaken = []
         for call, (_, wanted, since_slot) in self._waiting.items():
             earlier = (stage for stage in machine.staging.stages.values() if stage.slot <= since_slot)
-            if not any(claim.conflicts_with(each) for stage in earlier for claim in stage.claimed for each in wanted):
+            earlier_claims = (claim for stage in earlier for claim in stage.claimed)
+            if not any(claim.conflicts_with(each) for claim in earlier_claims for each in wanted):
                 overtaken.append(self._release(call))
         return overtaken
 
@@ -166,13 +178,15 @@ class ClaimWaits:
         return self._wanted.conflict_with(wanted) or _prolongs_lease(call, wanted, machine)
 
     def _hold(self, call: Call, claims: Sequence[Claim], machine: Machine) -> None:
-        if call.is_shared:
+        if call.is_shared:  # One caller's claimed key must not delay the puts of the others.
             call.respond(errors.batch_would_wait())
         if call.is_done:
             return
+
         self._last_id += 1
         wanted = _Wanted(self._last_id.to_bytes(8), claims, machine.applied_slot)
         self._wanted.add(wanted.id, claims)
+        # Most requests of a batch may be unrelated to the claim, so a batch waits only briefly.
         batch_until = self._clock.now() + BATCH_WAIT_S if call.size > 1 else inf
         self._waiting.add(call, wanted, min(call.waits_until, batch_until))
         self._on_blocked()
@@ -180,7 +194,10 @@ class ClaimWaits:
             self._reject_outranked(machine)
 
     def _reject_outranked(self, machine: Machine) -> None:
-        """Reject the waiting stages and commits that must yield to an attempt of a higher priority (rule 7)."""
+        """Reject the waiting stages and commits that must yield to an attempt of a higher priority.
+
+        Every cycle of waits would include such a wait, so this prevents deadlocks. A lower rank is a higher priority.
+        """
         attempts = [
             (call, _rank(call.parsed.stage.attempt if call.spec is STAGE else call.parsed.commit.attempt))
             for call in self._waiting
@@ -188,10 +205,15 @@ class ClaimWaits:
         ]
         staged = (_rank(stage.attempt) for stage in machine.staging.stages.values())
         waiting = (rank for call, rank in attempts if not call.parsed.stage.holds_nothing)
-        highest, highest_behind = min((_NO_PRIORITY, *staged, *waiting)), _NO_PRIORITY
-        for call, rank in sorted(attempts, key=lambda item: item[0].received_at)[::-1]:
+        highest = min((_NO_PRIORITY, *staged, *waiting))
+
+        highest_behind = _NO_PRIORITY
+        attempts.sort(key=lambda item: item[0].received_at)
+        for call, rank in reversed(attempts):
+            # A stage without claims elsewhere cannot close a cycle, so it yields only to the attempts behind it.
             holds_nothing = call.parsed.stage.holds_nothing
-            if (highest_behind if holds_nothing else highest) < rank:
+            rival = highest_behind if holds_nothing else highest
+            if rival < rank:
                 call.respond(errors.claimed("a transaction of a higher priority uses the shard: retry the transaction"))
             elif not holds_nothing:
                 highest_behind = rank
@@ -216,7 +238,8 @@ class ClaimWaits:
     def _abort(self, name: bytes) -> None:
         self._aborted[name] = None
         if len(self._aborted) > ABORTS_KEPT:
-            del self._aborted[next(iter(self._aborted))]
+            oldest = next(iter(self._aborted))
+            del self._aborted[oldest]
         for call in list(self._waiting):
             self._reject_if_aborted(call)
 
@@ -235,6 +258,7 @@ def _rank(attempt: Attempt) -> tuple[float, bytes]:
 
 
 def _prolongs_lease(call: Call, wanted: Sequence[Claim], machine: Machine) -> bool:
+    """Return whether a stage would keep an expired lease alive. A series of such stages could do so forever."""
     return call.spec is STAGE and machine.lessor.overdue.conflict_with(wanted)
 
 

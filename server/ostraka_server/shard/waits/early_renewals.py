@@ -88,14 +88,22 @@ class EarlyRenewals:
             return self.reset()
 
         self._respond()
-        if self._applied_slot != (applied_slot := self._applier.machine.applied_slot) or self.next_at == inf:
+
+        # Large renewals get a turn only while nothing is applied. They could otherwise keep up their own backlog.
+        is_new_backlog = self.next_at == inf
+        applied_slot = self._applier.machine.applied_slot
+        if is_new_backlog or applied_slot != self._applied_slot:
             self._applied_slot = applied_slot
             self._stuck_at = now + STUCK_S
         if now >= self._stuck_at:
             self._proposer.writes.admit_bulk()
 
-        if self.next_at == inf or (now >= self.next_at and self._replica.has_room and self._propose(now)):
+        if is_new_backlog:
             self.next_at = now + INTERVAL_S
+        elif now >= self.next_at and self._replica.has_room:
+            has_proposed = self._propose(now)
+            if has_proposed:
+                self.next_at = now + INTERVAL_S
 
     def _respond(self) -> None:
         for call, (slot, predictions) in list(self._undecided.items()):
@@ -115,6 +123,7 @@ class EarlyRenewals:
     def _propose(self, now: float) -> bool:
         """Propose the renewals that can get an early response, and return whether there were any."""
         proposer = self._proposer
+        # An unapplied split or feature level may change any lease, so no result is certain.
         if proposer.own_change_slot > self._applier.machine.applied_slot:
             return False
 
@@ -134,6 +143,8 @@ class EarlyRenewals:
             if is_stuck and call not in predictions and call.size > 1:
                 call.respond(mixed_batches.division())
 
+        # The result of a renewal in the backlog depends on an earlier group time and on its session. That of a
+        # repetition depends on neither, and repeating a renewal is harmless.
         repeated = {_repetition(call): call for call in decided if call in predictions}
         calls = proposer.writes.next_batch_with(list(repeated), [call for call in queued if call in predictions])
         if not calls:
@@ -141,7 +152,7 @@ class EarlyRenewals:
 
         slot = proposer.propose_calls(now, calls, self._lease_clock.stamp(now))
         for call in calls:
-            if not call.parsed.client:
+            if not call.parsed.client:  # A renewal with a session gets its response from a later repetition.
                 original = repeated.get(call, call)
                 self._record(original, _Renewal(slot, predictions[original]), time_ms)
         return True
@@ -192,11 +203,17 @@ class EarlyRenewals:
         """Return whether a request has the effect of one without options, as that of `Lock.reacquire` usually has."""
         if request.add or request.shards:
             return False
+        if not request.ttl_ms:
+            return True
+
         leases = self._applier.machine.lessor.leases
-        return not request.ttl_ms or all(
-            lease is not None and lease.deadline_ms - leases.time_ms <= lease.ttl_ms == request.ttl_ms
-            for lease in map(leases.find, request.leases)
-        )
+        for lease in map(leases.find, request.leases):
+            if lease is None or lease.ttl_ms != request.ttl_ms:
+                return False
+            remaining_ms = lease.deadline_ms - leases.time_ms
+            if remaining_ms > lease.ttl_ms:  # Setting the TTL would take away the time that was added.
+                return False
+        return True
 
 
 def _renews(call: Call) -> bool:

@@ -61,15 +61,18 @@ class EndangeredLeases:
     def __contains__(self, lease_id: int) -> bool:
         if self._is_any:
             return True
-        if (lease := self._leases.find(lease_id)) is None:
+        lease = self._leases.find(lease_id)
+        if lease is None:
             return self._may_create_any or lease_id in self._named_by_puts
         if lease_id in self._ids or lease.lock in self._forced_locks:
             return True
+        # A lease that a put has created ends with its last key.
         return lease.of_key and not self._keeps_a_key(lease)
 
     def _add_shortened(self, ids: Iterable[int], ttl_ms: int) -> None:
         for lease in filter(None, map(self._leases.find, ids)):
-            if ttl_ms < max(lease.ttl_ms, lease.deadline_ms - self._leases.time_ms):
+            remaining_ms = lease.deadline_ms - self._leases.time_ms
+            if ttl_ms < max(lease.ttl_ms, remaining_ms):
                 self._ids.add(lease.id)
 
     def _keeps_a_key(self, lease: Lease) -> bool:

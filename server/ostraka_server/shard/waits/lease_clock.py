@@ -66,8 +66,10 @@ class LeaseClock:
 
     def ms(self, now: float) -> int:
         """Return the group time (the clock for leases) at `now` on the node's clock, or 0 if this clock is stopped."""
+        if self.ballot is None:
+            return 0
         elapsed_s = min(now, self._paused_at) - self._started_at
-        return 0 if self.ballot is None else self._started_ms + int(elapsed_s * 1000)
+        return self._started_ms + int(elapsed_s * 1000)
 
     def stamp(self, now: float) -> int:
         """Return the group time (the clock for leases) at `now`, and record that a log entry carries this time."""
@@ -83,4 +85,6 @@ class LeaseClock:
         if self.ballot is None or next_expiry_ms is None:
             return inf
         expires_at = self._started_at + (next_expiry_ms - self._started_ms) / 1000 + ROUNDING_S
-        return min(self._stamped_at + self._tick_s, max(expires_at, self._stamped_at))
+        # The time is also logged while nothing expires, so that the next leader does not start far behind.
+        next_tick_at = self._stamped_at + self._tick_s
+        return min(next_tick_at, max(expires_at, self._stamped_at))

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
+from enum import Enum, auto
 from itertools import islice, takewhile
 from math import inf
 
@@ -24,12 +25,21 @@ from ostraka_server.commands.table import LOCKS, WAIT
 from ostraka_server.machine import Change, LockChange, Locks
 
 ABSENT_S = 3.0
+"""The time without a long poll after which a waiter is evicted."""
 
 EVICTED_MAX = 500
 """The maximum number of waiters that one log entry evicts."""
 
 Waiter = tuple[bytes, int]
 """Identifies a client that waits for a lock: the lock's name and the client's owner id."""
+
+
+class _AbsentHolder(Enum):
+    """The state of a waiter that was granted its lock while it had no long poll."""
+
+    MAY_RETURN = auto()
+    BEING_RELEASED = auto()
+    """The release of its lock has been proposed, so it must never learn that it holds the lock."""
 
 
 class LockWaits:
@@ -47,8 +57,8 @@ class LockWaits:
         self._watches: defaultdict[bytes, dict[Call, None]] = defaultdict(dict)
         self._absent: dict[Waiter, float] = {}
         """Maps each lock waiter that has no long poll on this node to the time when it became absent, oldest first."""
-        self._granted: dict[Waiter, bool] = {}
-        """Maps each absent waiter that was granted its lock to whether releasing that lock has been proposed."""
+        self._granted: dict[Waiter, _AbsentHolder] = {}
+        """The absent waiters that were granted their locks."""
 
     @property
     def is_empty(self) -> bool:
@@ -65,6 +75,7 @@ class LockWaits:
         lock = locks.get(name)
         if call.is_done:
             return True
+
         if call.spec is LOCKS:
             if lock is not None and lock.revision > call.parsed.locks.after_revision:
                 return False
@@ -72,11 +83,16 @@ class LockWaits:
         else:
             owner = call.parsed.wait.owner
             waiter = (name, owner)
-            if not self._granted.get(waiter) and (lock is None or owner not in lock.queue):
-                if self._granted.pop(waiter, None) is not None:
+            is_queued = lock is not None and owner in lock.queue
+            grant = self._granted.get(waiter)
+            if not is_queued and grant is not _AbsentHolder.BEING_RELEASED:
+                if grant is _AbsentHolder.MAY_RETURN:  # It has returned in time, and keeps the lock.
+                    del self._granted[waiter]
                     del self._absent[waiter]
                 return False
-            if (earlier := self._waiters.pop(waiter, None)) is not None:  # The client has repeated its call.
+
+            earlier = self._waiters.pop(waiter, None)
+            if earlier is not None:  # The client has repeated its call.
                 self._respond(earlier)
             self._waiters[waiter] = call
             if waiter not in self._granted:
@@ -86,18 +102,23 @@ class LockWaits:
 
     def on_changes(self, changes: Iterable[LockChange], now: float) -> None:
         """Reply to the long polls that waited for the lock changes of one log entry."""
-        for name, change, claim in changes:
-            waiter = (name, claim.owner)
+        for name, change, contender in changes:
+            waiter = (name, contender.owner)
             if change is Change.QUEUED:
-                self._absent[waiter] = now
+                self._absent[waiter] = now  # The client may crash before its first long poll.
             elif change is not Change.PROCLAIMED:
                 was_absent = self._absent.pop(waiter, None) is not None
                 self._granted.pop(waiter, None)
-                if (call := self._waiters.pop(waiter, None)) is not None:
+                call = self._waiters.pop(waiter, None)
+                if call is not None:
                     self._respond(call)
                 elif change is Change.GRANTED and was_absent:
-                    self._absent[waiter], self._granted[waiter] = now, False
-            if change not in (Change.QUEUED, Change.LEFT, Change.CONFIRMED):
+                    # The client may only be between two polls, so it gets the full time to return.
+                    self._absent[waiter] = now
+                    self._granted[waiter] = _AbsentHolder.MAY_RETURN
+
+            changes_holder_or_value = change not in (Change.QUEUED, Change.LEFT, Change.CONFIRMED)
+            if changes_holder_or_value:
                 for watch in list(self._watches.get(name, ())):
                     self._respond(watch)
 
@@ -114,10 +135,13 @@ class LockWaits:
         oldest = islice(self._absent, EVICTED_MAX)
         evicted = list(takewhile(lambda waiter: self._absent[waiter] + ABSENT_S <= now, oldest))
         for waiter in evicted:
+            # Inserting the waiter again keeps the dictionary in the order of time.
             del self._absent[waiter]
             self._absent[waiter] = now
             if waiter in self._granted:
-                self._granted[waiter] = True
+                self._granted[waiter] = _AbsentHolder.BEING_RELEASED
+
+        # A waiter may get the lock and learn of it before its eviction is applied. `only_waiting` then spares it.
         return [
             ReleaseRequest(name=name, owner=owner, only_waiting=(name, owner) not in self._granted)
             for name, owner in evicted
@@ -128,8 +152,8 @@ class LockWaits:
         calls = self._polls.take(lambda call: not is_own(_lock_name(call)))
         for call in calls:
             self._on_drop(call, None)
-        self._absent = {waiter: since for waiter, since in self._absent.items() if is_own(waiter[0])}
-        self._granted = {waiter: proposed for waiter, proposed in self._granted.items() if is_own(waiter[0])}
+        self._absent = {(name, owner): since for (name, owner), since in self._absent.items() if is_own(name)}
+        self._granted = {(name, owner): state for (name, owner), state in self._granted.items() if is_own(name)}
         return calls
 
     def take_all(self) -> list[Call]:
@@ -151,7 +175,10 @@ class LockWaits:
             del self._watches[name][call]
             if not self._watches[name]:
                 del self._watches[name]
-        elif self._waiters.get(waiter := (name, call.parsed.wait.owner)) is call:
+            return
+
+        waiter = (name, call.parsed.wait.owner)
+        if self._waiters.get(waiter) is call:
             del self._waiters[waiter]
             self._absent.setdefault(waiter, self._clock.now())
 

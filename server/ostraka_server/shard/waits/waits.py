@@ -106,11 +106,12 @@ class Waits:
             if self.reservations.take_read(call):
                 return True
         elif call.is_long_poll:
-            if not self._lease_clock.is_running:
+            if not self._lease_clock.is_running:  # Only the leader tracks the waiters of locks.
                 self._reroute(call)
                 return True
             if self._take_long_poll(call):
                 return True
+
         if self._claims.take_read(call, self._applier.machine):
             return True
         if call.spec not in LEASE_READERS:
@@ -132,22 +133,27 @@ class Waits:
         machine = self._applier.machine
         unblocked = self._claims.take_unblocked(machine)
         if self._claims and not self._replica.leads:
+            # Only the leader can keep later transactions behind a waiting read, so the read could starve here.
             for call in self._claims.take_overtaken(machine):
                 call.needs_leader = True
                 self._reroute(call)
-        return unblocked + self.reservations.take_unblocked() if self.reservations else unblocked
+        if self.reservations:
+            return unblocked + self.reservations.take_unblocked()
+        return unblocked
 
     def _on_blocked(self) -> None:
         self.blocked.announce()
-        self._proposer.hurry()
+        self._proposer.hurry()  # The resolve that releases the claim may be waiting to share an entry.
 
     # Events of the group
 
     def _has_expiry_work(self) -> bool:
         """Return whether the lease clock must start, resume or stop, or whether it has leases or locks to watch."""
         clock, machine = self._lease_clock, self._applier.machine
-        if not (clock.is_running and self._replica.leads):
-            return clock.is_running or self._replica.leads
+        if not self._replica.leads:
+            return clock.is_running  # It must stop.
+        if not clock.is_running:
+            return True  # It must start.
         if machine.lessor.leases.next_deadline_ms is not None or not self._locks.is_empty:
             return True
         had_backlog = clock.is_paused or self._early_renewals.next_at < inf
@@ -161,9 +167,14 @@ class Waits:
         """
         if not self._lease_clock.is_running:
             return -inf if self._may_start_clock and not self._applier.lags else inf
+
         machine = self._applier.machine
         due = min(self._lease_clock.due_at(machine.lessor.leases.next_deadline_ms), self._locks.next_eviction_at)
-        if due == inf or not self._replica.has_room or self._own_slot > machine.applied_slot or self._applier.lags:
+        if due == inf:
+            return inf
+        # These entries are proposed one at a time, so that a mass expiry does not fill the log ahead of other writes.
+        awaits_own_entry = self._own_slot > machine.applied_slot
+        if awaits_own_entry or not self._replica.has_room or self._applier.lags:
             return inf
 
         # Expired keys use up the room for unflushed changes, so they slow down before clients' writes have to.
@@ -192,11 +203,13 @@ class Waits:
             self._lease_clock.stop()  # Another replica may have led since this one last did.
             if not self._may_start_clock:
                 return
+            # The clock continues from the last applied time, so a change of leader never expires a lease early.
             self._lease_clock.start(replica.ballot, machine.lessor.leases.time_ms, now)
             self._locks.start(machine.lessor.locks, now)
             self._own_slot = 0  # The log may never reach a slot that was proposed under an earlier ballot.
 
         if now >= self.deadline:
+            # Expiry needs no command. The time in the entry ends the leases, even if there are no releases.
             releases = [Command(release=release) for release in self._locks.take_absent(now)]
             self._own_slot = self._proposer.propose_own(now, self.stamp(now), releases)
             self._own_at = now
@@ -244,7 +257,8 @@ class Waits:
 
     def on_split(self) -> None:
         """After a shard split, reroute the waiting calls whose keys or locks may now be in the new shard."""
-        self._reroute_all((*self._locks.take_foreign(self._applier.machine.key_range.has), *self._claims.take_all()))
+        moved_polls = self._locks.take_foreign(self._applier.machine.key_range.has)
+        self._reroute_all(moved_polls + self._claims.take_all())
         self._reroute_all(self.reservations.take_all())
 
     def close(self) -> None:
@@ -255,9 +269,9 @@ class Waits:
     def _take_long_poll(self, call: Call) -> bool:
         applier = self._applier
         self.expiry.announce()
-        return (
-            self._lease_clock.is_running and not applier.lost and self._locks.take(call, applier.machine.lessor.locks)
-        )
+        if not self._lease_clock.is_running or applier.lost:
+            return False
+        return self._locks.take(call, applier.machine.lessor.locks)
 
     def _lease_reply(self, call: Call) -> Reply:
         """Return the current status of the leases or locks that a call reads."""
@@ -272,7 +286,8 @@ class Waits:
 
 
 def _log_forced_releases(calls: Sequence[Call]) -> None:
-    for spec, request in (each for call in calls for each in call.requests):
-        if spec is RELEASE and request.force:
-            name, reason = request.name.decode(errors="backslashreplace"), request.reason or "none given"
-            log.warning("lock released by force", extra=fields(lock=name, reason=reason))
+    for call in calls:
+        for spec, request in call.requests:
+            if spec is RELEASE and request.force:
+                name = request.name.decode(errors="backslashreplace")
+                log.warning("lock released by force", extra=fields(lock=name, reason=request.reason or "none given"))
