@@ -34,7 +34,7 @@ TRANSIENT: Mapping[str, Set[str]] = {
     "Locks": {"_touched", "changes"},
     "Restore": {"_is_changed", "_layers", "_key_range", "_lessor", "_staging", "_compact"},
     "Usage": {"_is_changed", "_layers", "_key_range"},
-    "Reader": {"_directory", "_opened"},
+    "LogReader": {"_directory", "_opened"},
     "Acceptor": {"promised_durably", "_marked_through"},
 }
 """The transient fields of each class: changes since the last flush or notification, counters since the process started,

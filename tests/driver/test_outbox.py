@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from ostraka_server.driver import codec
-from ostraka_server.driver.outbox import Outbox
+from ostraka_server.driver.outbox import ReplicaOutbox
 from ostraka_server.paxos.messages import Accept, Heartbeat, HeartbeatAck
 from ostraka_server.values import Ballot
 
@@ -21,7 +21,7 @@ class Sent:
 
 def outbox(*, batches):
     sent = Sent()
-    box = Outbox(sent, lambda node, group: None)
+    box = ReplicaOutbox(sent, lambda node, group: None)
     box.batches_heartbeats = batches
     return box, sent
 

@@ -37,9 +37,9 @@ from ostraka_server.disk.log.errors import LogRefused
 from ostraka_server.disk.log.format import (
     HEADER_BYTES,
     SECTOR,
-    GroupState,
-    Identity,
+    LoggedState,
     Manifest,
+    SegmentIdentity,
     Unreadable,
     pack_header,
     pack_name,
@@ -88,7 +88,7 @@ def decoders(directory: Path) -> list[Decoder]:
         ),
         Decoder(
             "log identity", ("disk.log.format:unpack_identity",), unpack_identity,
-            [Identity(1, 1 << 20, b"c/n1", version).pack() for version in (2, 3)], (Unreadable, LogRefused),
+            [SegmentIdentity(1, 1 << 20, b"c/n1", version).pack() for version in (2, 3)], (Unreadable, LogRefused),
         ),
         Decoder(
             "record of compaction", ("machine.records:decoded",), lambda data: History().load({b"compacted": data}),
@@ -156,7 +156,7 @@ def _record(data: bytes) -> None:
 
 
 def _listed() -> Manifest:
-    states = pack_state(0, GroupState((1, 2, 3), 9, 4)) + pack_state(1, GroupState())
+    states = pack_state(0, LoggedState((1, 2, 3), 9, 4)) + pack_state(1, LoggedState())
     return Manifest(2, 1, 9, 8, 4096, 4096 + 2 * SECTOR, b"p" * 16, b"c" * 16, states, _logged()[:HEADER_BYTES])
 
 

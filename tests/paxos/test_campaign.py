@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from ostraka_server.paxos.campaign import Campaign, Phase
+from ostraka_server.paxos.campaign import Campaign, CampaignPhase
 from ostraka_server.paxos.messages import Promise
 from ostraka_server.values import Ballot
 
@@ -16,7 +16,7 @@ def promise(decided_through: int = 0, ballot: Ballot = BALLOT) -> Promise:
 
 
 def test_campaign_starts_with_a_pre_vote() -> None:
-    assert Campaign(BALLOT, quorum=2).phase is Phase.PRE_VOTING
+    assert Campaign(BALLOT, quorum=2).phase is CampaignPhase.PRE_VOTING
 
 
 def test_duplicate_grants_count_once() -> None:

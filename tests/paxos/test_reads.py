@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from ostraka_server.paxos.reads import ReadRounds, Round
+from ostraka_server.paxos.reads import ReadRound, ReadRounds
 
 
 def rounds_with(*reads: int, others_needed: int = 1) -> ReadRounds:
@@ -23,7 +23,7 @@ def test_one_round_covers_all_reads_that_wait() -> None:
     rounds = rounds_with(7, 8)
     rounds.begin(nonce=1, read_index=5)
     rounds.record_ack(2, 1)
-    assert rounds.confirmed() == Round(1, 5, (7, 8))
+    assert rounds.confirmed() == ReadRound(1, 5, (7, 8))
     assert rounds.confirmed() is None and not rounds.wants_round
 
 
@@ -33,10 +33,10 @@ def test_a_read_during_a_round_needs_a_round_of_its_own() -> None:
     rounds.add(8)
     rounds.begin(2, 6)
     rounds.record_ack(2, 1)
-    assert rounds.confirmed() == Round(1, 5, (7,))
+    assert rounds.confirmed() == ReadRound(1, 5, (7,))
     assert rounds.confirmed() is None, "the ack of the first round predates the second round"
     rounds.record_ack(2, 2)
-    assert rounds.confirmed() == Round(2, 6, (8,))
+    assert rounds.confirmed() == ReadRound(2, 6, (8,))
 
 
 def test_the_oldest_round_that_not_all_followers_can_confirm_sets_the_timer() -> None:
@@ -69,7 +69,7 @@ def test_ack_of_a_later_nonce_confirms_earlier_rounds() -> None:
     rounds = rounds_with(7)
     rounds.begin(1, 5)
     rounds.record_ack(2, 4)
-    assert rounds.confirmed() == Round(1, 5, (7,))
+    assert rounds.confirmed() == ReadRound(1, 5, (7,))
 
 
 def test_late_ack_does_not_replace_a_newer_one() -> None:
@@ -98,7 +98,7 @@ def test_acknowledged_nonce_cannot_start_a_round(nonce: int) -> None:
 def test_sole_replica_is_its_own_quorum() -> None:
     rounds = rounds_with(7, others_needed=0)
     rounds.begin(1, 5)
-    assert rounds.confirmed() == Round(1, 5, (7,))
+    assert rounds.confirmed() == ReadRound(1, 5, (7,))
 
 
 def test_abandon_returns_all_pending_reads() -> None:

@@ -18,7 +18,7 @@ from math import inf
 
 from ostraka.clock import Clock
 from ostraka_server.driver.codec import ReplicaMessage
-from ostraka_server.driver.outbox import Outbox
+from ostraka_server.driver.outbox import ReplicaOutbox
 from ostraka_server.paxos.messages import Accept
 from ostraka_server.shard.group import Group
 from ostraka_server.values import ReplicaId
@@ -36,7 +36,7 @@ DEFERRED_BYTES_MAX = 256 << 10
 class Deferral:
     """A filter in front of the outbox, through which all replica messages of a node pass."""
 
-    def __init__(self, outbox: Outbox, clock: Clock) -> None:
+    def __init__(self, outbox: ReplicaOutbox, clock: Clock) -> None:
         self._outbox = outbox
         self._clock = clock
         self._deferred: dict[tuple[Group, ReplicaId], Accept] = {}

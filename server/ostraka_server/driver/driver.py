@@ -17,7 +17,7 @@ from ostraka.clock import Clock, next_turn
 from ostraka_server.driver import codec
 from ostraka_server.driver.deferral import Deferral
 from ostraka_server.driver.fetches import FetchStream
-from ostraka_server.driver.outbox import Lane, Outbox, Transport
+from ostraka_server.driver.outbox import LaneKind, ReplicaOutbox, Transport
 from ostraka_server.driver.schedule import Schedule
 from ostraka_server.epochs import FIRST_EPOCH
 from ostraka_server.membership.directory import NodeRecord
@@ -60,7 +60,7 @@ Steps = Sequence[tuple[Group, Ready]]
 """The groups that have output in one iteration of the driver, each with its output."""
 
 
-class Log(Protocol):
+class DriverLog(Protocol):
     """The acceptor log. The driver makes one call at a time."""
 
     def promise(self, group: int, ballot: Ballot) -> None: ...
@@ -72,7 +72,7 @@ class Log(Protocol):
     def truncate(self, group: int, base: int) -> None: ...
 
 
-class Hosted(Protocol):
+class DrivenGroup(Protocol):
     """A group together with its background tasks (`hosting/hosted_group.py`)."""
 
     @property
@@ -94,18 +94,18 @@ class Hosted(Protocol):
 class Driver:
     """Runs the groups of one node. `run` ends only with an exception, which is fatal for the node."""
 
-    def __init__(self, *, log: Log, log_runner: Runner, transport: Transport, clock: Clock) -> None:
+    def __init__(self, *, log: DriverLog, log_runner: Runner, transport: Transport, clock: Clock) -> None:
         self._log = log
         self._log_runner = log_runner
         self._clock = clock
-        self._hosted: dict[int, Hosted] = {}
+        self._hosted: dict[int, DrivenGroup] = {}
         self._groups: dict[int, Group] = {}
         self._subscribers: list[Callable[[Group], object]] = []
         self._truncations: dict[int, int] = {}
         self._truncations_done = asyncio.Event()
         self._log_jobs: list[tuple[Callable[[], Any], asyncio.Future[Any]]] = []
         self._schedule = Schedule(clock)
-        self._outbox = Outbox(transport, self._on_backlog)
+        self._outbox = ReplicaOutbox(transport, self._on_backlog)
         self._fetch_streams: dict[int, dict[ReplicaId, FetchStream]] = {}
         self._post_to = Deferral(self._outbox, clock).put
         self.disk_busy_since = inf
@@ -127,7 +127,7 @@ class Driver:
         """The groups by number. The mapping is live."""
         return self._groups
 
-    def add(self, hosted: Hosted) -> None:
+    def add(self, hosted: DrivenGroup) -> None:
         """Start driving a group."""
         group = hosted.group
         self._hosted[group.id] = hosted
@@ -519,7 +519,7 @@ class Driver:
             streams[fetch.to] = FetchStream(read, group.replica.config.election_timeout_s / 2)
         stream = streams[fetch.to]
 
-        last_queued_at = self._outbox.last_queued_at(node, group.id, Lane.COPIES)
+        last_queued_at = self._outbox.last_queued_at(node, group.id, LaneKind.COPIES)
         for batch in stream.respond(fetch, self._clock.now(), last_queued_at):
             self._post_to(group, fetch.to, batch)
         self._hosted[group.id].catching_up.on_fetch(fetch.to, fetch.first, is_complete=stream.has_sent(fetch.through))

@@ -14,7 +14,7 @@ from ostraka_server.shard.snapshots.messages import Chunk, OfferSnapshot
 from ostraka_server.values import ReplicaId
 
 
-class Lane(IntEnum):
+class LaneKind(IntEnum):
     """The kinds of messages that can be large. Each group has a lane of each kind (`peers/send_queue.py`)."""
 
     PROPOSALS = 1
@@ -24,14 +24,14 @@ class Lane(IntEnum):
 
 _LANES_PER_GROUP = 4
 
-_LANES: dict[type, Lane] = {
-    Accept: Lane.PROPOSALS,
-    Decided: Lane.COPIES,
-    Chunk: Lane.COPIES,
-    OfferSnapshot: Lane.COPIES,  # The receiver detects lost chunks by this order.
-    Promise: Lane.ELECTIONS,
-    Progress: Lane.ELECTIONS,
-    PrePromise: Lane.ELECTIONS,  # Otherwise a candidate could request promises faster than the link carries them.
+_LANES: dict[type, LaneKind] = {
+    Accept: LaneKind.PROPOSALS,
+    Decided: LaneKind.COPIES,
+    Chunk: LaneKind.COPIES,
+    OfferSnapshot: LaneKind.COPIES,  # The receiver detects lost chunks by this order.
+    Promise: LaneKind.ELECTIONS,
+    Progress: LaneKind.ELECTIONS,
+    PrePromise: LaneKind.ELECTIONS,  # Otherwise a candidate could request promises faster than the link carries them.
 }
 
 
@@ -49,7 +49,7 @@ class Transport(Protocol):
         """Return the latest time at which a message was waiting in a lane, or `-inf`."""
 
 
-class Outbox:
+class ReplicaOutbox:
     """The messages of all groups on a node that have not been sent yet."""
 
     def __init__(self, transport: Transport, on_backlog: Callable[[str, int], None]) -> None:
@@ -73,7 +73,7 @@ class Outbox:
             lane = _LANES.get(type(message))
             self._lanes[node].append(None if lane is None else group * _LANES_PER_GROUP + lane)
 
-    def last_queued_at(self, node: str, group: int, lane: Lane) -> float:
+    def last_queued_at(self, node: str, group: int, lane: LaneKind) -> float:
         """Return the latest time at which such a message was waiting for the link to a node, or `-inf`."""
         return self._transport.last_queued_at(node, group * _LANES_PER_GROUP + lane)
 
@@ -101,6 +101,6 @@ class Outbox:
                 waiting_lanes = self._transport.send(node, messages, self._lanes.pop(node))
                 for waiting in waiting_lanes:
                     group, lane = divmod(waiting, _LANES_PER_GROUP)
-                    if lane == Lane.PROPOSALS:
+                    if lane == LaneKind.PROPOSALS:
                         self._on_backlog(node, group)
             self._messages.clear()

@@ -3,7 +3,7 @@
 from ostraka_server.machine.entry import UnknownEntry
 from ostraka_server.machine.key_range import KEY_RANGE_RECORD, ChildShard, KeyRange, children_in
 from ostraka_server.machine.lease.lessor import Lessor, lock_status
-from ostraka_server.machine.lease.locks import Change, Contender, Lock, LockChange, Locks
+from ostraka_server.machine.lease.locks import Contender, Lock, LockChange, LockChangeKind, Locks
 from ostraka_server.machine.machine import Machine
 from ostraka_server.machine.mvcc.budget import ScanBudget
 from ostraka_server.machine.mvcc.cache import Cache, Caches
@@ -22,7 +22,6 @@ __all__ = [
     "Base",
     "Cache",
     "Caches",
-    "Change",
     "ChangePage",
     "ChangeQuery",
     "ChangeScan",
@@ -34,6 +33,7 @@ __all__ = [
     "Lessor",
     "Lock",
     "LockChange",
+    "LockChangeKind",
     "Locks",
     "Machine",
     "RangeScan",

@@ -47,7 +47,7 @@ def open_slots(promises: Collection[Promise], first: int, members: int, quorum: 
     faulty = [lost for promise in promises for lost in promise.faulty if lost.slot >= first]
     unknown = {lost.slot for lost in faulty if lost.slot not in highest or highest[lost.slot].ballot < lost.ballot}
 
-    # Nor does it matter if the replicas that have not lost the slot are a quorum by themselves (case 1).
+    # Nor does it matter if the replicas that have not lost the slot form a quorum (case 1).
     losses = Counter(lost.slot for lost in faulty)
     return sorted(slot for slot in unknown if len(promises) - losses[slot] < quorum)
 

@@ -16,7 +16,7 @@ from ostraka_server.paxos.messages import Promise
 from ostraka_server.values import Ballot, ReplicaId
 
 
-class Phase(Enum):
+class CampaignPhase(Enum):
     PRE_VOTING = auto()
     PREPARING = auto()
     RECOVERING = auto()
@@ -28,7 +28,7 @@ class Campaign:
 
     ballot: Ballot
     quorum: int
-    phase: Phase = Phase.PRE_VOTING
+    phase: CampaignPhase = CampaignPhase.PRE_VOTING
     grants: set[ReplicaId] = field(default_factory=set)
     promises: dict[ReplicaId, Promise] = field(default_factory=dict)
 

@@ -22,7 +22,7 @@ from collections.abc import Sequence
 from math import inf
 from typing import TYPE_CHECKING
 
-from ostraka_server.paxos.campaign import Campaign, Phase
+from ostraka_server.paxos.campaign import Campaign, CampaignPhase
 from ostraka_server.paxos.config import PaxosConfig
 from ostraka_server.paxos.epoch import Succession
 from ostraka_server.paxos.messages import PrePrepare
@@ -87,7 +87,7 @@ class ElectionTimer:
         # Two requests have crossed. The later voter in the order yields, so that the candidates do not duel.
         rivals = (candidate, own.ballot.replica)
         earlier = next((voter for voter in self._order if voter in rivals), None)
-        return own.phase is Phase.PRE_VOTING and earlier == candidate
+        return own.phase is CampaignPhase.PRE_VOTING and earlier == candidate
 
     def vouches(self, now: float) -> bool:
         """Return whether the leader has sent a message within the last election timeout."""

@@ -41,7 +41,7 @@ HEARTBEATS_KEPT = 64
 
 
 @dataclass(slots=True)
-class Pending:
+class Proposal:
     """A proposal that is not yet known to be chosen."""
 
     entry: Entry
@@ -78,7 +78,7 @@ class Leadership:
         self.ballot = ballot
         self.barrier = 0
         """The slot of the barrier, which is the leader's first new entry, or 0 until it is proposed."""
-        self.pending: dict[int, Pending] = {}
+        self.pending: dict[int, Proposal] = {}
         """The undecided proposals by slot, in slot order."""
         self.pending_bytes = 0
         self.backlog_bytes_max: float = FIRST_BACKLOG_BYTES_MAX
@@ -170,7 +170,7 @@ class Leadership:
         entry = Entry(self.next_slot, self.ballot, payload)
         self.next_slot += 1
         self.pending_bytes += len(payload)
-        self.pending[entry.slot] = Pending(entry, now, self.pending_bytes)
+        self.pending[entry.slot] = Proposal(entry, now, self.pending_bytes)
         self._unsent.append(entry)
         self._acceptor.accept_own(entry, ready)
         if payload.startswith(SEAL_TAG) and ends_epoch(entry):
@@ -236,7 +236,7 @@ class Leadership:
             known = self._acceptor.mark_decided(self.ballot, through, ready)
             assert known, "a leader must hold every entry that it has proposed"
 
-    def _measure_rate(self, decided: Pending, now: float) -> None:
+    def _measure_rate(self, decided: Proposal, now: float) -> None:
         # A tiny entry may have been proposed when a large one had almost arrived, which would overstate the rate.
         is_tiny = len(decided.entry.payload) * self._config.window_entries < decided.backlog_bytes
         if now > decided.sent_at and not is_tiny:
@@ -408,7 +408,7 @@ class Leadership:
             self.reads.begin(nonce, read_index)
             self._broadcast(heartbeat, ready)
 
-        # A sole voter is a quorum by itself, and gets no acknowledgement.
+        # A sole voter needs no acknowledgement, so its round is already confirmed.
         self._confirm_reads(ready)
 
     def _confirm_reads(self, ready: Ready) -> None:

@@ -28,7 +28,7 @@ from ostraka_server.values import ReplicaId
 
 
 @dataclass(frozen=True, slots=True)
-class Round:
+class ReadRound:
     """Reads that wait for a quorum to acknowledge a heartbeat with this nonce or a later one."""
 
     nonce: int
@@ -44,7 +44,7 @@ class ReadRounds:
     def __init__(self, others_needed: int) -> None:
         self._others_needed = others_needed  # The acknowledgements that form a quorum with the leader.
         self._waiting: list[int] = []
-        self._rounds = deque[Round]()
+        self._rounds = deque[ReadRound]()
         self._broadcast_nonce = 0
         self._acknowledged: dict[ReplicaId, int] = {}
         self.fastest: Sequence[ReplicaId] = ()
@@ -75,7 +75,7 @@ class ReadRounds:
         """Begin one round of heartbeats for all waiting reads. The caller then sends `nonce` to the followers."""
         assert self.wants_round
         assert nonce > max(self._acknowledged.values(), default=0), "a heartbeat nonce must not be reused"
-        self._rounds.append(Round(nonce, read_index, tuple(self._waiting), late_at))
+        self._rounds.append(ReadRound(nonce, read_index, tuple(self._waiting), late_at))
         self._waiting.clear()
 
         is_sent_to_all = late_at == inf
@@ -93,7 +93,7 @@ class ReadRounds:
         """Record that `replica` acknowledged `nonce` under the leader's ballot."""
         self._acknowledged[replica] = max(nonce, self._acknowledged.get(replica, 0))
 
-    def confirmed(self) -> Round | None:
+    def confirmed(self) -> ReadRound | None:
         """Finish and return the oldest round if a quorum has acknowledged it, or else return None."""
         if not self._rounds:
             return None

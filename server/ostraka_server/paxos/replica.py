@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 from ostraka_server.epochs import FIRST_EPOCH, Configuration, next_configuration, recovery_ballot
 from ostraka_server.paxos.acceptor import Acceptor, Durable
 from ostraka_server.paxos.adoption import adopt, open_slots
-from ostraka_server.paxos.campaign import Campaign, Phase, is_within_bounds
+from ostraka_server.paxos.campaign import Campaign, CampaignPhase, is_within_bounds
 from ostraka_server.paxos.catchup import CatchUp, is_gapless
 from ostraka_server.paxos.config import PaxosConfig
 from ostraka_server.paxos.election_timer import ElectionTimer
@@ -299,7 +299,7 @@ class Replica:
 
     def campaign_now(self, now: float) -> None:
         """Start a pre-vote now if no leader is known, so that a new group need not wait for a timeout."""
-        if self._leader is None and (self._campaign is None or self._campaign.phase is Phase.PRE_VOTING):
+        if self._leader is None and (self._campaign is None or self._campaign.phase is CampaignPhase.PRE_VOTING):
             self._start_pre_vote(now)
 
     def suspect(self, lost: ReplicaId, connected: Collection[ReplicaId], rotation: int, now: float) -> None:
@@ -617,7 +617,7 @@ class Replica:
         campaign = self._campaign
         if self.acceptor.is_sealed:
             self._on_sealed(now)
-        elif campaign is not None and campaign.phase is Phase.RECOVERING:
+        elif campaign is not None and campaign.phase is CampaignPhase.RECOVERING:
             # The election must not time out while the candidate's fetches make progress.
             self._timer.restart(now)
             self._recover(campaign, now)
@@ -687,7 +687,7 @@ class Replica:
             self.lag.report(max(message.decided_through, self.lag.reported), now)
             self.catchup.behind(sender, message.decided_through, now)
 
-        if campaign is None or campaign.phase is not Phase.PRE_VOTING or message.ballot != campaign.ballot:
+        if campaign is None or campaign.phase is not CampaignPhase.PRE_VOTING or message.ballot != campaign.ballot:
             return self._ignore("late pre-promise")
         has_quorum = message.granted and campaign.granted(sender)
         if not has_quorum:
@@ -703,7 +703,7 @@ class Replica:
         self.elections += 1
         ballot = Ballot(self.epoch, self._epoch.highest_round + 1, self.id)
         self._epoch.note_round(ballot)
-        self._campaign = Campaign(ballot, self.quorum, Phase.PREPARING)
+        self._campaign = Campaign(ballot, self.quorum, CampaignPhase.PREPARING)
         self._leader = None
         self._timer.restart(now)
 
@@ -725,14 +725,14 @@ class Replica:
 
     def _on_promise(self, sender: ReplicaId, message: Promise, now: float) -> None:
         campaign = self._campaign
-        if campaign is None or campaign.phase is Phase.PRE_VOTING or message.ballot != campaign.ballot:
+        if campaign is None or campaign.phase is CampaignPhase.PRE_VOTING or message.ballot != campaign.ballot:
             return self._ignore("late promise")
         if not is_within_bounds(message):
             return self._ignore("promise out of bounds")
 
         has_quorum = campaign.promised(sender, message)
         if has_quorum:
-            campaign.phase = Phase.RECOVERING
+            campaign.phase = CampaignPhase.RECOVERING
             self._recover(campaign, now)
 
     def _recover(self, campaign: Campaign, now: float) -> None:

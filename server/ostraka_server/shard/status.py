@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Protocol
 
 from ostraka_server.flow.estimates import DecayingRate
-from ostraka_server.machine import Change, LockChange, Machine
+from ostraka_server.machine import LockChange, LockChangeKind, Machine
 from ostraka_server.metrics.histogram import Histogram, quadrupling, seconds
 from ostraka_server.paxos import Replica
 from ostraka_server.shard.reservations.contention import Contention
@@ -36,11 +36,11 @@ class LockStats:
     def record(self, changes: Iterable[LockChange]) -> None:
         """Count the changes that one entry made."""
         for _, change, claim in changes:
-            if change is Change.GRANTED:
+            if change is LockChangeKind.GRANTED:
                 self.waits.observe((claim.held_ms - claim.since_ms) / 1000)
-            elif change in (Change.RELEASED, Change.LOST):
+            elif change in (LockChangeKind.RELEASED, LockChangeKind.LOST):
                 self.holds.observe((claim.ended_ms - claim.held_ms) / 1000)
-                self.lost += change is Change.LOST
+                self.lost += change is LockChangeKind.LOST
 
 
 @dataclass(slots=True)

@@ -12,7 +12,7 @@ from ostraka_server.disk.log.format import (
     MAX_GROUPS,
     MAX_RECORDS,
     SECTOR,
-    GroupState,
+    LoggedState,
     Manifest,
     Unreadable,
     manifest_bytes,
@@ -40,8 +40,10 @@ def test_record_survives_a_round_trip(group: int, slot: int, ballot: tuple[int, 
     assert payload_at(memoryview(data), 6, record) == payload
 
 
-@given(st.dictionaries(NUMBER, st.builds(GroupState, BALLOT, NUMBER, NUMBER), max_size=5), st.lists(NUMBER, max_size=5))
-def test_manifest_survives_a_round_trip(groups: dict[int, GroupState], slots: list[int]) -> None:
+@given(
+    st.dictionaries(NUMBER, st.builds(LoggedState, BALLOT, NUMBER, NUMBER), max_size=5), st.lists(NUMBER, max_size=5)
+)
+def test_manifest_survives_a_round_trip(groups: dict[int, LoggedState], slots: list[int]) -> None:
     states = b"".join(pack_state(group, state) for group, state in groups.items())
     headers = b"".join(pack_header(pack_name(3, slot, (1, 2, 3)), b"12345") for slot in slots)
     manifest = Manifest(4, 2, 9, 8, 102400, 102400 + 8 * SECTOR, b"p" * 16, b"c" * 16, states, headers)
@@ -56,7 +58,7 @@ def test_manifest_survives_a_round_trip(groups: dict[int, GroupState], slots: li
 
 def test_every_flipped_bit_of_a_manifest_is_detected_without_a_wrong_length() -> None:
     headers = pack_header(pack_name(3, 1, (1, 2, 3)), b"12345")
-    data = Manifest(4, 2, 9, 8, 0, SECTOR, b"p" * 16, b"c" * 16, pack_state(3, GroupState()), headers).pack()
+    data = Manifest(4, 2, 9, 8, 0, SECTOR, b"p" * 16, b"c" * 16, pack_state(3, LoggedState()), headers).pack()
     for bit in range(8 * len(data)):
         broken = bytearray(data)
         broken[bit // 8] ^= 1 << bit % 8

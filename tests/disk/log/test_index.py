@@ -7,8 +7,8 @@ from collections import Counter
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ostraka_server.disk.log.format import HEADER_BYTES, Record
-from ostraka_server.disk.log.index import Location, SlotIndex
+from ostraka_server.disk.log.format import HEADER_BYTES, RecordHeader
+from ostraka_server.disk.log.index import RecordLocation, SlotIndex
 
 SLOTS = st.one_of(st.integers(0, 1100), st.integers(0, 2**63))
 NOTES = st.tuples(
@@ -27,8 +27,8 @@ def test_index_returns_the_last_location_of_each_slot(
     index = SlotIndex()
     expected = {}
     for slot, ballot, segment, at, length in notes:
-        index.note(Record(1, slot, ballot, length, b""), segment, at)
-        expected[slot] = Location(ballot, segment, at, length)
+        index.note(RecordHeader(1, slot, ballot, length, b""), segment, at)
+        expected[slot] = RecordLocation(ballot, segment, at, length)
     assert {slot: index.find(slot) for slot in expected} == expected
     assert list(index.above(above)) == sorted((slot, where) for slot, where in expected.items() if slot > above)
     assert above in expected or index.find(above) is None

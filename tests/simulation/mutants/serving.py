@@ -9,7 +9,7 @@ from ostraka._routing.nodes import Nodes
 from ostraka.balancing import Endpoint
 from ostraka_server.paxos.leadership import Leadership
 from ostraka_server.paxos.messages import Heartbeat
-from ostraka_server.paxos.reads import ReadRounds, Round
+from ostraka_server.paxos.reads import ReadRound, ReadRounds
 from ostraka_server.paxos.ready import Ready
 from ostraka_server.paxos.replica import Replica
 from ostraka_server.shard.reads.read_index import OutgoingRequests
@@ -38,7 +38,7 @@ def nonce_constant() -> Patches:
     """All rounds of read confirmation in a ballot use the same nonce."""
 
     def begin_round(self: Leadership, ready: Ready) -> None:
-        self.reads._rounds.append(Round(self.barrier, self.decided_through, tuple(self.reads._waiting)))
+        self.reads._rounds.append(ReadRound(self.barrier, self.decided_through, tuple(self.reads._waiting)))
         self.reads._waiting.clear()
         self.nonce = max(self.nonce, self.barrier)
         self._broadcast(Heartbeat(self.ballot, self.barrier, self.decided_through), ready)
@@ -51,7 +51,7 @@ def ack_confirms_later_rounds() -> Patches:
     """The acknowledgement of one round of heartbeats confirms all rounds in flight."""
     original = ReadRounds.confirmed
 
-    def confirmed(self: ReadRounds) -> Round | None:
+    def confirmed(self: ReadRounds) -> ReadRound | None:
         oldest = original(self)
         if oldest is not None and self._rounds:
             self._rounds[0] = replace(self._rounds[0], nonce=oldest.nonce)
@@ -64,7 +64,7 @@ def rounds_outlive_ballot() -> Patches:
     """A leader that steps down fails only its oldest round, and a round of its next ballot confirms the others."""
     abandon = Replica._step_down
     confirm = Leadership._confirm_reads
-    kept: dict[object, list[Round]] = {}
+    kept: dict[object, list[ReadRound]] = {}
 
     def step_down(self: Replica, now: float) -> None:
         rounds = self.leadership.reads._rounds

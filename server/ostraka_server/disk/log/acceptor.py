@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from math import ceil
 
 from ostraka_server.disk.advice import REPLACE_NODE
-from ostraka_server.disk.log.batch import Pending, batch_bytes, seal
+from ostraka_server.disk.log.batch import PendingRecord, batch_bytes, seal
 from ostraka_server.disk.log.errors import LogFailed, LogRefused
 from ostraka_server.disk.log.files import Directory
 from ostraka_server.disk.log.format import (
@@ -22,8 +22,8 @@ from ostraka_server.disk.log.format import (
     MAX_RECORDS,
     OWNER_BYTES_MAX,
     UNFINISHED,
-    GroupState,
-    Identity,
+    LoggedState,
+    SegmentIdentity,
     digest,
     first_manifest,
     pack_name,
@@ -33,7 +33,7 @@ from ostraka_server.disk.log.format import (
     unpack_name,
 )
 from ostraka_server.disk.log.index import Held
-from ostraka_server.disk.log.reader import FaultySlot, Reader
+from ostraka_server.disk.log.reader import FaultySlot, LogReader
 from ostraka_server.disk.log.recovery import Recovered, recover
 from ostraka_server.disk.log.segment import LogConfig, create_segment
 from ostraka_server.values import Ballot, Entry
@@ -41,7 +41,7 @@ from ostraka_server.values import Ballot, Entry
 RELOCATION_DIVISOR = 8
 """Limits the live entries that log truncation copies out of old segment files to 1/N of a segment's size."""
 
-_NO_STATE = GroupState()
+_NO_STATE = LoggedState()
 
 LOG_MISSING = (
     "the acceptor log is missing. It records this node's votes, so the node must not rejoin the cluster without it. "
@@ -85,7 +85,7 @@ class AcceptorLog:
         self._reader = found.reader
         self._states = found.last.groups()
         self._packed = {group: pack_state(group, state) for group, state in self._states.items()}
-        self._records: list[Pending] = []
+        self._records: list[PendingRecord] = []
         self._has_promise = False
         self._has_decided = False
         self._failure: str | None = None
@@ -167,7 +167,7 @@ class AcceptorLog:
             raise ValueError(f"payload must be at most {self._config.max_payload_bytes} bytes; got {len(payload)}")
         self._check_repair(group, slot, payload)
 
-        record = Pending(pack_name(group, slot, ballot), payload)
+        record = PendingRecord(pack_name(group, slot, ballot), payload)
         state = self._state(group)
         self._raise_promise(group, state, ballot)
         if slot > state.base:  # Otherwise a snapshot has just covered the slot.
@@ -181,7 +181,7 @@ class AcceptorLog:
         self._check_not_failed()
         state = self._state(group)
         if through > state.decided_through:
-            self._set(group, GroupState(state.promised, through, state.base))
+            self._set(group, LoggedState(state.promised, through, state.base))
             self._has_decided = True
 
     def flush(self) -> None:
@@ -219,7 +219,7 @@ class AcceptorLog:
         state = self.state(group)
         return RecoveredGroup(*state, self.above(group, state.decided_through), self._reader.faulty(group))
 
-    def state(self, group: int) -> GroupState:
+    def state(self, group: int) -> LoggedState:
         """Return a group's promise, last decided slot and last truncated slot. This is safe to call during a flush."""
         return self._states.get(group, _NO_STATE)
 
@@ -314,20 +314,20 @@ class AcceptorLog:
                 "that was decided here. The replicas disagree: stop all nodes and preserve their data directories"
             )
 
-    def _entries_to_relocate(self) -> list[Pending]:
+    def _entries_to_relocate(self) -> list[PendingRecord]:
         """Return the entries that are still needed from the oldest segment files, to be copied so that those can be
         deleted.
 
         A segment is included only if it has few enough such entries to be worth copying.
         """
-        rescued: list[Pending] = []
+        rescued: list[PendingRecord] = []
         room = self._config.segment_bytes // RELOCATION_DIVISOR
         for segment, needed in sorted(self._reader.segments().items()):
             room -= needed
             if segment == self._last.segment or room < 0 or self._reader.has_faulty(segment):
                 break
             for group, entry in self._reader.entries_in(segment):
-                rescued.append(Pending(pack_name(group, entry.slot, entry.ballot), entry.payload))
+                rescued.append(PendingRecord(pack_name(group, entry.slot, entry.ballot), entry.payload))
         return rescued
 
     def _delete_before(self, oldest: int) -> None:
@@ -342,7 +342,7 @@ class AcceptorLog:
             self._directory.remove(segment_name(number))
             self._directory.sync()  # Sync each removal, so that a power loss leaves no gap between segments.
 
-    def _append_all(self, relocated: Sequence[Pending] = ()) -> None:
+    def _append_all(self, relocated: Sequence[PendingRecord] = ()) -> None:
         rest = [*relocated, *self._records]  # The last record of a slot wins.
         # There is at least one batch even without records, because its manifest carries the promises.
         while True:
@@ -355,7 +355,7 @@ class AcceptorLog:
         self._has_promise = False
         self._has_decided = False
 
-    def _split(self, records: list[Pending]) -> tuple[list[Pending], list[Pending]]:
+    def _split(self, records: list[PendingRecord]) -> tuple[list[PendingRecord], list[PendingRecord]]:
         """Split `records` into those that can be written with one sync and the rest."""
         room = self._config.max_payload_bytes + HEADER_BYTES
         for count, record in enumerate(records):
@@ -364,7 +364,7 @@ class AcceptorLog:
                 return records[:count], records[count:]
         return records, []
 
-    def _append(self, records: list[Pending], *, is_last: bool = True) -> None:
+    def _append(self, records: list[PendingRecord], *, is_last: bool = True) -> None:
         """Write and sync one batch. `is_last` is false if further batches of the same flush follow."""
         if not self._segment.has_room(batch_bytes(records, len(self._packed))):
             self._roll()
@@ -400,25 +400,25 @@ class AcceptorLog:
         """Continue in a new segment. It starts with the state of all groups, so no older one is needed for that."""
         last = self._last
         first = first_manifest(last.segment + 1, self._oldest, last.sequence, last.chain, self._states_so_far())
-        identity = Identity(first.segment, self._config.segment_bytes, self._owner)
+        identity = SegmentIdentity(first.segment, self._config.segment_bytes, self._owner)
         segment = create_segment(self._directory, identity, first, self._config.blank_ahead_bytes)
         self._segment.file.close()
         self._segment, self._last = segment, first
 
-    def _state(self, group: int) -> GroupState:
+    def _state(self, group: int) -> LoggedState:
         state = self._states.get(group)
         if state is None:
             if len(self._states) == MAX_GROUPS:
                 raise LogRefused(f"cannot add group {group}: the acceptor log holds at most {MAX_GROUPS} groups")
-            state = GroupState()
+            state = LoggedState()
         return state
 
-    def _raise_promise(self, group: int, state: GroupState, ballot: Ballot) -> None:
+    def _raise_promise(self, group: int, state: LoggedState, ballot: Ballot) -> None:
         if ballot > state.promised:
             self._set(group, state._replace(promised=ballot))
             self._has_promise = True
 
-    def _set(self, group: int, state: GroupState) -> None:
+    def _set(self, group: int, state: LoggedState) -> None:
         self._packed[group] = pack_state(group, state)
         self._states[group] = state
 
@@ -440,8 +440,8 @@ class AcceptorLog:
 
 def _begin(directory: Directory, owner: bytes, config: LogConfig) -> Recovered:
     first = first_manifest(FIRST_SEGMENT, FIRST_SEGMENT, 0, digest(b"ostraka log" + owner), b"")
-    identity = Identity(FIRST_SEGMENT, config.segment_bytes, owner)
-    return Recovered(create_segment(directory, identity, first, config.blank_ahead_bytes), first, Reader(directory))
+    identity = SegmentIdentity(FIRST_SEGMENT, config.segment_bytes, owner)
+    return Recovered(create_segment(directory, identity, first, config.blank_ahead_bytes), first, LogReader(directory))
 
 
 def _remove_unfinished(directory: Directory) -> None:

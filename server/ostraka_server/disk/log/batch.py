@@ -28,7 +28,7 @@ from ostraka_server.disk.log.format import (
 )
 
 
-class Pending(NamedTuple):
+class PendingRecord(NamedTuple):
     """A log record that has not been written yet: its packed name (group, slot and ballot) and its payload."""
 
     name: bytes
@@ -51,13 +51,13 @@ class Sealed(NamedTuple):
     manifest: Manifest
 
 
-def batch_bytes(pending: Sequence[Pending], groups: int) -> int:
+def batch_bytes(pending: Sequence[PendingRecord], groups: int) -> int:
     """Return the size on disk of a batch of log records, including its footer and the padding to whole sectors."""
     records = sum(record.size for record in pending)
     return align(records, SECTOR) + align(manifest_bytes(groups, len(pending)), SECTOR)
 
 
-def seal(pending: Sequence[Pending], states: bytes, start: int, last: Manifest, oldest: int) -> Sealed:
+def seal(pending: Sequence[PendingRecord], states: bytes, start: int, last: Manifest, oldest: int) -> Sealed:
     """Encode the batch of log records that follows `last`, at offset `start` of the same segment.
 
     `states` is the encoded state of all groups.
@@ -91,7 +91,7 @@ def seal(pending: Sequence[Pending], states: bytes, start: int, last: Manifest, 
     return Sealed(b"".join((*records, padding, footer)), mark, manifest)
 
 
-class Image:
+class SegmentImage:
     """The content of a log segment as read from disk.
 
     Bytes missing from the end of the file read as zeros, not as the pattern that fills unwritten (blank) sectors.

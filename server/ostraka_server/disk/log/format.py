@@ -109,7 +109,7 @@ IDENTITY_BYTES = _FORMAT.size + _IDENTITY.size + 2 * _CRC.size
 OWNER_BYTES_MAX = 255
 
 
-class Identity(NamedTuple):
+class SegmentIdentity(NamedTuple):
     """The header of a log segment file: its number, its size in bytes, and the node and cluster that own it."""
 
     number: int
@@ -122,7 +122,7 @@ class Identity(NamedTuple):
         return version + _CRC.pack(zlib.crc32(version)) + body + _CRC.pack(zlib.crc32(body))
 
 
-def unpack_identity(data: bytes) -> Identity:
+def unpack_identity(data: bytes) -> SegmentIdentity:
     """Decode the header (number, size and owner) in the first sector of a log segment file.
 
     Raises LogRefused if it has an unsupported format version, and Unreadable if it is damaged.
@@ -140,7 +140,7 @@ def unpack_identity(data: bytes) -> Identity:
         )
     _check_identity(body, data[body_at + _IDENTITY.size : IDENTITY_BYTES])
     segment, size, length, owner = _IDENTITY.unpack(body)
-    return Identity(segment, size, owner[:length])
+    return SegmentIdentity(segment, size, owner[:length])
 
 
 def _check_identity(data: bytes, stored: bytes) -> None:
@@ -179,7 +179,7 @@ def pack_header(name: bytes, payload: bytes) -> bytes:
     return header + _CRC.pack(zlib.crc32(header))
 
 
-class Record(NamedTuple):
+class RecordHeader(NamedTuple):
     """The decoded header of a log record."""
 
     group: int
@@ -194,7 +194,7 @@ class Record(NamedTuple):
         return HEADER_BYTES + self.length
 
 
-def unpack_header(data: bytes | memoryview, at: int) -> Record:
+def unpack_header(data: bytes | memoryview, at: int) -> RecordHeader:
     """Verify and decode the record header at offset `at`. Raises Unreadable."""
     header = data[at : at + HEADER_BYTES]
     if len(header) < HEADER_BYTES or _CRC.unpack(header[_UNSIGNED.size :])[0] != zlib.crc32(header[: _UNSIGNED.size]):
@@ -205,15 +205,15 @@ def unpack_header(data: bytes | memoryview, at: int) -> Record:
     return record
 
 
-def unpack_headers(data: bytes | memoryview) -> list[Record]:
+def unpack_headers(data: bytes | memoryview) -> list[RecordHeader]:
     """Decode consecutive record headers that have already been verified."""
     return [
-        Record(group, slot, Ballot(epoch, round_, replica), length, payload_hash)
+        RecordHeader(group, slot, Ballot(epoch, round_, replica), length, payload_hash)
         for _kind, length, group, slot, epoch, round_, replica, payload_hash, _crc in _HEADER.iter_unpack(data)
     ]
 
 
-def payload_at(data: memoryview, at: int, record: Record) -> memoryview:
+def payload_at(data: memoryview, at: int, record: RecordHeader) -> memoryview:
     """Verify and return the payload of the record whose header is at offset `at`. Raises Unreadable."""
     payload = data[at + HEADER_BYTES : at + record.size]
     if len(payload) != record.length or digest(payload) != record.hash:
@@ -233,7 +233,7 @@ _HEAD_AT = len(MANIFEST_MAGIC) + _CRC.size
 _BODY_AT = _HEAD_AT + _HEAD.size
 
 
-class GroupState(NamedTuple):
+class LoggedState(NamedTuple):
     """The state that the acceptor log keeps for a Paxos group, apart from its entries. No field ever decreases.
 
     1. `promised` is at least the ballot of every entry that was accepted for the group.
@@ -245,7 +245,7 @@ class GroupState(NamedTuple):
     base: int = 0
 
 
-def pack_state(group: int, state: GroupState) -> bytes:
+def pack_state(group: int, state: LoggedState) -> bytes:
     """Encode a group's state for a `Manifest`, the description of a batch of log records.
 
     Raises struct.error if a number is outside [0, 2**64).
@@ -295,14 +295,14 @@ class Manifest:
         """The offset in the segment file of the footer that follows this batch of log records and describes it."""
         return self.end - align(_BODY_AT + len(self.states) + len(self.headers), SECTOR)
 
-    def groups(self) -> dict[int, GroupState]:
+    def groups(self) -> dict[int, LoggedState]:
         """Return each Paxos group's promised ballot, decided slot and truncated slot as of this log write."""
         return {
-            group: GroupState(Ballot(epoch, round_, replica), decided_through, base)
+            group: LoggedState(Ballot(epoch, round_, replica), decided_through, base)
             for group, epoch, round_, replica, decided_through, base in _STATE.iter_unpack(self.states)
         }
 
-    def records(self) -> list[tuple[int, Record]]:
+    def records(self) -> list[tuple[int, RecordHeader]]:
         """Return (offset in the segment, header) for each record of the batch."""
         listed = []
         at = self.start

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from ostraka_server.disk.log.format import HEADER_BYTES, Record
+from ostraka_server.disk.log.format import HEADER_BYTES, RecordHeader
 from ostraka_server.values import Ballot
 
 _CHUNK_SLOTS = 512
@@ -24,7 +24,7 @@ class Held(NamedTuple):
     bytes: int = 0
 
 
-class Location(NamedTuple):
+class RecordLocation(NamedTuple):
     """Where a log record is on disk: its segment file, its offset and its payload length, together with its ballot."""
 
     ballot: Ballot
@@ -60,7 +60,7 @@ class SlotIndex:
         slot = max((slot for number, slot in self._last_slots.copy().items() if number < segment), default=0)
         return size, slot
 
-    def note(self, record: Record, segment: int, at: int) -> None:
+    def note(self, record: RecordHeader, segment: int, at: int) -> None:
         """Record that `record` is at offset `at` of `segment`."""
         # Ballots rarely change, so a slot stores only the number of its ballot in `_ballots`.
         ballot = record.ballot
@@ -83,7 +83,7 @@ class SlotIndex:
         chunk[2 * place] = segment << _OFFSET_BITS | at
         chunk[2 * place + 1] = number << _LENGTH_BITS | record.length
 
-    def find(self, slot: int) -> Location | None:
+    def find(self, slot: int) -> RecordLocation | None:
         """Return the location of the slot's latest record, or None if it has none."""
         chunk_number, place = divmod(slot, _CHUNK_SLOTS)
         chunk = self._chunks.get(chunk_number)
@@ -91,9 +91,9 @@ class SlotIndex:
             return None
         where, what = chunk[2 * place], chunk[2 * place + 1]
         segment, at = where >> _OFFSET_BITS, where & ((1 << _OFFSET_BITS) - 1)
-        return Location(self._ballots[what >> _LENGTH_BITS], segment, at, what & _LENGTH_MASK)
+        return RecordLocation(self._ballots[what >> _LENGTH_BITS], segment, at, what & _LENGTH_MASK)
 
-    def above(self, slot: int) -> Iterator[tuple[int, Location]]:
+    def above(self, slot: int) -> Iterator[tuple[int, RecordLocation]]:
         """Yield (slot, location) for every slot above `slot` that has a record, in ascending order."""
         for number in sorted(self._chunks):
             first = number * _CHUNK_SLOTS

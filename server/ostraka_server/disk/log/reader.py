@@ -9,7 +9,7 @@ from typing import NamedTuple
 from ostraka_server.disk.log.errors import Damage, EntryDamaged
 from ostraka_server.disk.log.files import Directory, File
 from ostraka_server.disk.log.format import HEADER_BYTES, Manifest, Unreadable, payload_at, segment_name, unpack_header
-from ostraka_server.disk.log.index import Held, Location, SlotIndex
+from ostraka_server.disk.log.index import Held, RecordLocation, SlotIndex
 from ostraka_server.values import Ballot, Entry
 
 
@@ -21,7 +21,7 @@ class FaultySlot(NamedTuple):
     hash: bytes
 
 
-class Reader:
+class LogReader:
     """Indexes the log records that have been written to disk, and reads Paxos entries back by group and slot."""
 
     def __init__(self, directory: Directory) -> None:
@@ -147,7 +147,7 @@ class Reader:
             self._opened[1].close()
             self._opened = None
 
-    def _entry(self, group: int, slot: int, location: Location) -> Entry:
+    def _entry(self, group: int, slot: int, location: RecordLocation) -> Entry:
         try:
             data = memoryview(self._file(location.segment).read(location.at, HEADER_BYTES + location.length))
             record = unpack_header(data, 0)

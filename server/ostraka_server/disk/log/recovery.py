@@ -10,7 +10,7 @@ from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field, replace
 from itertools import pairwise
 
-from ostraka_server.disk.log.batch import Image
+from ostraka_server.disk.log.batch import SegmentImage
 from ostraka_server.disk.log.errors import Damage, LogCorrupt, LogRefused
 from ostraka_server.disk.log.files import Directory, File
 from ostraka_server.disk.log.format import (
@@ -18,8 +18,8 @@ from ostraka_server.disk.log.format import (
     MANIFEST_SPACE,
     MARKS_AT,
     START_AT,
-    Identity,
     Manifest,
+    SegmentIdentity,
     Unreadable,
     blank_sector,
     payload_at,
@@ -28,7 +28,7 @@ from ostraka_server.disk.log.format import (
     unpack_identity,
     unpack_manifest,
 )
-from ostraka_server.disk.log.reader import Reader
+from ostraka_server.disk.log.reader import LogReader
 from ostraka_server.disk.log.segment import Segment
 
 
@@ -40,7 +40,7 @@ class _OpenSegment:
     """
 
     file: File
-    identity: Identity
+    identity: SegmentIdentity
     first: Manifest
     marks: dict[int, Manifest]
 
@@ -52,7 +52,7 @@ class _Content:
     `named` damage has been identified and can be repaired. `unnamed` damage cannot be repaired.
     """
 
-    image: Image
+    image: SegmentImage
     last: Manifest
     batches: list[Manifest] = field(default_factory=list)
     named: list[Damage] = field(default_factory=list)
@@ -65,7 +65,7 @@ class Recovered:
 
     segment: Segment
     last: Manifest
-    reader: Reader
+    reader: LogReader
 
 
 def recover(directory: Directory, owner: bytes, numbers: list[int], blank_ahead: int) -> Recovered:
@@ -126,7 +126,7 @@ def _read(segment: _OpenSegment, following: Manifest | None) -> _Content:
     `following` is the first `Manifest` (batch description) of the next segment, if there is one.
     """
     size = segment.identity.size
-    image = Image(segment.file.read(0, size), size, blank_sector(segment.first.chain))
+    image = SegmentImage(segment.file.read(0, size), size, blank_sector(segment.first.chain))
     content = _Content(image, segment.first)
     marks = list(segment.marks.values())
     for piece in _batches_in(image, segment.first, marks, following.sequence if following else None):
@@ -174,8 +174,8 @@ def _settle(file: File, found: _OpenSegment, content: _Content, blank_ahead: int
     return segment
 
 
-def _reader(directory: Directory, contents: list[_Content]) -> Reader:
-    reader = Reader(directory)
+def _reader(directory: Directory, contents: list[_Content]) -> LogReader:
+    reader = LogReader(directory)
     for content in contents:
         damaged = {(damage.group, damage.slot, damage.offset): damage for damage in content.named}
         for batch in content.batches:
@@ -189,7 +189,7 @@ def _reader(directory: Directory, contents: list[_Content]) -> Reader:
 
 
 def _batches_in(
-    image: Image, first: Manifest, marks: Sequence[Manifest], through: int | None
+    image: SegmentImage, first: Manifest, marks: Sequence[Manifest], through: int | None
 ) -> Iterator[Manifest | Damage]:
     """Yield the segment's batches of records after `first` in order, each followed by the damage found in it.
 
@@ -222,7 +222,7 @@ def _batches_in(
         last = batch
 
 
-def _is_torn(image: Image, piece: Unreadable, last: Manifest, listed: Sequence[Manifest]) -> bool:
+def _is_torn(image: SegmentImage, piece: Unreadable, last: Manifest, listed: Sequence[Manifest]) -> bool:
     """Return whether the unreadable batch of records after `last` is torn or absent, as opposed to damaged.
 
     It is damaged if any readable `Manifest` (batch description) says that it was durable. Otherwise it is torn if and
@@ -233,7 +233,7 @@ def _is_torn(image: Image, piece: Unreadable, last: Manifest, listed: Sequence[M
     return last.sequence >= durable and (piece.at >= len(image.data) or image.has_blank(piece))
 
 
-def _damage(image: Image, batch: Manifest) -> Iterator[Damage]:
+def _damage(image: SegmentImage, batch: Manifest) -> Iterator[Damage]:
     """Yield a `Damage` for each unreadable entry in a batch of log records, and for an unreadable footer."""
     for at, record in batch.records():
         try:

@@ -16,8 +16,8 @@ from ostraka_server.disk.log.format import (
     SECTOR,
     START_AT,
     UNFINISHED,
-    Identity,
     Manifest,
+    SegmentIdentity,
     align,
     blank_sector,
     segment_name,
@@ -124,7 +124,7 @@ class Segment:
         self._blanked = target
 
 
-def create_segment(directory: Directory, identity: Identity, first: Manifest, blank_ahead: int) -> Segment:
+def create_segment(directory: Directory, identity: SegmentIdentity, first: Manifest, blank_ahead: int) -> Segment:
     """Create a log segment that starts with `first`, a `Manifest` (the description of a batch of log records).
 
     It is fully durable before it gets its final name.

@@ -176,7 +176,7 @@ class Lease:
             yield from (of_key(key, writes=True) for key in self.keys)
 
 
-class Changes(NamedTuple):
+class LeaseChanges(NamedTuple):
     """The leases and the attached keys that have changed."""
 
     ids: set[int]
@@ -219,7 +219,7 @@ class Leases:
         """`_touched`, `_touched_keys` and `_ticked` track the lease, key and time records that have changed."""
         self._encoded: dict[bytes, bytes | None] = {}
         """The changed records that have been encoded already, and are no longer tracked as touched."""
-        self._changes: Changes | None = None
+        self._changes: LeaseChanges | None = None
         self._shared: dict[int, None] | None = None
         self._left_out: dict[bytes, bytes | None] = {}
         """In a half of a `Division`: the leases that the other half has too, and the records that only it has."""
@@ -492,13 +492,13 @@ class Leases:
         half._shared = {}
         return half
 
-    def follow_changes(self) -> Changes:
+    def follow_changes(self) -> LeaseChanges:
         """Return the sets to which `encode_changes` adds from now on, instead of any earlier ones."""
         self.encode_changes()  # The earlier changes are of no interest.
-        self._changes = Changes(set(), set())
+        self._changes = LeaseChanges(set(), set())
         return self._changes
 
-    def unfollow_changes(self, changes: Changes) -> None:
+    def unfollow_changes(self, changes: LeaseChanges) -> None:
         """Stop adding to these sets."""
         if self._changes is changes:
             self._changes = None

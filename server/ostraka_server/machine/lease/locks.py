@@ -92,7 +92,7 @@ class Lock:
         """The previous holders, most recent first."""
 
 
-class Change(Enum):
+class LockChangeKind(Enum):
     """The kinds of event that can happen to a client's request for a lock, such as being queued or granted."""
 
     QUEUED = "queued"
@@ -108,7 +108,7 @@ class LockChange(NamedTuple):
     """An event on a lock. It is used to wake waiting calls and to update metrics."""
 
     name: bytes
-    change: Change
+    change: LockChangeKind
     contender: Contender
 
 
@@ -232,21 +232,21 @@ class Locks:
         """Append a waiter to the lock's queue."""
         lock.queue[contender.owner] = contender
         self._waiters[lock.name, contender.owner] = None
-        self._note(lock, Change.QUEUED, contender)
+        self._note(lock, LockChangeKind.QUEUED, contender)
 
     def leave(self, lock: Lock, owner: int) -> None:
         """Remove a waiter from the lock's queue."""
         del self._waiters[lock.name, owner]
-        self._note(lock, Change.LEFT, lock.queue.pop(owner))
+        self._note(lock, LockChangeKind.LEFT, lock.queue.pop(owner))
 
     def note_repeat(self, lock: Lock, holder: Contender) -> None:
         """Record that the holder has repeated its request, and so knows that it holds the lock."""
-        self.changes.append(LockChange(lock.name, Change.CONFIRMED, holder))
+        self.changes.append(LockChange(lock.name, LockChangeKind.CONFIRMED, holder))
 
     def proclaim(self, lock: Lock, holder: Contender, value: bytes, revision: int) -> None:
         """Replace the value that a lock's holder publishes to other clients, like Proclaim in etcd's elections."""
         holder.value, lock.revision = value, revision
-        self._note(lock, Change.PROCLAIMED, holder)
+        self._note(lock, LockChangeKind.PROCLAIMED, holder)
 
     def pass_on(self, name: bytes, revision: int, *, lost: bool) -> None:
         """Release a lock whose holder's lease has ended, and grant it to the next waiter, if there is one."""
@@ -257,7 +257,7 @@ class Locks:
         lock.holder, lock.revision = None, revision
         lock.past = [holder, *lock.past[: PAST_MAX - 1]]
         self.held -= 1
-        self._note(lock, Change.LOST if lost else Change.RELEASED, holder)
+        self._note(lock, LockChangeKind.LOST if lost else LockChangeKind.RELEASED, holder)
 
         while lock.queue and lock.holder is None:
             owner = next(iter(lock.queue))
@@ -305,9 +305,9 @@ class Locks:
         self.held += 1
         # The lease starts only with the grant, so the time in the queue does not count against it.
         self._leases.grant(contender.owner, contender.ttl_ms, lock.name, owner=contender.user)
-        self._note(lock, Change.GRANTED, contender)
+        self._note(lock, LockChangeKind.GRANTED, contender)
 
-    def _note(self, lock: Lock, change: Change, contender: Contender) -> None:
+    def _note(self, lock: Lock, change: LockChangeKind, contender: Contender) -> None:
         self._touched[lock.name] = None
         self.changes.append(LockChange(lock.name, change, contender))
         self._rank(lock.name)

@@ -40,7 +40,7 @@ from ostraka_server.machine.mvcc.deleting import DELETE_BYTES_MAX, Allowance, Fo
 from ostraka_server.machine.mvcc.range_scan import response_bytes
 from ostraka_server.machine.mvcc.scan_limit import LimitExceeded, ScanLimit
 from ostraka_server.machine.mvcc.stepwise import Steps
-from ostraka_server.machine.txn.reading import Abort, Reader, View
+from ostraka_server.machine.txn.reading import Abort, TxnReader, TxnView
 from ostraka_server.machine.txn.workspace import Workspace
 from ostraka_server.machine.updates import check_counter, evaluate
 from ostraka_server.values import Row
@@ -64,14 +64,14 @@ _OPERATION_BYTES = 64
 
 
 def execute(
-    request: TxnRequest, workspace: Workspace, view: View, lessor: Lessor, bytes_max: int
+    request: TxnRequest, workspace: Workspace, view: TxnView, lessor: Lessor, bytes_max: int
 ) -> Steps[TxnResult | Rejected]:
     """Execute a well-formed transaction in a new `Workspace`, which buffers its writes.
 
     `view` provides the rows to read, and `bytes_max` limits the response. After an error the workspace may hold
     partial writes, and must not be committed.
     """
-    reader = Reader(view, lessor, ScanLimit(TXN_ROWS_MAX))
+    reader = TxnReader(view, lessor, ScanLimit(TXN_ROWS_MAX))
     execution = _Execution(workspace, reader, lessor, bytes_max)
     try:
         for _ in execution.choose(request):
@@ -95,9 +95,9 @@ class PartDone(NamedTuple):
     results: Sequence[OperationResult] | None
 
 
-def execute_part(part: Part, workspace: Workspace, view: View, lessor: Lessor) -> Steps[PartDone | Rejected]:
+def execute_part(part: Part, workspace: Workspace, view: TxnView, lessor: Lessor) -> Steps[PartDone | Rejected]:
     """Execute one shard's part of a cross-shard transaction. See `execute`."""
-    reader, held = Reader(view, lessor, ScanLimit(TXN_ROWS_MAX)), []
+    reader, held = TxnReader(view, lessor, ScanLimit(TXN_ROWS_MAX)), []
     try:
         for check in part.checks:
             holds = yield from reader.all_hold(check.compares)
@@ -168,7 +168,7 @@ def apply_staged(writes: Iterable[Operation], workspace: Workspace, lessor: Less
 class _Execution:
     """The progress of one transaction and its nested ones, which share the limits on responses and deletes."""
 
-    def __init__(self, workspace: Workspace, reader: Reader, lessor: Lessor, bytes_max: int) -> None:
+    def __init__(self, workspace: Workspace, reader: TxnReader, lessor: Lessor, bytes_max: int) -> None:
         self._reader = reader
         self._lessor = lessor
         self._chosen: list[tuple[bool, Sequence[Operation]]] = []

@@ -44,7 +44,7 @@ from ostraka_server.machine.txn.evaluation import (
     execute_part,
     staged_writes,
 )
-from ostraka_server.machine.txn.reading import LEASE_FIELDS, View, compares_in, new_step
+from ostraka_server.machine.txn.reading import LEASE_FIELDS, TxnView, compares_in, new_step
 from ostraka_server.machine.txn.staging import Stage, Staging, name_of
 from ostraka_server.machine.txn.workspace import Workspace
 
@@ -93,14 +93,14 @@ class Participant:
         tokens = {each.key: self._lessor.locks.token(each.key) for each in compares if each.HasField("held")}
         # Below feature level 10, old versions have no leases either, so compares of leases must not pause.
         at_once = not self._layers.keeps_leases and any(each.WhichOneof("target") in LEASE_FIELDS for each in compares)
-        view = View(lambda: rows_at(revision), rows_at, new_step(), tokens, at_once)
+        view = TxnView(lambda: rows_at(revision), rows_at, new_step(), tokens, at_once)
         return execute(request, Workspace(self._layers, revision), view, self._lessor, TXN_RESPONSE_BYTES_MAX)
 
-    def _view(self, workspace: Workspace) -> View:
+    def _view(self, workspace: Workspace) -> TxnView:
         # The transactions of an entry share one budget, so that many small ones also pause.
         if self._step_slot != self.slot:
             self._step_slot, self._step = self.slot, new_step()
-        return View(lambda: workspace, self._rows_at, self._step)
+        return TxnView(lambda: workspace, self._rows_at, self._step)
 
     def transact(
         self, request: TxnRequest, revision: int, digest: StateDigest, bytes_max: int | None = None

@@ -51,7 +51,7 @@ class Abort(Exception):
         self.rejected = rejected
 
 
-class View(NamedTuple):
+class TxnView(NamedTuple):
     """The rows that a transaction reads, and the budget of its steps."""
 
     current: Callable[[], Rows | Rejected]
@@ -81,10 +81,10 @@ def compares_in(request: TxnRequest) -> Iterator[Compare]:
             yield from compares_in(operation.txn)
 
 
-class Reader:
+class TxnReader:
     """Reads rows for one transaction. Its methods raise Abort, and LimitExceeded if they exceed `limit`."""
 
-    def __init__(self, view: View, lessor: Lessor, limit: ScanLimit) -> None:
+    def __init__(self, view: TxnView, lessor: Lessor, limit: ScanLimit) -> None:
         self._view = view
         self._lessor = lessor
         self._limit = limit

@@ -50,7 +50,7 @@ REPORTED_ROWS_MIN = 256
 """The work from which a reply to another node, or to a cross-shard read, reports it."""
 
 
-class Scan(Protocol):
+class SteppedRead(Protocol):
     """The progress of one read that runs in steps."""
 
     call: Call
@@ -69,7 +69,7 @@ class Scan(Protocol):
 
 
 class RangeRead:
-    """The `Scan` of a range read, or of a read of one key at a past revision."""
+    """The `SteppedRead` of a range read, or of a read of one key at a past revision."""
 
     def __init__(self, call: Call, replies: ReplyBuilder) -> None:
         self.call = call
@@ -127,7 +127,7 @@ class RangeRead:
 
 
 class TransactionRead:
-    """The `Scan` of a read-only transaction, or of the check that a shard is empty before a restore.
+    """The `SteppedRead` of a read-only transaction, or of the check that a shard is empty before a restore.
 
     Its steps have a size of their own (`machine/txn/reading.py`).
     """
@@ -202,9 +202,9 @@ class LocalReads:
         self._take_blocked = take_blocked
         self._stats = stats
         self._sample = sample
-        self._new = DeadlineQueue[Scan](clock, phase=Phase.SCAN)
-        self._running = DeadlineQueue[Scan](clock, phase=Phase.SCAN)
-        self._waiting = DeadlineQueue[Scan](clock, phase=Phase.SCAN)
+        self._new = DeadlineQueue[SteppedRead](clock, phase=Phase.SCAN)
+        self._running = DeadlineQueue[SteppedRead](clock, phase=Phase.SCAN)
+        self._waiting = DeadlineQueue[SteppedRead](clock, phase=Phase.SCAN)
 
     def __len__(self) -> int:
         return len(self._new) + len(self._running) + len(self._waiting)
@@ -225,7 +225,7 @@ class LocalReads:
             self.add(RangeRead(call, self._replies))
             return False
 
-        scan: Scan
+        scan: SteppedRead
         if spec is TXN or spec is RESTORE_STATE:
             scan = TransactionRead(call, self._replies)
         elif spec.has_read_options and _may_skip_rows(call):
@@ -241,7 +241,7 @@ class LocalReads:
             self._continue_later(scan)
         return is_finished
 
-    def add(self, scan: Scan) -> None:
+    def add(self, scan: SteppedRead) -> None:
         """Queue a scan for `step`."""
         self._new.add(scan.call, scan)
 
@@ -278,20 +278,20 @@ class LocalReads:
                 self._continue_later(scan)
             return
 
-    def _continue_later(self, scan: Scan) -> None:
+    def _continue_later(self, scan: SteppedRead) -> None:
         if len(self._running) < PAGES_MAX and not self._waiting:
             self._running.add(scan.call, scan)
         else:
             scan.reset()  # Only the running scans may hold rows, which bounds their memory.
             self._waiting.add(scan.call, scan)
 
-    def _step(self, scan: Scan, machine: Machine, budget: ScanBudget) -> bool:
+    def _step(self, scan: SteppedRead, machine: Machine, budget: ScanBudget) -> bool:
         """Advance a scan within the budget. Return whether it has left its queue, with a reply or to wait elsewhere."""
         if scan.may_block and self._take_blocked(scan.call):
             return True
         return self._advance(scan, machine, budget)
 
-    def _advance(self, scan: Scan, machine: Machine, budget: ScanBudget) -> bool:
+    def _advance(self, scan: SteppedRead, machine: Machine, budget: ScanBudget) -> bool:
         as_of, ballot_round = self._pending.as_of(machine.applied_slot), self._replica.ballot.round
         call = scan.call
         before = budget.left

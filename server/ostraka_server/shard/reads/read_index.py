@@ -93,7 +93,7 @@ class QuorumReadDeclined:
 ReadIndexMessage = ReadIndexRequest | ReadIndexResponse | QuorumReadRequest | QuorumReadDeclined
 
 
-class _InFlight(NamedTuple):
+class _SentRequest(NamedTuple):
     nonce: int
     leader: ReplicaId
     deadline: float
@@ -103,7 +103,7 @@ class OutgoingRequests:
     """The read index requests that a follower has in flight, and their timeout."""
 
     def __init__(self, timeout_s: float) -> None:
-        self.in_flight = deque[_InFlight]()
+        self.in_flight = deque[_SentRequest]()
         """The requests that wait for a response, the oldest first."""
         self._timeout_s = timeout_s
         self._timeouts = 0
@@ -116,7 +116,7 @@ class OutgoingRequests:
     def start(self, nonce: int, leader: ReplicaId, now: float) -> None:
         """Record that a request is being sent to `leader`."""
         timeout_s = self._timeout_s * 2 ** min(self._timeouts, BACKOFF_DOUBLINGS)
-        self.in_flight.append(_InFlight(nonce, leader, now + timeout_s))
+        self.in_flight.append(_SentRequest(nonce, leader, now + timeout_s))
 
     def abandon(self, leader: ReplicaId | None, now: float) -> list[int]:
         """Abandon all requests and return their nonces if the oldest has timed out or went to another leader."""

@@ -50,7 +50,7 @@ class _Prediction(NamedTuple):
     pending: Sequence[int]
 
 
-class _Renewal(NamedTuple):
+class _ProposedRenewal(NamedTuple):
     slot: int
     predictions: Sequence[_Prediction]
     """One for each request of the call."""
@@ -72,7 +72,7 @@ class EarlyRenewals:
         self._applied_slot = 0
         self._stuck_at = inf
         """The time from which large renewals are admitted, unless an entry after `_applied_slot` is applied first."""
-        self._undecided: dict[Call, _Renewal] = {}
+        self._undecided: dict[Call, _ProposedRenewal] = {}
         self._deadlines_ms: dict[int, int] = {}
         """The deadlines that the renewals in the backlog give to their leases."""
 
@@ -154,10 +154,10 @@ class EarlyRenewals:
         for call in calls:
             if not call.parsed.client:  # A renewal with a session gets its response from a later repetition.
                 original = repeated.get(call, call)
-                self._record(original, _Renewal(slot, predictions[original]), time_ms)
+                self._record(original, _ProposedRenewal(slot, predictions[original]), time_ms)
         return True
 
-    def _record(self, call: Call, renewal: _Renewal, time_ms: int) -> None:
+    def _record(self, call: Call, renewal: _ProposedRenewal, time_ms: int) -> None:
         self._undecided[call] = renewal
         for (_, request), prediction in zip(call.requests, renewal.predictions, strict=True):
             for lease, left_ms in zip(request.leases, prediction.result.numbers, strict=False):

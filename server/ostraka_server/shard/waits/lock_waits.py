@@ -22,7 +22,7 @@ from ostraka.v1.lock_pb2 import ReleaseRequest
 from ostraka_server.calls.call import Call
 from ostraka_server.calls.deadlines import DeadlineQueue
 from ostraka_server.commands.table import LOCKS, WAIT
-from ostraka_server.machine import Change, LockChange, Locks
+from ostraka_server.machine import LockChange, LockChangeKind, Locks
 
 ABSENT_S = 3.0
 """The time without a long poll after which a waiter is evicted."""
@@ -104,20 +104,24 @@ class LockWaits:
         """Reply to the long polls that waited for the lock changes of one log entry."""
         for name, change, contender in changes:
             waiter = (name, contender.owner)
-            if change is Change.QUEUED:
+            if change is LockChangeKind.QUEUED:
                 self._absent[waiter] = now  # The client may crash before its first long poll.
-            elif change is not Change.PROCLAIMED:
+            elif change is not LockChangeKind.PROCLAIMED:
                 was_absent = self._absent.pop(waiter, None) is not None
                 self._granted.pop(waiter, None)
                 call = self._waiters.pop(waiter, None)
                 if call is not None:
                     self._respond(call)
-                elif change is Change.GRANTED and was_absent:
+                elif change is LockChangeKind.GRANTED and was_absent:
                     # The client may only be between two polls, so it gets the full time to return.
                     self._absent[waiter] = now
                     self._granted[waiter] = _AbsentHolder.MAY_RETURN
 
-            changes_holder_or_value = change not in (Change.QUEUED, Change.LEFT, Change.CONFIRMED)
+            changes_holder_or_value = change not in (
+                LockChangeKind.QUEUED,
+                LockChangeKind.LEFT,
+                LockChangeKind.CONFIRMED,
+            )
             if changes_holder_or_value:
                 for watch in list(self._watches.get(name, ())):
                     self._respond(watch)

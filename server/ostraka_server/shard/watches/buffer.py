@@ -23,7 +23,7 @@ SEGMENTS = 256
 """A segment of a buffer is full at 1/256 of the node's limit, which is about 250 short changes."""
 
 
-class _Segment:
+class _BufferSegment:
     """The changes of consecutive log entries. They are evicted together, and skipped together by a search."""
 
     __slots__ = ("_keys", "changes", "size_bytes", "through")
@@ -50,7 +50,7 @@ class ChangeBuffer:
         self.size_bytes = 0
         self.omitted = OmittedChanges(revision)
         self._segment_bytes = segment_bytes
-        self._segments: list[_Segment] = []
+        self._segments: list[_BufferSegment] = []
 
     def append(self, changes: Sequence[KeyChange], through: int) -> None:
         """Add the changes that lead to the revision `through`."""
@@ -58,7 +58,7 @@ class ChangeBuffer:
         if not changes:
             return
         if not self._segments or self._segments[-1].size_bytes >= self._segment_bytes:
-            self._segments.append(_Segment())
+            self._segments.append(_BufferSegment())
         segment, size = self._segments[-1], _memory_of(changes)
         segment.changes += changes
         segment.through = through

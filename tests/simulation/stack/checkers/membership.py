@@ -20,7 +20,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping
 from typing import TYPE_CHECKING
 
-from ostraka_server.disk.log.format import GroupState
+from ostraka_server.disk.log.format import LoggedState
 from ostraka_server.epochs import SEAL_TAG
 from ostraka_server.gateway.routing import SYSTEM_GROUP
 from ostraka_server.machine import ChildShard
@@ -52,7 +52,7 @@ class Membership:
         self._stored_through: dict[tuple[int, ReplicaId], int] = {}
         self._entered: dict[tuple[int, ReplicaId], int] = {}
         self._deleted: set[tuple[int, ReplicaId]] = set()
-        self._tombstones: dict[tuple[int, ReplicaId], GroupState] = {}
+        self._tombstones: dict[tuple[int, ReplicaId], LoggedState] = {}
         self._seals: set[tuple[int, bytes]] = set()
         self._stopped: set[NodeId] = set()
 
@@ -147,7 +147,7 @@ class Membership:
         self._stored_through.pop(key, None)
         self._deleted.add(key)
 
-    def store_removed(self, group: int, replica: ReplicaId, logged: GroupState) -> None:
+    def store_removed(self, group: int, replica: ReplicaId, logged: LoggedState) -> None:
         """The store of a deleted replica is gone from the disk. `logged` is what the node's log has of the group."""
         key, agreement = (group, replica), self._groups[group].agreement
         what = f"the store of replica {replica} of group {group} is removed"
@@ -159,7 +159,7 @@ class Membership:
             raise Violation("M8", f"{what}, but its log has {logged}, and slot {agreement.chosen_through} is chosen")
         self._tombstones[key] = logged
 
-    def check_tombstone(self, group: int, replica: ReplicaId, logged: GroupState) -> None:
+    def check_tombstone(self, group: int, replica: ReplicaId, logged: LoggedState) -> None:
         """A process has opened its log or a replica. Any tombstone must still be there."""
         tombstone = self._tombstones.get((group, replica))
         if tombstone is not None and (logged.promised < tombstone.promised or logged.base < tombstone.base):

@@ -57,7 +57,7 @@ NOT_IN_TABLES = {
         "recipes.queue.worker_executors.ExecutorCalls._idle_threads",
         "shard.snapshots.sink.SnapshotSink._unanswered",
         "shard.status.LockStats.lost",
-        "shard.watches.buffer._Segment.size_bytes",
+        "shard.watches.buffer._BufferSegment.size_bytes",
         "shard.watches.omitted.OmittedChanges._exact_bytes",
         "shard.watches.omitted.OmittedChanges.size_bytes",
     ),
