@@ -14,6 +14,7 @@ import ostraka
 from ostraka import _tallies
 from ostraka.clock import BootClock
 from ostraka.prometheus import register
+from ostraka.txn import Enqueue
 from tests.rigs.clocks import virtual_time
 from tests.rigs.transport.cluster import FakeCluster, client_of
 from tests.rigs.transport.real_node import ADDRESS, NodeTransport, over_shards
@@ -107,6 +108,22 @@ def test_each_blocking_call_counts_once(export):
     )
     failed = {"increment NotACounter": 1, "whoami NotUpgraded": 1}
     assert calls(registry) == {f"{each} ok": 1 for each in succeeded} | failed
+
+
+@virtual_time
+async def test_the_steps_of_a_call_do_not_count_as_calls(clock):
+    registry = CollectorRegistry()
+    async with over_shards(clock) as client:
+        register(client, registry=registry)
+        for _ in range(2):  # The second call finds the job of the first.
+            await client.txn(then=[Enqueue("mail", "hello", key="once")])
+        await client.delete(prefix="old/", atomic=False)
+        client._core.caller.has_credentials = True  # A list then starts by requesting the user's grants.
+        await anext(client.ls())
+    async with client_of(FakeCluster(has_membership=True), clock) as client:
+        register(client, "admin", registry)
+        await client.add_node("n4")
+    assert calls(registry) == {"txn ok": 2, "delete ok": 1, "ls ok": 1, "add_node ok": 1}
 
 
 @virtual_time

@@ -10,7 +10,7 @@ from google.protobuf.message import Message
 
 from ostraka._calls.changes import ChangeWaiter
 from ostraka._calls.scatter import scatter
-from ostraka._calls.tracing import traced
+from ostraka._calls.tracing import traced, untraced
 from ostraka._client.base import BaseClient
 from ostraka._client.core import BACKOFF, newer_rpc
 from ostraka._codec import SMALLEST_KEY, Bytes, Duration, as_bytes, check_revision, seconds_of
@@ -636,7 +636,8 @@ class AdminMethods(BaseClient):
             raise TypeError(f"progress must be a function, not {type(progress).__name__}")
         change = await self._core.record(method, request, timeout, write=not dry_run, **feature)
         if wait and not dry_run:
-            await self.wait_for_change(change, progress=progress, wait_timeout=wait_timeout, timeout=timeout)
+            wait_for_change = untraced(AdminMethods.wait_for_change)
+            await wait_for_change(self, change, progress=progress, wait_timeout=wait_timeout, timeout=timeout)
         return change
 
     async def _shards_of(self, position: Position, deadline: float) -> list[tuple[int, bytes, int]]:

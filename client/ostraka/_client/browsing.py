@@ -10,7 +10,7 @@ from ostraka._browse.levels import LevelWalk, ListEntry, granted_spans, span_of
 from ostraka._browse.source import Span
 from ostraka._browse.versions import KeyVersion, VersionWalk
 from ostraka._calls.snapshots import read_range
-from ostraka._calls.tracing import traced
+from ostraka._calls.tracing import traced, untraced
 from ostraka._client.base import BaseClient, HasCore, core_of
 from ostraka._codec import END_OF_KEYS, Bytes, Duration, as_bytes
 from ostraka.access import Access
@@ -108,7 +108,7 @@ class _ClientSource:
             return whole
 
         try:
-            identity = await Access(self._client).whoami(timeout=self._timeout_s)
+            identity = await untraced(Access.whoami)(Access(self._client), timeout=self._timeout_s)
         except NotUpgraded:  # Such a cluster has no access control.
             return whole
         if identity.mode != ACCESS_ON or any(each.permission == ADMIN for each in identity.grants):

@@ -27,6 +27,7 @@ from ostraka._calls.scan import PAGE_KEYS, Scan
 from ostraka._calls.snapshots import check_cluster, read_atomically, read_in, read_range
 from ostraka._calls.tracing import traced, untraced
 from ostraka._client.base import BaseClient
+from ostraka._client.core import Core
 from ostraka._codec import (
     END_OF_KEYS,
     SMALLEST_KEY,
@@ -634,8 +635,7 @@ class KeyMethods(BaseClient):
         transaction = Txn(compares, then=then, otherwise=otherwise)
         reservation = compares.reservation if type(compares) is CommitCompares else None
         if transaction.enqueues:
-            return await queue_puts.execute(self, transaction, fence, timeout, reservation=reservation)
-
+            return await queue_puts.execute(_Steps(self), transaction, fence, timeout, reservation=reservation)
         command = Command()
         transaction.put_into(command)
         if reservation is not None:
@@ -758,7 +758,7 @@ class KeyMethods(BaseClient):
             raise ValueError("prev cannot be combined with atomic=False: read the keys with range() first")
 
         fence = reusable_fence(fence)
-        scan = partial(self.range, timeout=seconds)
+        scan = partial(_Steps(self).range, timeout=seconds)
         with PartialWrite("delete has removed") as progress:
             return await delete_in_pages(scan, delete, request.key, request.range_end, progress.add)
 
@@ -841,3 +841,19 @@ class KeyMethods(BaseClient):
         read = self._core.caller.read(command.SerializeToString(), raw, timeout=self._core.seconds(timeout))
         clusters = options.clusters
         return read_in(clusters, self._core.caller, read) if clusters else read
+
+
+class _Steps(KeyMethods):
+    """A view of a client for the steps of one call, which get neither spans nor metrics of their own."""
+
+    get = untraced(KeyMethods.get)
+    increment = untraced(KeyMethods.increment)
+    txn = untraced(KeyMethods.txn)
+    _page = untraced(KeyMethods._page)
+
+    def __init__(self, client: KeyMethods) -> None:
+        self._client = client
+
+    @property
+    def _core(self) -> Core:
+        return self._client._core
