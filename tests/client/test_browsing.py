@@ -89,6 +89,23 @@ async def test_a_history_has_every_write_up_to_its_start(clock, seed, monkeypatc
         assert [each async for each in client.history("never")] == []
 
 
+@pytest.mark.parametrize("search_revisions", [1, 1024])
+@virtual_time
+async def test_a_history_includes_the_write_at_the_compaction_revision(clock, search_revisions, monkeypatch):
+    monkeypatch.setattr(versions, "SEARCH_REVISIONS", search_revisions)
+    async with over_shards(clock) as client:
+        revisions = []
+        for value in ("1", None, "2", "3", None):
+            result = await (client.put("k", value) if value else client.delete("k"))
+            revisions.insert(0, result.revision)
+            await client.put("other", "")
+
+        while revisions:
+            await client.compact(revisions[-1])
+            assert [each.revision async for each in client.history("k")] == revisions
+            revisions.pop()
+
+
 def test_the_blocking_client_has_both_lists():
     with ostraka.Client(ADDRESS, timeout=60, _transport=NodeTransport(BootClock())) as client:
         client.put_many({"a:1": "", "b": "old", "c": ""})

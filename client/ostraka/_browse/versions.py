@@ -90,6 +90,9 @@ class VersionWalk:
         after = max(EMPTY_REVISION, revision - self._search_revisions)
         deleted = await last_delete(self._source, self._key, after, revision)
         if not deleted:
+            if after == EMPTY_REVISION:
+                # No further step follows, so this read must report whether the search has skipped compacted revisions.
+                await read_key(self._source, self._key, after)
             return None
 
         if deleted != revision:  # For an absent key, a reply has the time of the revision that was read.
@@ -110,7 +113,8 @@ async def last_delete(source: Source, key: bytes, after: int, until: int) -> int
         try:
             changes = (await source.read(Command(changes=request))).changes
         except Compacted as error:
-            after = max(after + 1, error.compact_revision)
+            # The changes of the compaction revision itself are usually kept. If not, the next request fails too.
+            after = max(after + 1, error.compact_revision - 1)
         else:
             last = changes.events[-1].kv.mod_revision if changes.events else last
             after = changes.through

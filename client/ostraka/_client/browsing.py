@@ -78,7 +78,12 @@ class BrowsingMethods(BaseClient):
             async for version in client.history("users/ada", limit=10):
                 print(version.time, version.kind, version.value)
         """
-        return Items(VersionWalk(_ClientSource(self, timeout), as_bytes(key)), limit)
+        return Items(version_walk(self, as_bytes(key), timeout), limit)
+
+
+def version_walk(client: HasCore, key: bytes, timeout: Duration | None = None) -> VersionWalk:
+    """Return the walk behind `Client.history`, which also reports where the history has been compacted."""
+    return VersionWalk(_ClientSource(client, timeout), key)
 
 
 class _ClientSource:

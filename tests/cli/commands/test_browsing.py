@@ -50,3 +50,25 @@ def test_history_reports_a_compaction_and_a_missing_key(shell):
     assert documents(printed) == [{"kind": "put", "value": "two", "revision": 3, "version": 2, "time": None}]
     assert b"compacted" in printed.err
     assert shell("history never")[:2] == (1, b"")
+
+
+def test_history_reports_a_compaction_before_a_key_was_created_again(shell):
+    for line in ("put k one", "del k", "put other 1", "compact --all", "put k two"):
+        shell(line)
+
+    assert shell("history k").err == b"The history before revision 4 has been compacted.\n"
+
+
+def test_a_pipe_gets_one_line_for_each_key(shell):
+    shell("put", "a\r\nb", "value")
+
+    assert shell("ls").out == b"a\\x0d\\x0ab\n"
+
+
+def test_a_pipe_gets_a_long_history_as_one_table(shell, monkeypatch):
+    for line in ("put k one", "put k two", "compact --all", "del k", "put k three"):
+        shell(line)
+    whole = shell("history k")
+
+    monkeypatch.setattr(browsing, "TABLE_ROWS", 1)
+    assert shell("history k") == whole

@@ -11,9 +11,9 @@ import click
 
 from ostraka.cli.exits import Exit
 from ostraka.cli.formats.records import text_fields
-from ostraka.cli.output.console import key_line, printable, write, write_json
+from ostraka.cli.output.console import key_line, printable, write, write_json, write_table
 from ostraka.cli.output.phrases import timestamp
-from ostraka.cli.output.printer import Note, Table, write_report
+from ostraka.cli.output.printer import Note, write_report
 from ostraka.cli.session import Failure, Session, pass_session
 
 if TYPE_CHECKING:
@@ -53,7 +53,7 @@ def ls(session: Session, prefix: str, delimiter: str, limit: int | None) -> None
             if session.json:
                 write_json(_entry_document(entry))
             else:
-                write(key_line(entry.key))
+                write(key_line(_escape_line_breaks(entry.key)))
             if is_terminal:
                 sys.stdout.flush()
 
@@ -77,25 +77,34 @@ def history(session: Session, key: str, limit: int | None) -> None:
       ostraka history greeting
       ostraka history greeting --limit 2 --json
     """
+    from ostraka._browse.iterators import Items
+    from ostraka._client.browsing import version_walk
+
     raw = os.fsencode(key)
 
     async def print_versions(client: Client) -> None:
         table: list[KeyVersion] = []
-        count = 0
-        async for version in client.history(raw, limit=limit):
+        is_continued = False
+        walk = version_walk(client, raw)
+        async for version in Items(walk, limit):
             if len(table) == TABLE_ROWS:
-                _print_versions(session, table)
+                _print_versions(session, table, is_continued=is_continued)
                 table = []
+                is_continued = True
             table.append(version)
-            count += 1
         if not table:
             raise Failure(f"the key {printable(raw)} does not exist, and has no retained versions", Exit.ABSENT)
 
-        _print_versions(session, table)
-        if count != limit and table[-1].version != 1:
-            write_report([Note("Older versions have been compacted.")])
+        _print_versions(session, table, is_continued=is_continued)
+        if walk.compact_revision is not None:
+            write_report([Note(f"The history before revision {walk.compact_revision} has been compacted.")])
 
     session.run(print_versions)
+
+
+def _escape_line_breaks(key: bytes) -> bytes:
+    """Keep a script from reading one key as several. Other bytes stay, so that it can pass the key to a command."""
+    return key.replace(b"\n", rb"\x0a").replace(b"\r", rb"\x0d")
 
 
 def _entry_document(entry: ListEntry) -> dict[str, object]:
@@ -106,7 +115,7 @@ def _entry_document(entry: ListEntry) -> dict[str, object]:
     return document | {"mod_revision": entry.mod_revision, "version": entry.version, "lease": lease}
 
 
-def _print_versions(session: Session, versions: Sequence[KeyVersion]) -> None:
+def _print_versions(session: Session, versions: Sequence[KeyVersion], *, is_continued: bool) -> None:
     rows = []
     for each in versions:
         time = None if each.time is None else timestamp(each.time)
@@ -114,6 +123,10 @@ def _print_versions(session: Session, versions: Sequence[KeyVersion]) -> None:
             value = text_fields(value=each.value) if each.kind == "put" else {}
             write_json({"kind": each.kind, **value, "revision": each.revision, "version": each.version, "time": time})
         else:
-            rows.append((each.revision, time or "unknown", each.kind, each.version or "", printable(each.value)))
+            # The padding aligns the columns of successive tables.
+            time = (time or "unknown").ljust(len("YYYY-MM-DDThh:mm:ssZ"))
+            kind = each.kind.ljust(len("delete"))
+            rows.append((each.revision, time, kind, each.version or "", printable(each.value)))
     if rows:
-        write_report([Table(("REVISION", "TIME", "KIND", "VERSION", "VALUE"), rows, breakable=("VALUE",))])
+        columns = "REVISION", "TIME", "KIND", "VERSION", "VALUE"
+        write_table(columns, rows, breakable=("VALUE",), is_continued=is_continued)

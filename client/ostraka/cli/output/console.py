@@ -85,12 +85,14 @@ def write_table(
     rows: Iterable[Sequence[object]],
     breakable: Collection[str] | None = None,
     optional: Sequence[str] = (),
+    *,
+    is_continued: bool = False,
 ) -> None:
     """Write an aligned table. Cells are formatted with `str`, and numeric columns are right-aligned.
 
     In a narrow terminal, cells wrap between words. Words are broken only in the `breakable` columns, by default all.
     An address that fits the terminal is never broken. Before any cell is wrapped, the `optional` columns are left out,
-    in that order. A file or pipe receives all columns.
+    in that order. A file or pipe receives all columns, and no heading if the table `is_continued` from an earlier call.
     """
     from ostraka.cli.output.table import Column, aligned, fitted
 
@@ -111,5 +113,7 @@ def write_table(
         lines.insert(0, head if os.environ.get("TERM", "dumb") == "dumb" else click.style(head, bold=True))
     else:
         lines = list(aligned(table))
+        if is_continued:
+            del lines[0]
     sys.stdout.write("\n".join([*lines, ""]))
     sys.stdout.flush()
