@@ -10,17 +10,17 @@ from types import TracebackType
 from typing import Any, Final, Self
 
 from ostraka._client.base import HasCore, core_of
-from ostraka._codec import Bytes, Duration, as_bytes, ttl_of
+from ostraka._codec import Bytes, Duration, as_bytes, next_key, ttl_of
 from ostraka._leases.lease import logging_failure
 from ostraka._leases.validity import RENEW_AFTER_SHARE, HeldLease
 from ostraka._shared import isolation
 from ostraka._shared.waiting import Backoff
 from ostraka.clock import Interrupt, interruptible
 from ostraka.errors import ClientClosed, OstrakaError, PermissionDenied, QuotaExceeded, TooLarge, Unauthenticated
-from ostraka.txn import Get, Put, Txn, exists, lease, mod_revision
+from ostraka.txn import Delete, Get, Put, Range, Txn, exists, lease, mod_revision
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.watch_pb2 import WatchRequest
-from ostraka.values import TxnResult
+from ostraka.values import Event, TxnResult
 from ostraka.watches import Watch
 
 __all__ = ["Registration"]
@@ -39,7 +39,10 @@ _logger: Final = logging.getLogger("ostraka")
 class _State(Enum):
     NEW = auto()
     REGISTERED = auto()
+    UNCONFIRMED = auto()
+    """The key may still exist, but it needs a repair."""
     RESTORING = auto()
+    """The key has been deleted."""
     TAKEN = auto()
     CLOSED = auto()
 
@@ -72,6 +75,10 @@ class Registration:
         self._written = self._value
         """The value of the last confirmed put."""
         self._written_revision = 0
+        self._create_revision = 0
+        """The key's `create_revision`. A repair that finds another one knows that the key was deleted meanwhile."""
+        self._detached_revision = 0
+        """The revision of the last known write that has removed the key's lease and kept its value, or 0."""
         self._checked_revision = 0
         """The revision at which a transaction has last determined the state."""
         self._writing = asyncio.Lock()
@@ -165,7 +172,7 @@ class Registration:
             core.caller.check_loop()
         self._stop()
         if has_lease:
-            await core.leasing.run_shielded(core.leasing.call().revoke(self._held))
+            await core.leasing.run_shielded(self._remove())
 
     # -- starting and stopping
 
@@ -210,14 +217,25 @@ class Registration:
             return
 
         self._state = state
-        if previous is _State.REGISTERED:
+        is_loss = previous in (_State.REGISTERED, _State.UNCONFIRMED) and state in (_State.RESTORING, _State.TAKEN)
+        if is_loss:
             self._core.meter.count_loss("registration")
         if state is _State.TAKEN:
             _logger.warning("%s was taken over, and waits until the key is free: use one key per instance", self._name)
-        elif previous is _State.REGISTERED:
+        elif is_loss:
             _logger.warning("%s was lost, and is being restored", self._name)
         elif state is _State.REGISTERED and previous is not _State.NEW:
-            _logger.info("%s has been restored", self._name)
+            _logger.info("%s is confirmed again", self._name)
+
+    def _doubt(self, problem: str) -> None:
+        """Stop reporting the key as registered, without counting it as lost."""
+        if self._state is _State.REGISTERED:
+            _logger.warning("%s %s", self._name, problem)
+            self._enter(_State.UNCONFIRMED)
+
+    def _may_reclaim(self, value: bytes) -> bool:
+        """Return whether a key that has this value and no lease belongs to this registration."""
+        return self._state is not _State.TAKEN and value in (self._written, self._value)
 
     # -- requests
 
@@ -239,9 +257,11 @@ class Registration:
         """Grant the lease, and put the key unconditionally."""
         await self._grant(deadline)
 
-        # The get checks the permission to read, without which the key could never be restored.
+        # The read also checks the permission to read, without which the key could never be restored.
         put = Put(self._key, self._value, lease=self._held.id)
-        result = await self._execute(Txn(then=[put, Get(self._key)]), deadline)
+        read = self._read_revisions()
+        result = await self._execute(Txn(then=[put, read]), deadline)
+        self._create_revision = result[read].kvs[0].create_revision
         self._written_revision = result.revision
         self._check_open()
 
@@ -257,15 +277,39 @@ class Registration:
         put = Put(key, value, lease=self._held.id)
         is_outdated = [mod_revision(key) != self._written_revision] if value == self._written else []
         refresh = Txn(is_outdated, then=[put])
-        is_taken = [exists(key), lease(key) != self._held.id]
-        result = await self._execute(Txn(is_taken, otherwise=[refresh]), deadline)
-        if result.succeeded:
-            return self._enter(_State.TAKEN)
+        read = self._read_revisions()
+        get = Get(key)
+        get_if_permanent = Txn([lease(key) == 0], then=[get])
+
+        while True:
+            is_taken = [exists(key), lease(key) != self._held.id, mod_revision(key) != self._detached_revision]
+            result = await self._execute(Txn(is_taken, then=[get_if_permanent], otherwise=[refresh, read]), deadline)
+            if not result.succeeded:
+                break
+            permanent = result[get_if_permanent][get] if result[get_if_permanent].succeeded else None
+            if permanent is None or not self._may_reclaim(permanent.value):
+                return self._enter(_State.TAKEN)
+            self._detached_revision = permanent.mod_revision
 
         if result[refresh].succeeded:
             self._written = value
             self._written_revision = result.revision
+
+        create_revision = result[read].kvs[0].create_revision
+        if create_revision != self._create_revision:
+            self._enter(_State.RESTORING)  # This reports a delete that the watch has not delivered.
+        self._create_revision = create_revision
         self._enter(_State.REGISTERED)
+
+    async def _remove(self) -> None:
+        """Revoke the lease, and delete the key if it is known to have been detached from that lease."""
+        await self._core.leasing.call().revoke(self._held)
+        if self._detached_revision > self._written_revision:
+            is_unchanged = [mod_revision(self._key) == self._detached_revision]
+            await self._execute(Txn(is_unchanged, then=[Delete(self._key)]), self._core.deadline(None))
+
+    def _read_revisions(self) -> Range:
+        return Range(self._key, next_key(self._key), keys_only=True)
 
     async def _execute(self, transaction: Txn, deadline: float) -> TxnResult:
         # The client's own methods would follow it to another core, and would count as calls of the application.
@@ -320,7 +364,7 @@ class Registration:
                     self._value = self._written
                 raise
             except (PermissionDenied, Unauthenticated):
-                self._enter(_State.RESTORING)  # The lease alone does not show that the key exists.
+                self._doubt("has no access to its key")  # The lease alone does not show that the key exists.
                 raise
 
     async def _watch(self, delay_s: float) -> None:
@@ -336,24 +380,35 @@ class Registration:
             async with self._watching:
                 await core.caller.pause(core.clock.now() + delay_s)
                 async for event in watch:
-                    if event.revision <= self._checked_revision:
-                        continue
-                    if event.kind == "delete":
-                        return self._enter(_State.RESTORING)
-                    is_own = event.lease == self._held.id
-                    if not is_own and self._state is not _State.TAKEN:
-                        # The late response to an update could undo this, so a repair confirms it.
-                        return self._enter(_State.TAKEN)
-                    if is_own and event.value != self._value:
+                    if event.revision > self._checked_revision:
+                        self._on_change(event)
+                    if self._needs_repair:
                         return
         finally:
             await watch.close()
 
+    def _on_change(self, event: Event) -> None:
+        """Update the state after a change of the key, and decide whether it needs a repair."""
+        if event.kind == "delete":
+            self._enter(_State.RESTORING)
+        elif event.lease == self._held.id:
+            if event.value == self._value:
+                return
+            if not self._writing.locked():  # Otherwise the event may precede the response to an earlier update.
+                self._doubt("was changed by another write, and gets its value back: use update() to change it")
+        elif not event.lease and self._may_reclaim(event.value):
+            self._detached_revision = event.revision
+            self._doubt("was changed to a permanent key, and gets its lease back")
+        elif self._state is _State.TAKEN:
+            return
+        else:
+            self._enter(_State.TAKEN)  # The late response to an update could undo this, so a repair confirms it.
+        self._needs_repair = True
+
     def _on_lost(self) -> None:
         if self._core.leasing.is_closed:  # The client revokes the lease.
             return self._stop()
-        if self._state is _State.REGISTERED:
-            self._enter(_State.RESTORING)
+        self._doubt("could not renew its lease, and will check whether its key still exists")
         self._request_repair()
 
     def _request_repair(self) -> None:

@@ -4,8 +4,9 @@ import asyncio
 from collections import Counter
 
 import pytest
+from prometheus_client import CollectorRegistry
 
-from ostraka import ClientClosed, OutcomeUnknown, PermissionDenied, Retryable, TooLarge
+from ostraka import ClientClosed, OutcomeUnknown, PermissionDenied, Retryable, TooLarge, prometheus
 from tests.simulation.stack.helpers.lease_owners import secure
 from tests.simulation.stack.simulator.cluster import run
 from tests.simulation.stack.tests.coordination.recipe_steps import counting_requests, losing_one_response
@@ -39,15 +40,23 @@ async def outage(cluster, seconds):
         node.start()
 
 
-def test_a_key_that_survives_an_outage_is_neither_deleted_nor_written_again():
+def loss_counter(client):
+    registry = CollectorRegistry()
+    prometheus.register(client, registry=registry)
+    return lambda: registry.get_sample_value("ostraka_client_leases_lost_total", {"client": "", "kind": "registration"})
+
+
+def test_a_key_that_survives_an_outage_is_neither_lost_nor_written_again(caplog):
     async def scenario(cluster):
         client = cluster.client()
+        losses = loss_counter(client)
         async with client.register(KEY, "a", ttl=TTL) as registration, client.lease(TTL) as lease:
             before = await client.get(KEY)
             await outage(cluster, 3 * TTL)
             assert not registration
             await cluster.sleep(2 * TTL)
             assert (registration.registered, lease.lost, await client.get(KEY)) == (True, True, before)
+            assert (losses(), caplog.text.count("'shop/api' was lost")) == (0, 0)
         assert (registration.registered, await text(client)) == (False, None)
 
     run(scenario, size=1)
@@ -59,6 +68,7 @@ def test_a_key_that_survives_an_outage_is_neither_deleted_nor_written_again():
 def test_a_key_returns_with_its_latest_value_after_each_fault(fault, is_split):
     async def scenario(cluster):
         service, other = cluster.client(), cluster.client()
+        losses = loss_counter(service)
         async with await registered(service, "first") as registration:
             for value in "abc":
                 if is_split:
@@ -85,6 +95,41 @@ def test_a_key_returns_with_its_latest_value_after_each_fault(fault, is_split):
                 await cluster.sleep(2 * TTL)
                 assert (registration.registered, returned.text, await other.get(KEY)) == (True, value, returned)
         assert await text(other) is None
+        assert losses() == (0 if fault == "overwrite" else 3)
+
+    run(scenario, size=1)
+
+
+@pytest.mark.parametrize("is_closed_early", [False, True])
+@pytest.mark.parametrize("change", ["value", "lease"])
+def test_a_changed_value_or_a_removed_lease_is_reported_and_undone(change, is_closed_early, caplog):
+    async def scenario(cluster):
+        other = cluster.client()
+        async with cluster.client().register(KEY, "a", ttl=TTL) as registration:
+            await (other.put(KEY, "wrong", keep_ttl=True) if change == "value" else other.expire(KEY, None))
+            await cluster.until(lambda: not registration, 0.1)
+            assert not registration.taken
+            if not is_closed_early:
+                await cluster.until(lambda: registration.registered, TTL)
+                assert await text(other) == "a"
+                assert await other.ttl(KEY) <= TTL
+        assert await text(other) is None
+
+    run(scenario, size=1)
+    assert caplog.text.count("'shop/api' was changed") == 1
+
+
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_after_a_partition_a_permanent_key_is_reclaimed_only_if_it_has_the_registered_value(is_replaced):
+    async def scenario(cluster):
+        service = cluster.client()
+        other = cluster.client()
+        async with service.register(KEY, "a", ttl=TTL) as registration:
+            cut_off(cluster, service, 2 * TTL)
+            await (other.put(KEY, "b") if is_replaced else other.expire(KEY, None))
+            await cluster.sleep(5 * TTL)
+            assert (registration.registered, registration.taken) == (not is_replaced, is_replaced)
+        assert await text(other) == ("b" if is_replaced else None)
 
     run(scenario, size=1)
 
@@ -105,7 +150,7 @@ def test_an_update_during_an_outage_is_written_later(value, expected):
     run(scenario, size=1)
 
 
-def test_lost_concurrent_and_rejected_updates_leave_the_latest_valid_value():
+def test_lost_concurrent_and_rejected_updates_leave_the_latest_valid_value(caplog):
     async def scenario(cluster):
         client = cluster.client()
         async with client.register(KEY, "a", ttl=600) as registration:
@@ -121,6 +166,7 @@ def test_lost_concurrent_and_rejected_updates_leave_the_latest_valid_value():
             assert await text(client) == "d"
 
     run(scenario, size=1)
+    assert "was changed" not in caplog.text
 
 
 def test_only_the_first_write_replaces_another_registration(caplog):
