@@ -137,6 +137,9 @@ class Level(IntEnum):
     BOUNDED_COUNTERS = 14
     """Increments with bounds, whose failure a session saves even if the transaction spans shards."""
 
+    VERSION_TIMES = 14
+    """`Reply.written_unix_ms`. Below this level, its presence would depend on the node that serves the read."""
+
     NEAR_LEADERS = 14
     """A distant leader transfers its shards. An older node would move them back, and conceal a manual transfer."""
 

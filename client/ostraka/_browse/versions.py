@@ -33,7 +33,7 @@ class KeyVersion(NamedTuple):
     time: datetime | None
     """The approximate time of the change in UTC, by the clock of the shard's leader.
 
-    It is None if the change precedes the retained history, or if a node of a release before 0.7 has served the read.
+    It is None if the change precedes the retained history, or if the cluster has not been upgraded to 0.7 or later.
     """
 
 

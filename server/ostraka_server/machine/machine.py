@@ -757,7 +757,9 @@ class Machine:
         return self._times.revision_at(unix_ms)
 
     def time_of(self, revision: int) -> int:
-        """Return the approximate Unix time in ms at which a revision was created, or 0 if it is no longer known."""
+        """Return the approximate Unix time in ms at which a revision was created, or 0 if it is not available."""
+        if self.level < Level.VERSION_TIMES:
+            return 0
         return self._times.time_of(revision) if revision > max(1, self.compact_revision) else 0
 
     def knows_revision_at(self, unix_ms: int, now_ms: int) -> bool:
