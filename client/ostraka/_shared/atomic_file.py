@@ -27,6 +27,15 @@ def replacing(file: Path, mode: int | None = None) -> AbstractContextManager[Bin
     return _replacing_portably(file, 0o666 if mode is None else mode)
 
 
+def rename_durably(source: Path, target: Path) -> None:
+    """Rename a file whose content is durable, so that no later deletion can reach the disk first (POSIX only)."""
+    os.replace(source, target)
+    if sys.platform != "win32":
+        from ostraka._shared import atomic_file_posix
+
+        atomic_file_posix.sync_directory(target.parent)
+
+
 @contextmanager
 def _replacing_portably(file: Path, mode: int) -> Iterator[BinaryIO]:
     """Provide a temporary file that atomically replaces `file` when the `with` block ends, without file locks.

@@ -32,7 +32,7 @@ def replacing(file: Path, mode: int | None = None) -> Iterator[BinaryIO]:
         except BaseException:
             partial.unlink(missing_ok=True)
             raise
-    _sync_directory(file.parent)
+    sync_directory(file.parent)
 
 
 def _open_partial(file: Path) -> tuple[Path, int]:
@@ -100,7 +100,8 @@ def _umask() -> int:
     return umask
 
 
-def _sync_directory(directory: Path) -> None:
+def sync_directory(directory: Path) -> None:
+    """Make the names in a directory durable."""
     descriptor = os.open(directory, os.O_RDONLY)
     try:
         os.fsync(descriptor)

@@ -12,7 +12,7 @@ from typing import IO, Final
 
 import click
 
-from ostraka._shared.atomic_file import replacing
+from ostraka._shared.atomic_file import rename_durably, replacing
 from ostraka.backup.errors import BackupDamaged, NotABackup
 from ostraka.backup.reader import BackupReader
 from ostraka.cli.rotation.retention import Backup, backups_among
@@ -43,16 +43,6 @@ def read_origin(file: Path) -> str | None:
     except (NotABackup, BackupDamaged):
         return None
     return cluster if recoveries == "0" else f"{cluster}r{recoveries}"
-
-
-def rename_durably(source: Path, target: Path) -> None:
-    """Rename a file whose content is durable, so that no later deletion can reach the disk first."""
-    os.replace(source, target)
-    descriptor = os.open(target.parent, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
 
 
 def rclone(*arguments: str) -> str:

@@ -10,9 +10,10 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Final
 
+from ostraka._shared.atomic_file import rename_durably
 from ostraka.cli.exits import Exit
 from ostraka.cli.output.console import warn
-from ostraka.cli.rotation.locations import INCOMPLETE, Directory, Location, Remote, read_origin, rename_durably
+from ostraka.cli.rotation.locations import INCOMPLETE, Directory, Location, Remote, read_origin
 from ostraka.cli.rotation.retention import Backup, by_creation, by_date, retained
 from ostraka.cli.session import Failure
 
