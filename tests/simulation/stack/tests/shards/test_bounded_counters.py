@@ -1,4 +1,4 @@
-"""Increments with bounds in a cluster: their retries (rule X16) and their permissions."""
+"""Increments with bounds in a cluster: their retries (rule X16), their contention and their permissions."""
 
 import asyncio
 from unittest.mock import patch
@@ -11,8 +11,9 @@ from ostraka.txn import Increment, Put, absent
 from ostraka.v1.exchange_pb2 import Command
 from ostraka_server.coordination.txn.run import Run
 from tests.simulation.stack.helpers.every_write import SESSION, succeed
-from tests.simulation.stack.helpers.transactions import nothing_is_left, three_shards
+from tests.simulation.stack.helpers.transactions import nothing_is_left, three_shards, two_shards_led_by
 from tests.simulation.stack.simulator.cluster import run
+from tests.simulation.stack.simulator.sites import Distance
 
 pytestmark = pytest.mark.simulation
 
@@ -104,3 +105,26 @@ def test_a_user_who_may_not_read_a_counter_learns_nothing_about_it():
                 assert "424242" not in f"{raised.value} {raised.value.detail}"
 
     run(scenario, size=1)
+
+
+@pytest.mark.deep
+def test_buyers_of_a_counter_outside_the_anchor_form_a_queue():
+    async def scenario(cluster):
+        await two_shards_led_by(cluster, *cluster.nodes[:2])
+        client = cluster.client(near=cluster.nodes[0])
+        await client.put("z", "1000")
+
+        async def buy(number):
+            await client.txn(then=[Put(f"a/{number}", ""), Increment("z", -1, min=0)])
+
+        async def seconds_per_sale(buyers):
+            began = cluster.now
+            await asyncio.gather(*map(buy, range(buyers)))
+            return (cluster.now - began) / buyers
+
+        await buy(0)  # This opens the session.
+        few = await seconds_per_sale(10)
+        assert await seconds_per_sale(100) < 1.2 * few
+        await nothing_is_left(cluster)
+
+    run(scenario, distance=Distance(0.002))
