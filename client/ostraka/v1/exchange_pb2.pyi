@@ -744,7 +744,7 @@ class Reply(_message.Message):
     written_unix_ms: _builtins.int
     """For a RangeRequest of one key with a `revision`, the approximate time at which the returned version was written, in
     milliseconds since the Unix epoch. If the key did not exist, it is the time of that revision. It is 0 if the time
-    has been compacted, and before release 0.7.
+    has been compacted, and below feature level 14.
     """
     @_builtins.property
     def error(self) -> Global___Error: ...
