@@ -718,6 +718,9 @@ class Notice(_message.Message):
     CREATING_SNAPSHOT_S_FIELD_NUMBER: _builtins.int
     HELD_REVISION_FIELD_NUMBER: _builtins.int
     LEADER_WAITS_FOR_FIELD_NUMBER: _builtins.int
+    LOG_NEEDED_FROM_FIELD_NUMBER: _builtins.int
+    SNAPSHOT_SOURCE_FIELD_NUMBER: _builtins.int
+    SUPPORTS_COPIES_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     start: _builtins.bytes
     """The group's key range, and the slot and revision of the split that created it. They are valid if `has_store` is set."""
@@ -755,6 +758,15 @@ class Notice(_message.Message):
     """Set by a leader that serves `Discard` requests: the oldest revision that a compaction hold may need, or 0 if none."""
     leader_waits_for: _builtins.str
     """Set by a leader that delays its transfer to a preferred zone or a nearer voter: the reason, in words for an operator."""
+    log_needed_from: _builtins.int
+    """Releases before 0.7 neither send nor read the following hints.
+
+    Set while the replica copies a snapshot or catches up after it: the slot after which the others keep their logs.
+    """
+    snapshot_source: _builtins.int
+    """The replica that is creating or sending a snapshot for this one, or 0. No other replica then offers one unasked."""
+    supports_copies: _builtins.bool
+    """True if the replica is current, and has the disk space to keep its log for `log_needed_from`."""
     @_builtins.property
     def voters(self) -> _containers.RepeatedCompositeFieldContainer[_entry_pb2.Voter]: ...
     @_builtins.property
@@ -797,14 +809,22 @@ class Notice(_message.Message):
         creating_snapshot_s: _builtins.int = ...,
         held_revision: _builtins.int | None = ...,
         leader_waits_for: _builtins.str = ...,
+        log_needed_from: _builtins.int | None = ...,
+        snapshot_source: _builtins.int = ...,
+        supports_copies: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_held_revision", b"_held_revision", "held_revision", b"held_revision"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_held_revision", b"_held_revision", "_log_needed_from", b"_log_needed_from", "held_revision", b"held_revision", "log_needed_from", b"log_needed_from"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_held_revision", b"_held_revision", "applied_slot", b"applied_slot", "children", b"children", "compared_keys", b"compared_keys", "creating_snapshot_s", b"creating_snapshot_s", "decided_through", b"decided_through", "diverged", b"diverged", "end", b"end", "epoch", b"epoch", "epoch_began", b"epoch_began", "evidence", b"evidence", "feature_level", b"feature_level", "group", b"group", "has_store", b"has_store", "held_revision", b"held_revision", "leader_waits_for", b"leader_waits_for", "learners", b"learners", "move_waits_for", b"move_waits_for", "received_bytes", b"received_bytes", "repair", b"repair", "round", b"round", "serving", b"serving", "snapshot_bytes", b"snapshot_bytes", "split_revision", b"split_revision", "split_slot", b"split_slot", "start", b"start", "store_bytes", b"store_bytes", "voters", b"voters"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_held_revision", b"_held_revision", "_log_needed_from", b"_log_needed_from", "applied_slot", b"applied_slot", "children", b"children", "compared_keys", b"compared_keys", "creating_snapshot_s", b"creating_snapshot_s", "decided_through", b"decided_through", "diverged", b"diverged", "end", b"end", "epoch", b"epoch", "epoch_began", b"epoch_began", "evidence", b"evidence", "feature_level", b"feature_level", "group", b"group", "has_store", b"has_store", "held_revision", b"held_revision", "leader_waits_for", b"leader_waits_for", "learners", b"learners", "log_needed_from", b"log_needed_from", "move_waits_for", b"move_waits_for", "received_bytes", b"received_bytes", "repair", b"repair", "round", b"round", "serving", b"serving", "snapshot_bytes", b"snapshot_bytes", "snapshot_source", b"snapshot_source", "split_revision", b"split_revision", "split_slot", b"split_slot", "start", b"start", "store_bytes", b"store_bytes", "supports_copies", b"supports_copies", "voters", b"voters"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__held_revision: _TypeAlias = _typing.Literal["held_revision"]  # noqa: Y015
     _WhichOneofArgType__held_revision: _TypeAlias = _typing.Literal["_held_revision", b"_held_revision"]  # noqa: Y015
+    _WhichOneofReturnType__log_needed_from: _TypeAlias = _typing.Literal["log_needed_from"]  # noqa: Y015
+    _WhichOneofArgType__log_needed_from: _TypeAlias = _typing.Literal["_log_needed_from", b"_log_needed_from"]  # noqa: Y015
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__held_revision) -> _WhichOneofReturnType__held_revision | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__log_needed_from) -> _WhichOneofReturnType__log_needed_from | None: ...
 
 Global___Notice: _TypeAlias = Notice  # noqa: Y015
 
