@@ -11,6 +11,7 @@ from ostraka_server.disk.store import FileFactory, Image, Owner
 from ostraka_server.runner import Runner
 from ostraka_server.shard.snapshots.messages import SnapshotMessage
 from ostraka_server.shard.snapshots.sink import Delivery, SnapshotSink
+from ostraka_server.shard.snapshots.size_classes import SnapshotRunners
 from ostraka_server.values import ReplicaId
 from tests.rigs.clocks import VirtualClock, turns
 from tests.rigs.node.disk import InlineRunner
@@ -19,6 +20,12 @@ from tests.shard.script import new_group
 
 async def _install(image: Image, slot: int) -> bool:
     raise AssertionError("there is nothing to install")
+
+
+def inline_runners(runner=None):
+    """Return snapshot threads that all use one runner."""
+    runner = runner or InlineRunner()
+    return SnapshotRunners(runner, lambda name: runner)
 
 
 def reserve_with_spare(clock, size):
@@ -43,7 +50,7 @@ async def sink_responses(
         def send(to: ReplicaId, message: SnapshotMessage) -> None:
             sent.append(message)
 
-        sink = SnapshotSink(new_group(), store, owner, runner or InlineRunner(), clock, send, _install, space)
+        sink = SnapshotSink(new_group(), store, owner, inline_runners(runner), clock, send, _install, space)
         running = asyncio.create_task(sink.run())
         for message in messages:
             sink.receive(2, message)

@@ -52,13 +52,15 @@ from ostraka_server.shard.reservations.memory import ReservedMemory
 from ostraka_server.shard.snapshots.copy_queue import CopyQueue
 from ostraka_server.shard.snapshots.installer import Installer
 from ostraka_server.shard.snapshots.messages import Chunk, OfferSnapshot, RequestChunk, SnapshotMessage
-from ostraka_server.shard.snapshots.sink import SnapshotSink, Sources
+from ostraka_server.shard.snapshots.sink import SnapshotSink
+from ostraka_server.shard.snapshots.size_classes import SnapshotRunners
 from ostraka_server.shard.snapshots.source import SnapshotSource
+from ostraka_server.shard.snapshots.source_choice import Sources
 from ostraka_server.shard.snapshots.space import Space
 from ostraka_server.shard.status import RequestRate
 from ostraka_server.shard.watches.buffer import ChangeBuffers
 from ostraka_server.values import EMPTY_STATE, Ballot, Faulty, ReplicaId
-from ostraka_server.wire.membership_pb2 import WaitingCopy
+from ostraka_server.wire.membership_pb2 import Notice, WaitingCopy
 
 LOOP_RECORDS_MAX = 2048
 """The number of records, such as leases and their keys, that the event loop loads itself. That takes about 15 ms."""
@@ -106,7 +108,7 @@ class NodeParts:
     driver: Driver
     store_runner: Runner
     snapshot_runner: Runner
-    verification_runner: Runner
+    snapshot_runners: SnapshotRunners
     verifier: Verifier
     round_trip_to: Callable[[str], float | None]
     caches: Caches
@@ -136,6 +138,9 @@ class NodeServices(Protocol):
 
     def sources(self, group: int) -> Sources:
         """Return the other replicas of a group that can send a snapshot."""
+
+    def peer_notices(self, group: int) -> Mapping[ReplicaId, Notice]:
+        """Return the current notice of each other replica of a group."""
 
     def is_copy(self, group: int) -> Mapping[str, bool]:
         """Return whether each other replica of a group that has sent a notice is an unconfirmed copy, by node."""
@@ -171,32 +176,31 @@ class HostedGroup:
         self._is_parent_unconfirmed, self._opened_at = False, clock.now()
         self.group = self._open_group(machine)
         self.check = DigestCheck(self.group, self._is_copy)
-        # The margin keeps the log of a slow replica from filling the disk, which would stop all writes.
-        self.catching_up = CatchingUp(clock, lambda: node.space.has_room(config.log.retain_bytes))
+        self.catching_up = CatchingUp(clock, self._has_room_for_log)
         self.flusher = self._create_flusher()
         self.source = SnapshotSource(
             self.group.applier,
             factory,
-            node.snapshot_runner,
+            node.snapshot_runners,
             clock,
             self.send,
             node.space,
             self.flusher,
             lambda: self.check.is_outvoted,
-            node.verification_runner,
         )
         self._installer = self._create_installer()
         self.sink = SnapshotSink(
             self.group,
             factory,
             self._owner,
-            node.snapshot_runner,
+            node.snapshot_runners,
             clock,
             self.send,
             self._install,
             node.space,
             copies=node.copies,
             sources=partial(node.services.sources, descriptor.group),
+            on_new_source=node.services.refresh,
         )
         self.reclaimer = Reclaimer(self.group.applier, self.flusher, node.store_runner, clock, node.upkeep_queue)
         self.compactor = Compactor(self.group, config.history, clock, node.wall, lambda: self.store.history.parts)
@@ -280,7 +284,7 @@ class HostedGroup:
         node.caches.end(self.group.id)
         await self.sink.close()
         await self.source.close()
-        await node.snapshot_runner.run(lambda: None)  # A cancelled task may have left work in that thread.
+        await node.snapshot_runners.drain()  # A cancelled task may have left work in those threads.
         store.close_reader()
         try:
             await node.store_runner.run(remove_store)
@@ -339,6 +343,12 @@ class HostedGroup:
     def is_unconfirmed(self) -> bool:
         """Whether the state came from a snapshot, and has not been compared with the other voters since."""
         return self._is_parent_unconfirmed if self.group.applier.borrows_store else self.store.is_unconfirmed
+
+    @property
+    def supports_copies(self) -> bool:
+        """Whether the replica is current, and can keep its log while another replica copies the group."""
+        is_current = self.has_own_store and (self.group.leads or self.group.follows_closely)
+        return is_current and self._has_room_for_log()
 
     def _is_copy(self, node: str) -> bool:
         if node == self.check.node:
@@ -576,6 +586,9 @@ class HostedGroup:
 
     def offer_snapshot(self, to: ReplicaId, ballot: Ballot) -> None:
         """Offer a snapshot to a replica that has requested truncated entries."""
+        notice = self._node.services.peer_notices(self.group.id).get(to)
+        if notice is not None and notice.snapshot_source not in (0, self.group.replica.id):
+            return
         if not (self.group.replica.is_frozen or self.group.is_verifying) and self._may_fit(to):
             self.source.offer(to, ballot)
 
@@ -619,8 +632,15 @@ class HostedGroup:
         )
 
     def _log_needed_from(self) -> int | None:
-        slots = (self.source.needed_from, self.catching_up.needed_from)
+        slots = [self.source.needed_from, self.catching_up.needed_from]
+        if self._has_room_for_log():  # A follower keeps its log too, because it may lead when the copy ends.
+            notices = self._node.services.peer_notices(self.group.id).values()
+            slots += [each.log_needed_from for each in notices if each.HasField("log_needed_from")]
         return min((slot for slot in slots if slot is not None), default=None)
+
+    def _has_room_for_log(self) -> bool:
+        # The margin keeps the log of a slow replica from filling the disk, which would stop all writes.
+        return self._node.space.has_room(self._node.config.log.retain_bytes)
 
     def _open_store(self) -> Store:
         """Open the store, which is empty or was verified when it was copied."""

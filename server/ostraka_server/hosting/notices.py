@@ -37,6 +37,9 @@ def notice_of(hosted: HostedGroup, split_revision: int, move_waits_for: str, lea
         creating_snapshot_s=int(hosted.source.creating_s),
         compared_keys=hosted.check.rows.compared_keys,
         held_revision=hosted.compactor.held_revision(),
+        log_needed_from=hosted.sink.log_hold.needed_from,
+        snapshot_source=hosted.sink.source,
+        supports_copies=hosted.supports_copies,
     )
     if not group.needs_snapshot:
         notice.start, notice.end = machine.key_range.range

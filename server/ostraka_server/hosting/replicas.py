@@ -55,9 +55,11 @@ from ostraka_server.shard.group import Group
 from ostraka_server.shard.reservations.expired_clients import ExpiredClients
 from ostraka_server.shard.reservations.memory import ReservedMemory
 from ostraka_server.shard.snapshots.copy_queue import CopyQueue
-from ostraka_server.shard.snapshots.sink import Sources
+from ostraka_server.shard.snapshots.size_classes import SnapshotRunners
+from ostraka_server.shard.snapshots.source_choice import Sources
 from ostraka_server.shard.transfer import hand_over
 from ostraka_server.shard.watches.buffer import ChangeBuffers
+from ostraka_server.values import ReplicaId
 from ostraka_server.wire.membership_pb2 import Notice, Notices
 
 ANNOUNCEMENT_POLL_S = 0.002
@@ -147,6 +149,7 @@ class Replicas:
 
     def _share(self, config: Config, wall: WallClock, random: Random) -> NodeParts:
         """Create the threads, caches and budgets that all replicas share."""
+        snapshot_runner = self._storage.runner("snapshot")
         return NodeParts(
             config=config,
             cluster=self.cluster,
@@ -156,8 +159,8 @@ class Replicas:
             log=self.log,
             driver=self.driver,
             store_runner=self._store_runner,
-            snapshot_runner=self._storage.runner("snapshot"),
-            verification_runner=self._storage.runner("verification"),
+            snapshot_runner=snapshot_runner,
+            snapshot_runners=SnapshotRunners(snapshot_runner, self._storage.runner),
             verifier=Verifier(self._storage, self._clock),
             round_trip_to=self._round_trip_to,
             caches=Caches(config.store.cache_bytes),
@@ -368,6 +371,7 @@ class Replicas:
                 await self.driver.use_log(partial(freeze, self.log, number, epoch))
             else:
                 hosted.group.replica.freeze(epoch, self._clock.now())
+                hosted.sink.on_frozen()
                 hosted.wake()
 
     # The groups call these methods. See `hosted_group.NodeServices`.
@@ -390,6 +394,9 @@ class Replicas:
 
     def sources(self, group: int) -> Sources:
         return self._reports.sources(group)
+
+    def peer_notices(self, group: int) -> Mapping[ReplicaId, Notice]:
+        return self._reports.notices(group)
 
     def is_copy(self, group: int) -> Mapping[str, bool]:
         return self._reports.is_copy(group)
@@ -454,7 +461,7 @@ class Replicas:
             group.applier.lose()  # A status request that arrives later must not read the closed stores.
         await self._log_runner.run(self.log.close)
         parts = self._parts
-        for runner in (self._log_runner, parts.store_runner, parts.snapshot_runner, parts.verification_runner):
+        for runner in (self._log_runner, parts.store_runner, parts.snapshot_runner, parts.snapshot_runners):
             runner.close()
         for hosted in self.hosted.values():
             hosted.store.close()

@@ -6,11 +6,13 @@ from collections import defaultdict
 from collections.abc import Collection
 from typing import NamedTuple
 
-from ostraka_server.hosting.notices import describes_group
+from ostraka_server.hosting.notices import configuration_in, describes_group
 from ostraka_server.membership.directory import NodeId, NodeRecord
+from ostraka_server.membership.distances import TO_RECEIVE
 from ostraka_server.membership.notices import NoticeBoard
 from ostraka_server.membership.roster import Roster
-from ostraka_server.shard.snapshots.sink import Sources
+from ostraka_server.membership.successors import why_unfit
+from ostraka_server.shard.snapshots.source_choice import Sources
 from ostraka_server.values import ReplicaId
 from ostraka_server.wire.membership_pb2 import Notice, Notices
 
@@ -65,15 +67,56 @@ class GroupReports:
         return [each.sender.replica_in(group) for each in self._of(group)]
 
     def sources(self, group: int) -> Sources:
-        """Return the other replicas of a group that report a store and have not diverged, and their leader."""
-        sound = (each for each in self._of(group) if each.notice.has_store and not each.notice.diverged)
-        with_store = {each.sender.replica_in(group): each.notice for each in sound}
-        leaders = (replica for replica, notice in with_store.items() if notice.serving)
-        return Sources(max(leaders, key=lambda replica: with_store[replica].round, default=None), sorted(with_store))
+        """Describe the other replicas of a group as sources of a snapshot."""
+        reports = {each.sender.replica_in(group): each for each in self._of(group)}
+        notices = self.notices(group)
+        diverged = [replica for replica, notice in notices.items() if notice.diverged]
+        with_store = sorted(replica for replica, notice in notices.items() if notice.has_store and not notice.diverged)
+        store_bytes = max((notices[replica].store_bytes for replica in with_store), default=0)
+
+        leaders = (replica for replica in with_store if notices[replica].serving)
+        leader = max(leaders, key=lambda replica: notices[replica].round, default=None)
+        follower = None
+        if leader is not None:
+            followers = (replica for replica in with_store if replica != leader)
+            follower = next((each for each in followers if self._can_relieve(reports[each], reports[leader])), None)
+        return Sources(leader, with_store, follower, diverged, store_bytes)
+
+    def notices(self, group: int) -> dict[ReplicaId, Notice]:
+        """Return the notice of each other replica of a group."""
+        return {each.sender.replica_in(group): each.notice for each in self._of(group)}
 
     def is_copy(self, group: int) -> dict[str, bool]:
         """Return whether each other replica of a group is an unconfirmed copy, by node."""
         return {each.sender.name: each.notice.evidence == Notice.UNCONFIRMED_COPY for each in self._of(group)}
+
+    def _can_relieve(self, follower: Report, leader: Report) -> bool:
+        """Return whether a follower should send a snapshot to this node in place of the leader."""
+        notice = follower.notice
+        if not (notice.supports_copies and leader.notice.supports_copies):
+            return False
+
+        replica = follower.sender.replica_in(notice.group)
+        is_voter = notice.epoch == leader.notice.epoch and replica in configuration_in(leader.notice).voters
+        if not is_voter or notice.evidence != Notice.WITNESS:
+            return False
+
+        node = self._board.of_node(follower.sender.id)
+        if node is None or node.is_slow or node.free_bytes < notice.store_bytes:
+            return False
+        return not why_unfit(follower.sender, node, notice) and self._is_as_near(follower.sender, leader.sender)
+
+    def _is_as_near(self, follower: NodeRecord, leader: NodeRecord) -> bool:
+        """Return whether a follower is known to be no farther from this node than the leader, apart from jitter."""
+        roster = self._roster
+        own_zone = roster.contact(roster.own).zone
+        if roster.contact(leader).zone == own_zone and roster.contact(follower).zone != own_zone:
+            return False
+
+        round_trip_us = (self._board.of_node(roster.own.id) or Notices()).round_trip_us
+        if follower.id not in round_trip_us or leader.id not in round_trip_us:
+            return False
+        return not TO_RECEIVE.is_exceeded(round_trip_us[follower.id] / 1e6, round_trip_us[leader.id] / 1e6)
 
     def _of(self, group: int) -> Collection[Report]:
         return self._by_group.get(group, {}).values()

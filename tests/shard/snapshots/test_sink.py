@@ -25,17 +25,16 @@ from ostraka_server.shard.snapshots.messages import (
 from ostraka_server.shard.snapshots.sink import (
     MESSAGES_MAX,
     REQUEST_INTERVAL_S,
-    REQUESTS_PER_SOURCE,
     STALLED_S,
     SnapshotSink,
-    Sources,
 )
+from ostraka_server.shard.snapshots.source_choice import FIRST_RESPONSE_S, Sources
 from ostraka_server.values import NO_BALLOT, ReplicaId
 from tests.disk.store.histories import some_delta
 from tests.rigs.clocks import VirtualClock, virtual_time
-from tests.rigs.node.disk import InlineRunner, failing_runner
+from tests.rigs.node.disk import failing_runner
 from tests.shard.script import new_group
-from tests.shard.snapshot_sink import reserve_with_spare, sink_responses
+from tests.shard.snapshot_sink import inline_runners, reserve_with_spare, sink_responses
 
 
 def offer(data: bytes, size: int) -> OfferSnapshot:
@@ -117,7 +116,7 @@ async def test_replica_without_a_store_keeps_requesting_despite_a_full_queue(clo
         requested.append((to, message))
 
     sink = SnapshotSink(
-        group, MemoryFactory(), owner, InlineRunner(), clock, send, _never, reserve_with_spare(clock, 0)
+        group, MemoryFactory(), owner, inline_runners(), clock, send, _never, reserve_with_spare(clock, 0)
     )
     sink.request_snapshot()
     assert requested == [], "its store is intact"
@@ -137,7 +136,7 @@ async def test_replica_without_a_store_keeps_requesting_despite_a_full_queue(clo
 @virtual_time
 async def test_stalled_transfer_releases_its_disk_space_once_it_is_not_needed(clock):
     space, owner = reserve_with_spare(clock, 1000), Owner("c", "n1", 1)
-    sink = SnapshotSink(new_group(), MemoryFactory(), owner, InlineRunner(), clock, lambda *_: None, _never, space)
+    sink = SnapshotSink(new_group(), MemoryFactory(), owner, inline_runners(), clock, lambda *_: None, _never, space)
     running = asyncio.gather(sink.run(), space.run())
     sink.receive(2, offer(b"", 600))
     await clock.sleep(10 * STALLED_S)
@@ -156,7 +155,7 @@ async def test_another_replica_with_a_store_is_asked_if_the_leader_never_offers(
         group,
         MemoryFactory(),
         owner,
-        InlineRunner(),
+        inline_runners(),
         clock,
         lambda to, message: requested.append(to),
         _never,
@@ -164,8 +163,8 @@ async def test_another_replica_with_a_store_is_asked_if_the_leader_never_offers(
         sources=lambda: Sources(leader=3, with_store=(2, 3)),
     )
     sink.request_snapshot()
-    await clock.sleep((REQUESTS_PER_SOURCE + 0.5) * REQUEST_INTERVAL_S)
-    assert requested == [3] * REQUESTS_PER_SOURCE + [2]
+    await clock.sleep(FIRST_RESPONSE_S + REQUEST_INTERVAL_S / 2)
+    assert requested == [3] * int(FIRST_RESPONSE_S / REQUEST_INTERVAL_S) + [2]
 
 
 @virtual_time
@@ -181,7 +180,7 @@ async def test_a_learner_that_installs_keeps_asking_without_its_turn_so_that_the
         group,
         MemoryFactory(),
         Owner("c", "n1", 1),
-        InlineRunner(),
+        inline_runners(),
         clock,
         lambda to, message: sent.append(message),
         lambda image, slot: installed,

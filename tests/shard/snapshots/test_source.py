@@ -9,6 +9,7 @@ import pytest
 
 from ostraka_server.disk.store import DamagedStore, MemoryFactory, Owner, Store
 from ostraka_server.runner import Runner
+from ostraka_server.shard.snapshots import size_classes
 from ostraka_server.shard.snapshots import source as module
 from ostraka_server.shard.snapshots.messages import (
     Chunk,
@@ -17,6 +18,7 @@ from ostraka_server.shard.snapshots.messages import (
     SnapshotMessage,
     WantSnapshot,
 )
+from ostraka_server.shard.snapshots.size_classes import SnapshotRunners
 from ostraka_server.shard.snapshots.source import KEPT_S, Request, SnapshotSource
 from ostraka_server.values import NO_BALLOT, ReplicaId
 from tests.disk.store.histories import some_delta
@@ -40,13 +42,16 @@ class Source:
         self.pins, self.is_exhausted = 0, False
         self._sent: list[SnapshotMessage] = []
         self.applier = new_group().applier
-        self.source = SnapshotSource(
-            self.applier, self.factory, runner, clock, self._send, self, self, verifier=verifier
-        )
+        self.empty_offers = 0
+        runners = SnapshotRunners(runner, {"copy": runner, "verification": verifier}.get)
+        self.source = SnapshotSource(self.applier, self.factory, runners, clock, self._send, self, self)
         self._running = asyncio.create_task(self.source.run())
 
     def _send(self, to: ReplicaId, message: SnapshotMessage) -> None:
-        self._sent.append(message)
+        if isinstance(message, OfferSnapshot) and message.size == 0:
+            self.empty_offers += 1
+        else:
+            self._sent.append(message)
 
     async def flush_through(self, slot):
         return True
@@ -65,7 +70,7 @@ class Source:
         return nullcontext()
 
     async def responses_to(self, *requests: Request) -> list[SnapshotMessage]:
-        """Deliver these requests, and return the responses."""
+        """Deliver these requests, and return the responses other than empty offers."""
         for request in requests:
             self.source.receive(2, request)
             await turns()
@@ -120,6 +125,21 @@ async def test_log_is_retained_from_before_the_snapshot_is_created(clock: Virtua
 
 
 @virtual_time
+async def test_every_request_gets_an_empty_offer_until_the_snapshot_exists(clock):
+    runner = InlineRunner()
+    source = Source(clock, runner)
+    runner.gate.clear()
+    await source.responses_to(WANT, WANT, WANT)
+    assert source.empty_offers == 3
+
+    runner.gate.set()
+    await turns()
+    await source.responses_to(WANT)
+    assert source.empty_offers == 3
+    await source.end()
+
+
+@virtual_time
 async def test_unreadable_copy_is_replaced_without_stopping_the_node(clock: VirtualClock) -> None:
     source = Source(clock, failing_runner(3))
     (offered,) = await source.responses_to(WANT)
@@ -159,7 +179,7 @@ async def test_copy_that_is_too_old_for_its_requester_also_expires(clock: Virtua
 @pytest.fixture
 def verifier(monkeypatch):
     """A blocked thread for verifications, with limits that make the test's store a large one."""
-    monkeypatch.setattr(module, "SMALL_BYTES", 0)
+    monkeypatch.setattr(size_classes, "CLASS_BYTES", (0,))
     monkeypatch.setattr(module, "CHUNK_BYTES", CHUNK_BYTES)
     runner = InlineRunner()
     runner.gate.clear()

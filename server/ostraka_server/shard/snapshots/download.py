@@ -46,7 +46,6 @@ class Download:
         self.offer = offer
         self.received = received
         """The number of bytes that have arrived without a gap."""
-        self.is_paused = False
         self._is_silent = False
         self._window = window
         self._clock = clock
@@ -66,7 +65,7 @@ class Download:
     @property
     def waits_for_window(self) -> bool:
         """Whether only other transfers keep this one from progressing."""
-        return not self._requests and not self.is_paused
+        return not self._requests
 
     def fill_window(self) -> None:
         """Let this transfer and the others request as many chunks as the window allows."""
@@ -74,7 +73,7 @@ class Download:
 
     def request_next(self) -> bool:
         """Request the first missing chunk, and return whether there was one to request."""
-        if self.is_paused or self._is_silent or (offset := self._first_missing()) is None:
+        if self._is_silent or (offset := self._first_missing()) is None:
             return False
         self._request(offset)
         return True

@@ -23,7 +23,10 @@ class WantSnapshot:
 
 @dataclass(frozen=True, slots=True)
 class OfferSnapshot:
-    """Offers the state at `slot`. `size` and `digest` describe the whole snapshot file."""
+    """Offers the state at `slot`. `size` and `digest` describe the whole snapshot file.
+
+    An empty offer, whose size is 0, shows that the sender is working on a request. Releases before 0.7 ignore it.
+    """
 
     ballot: Ballot
     slot: int

@@ -1,51 +1,46 @@
 """Receives snapshots: it requests their chunks, verifies the whole file, and installs it atomically.
 
-Rule 1. A lagging replica keeps asking, with fetches or with `WantSnapshot`, and each response is an offer. Lost
-messages therefore need no timer: if an offer finds that the transfer has not progressed, the sender is probed
-(`download.py`).
-Rule 2. A transfer belongs to the ballot under which it was requested, and pauses when that ballot changes. If the next
-offer has the same digest, the transfer continues where it stopped.
-Rule 3. An offer with another digest is accepted only if the current transfer has not progressed.
-Rule 4. A stalled transfer is discarded once the replica no longer needs it, because other groups may need its disk
-space.
-Rule 5. A replica without state asks the leader if it knows one, because only the sender keeps the entries that follow
-its snapshot, and the receiver fetches them from the leader.
+Rule 1. A replica keeps asking its source, and each response is an offer. Lost messages therefore need no timer: if an
+offer finds that the transfer has not progressed, the sender is probed (`download.py`).
+Rule 2. A snapshot contains only decided entries, so an election or a seal does not affect its transfer.
+Rule 3. The offer of another replica is accepted only after the source has failed (`source_choice.py`). Until such an
+offer arrives, the transfer can still continue.
+Rule 4. A transfer is discarded once the replica no longer needs it, or its sender is reported as diverged.
+Rule 5. A snapshot that was requested before a recovery is never installed. The forced seal may replace its slots.
 Rule 6. A learner waits for its turn, and limits its rate (`copy_queue.py`). A voter does neither.
-Rule 7. A replica keeps asking while it installs a snapshot, even without its turn. That can take a minute, and the
-sender keeps the entries after a snapshot only for as long as it is requested.
+Rule 7. A replica keeps asking its source until the snapshot is installed, even without its turn. A sender before 0.7
+keeps the entries after a snapshot only for as long as it is requested.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from contextlib import ExitStack
 from dataclasses import dataclass
 from math import inf
-from typing import NamedTuple
 
 from ostraka.clock import Clock
 from ostraka_server.disk.store import ConnectionFactory, Image, Owner, StoreError, complete
 from ostraka_server.logging_setup import fields
-from ostraka_server.runner import Runner
 from ostraka_server.shard.group import Group
 from ostraka_server.shard.snapshots.copy_queue import CopyQueue
 from ostraka_server.shard.snapshots.download import AHEAD_CHUNKS_MAX, Download
+from ostraka_server.shard.snapshots.log_hold import LogHold
 from ostraka_server.shard.snapshots.messages import (
     Chunk,
     OfferSnapshot,
     SnapshotMessage,
     WantSnapshot,
 )
+from ostraka_server.shard.snapshots.size_classes import SnapshotRunners
+from ostraka_server.shard.snapshots.source_choice import SourceChoice, Sources
 from ostraka_server.shard.snapshots.space import Space
 from ostraka_server.values import ReplicaId
 
 REQUEST_INTERVAL_S = 1.0
-"""How often a replica that has no usable store requests a snapshot."""
-
-REQUESTS_PER_SOURCE = 30
-"""The number of requests without an offer after which a replica asks another node than the leader."""
+"""How often a replica that needs a snapshot requests it."""
 
 STALLED_S = 2.0
 """A snapshot transfer is stalled if no message has arrived for this long."""
@@ -74,12 +69,10 @@ class _Transfer:
         """The latest offer of the snapshot."""
         return self.download.offer
 
-
-class Sources(NamedTuple):
-    """The replicas that can send a snapshot, according to their notices."""
-
-    leader: ReplicaId | None = None
-    with_store: Sequence[ReplicaId] = ()
+    @property
+    def sender(self) -> ReplicaId:
+        """The replica that has the snapshot."""
+        return self.download.source
 
 
 class SnapshotSink:
@@ -90,7 +83,7 @@ class SnapshotSink:
         group: Group,
         store: ConnectionFactory,
         owner: Owner,
-        runner: Runner,
+        runners: SnapshotRunners,
         clock: Clock,
         send: Callable[[ReplicaId, SnapshotMessage], None],
         install: Callable[[Image, int], Awaitable[bool]],
@@ -98,6 +91,7 @@ class SnapshotSink:
         *,
         copies: CopyQueue | None = None,
         sources: Callable[[], Sources] = Sources,
+        on_new_source: Callable[[], None] = lambda: None,
     ) -> None:
         """Create the receiver of one group's snapshots.
 
@@ -107,7 +101,7 @@ class SnapshotSink:
         self._group = group
         self._store = store
         self._owner = owner
-        self._runner = runner
+        self._runners = runners
         self._clock = clock
         self._send = send
         self._install = install
@@ -117,10 +111,17 @@ class SnapshotSink:
         self._inbox: asyncio.Queue[tuple[ReplicaId, Delivery] | None] = asyncio.Queue(MESSAGES_MAX)
         self._copies = copies or CopyQueue(inf, clock)
         self._sources = sources
-        self._requests = self._unanswered = 0
+        self._on_new_source = on_new_source
+        self._choice = SourceChoice(group.replica)
+        self.log_hold = LogHold(group, clock)
+        self._oldest_epoch = group.replica.ballot.epoch
+        """Responses to the requests of earlier epochs are ignored, because a recovery may have followed them."""
+        self._truncated_slot: int | None = None
+        """The slot that a lagging replica needed next when it was offered a snapshot instead."""
         self._transfer: _Transfer | None = None
         self._is_verifying = False
-        self._is_installing = False
+        self._is_busy = False
+        self._is_tick_scheduled = False
         self.installed = 0
         self.refused = 0
         self.received_bytes = 0
@@ -131,6 +132,11 @@ class SnapshotSink:
         """The received bytes and the size of the snapshot that is being transferred. Both are 0 if there is none."""
         transfer = self._transfer
         return (0, 0) if transfer is None else (transfer.download.received, transfer.offer.size)
+
+    @property
+    def source(self) -> ReplicaId | None:
+        """The replica that is creating or sending a snapshot for this one, or None."""
+        return self._choice.source
 
     @property
     def lacks_space(self) -> bool:
@@ -158,15 +164,16 @@ class SnapshotSink:
         self.request_snapshot()
         while True:
             received = await self._next()
-            if received is None:
-                if self._transfer is not None and not self._needs(self._transfer.offer):
-                    await self._discard()
-                elif self._transfer is not None:
-                    self._transfer.download.yield_window()
-            elif isinstance(received[1], OfferSnapshot):
-                await self._on_offer(received[0], received[1])
-            else:
-                await self._on_chunk(received[0], received[1])
+            self._is_busy = True
+            await self._handle(received)
+            self._is_busy = False
+
+    def on_frozen(self) -> None:
+        """Abandon the copy, because a recovery has frozen the replica. Repeated calls have no effect."""
+        replica = self._group.replica
+        if replica.is_frozen and replica.epoch > self._oldest_epoch:
+            self._oldest_epoch = replica.epoch
+            self._end_copy()
 
     async def close(self) -> None:
         """Release the disk space and the turn of any transfer. The group must be closed, and `run` must have ended."""
@@ -187,50 +194,133 @@ class SnapshotSink:
         if self._inbox.empty():
             self._inbox.put_nowait(None)
 
+    # Requests
+
     def request_snapshot(self) -> None:
-        """Keep requesting a snapshot for as long as the store is unusable."""
+        """Keep requesting a snapshot for as long as the replica needs one."""
         self._request()
-        if self._group.lost and not self._group.is_closed:
-            self._clock.call_at(self._clock.now() + REQUEST_INTERVAL_S, self.request_snapshot)
+        self._schedule_tick()
+
+    @property
+    def _wants_snapshot(self) -> bool:
+        group = self._group
+        if group.is_closed:
+            return False
+        if group.lost:
+            return True
+        if self._transfer is not None and self._needs(self._transfer.offer):
+            return True
+        return not group.leads and group.needs_through == self._truncated_slot
+
+    def _schedule_tick(self) -> None:
+        has_work = self._wants_snapshot or self.log_hold.needed_from is not None
+        if has_work and not self._is_tick_scheduled:
+            self._is_tick_scheduled = True
+            self._clock.call_at(self._clock.now() + REQUEST_INTERVAL_S, self._tick)
+
+    def _tick(self) -> None:
+        self._is_tick_scheduled = False
+        if self._wants_snapshot:
+            self._check_progress()
+        else:
+            self.log_hold.follow_catch_up()
+        self.request_snapshot()
+
+    def _check_progress(self) -> None:
+        source = self.source
+        if not self._is_busy:
+            waits_for_window = self._transfer is not None and self._transfer.download.waits_for_window
+            self._choice.on_wait(REQUEST_INTERVAL_S, self._sources(), expects_data=not waits_for_window)
+        if source is not None and self.source is None:
+            log.warning(
+                "the source of a snapshot is silent, too slow or has diverged: if this repeats, check that node",
+                extra=fields(group=self._group.id, node=self._group.names.get(source)),
+            )
+        self.log_hold.expire(self._choice.allowed_delay_s)
 
     def _request(self) -> None:
         """Request a snapshot once, if the replica needs one and has its turn."""
-        replica = self._group.replica
-        source = self._choose_source() if self._group.lost and not self._group.is_closed else None
-        if source is None or replica.is_voter:
-            self._copies.remove(self._request)
-        if source is not None and (replica.is_voter or self._copies.has_turn(self._request) or self._is_installing):
-            self._requests += 1
-            self._unanswered += 1
-            self._send(source, WantSnapshot(replica.ballot, self._group.needs_through))
+        if not self._wants_snapshot:
+            return self._end_copy()
 
-    def _choose_source(self) -> ReplicaId | None:
-        """Return the leader unless it has long failed to respond. Without a leader, return each candidate in turn."""
-        replica, reported = self._group.replica, self._sources()
-        if (leader := replica.leader or reported.leader) is not None:
-            ranked = [leader, *(each for each in reported.with_store if each != leader)]
-            return ranked[self._unanswered // REQUESTS_PER_SOURCE % len(ranked)]
-        candidates = replica.peers if replica.is_voter else reported.with_store  # Older releases send no notices.
-        return candidates[self._requests % len(candidates)] if candidates else None
+        replica = self._group.replica
+        is_new = self._group.lost and not replica.is_voter
+
+        # Only the leader reports how much smaller a declined snapshot can become (`hosting/waiting_copies.py`).
+        asked = self._choice.choose(self._sources(), prefers_follower=is_new and not self.lacks_space)
+        if asked is None or not is_new:
+            self._copies.remove(self._request)
+        elif not self._copies.has_turn(self._request) and self.source is None:
+            return self._choice.leave()  # A replica that has not been asked must not count as silent.
+        if asked is not None:
+            self._send(asked, WantSnapshot(replica.ballot, self._group.needs_through))
+
+    def _end_copy(self) -> None:
+        self._choice = SourceChoice(self._group.replica)
+        self._truncated_slot = None
+        self._copies.remove(self._request)
+
+    # Responses
+
+    async def _handle(self, received: tuple[ReplicaId, Delivery] | None) -> None:
+        if self._transfer is not None and not self._may_use(self._transfer.sender, self._transfer.offer):
+            await self._discard()
+
+        if received is None:
+            if self._transfer is not None:
+                self._transfer.download.yield_window()
+            return
+
+        sender, message = received
+        if isinstance(message, Chunk):
+            await self._on_chunk(sender, message)
+        elif not self._may_use(sender, message):
+            return
+        elif message.size == 0:
+            self._on_empty_offer(sender)
+        else:
+            await self._on_offer(sender, message)
 
     def _needs(self, offer: OfferSnapshot) -> bool:
-        return not self._group.replica.leads and offer.slot >= self._group.needs_through and offer.size > 0
+        is_outdated = offer.slot < self._group.needs_through or offer.ballot.epoch < self._oldest_epoch
+        return not (self._group.leads or is_outdated)
+
+    def _may_use(self, sender: ReplicaId, offer: OfferSnapshot) -> bool:
+        return self._needs(offer) and sender not in self._sources().diverged
+
+    def _stay_with(self, sender: ReplicaId, received_bytes: int = 0) -> None:
+        """Direct all further requests to the sender of a response."""
+        is_new_source = sender != self.source
+        self._choice.on_response(sender, received_bytes)
+        if not self._group.lost:
+            self._truncated_slot = self._group.needs_through
+        if is_new_source or received_bytes:
+            self.log_hold.renew(0 if self._transfer is None else self._transfer.offer.slot)
+        if is_new_source:
+            self._on_new_source()
+        self._schedule_tick()
+
+    def _on_empty_offer(self, sender: ReplicaId) -> None:
+        # A node whose log hangs may still respond, but it sends no notices.
+        is_working = sender in self._sources().with_store
+        if is_working and self.source in (None, sender) and not self._choice.is_skipped(sender):
+            self._stay_with(sender)
 
     async def _on_offer(self, sender: ReplicaId, offer: OfferSnapshot) -> None:
         transfer = self._transfer
-        if not self._needs(offer):
-            return
-        self._unanswered -= self._unanswered % REQUESTS_PER_SOURCE
-
-        if transfer is not None and (transfer.has_progressed or transfer.download.waits_for_window):
-            transfer.has_progressed = False
+        if transfer is not None and sender == transfer.sender:
+            if not self._choice.is_skipped(sender):
+                self._stay_with(sender)
+            if transfer.has_progressed or transfer.download.waits_for_window:
+                transfer.has_progressed = False
+                return
+        elif transfer is not None and transfer.sender == self.source:
             return
 
         if transfer is None or transfer.offer.digest != offer.digest:
             await self._begin(sender, offer)
-        elif sender == transfer.download.source:
+        elif sender == transfer.sender:
             transfer.download.offer = offer
-            transfer.download.is_paused = False
             transfer.download.probe()
         else:
             transfer.download.close()
@@ -241,12 +331,17 @@ class SnapshotSink:
     async def _begin(self, sender: ReplicaId, offer: OfferSnapshot) -> None:
         await self._discard()
         if not self._space.has_room_to_catch_up(offer.size):
+            self._choice.leave()
+            self._truncated_slot = None
+            self.log_hold.release()
             return self._skip_too_large(offer)
 
+        self._stay_with(sender)
+        self.log_hold.renew(offer.slot)
         self._too_large = None
         self._set_aside.enter_context(self._space.set_aside(offer.size))
         log.info("receiving a snapshot", extra=fields(group=self._group.id, slot=offer.slot, size=offer.size))
-        image = await self._runner.run(self._store.receive)
+        image = await self._runners.shared.run(self._store.receive)
         self._transfer = _Transfer(self._download(sender, offer, 0), image)
 
     def _download(self, sender: ReplicaId, offer: OfferSnapshot, received: int) -> Download:
@@ -263,8 +358,10 @@ class SnapshotSink:
         if data is None:
             return download.fill_window()  # The response to a probe may have revealed lost chunks.
 
+        if not self._choice.is_skipped(transfer.sender):
+            self._stay_with(transfer.sender, len(chunk.data))
         try:
-            await self._runner.run(lambda: transfer.image.write(offset, data))
+            await self._runners.shared.run(lambda: transfer.image.write(offset, data))
         except OSError as error:
             self._log_failure(str(error))
             return await self._discard()
@@ -273,14 +370,12 @@ class SnapshotSink:
         transfer.has_progressed = True
         if not self._group.replica.is_voter:
             await self._copies.throttle(self._request, len(chunk.data))
-
-        download.is_paused = transfer.offer.ballot != self._group.replica.ballot
         await self._continue(transfer)
 
     async def _continue(self, transfer: _Transfer) -> None:
         """Request further chunks, or install the snapshot if it is complete."""
         download = transfer.download
-        if download.is_paused or download.received < transfer.offer.size:
+        if download.received < transfer.offer.size:
             return download.fill_window()
 
         slot = transfer.offer.slot
@@ -288,25 +383,27 @@ class SnapshotSink:
         self._transfer = None
         self._set_aside.close()
 
-        self._is_installing = True
         self._is_verifying = True
         is_complete = await self._complete(transfer)
         self._is_verifying = False
-        is_installed = is_complete and await self._install(transfer.image, slot)
-        self._is_installing = False
-        if is_installed:
+
+        # Hashing a large file takes long enough for a recovery to begin, or for a divergence to be found.
+        is_usable = is_complete and self._may_use(transfer.sender, transfer.offer)
+        if is_usable and await self._install(transfer.image, slot):
             self.installed += 1
             log.info("snapshot installed", extra=fields(group=self._group.id, slot=slot))
-            self._unanswered = 0
-            self._copies.remove(self._request)
+            self.log_hold.renew(slot)
+            self._end_copy()
+            self._schedule_tick()
         else:
-            await self._runner.run(transfer.image.remove)
+            self._choice.leave()
+            await self._runners.shared.run(transfer.image.remove)
 
     async def _complete(self, transfer: _Transfer) -> bool:
         """Verify the received file and prepare it for this replica. Return whether it can be installed."""
         image, digest = transfer.image, transfer.offer.digest
         try:
-            if await self._runner.run(lambda: complete(image, digest, self._owner)):
+            if await self._runners.copying(transfer.offer.size).run(lambda: complete(image, digest, self._owner)):
                 return True
             self._reject("the received data does not match the sender's digest")
         except StoreError as error:
@@ -337,4 +434,4 @@ class SnapshotSink:
         self._set_aside.close()
         if transfer is not None:
             transfer.download.close()
-            await self._runner.run(transfer.image.remove)
+            await self._runners.shared.run(transfer.image.remove)

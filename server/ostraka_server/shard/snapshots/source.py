@@ -22,7 +22,6 @@ from ostraka_server.disk.store import (
     verify_snapshot,
 )
 from ostraka_server.logging_setup import fields
-from ostraka_server.runner import Runner
 from ostraka_server.shard.applier import Applier
 from ostraka_server.shard.snapshots.messages import (
     CHUNK_BYTES,
@@ -32,6 +31,7 @@ from ostraka_server.shard.snapshots.messages import (
     SnapshotMessage,
     WantSnapshot,
 )
+from ostraka_server.shard.snapshots.size_classes import SnapshotRunners
 from ostraka_server.shard.snapshots.space import Space
 from ostraka_server.values import Ballot, ReplicaId
 
@@ -40,9 +40,6 @@ KEPT_S = 5.0
 
 REQUESTS_MAX = 64
 """The number of snapshot requests that may wait. Further ones are dropped, and their senders repeat them."""
-
-SMALL_BYTES = 8 << 20
-"""A snapshot of up to this size is verified in a fraction of a second, so it does not queue behind the large ones."""
 
 log = logging.getLogger("ostraka.snapshots")
 
@@ -63,25 +60,22 @@ class SnapshotSource:
         self,
         applier: Applier,
         store: ConnectionFactory,
-        runner: Runner,
+        runners: SnapshotRunners,
         clock: Clock,
         send: Callable[[ReplicaId, SnapshotMessage], None],
         space: Space,
         flusher: StoreWriter,
         has_diverged: Callable[[], bool] = lambda: False,
-        verifier: Runner | None = None,
     ) -> None:
         """Create the source.
 
         While `has_diverged` returns true, requests are ignored, so that the state is not copied to other replicas.
-        `verifier` verifies large snapshots, so that `runner` stays free for chunks and for the copies of splits.
         """
         self._has_diverged = has_diverged
         self._flusher = flusher
         self._applier = applier
         self._store = store
-        self._runner = runner
-        self._verifier = verifier or runner
+        self._runners = runners
         self._clock = clock
         self._send = send
         self._space = space
@@ -93,6 +87,7 @@ class SnapshotSource:
         self._is_verified = False
         self._withheld: dict[ReplicaId, RequestChunk] = {}
         """The requests for the last chunk that wait for the verification."""
+        self._is_busy = False
         self._used_at = 0.0
         self.taken = 0
         self.sent_bytes = 0
@@ -120,6 +115,8 @@ class SnapshotSource:
 
     def receive(self, sender: ReplicaId, request: Request) -> None:
         """Queue a request from another replica."""
+        if self._is_busy and isinstance(request, WantSnapshot):
+            self._send_empty_offer(sender, request)
         if not self._requests.full():
             self._requests.put_nowait((sender, request))
 
@@ -130,7 +127,9 @@ class SnapshotSource:
 
     async def _serve(self, tasks: asyncio.TaskGroup) -> None:
         while True:
+            self._is_busy = False
             received = await self._requests.get()
+            self._is_busy = True
             if received is None:
                 await self._remove_unused()
             elif self._has_diverged():
@@ -160,6 +159,12 @@ class SnapshotSource:
                 return  # A new copy would replace the file that is being verified.
             if not await self._flusher.flush_through(slot) or self._applier.lost:
                 return  # A copy of the store would be useless.
+            self._send_empty_offer(to, want)
+
+            # The other replicas may already have truncated the entries that this one has yet to flush.
+            await self._flusher.flush_through(self._applier.machine.applied_slot)
+            if not self._applier.has_own_store:
+                return
             await self._renew()
             if self._snapshot is not None:
                 tasks.create_task(self._verify(self._snapshot))
@@ -168,15 +173,18 @@ class SnapshotSource:
             self._mark_used()
             self._send(to, OfferSnapshot(want.ballot, snapshot.slot, snapshot.image.size, snapshot.digest))
 
+    def _send_empty_offer(self, to: ReplicaId, want: WantSnapshot) -> None:
+        self._send(to, OfferSnapshot(want.ballot, want.slot, size=0, digest=b""))
+
     async def _renew(self) -> None:
         await self._remove()
         self._creating_since = self._clock.now()
         try:
             if self._space.has_room(size := self._store.size):
                 with self._space.set_aside(size):
-                    await self._take(None)
+                    await self._take(size, None)
             elif (image := await self._flusher.pin()) is not None:  # Like a failed flush, a StoreError here is fatal.
-                await self._take(image)
+                await self._take(size, image)
         except DamagedStore as damage:
             self._applier.report_damage(damage)
         except OSError as error:
@@ -185,10 +193,10 @@ class SnapshotSource:
             if self._snapshot is None:
                 self._creating_since = None
 
-    async def _take(self, pinned: ReadableImage | None) -> None:
+    async def _take(self, size: int, pinned: ReadableImage | None) -> None:
         """Create the snapshot from a copy of the store, or from its pinned file if there is no room for a copy."""
         try:
-            self._snapshot = await self._runner.run(lambda: take(self._store, pinned))
+            self._snapshot = await self._runners.copying(size).run(lambda: take(self._store, pinned))
         except DamagedStore:
             raise
         except StoreError as error:
@@ -199,10 +207,15 @@ class SnapshotSource:
 
     async def _verify(self, snapshot: Snapshot) -> None:
         """Verify a new snapshot, and then release its last chunk or remove it."""
+
+        def verify() -> None:
+            if self._snapshot is snapshot:  # It may have been removed while this job waited for its thread.
+                verify_snapshot(self._store, snapshot)
+
         failure: StoreError | OSError | None = None
         try:
-            runner = self._runner if snapshot.image.size <= SMALL_BYTES else self._verifier
-            await runner.run(lambda: verify_snapshot(self._store, snapshot))
+            runner = self._runners.verifying(snapshot.image.size)
+            await runner.run(verify)
         except (StoreError, OSError) as error:
             failure = error
 
@@ -236,7 +249,7 @@ class SnapshotSource:
                 self._withheld[to] = request
                 return
             try:
-                data = await self._runner.run(lambda: snapshot.image.read(request.offset, CHUNK_BYTES))
+                data = await self._runners.shared.run(lambda: snapshot.image.read(request.offset, CHUNK_BYTES))
             except OSError as error:
                 self._log_failure(str(error))
                 return await self._remove()
@@ -262,4 +275,4 @@ class SnapshotSource:
         self._is_pinned = self._is_verified = False
         self._withheld.clear()
         if snapshot is not None:
-            await self._runner.run(snapshot.image.remove)
+            await self._runners.shared.run(snapshot.image.remove)

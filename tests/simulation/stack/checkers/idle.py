@@ -72,8 +72,7 @@ KEPT: Mapping[str, Set[str]] = {
         "received_bytes",
         "_too_large",
         "_owner",
-        "_requests",
-        "_unanswered",
+        "_oldest_epoch",
     },
     "gateway.admission.UrgentCalls": {"_kind"},
     "flow.fair_queue.FairQueue": {"_virtual_time"},
@@ -163,6 +162,7 @@ _PLAIN = frozenset({int, float, bool, str, bytes, type(None)})
 
 _CLEARED_LATER = frozenset({
     "machine.txn.staging.Staging._changed",
+    "shard.snapshots.sink.SnapshotSink._is_tick_scheduled",
     "shard.snapshots.source.SnapshotSource._snapshot",
     "shard.snapshots.source.SnapshotSource._is_verified",
     "gateway.shard_client.ShardClient._routes",

@@ -56,7 +56,7 @@ def test_a_new_node_copies_at_the_bandwidth_or_at_its_configured_rate(bandwidth,
         client = await fill(cluster, 24 / SCALE)
         cluster.sites.usual = Distance(0.12, bandwidth / SCALE)
         new = await pending(cluster, cluster.join())
-        sender = cluster.must_lead.up.replicas.hosted[FIRST_GROUP].source
+        senders = [host.up.replicas.hosted[FIRST_GROUP].source for host in cluster.voters(FIRST_GROUP)]
         await client.replace_node(cluster.followers[0].name, new.name, wait=False)
 
         await cluster.until(lambda: received(new) > 8 * MB / SCALE, 6.0)
@@ -66,7 +66,7 @@ def test_a_new_node_copies_at_the_bandwidth_or_at_its_configured_rate(bandwidth,
 
         sink = new.up.replicas.hosted[FIRST_GROUP].sink
         await cluster.until(lambda: new in cluster.voters(FIRST_GROUP), 4.0)
-        assert sender.sent_bytes == sink.received_bytes
+        assert sum(each.sent_bytes for each in senders) == sink.received_bytes
 
     run(
         scenario,
@@ -104,7 +104,7 @@ def test_a_copy_that_fills_the_only_link_of_a_quorum_causes_no_election_and_no_l
             assert not lost
         assert leader.up.replicas.hosted[FIRST_GROUP].source.sent_bytes == copy.sink.received_bytes
 
-    run(scenario, distance=Distance(0.12, 100 * MBIT, loss), **SETTINGS)
+    run(scenario, seed=1, distance=Distance(0.12, 100 * MBIT, loss), **SETTINGS)
 
 
 def test_the_comparison_of_a_new_replica_needs_few_round_trips(monkeypatch):

@@ -31,6 +31,12 @@ def quick_rechecks(monkeypatch):
     monkeypatch.setattr(checker, "RECHECK_INTERVAL_S", 1.0)
 
 
+@pytest.fixture(autouse=True)
+def copies_from_leaders(monkeypatch):
+    """Prefer no follower as a source, because these tests corrupt the leader in order to get a wrong copy."""
+    monkeypatch.setattr(replicas.HostedGroup, "supports_copies", False)
+
+
 @pytest.fixture
 def kept(monkeypatch) -> list[str]:
     """A live list of the stores that have been kept, such as "n1, group 1"."""

@@ -1,0 +1,132 @@
+"""Chooses the replica from which a snapshot is requested, and decides when to leave it.
+
+Rule 1. The first replica that responds becomes the source, and stays the source whoever leads.
+Rule 2. A source is left if it has diverged, is silent, or has delayed the copy for longer than the store's size allows.
+Rule 3. That allowance doubles with each source that exceeds it, so that a copy ends even if all sources are slow.
+Rule 4. Only the time in which the receiver waits counts. A receiver that is slow or paused does not leave its source.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from typing import NamedTuple
+
+from ostraka_server.paxos import Replica
+from ostraka_server.values import ReplicaId
+
+SILENCE_S = 5.0
+"""A source or a preferred follower is left if it has sent nothing for this long."""
+
+FIRST_RESPONSE_S = 30.0
+"""How long any other replica is asked. Releases before 0.7 are silent until they have created the snapshot."""
+
+DELAY_S = 30.0
+CREATION_BYTES_PER_S = 2 << 20
+"""A source may delay a copy for `DELAY_S`, plus the time to create and verify the snapshot at this rate."""
+
+TRANSFER_BYTES_PER_S = 64 << 10
+"""A transfer counts as delayed while it is slower than this. TCP exceeds it even on a distant, lossy link."""
+
+
+class Sources(NamedTuple):
+    """The other replicas of a group as sources of a snapshot, according to their notices."""
+
+    leader: ReplicaId | None = None
+    with_store: Sequence[ReplicaId] = ()
+    follower: ReplicaId | None = None
+    """A follower that suits a new replica as well as the leader does."""
+    diverged: Collection[ReplicaId] = ()
+    store_bytes: int = 0
+    """The size of the largest store."""
+
+
+class SourceChoice:
+    """The choice of a source for one copy, from the first request to the installation."""
+
+    def __init__(self, replica: Replica) -> None:
+        self.source: ReplicaId | None = None
+        self._replica = replica
+        self._candidate: ReplicaId | None = None
+        """The replica that is being asked while there is no source."""
+        self._skipped: set[ReplicaId] = set()
+        """The replicas that are asked again only when all others have failed too."""
+        self._rotation = 0
+        self._silent_s = 0.0
+        self._delays_s: dict[ReplicaId, float] = {}
+        self._backoff = 1
+        self._store_bytes = 0
+
+    @property
+    def allowed_delay_s(self) -> float:
+        """The time for which a source may delay the copy."""
+        return self._backoff * (DELAY_S + self._store_bytes / CREATION_BYTES_PER_S)
+
+    def choose(self, reported: Sources, *, prefers_follower: bool) -> ReplicaId | None:
+        """Return the replica that gets the next request, or None if none is known."""
+        if self.source is not None:
+            return self.source
+
+        leader = self._replica.leader or reported.leader
+        ranked: Sequence[ReplicaId | None]
+        if leader is not None:
+            ranked = [reported.follower if prefers_follower else None, leader, *reported.with_store]
+        elif self._replica.is_voter:
+            ranked = self._replica.peers  # Older releases send no notices.
+        else:
+            ranked = reported.with_store
+
+        usable = [each for each in ranked if each is not None and each not in reported.diverged]
+        if self._skipped.issuperset(usable):
+            self._skipped.clear()
+        candidates = [each for each in usable if each not in self._skipped]
+        if not candidates:
+            return None
+
+        chosen = candidates[0]
+        if leader is None:  # The group may be unavailable until the copy ends, so each candidate is asked in turn.
+            chosen = candidates[self._rotation % len(candidates)]
+            self._rotation += 1
+        if chosen != self._candidate:
+            self._candidate = chosen
+            self._silent_s = 0.0
+        return chosen
+
+    def is_skipped(self, replica: ReplicaId) -> bool:
+        """Return whether a replica has been too slow, and others are being tried."""
+        return replica in self._skipped
+
+    def on_response(self, sender: ReplicaId, received_bytes: int = 0) -> None:
+        """Make the sender of a response the source, or record that the source is alive."""
+        self.source = sender
+        self._skipped.discard(sender)
+        self._silent_s = 0.0
+        delay_s = self._delays_s.get(sender, 0.0) - received_bytes / TRANSFER_BYTES_PER_S
+        self._delays_s[sender] = max(0.0, delay_s)
+
+    def on_wait(self, seconds: float, reported: Sources, *, expects_data: bool) -> None:
+        """Record that the receiver has waited, and leave a source or a candidate that has failed."""
+        self._store_bytes = max(self._store_bytes, reported.store_bytes)
+        self._silent_s += seconds
+        if self.source is not None:
+            if expects_data:
+                self._delays_s[self.source] += seconds
+            self._check_source(self.source, reported)
+        elif self._candidate is not None:
+            timeout_s = SILENCE_S if self._candidate == reported.follower else FIRST_RESPONSE_S
+            if self._silent_s >= timeout_s:
+                self._skipped.add(self._candidate)
+                self.leave()
+
+    def leave(self) -> None:
+        """Choose again for the next request."""
+        self.source = None
+        self._candidate = None
+
+    def _check_source(self, source: ReplicaId, reported: Sources) -> None:
+        if self._delays_s[source] > self.allowed_delay_s:
+            del self._delays_s[source]
+            self._backoff *= 2
+            self._skipped.add(source)
+            self.leave()
+        elif self._silent_s >= SILENCE_S or source in reported.diverged:
+            self.leave()
