@@ -57,6 +57,7 @@ class Fault(StrEnum):
     LEARNER = "learner", "F29"
     TRANSFER = "transfer", "F30"
     LOST_STORE = "lost-store", "F31"
+    SLOW_COPY = "slow-copy", "F31"
     SHORT_LOG = "short-log", "F32"
     SPLIT = "split", "F33"
     OLDER_RELEASE = "older-release", "F34"

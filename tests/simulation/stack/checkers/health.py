@@ -39,7 +39,7 @@ VISIBLE = frozenset({
     Fault.TRUNCATION, Fault.IO_ERROR, Fault.DISK_FULL, Fault.SLOW_SYNC, Fault.WIPED_DISK, Fault.STALE_DISK, Fault.JUMP,
     Fault.DRIFT, Fault.STROBE, Fault.SUSPEND, Fault.TRANSFER, Fault.LOST_STORE, Fault.SHORT_LOG, Fault.SPLIT,
     Fault.OLDER_RELEASE, Fault.CLIENT_CRASH, Fault.MALFORMED, Fault.SLUGGISH, Fault.BARE_QUORUM, Fault.MEMBERSHIP,
-    Fault.MOVE, Fault.DRAIN, Fault.RESET, Fault.SILENT_CRASH, Fault.REPLACED_LEADER,
+    Fault.MOVE, Fault.DRAIN, Fault.RESET, Fault.SILENT_CRASH, Fault.REPLACED_LEADER, Fault.SLOW_COPY,
 })  # fmt: skip
 """The fault classes that `Health` takes into account. Tiny limits are not among them: they make requests queue."""
 

@@ -8,7 +8,7 @@ from random import Random
 
 from tests.simulation.faults import Fault
 from tests.simulation.nemesis import Injector
-from tests.simulation.stack.injectors import replaced_leaders
+from tests.simulation.stack.injectors import replaced_leaders, slow_copies
 from tests.simulation.stack.injectors.clients import ClientInjectors
 from tests.simulation.stack.injectors.context import Scene
 from tests.simulation.stack.injectors.disks import DiskInjectors
@@ -44,6 +44,7 @@ class Injectors:
             Fault.MALFORMED: self._malformed,
             Fault.OLDER_RELEASE: self.upgrades.strike,
             Fault.REPLACED_LEADER: partial(replaced_leaders.strike, scene),
+            Fault.SLOW_COPY: partial(slow_copies.strike, scene),
             Fault.WITHHELD: self._messages.strike,
             Fault.MEMBERSHIP: self.operators.strike,
             Fault.SPLIT: splits.strike,

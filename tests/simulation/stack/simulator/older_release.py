@@ -1,7 +1,7 @@
 """Makes a node behave like a release that supports only the first feature level.
 
 Such a release announces no levels, ignores those of its peers, and rejects entries and stores of a higher level.
-It neither sends nor reads the hints about disks and distances.
+It neither sends nor reads the hints about disks, distances and copies.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from tests.simulation.violation import Violation
 
 _FIELDS = ("feature_level", "cluster_level", "asked_level")
 _HINTS = ("sync_us", "has_slow_disk", "round_trip_us", "manual_targets")
+_COPY_HINTS = ("log_needed_from", "snapshot_source", "supports_copies")
 
 
 def silence(node: Node) -> None:
@@ -42,7 +43,15 @@ def forbid_higher_levels(node: str, groups: Mapping[int, Group]) -> None:
         followed.applier._apply = partial(_applied, followed.applier._apply, node, group)
 
 
+def remove_copy_hints(sender: int, notices: Any) -> None:
+    """As a listener of a node's notice board, hide the hints about snapshots that releases before 0.7 lack."""
+    for notice in notices.replicas:
+        for field in _COPY_HINTS:
+            notice.ClearField(field)
+
+
 def _remove_hints(sender: int, notices: Any) -> None:
+    remove_copy_hints(sender, notices)
     for field in _HINTS:
         notices.ClearField(field)
 

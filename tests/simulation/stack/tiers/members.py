@@ -11,6 +11,7 @@ from tests.simulation.faults import Fault
 from tests.simulation.plan import draw_injections
 from tests.simulation.recorder import Recorder
 from tests.simulation.stack.injectors.members import with_changes
+from tests.simulation.stack.injectors.slow_copies import with_slow_copies
 from tests.simulation.stack.injectors.withheld_plans import Withholding
 from tests.simulation.stack.tiers import plan as stack_plan
 from tests.simulation.stack.tiers.plan import LASTING, StackPlan, with_access_control
@@ -42,9 +43,12 @@ class MembersTier:
     """Seeds use the workloads of the tiers `shards`, `txns` and `leases` in turn."""
 
     name = "members"
-    faults = frozenset().union(*(tier.faults for tier in _TIERS))
+    faults = frozenset({Fault.SLOW_COPY}).union(*(tier.faults for tier in _TIERS))
 
     def draw(self, seed: int, always: frozenset[Fault] = frozenset()) -> StackPlan:
+        return with_slow_copies(self._draw(seed, always - {Fault.SLOW_COPY}), always)
+
+    def _draw(self, seed: int, always: frozenset[Fault]) -> StackPlan:
         """Draw a dense plan for half of the seeds, and for the others add changes to the plan of the other tier."""
         if seed // len(_TIERS) % 2 == 0:
             return with_access_control(dense_plan(seed, always))

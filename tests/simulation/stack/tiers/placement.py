@@ -13,6 +13,7 @@ from tests.simulation.faults import Fault
 from tests.simulation.plan import Injection, draw_injections
 from tests.simulation.recorder import Recorder
 from tests.simulation.stack.injectors.outages import with_outages
+from tests.simulation.stack.injectors.slow_copies import with_slow_copies
 from tests.simulation.stack.tiers import plan as stack_plan
 from tests.simulation.stack.tiers.members import DENSE_CONDITIONS, DENSE_FAULTS
 from tests.simulation.stack.tiers.plan import LASTING, SUDDEN, StackPlan, with_access_control
@@ -36,9 +37,12 @@ class PlacementTier:
     """Seeds use the workloads of the tiers `shards`, `txns`, `leases` and `watches` in turn."""
 
     name = "placement"
-    faults = LASTING | SUDDEN | {Fault.WITHHELD, *INTERVALS_S}
+    faults = LASTING | SUDDEN | {Fault.WITHHELD, Fault.SLOW_COPY, *INTERVALS_S}
 
     def draw(self, seed: int, always: frozenset[Fault] = frozenset()) -> StackPlan:
+        return with_slow_copies(self._draw(seed, always - {Fault.SLOW_COPY}), always)
+
+    def _draw(self, seed: int, always: frozenset[Fault]) -> StackPlan:
         """Draw long outages for one plan in 7. Of the others, half have frequent faults, and half have any kind."""
         plan = stack_plan.draw(seed, always & (LASTING | SUDDEN))
         random = plan.random("placement")

@@ -30,6 +30,7 @@ from tests.simulation.stack.injectors.lasting import Lasting
 from tests.simulation.stack.injectors.members import Operators
 from tests.simulation.stack.injectors.outages import OutagePlan, Outages
 from tests.simulation.stack.injectors.registry import Injectors
+from tests.simulation.stack.injectors.slow_copies import large_stores
 from tests.simulation.stack.simulator import loop
 from tests.simulation.stack.simulator.cluster import POLL_S, Cluster, configs
 from tests.simulation.stack.simulator.delete_steps import small_delete_steps
@@ -90,6 +91,7 @@ class Run:
         try:
             with (
                 self._bounds(),
+                large_stores() if Fault.SLOW_COPY in self.plan.faults else nullcontext(),
                 short_timings(self.plan.random("timings")),
                 self._wide_transactions(),
                 varied_upkeep(self.plan.random("upkeep"), self.trace.counts),
