@@ -26,7 +26,7 @@ SURPLUS_SHARE = 0.1
 """The share of the history that is discarded beyond the headroom, so that a large store is not swept continuously."""
 
 
-class Harm(IntEnum):
+class HistoryKind(IntEnum):
     """The kinds of history, in the order in which they yield."""
 
     OLD = auto()
@@ -46,7 +46,7 @@ class Need(NamedTuple):
     """How much earlier history begins to yield, because writes continue while the space is being freed."""
     surplus_bytes: int
     """How much is freed beyond the margin, so that compactions are infrequent."""
-    harm_max: Harm = Harm.HELD
+    kind_max: HistoryKind = HistoryKind.HELD
 
 
 class ShardHistory(NamedTuple):
@@ -59,11 +59,11 @@ class ShardHistory(NamedTuple):
     held_revision: int
     """The oldest revision that a compaction hold keeps readable, or 0 if there is no hold."""
 
-    def harm(self, part: HistoryPart) -> Harm:
+    def kind_of(self, part: HistoryPart) -> HistoryKind:
         """Return the kind of history that a part is."""
         if 0 < self.held_revision <= part.revision:
-            return Harm.HELD
-        return Harm.RECENT if part.revision > self.aged_revision else Harm.OLD
+            return HistoryKind.HELD
+        return HistoryKind.RECENT if part.revision > self.aged_revision else HistoryKind.OLD
 
 
 def needs_of_requests(reserve: DiskReserve) -> dict[str, Need]:
@@ -75,7 +75,7 @@ def needs_of_requests(reserve: DiskReserve) -> dict[str, Need]:
 
     surplus = (reserve.low_bytes - reserve.needed_bytes) // 2 + int(SURPLUS_SHARE * reserve.history_bytes)
     return {
-        "headroom": Need(Discard.REQUESTS, reserve.low_bytes, 0, surplus, Harm.OLD),
+        "headroom": Need(Discard.REQUESTS, reserve.low_bytes, 0, surplus, HistoryKind.OLD),
         "next segment": need(reserve.needed_bytes + reserve.segment_bytes),
         "writes": need(reserve.needed_bytes),
         "locks": need(reserve.floor_bytes),
@@ -86,13 +86,15 @@ def needs_of_requests(reserve: DiskReserve) -> dict[str, Need]:
 def need_of_copy(work: Discard.Work.ValueType, reserved_bytes: int, data_bytes: int, history_bytes: int = 0) -> Need:
     """Return the need of a copy of a store that must leave `reserved_bytes` free."""
     margin = (reserved_bytes + data_bytes) // MARGIN_DIVISOR
-    harm_max = Harm.RECENT if work == Discard.SPLIT else Harm.HELD  # A split can wait for the end of a backup.
-    return Need(work, reserved_bytes + data_bytes + history_bytes, margin, margin, harm_max)
+
+    # A split can wait for the end of a backup.
+    kind_max = HistoryKind.RECENT if work == Discard.SPLIT else HistoryKind.HELD
+    return Need(work, reserved_bytes + data_bytes + history_bytes, margin, margin, kind_max)
 
 
 def need_of_future_snapshot(reserved_bytes: int, data_bytes: int) -> Need:
     """Return the need to catch up after an outage. By then, no compaction can reach the history on this node."""
-    return need_of_copy(Discard.SNAPSHOT, reserved_bytes, data_bytes)._replace(harm_max=Harm.OLD)
+    return need_of_copy(Discard.SNAPSHOT, reserved_bytes, data_bytes)._replace(kind_max=HistoryKind.OLD)
 
 
 def choose_discards(need: Need, shards: Mapping[int, ShardHistory], free_bytes: int) -> list[Discard] | None:
@@ -108,9 +110,9 @@ def choose_discards(need: Need, shards: Mapping[int, ShardHistory], free_bytes: 
     # A discard does not change `spare_bytes`. Margins get only a part of it, so they never cost the whole history.
     threshold = need.free_bytes + min(need.margin_bytes, spare_bytes // 2)
     goal = need.free_bytes + min(need.margin_bytes + need.surplus_bytes, spare_bytes * 3 // 4)
-    for harm in Harm:
-        if harm <= need.harm_max and choice.free_bytes < threshold:
-            choice.take(goal, harm)
+    for kind in HistoryKind:
+        if kind <= need.kind_max and choice.free_bytes < threshold:
+            choice.take(goal, kind)
     return list(choice.discards.values())
 
 
@@ -120,7 +122,7 @@ def merged(discards: Iterable[Discard]) -> list[Discard]:
     return list({each.group: each for each in ordered}.values())
 
 
-def blame_history(size: int) -> str:
+def explain_history_size(size: int) -> str:
     """Describe history of this size as the cause of a problem, with the remedy. The caller adds the final period."""
     return (
         f"The cause is {size / 2**20:,.1f} MiB of history. If this persists, enlarge the disk, or shorten the history "
@@ -150,13 +152,13 @@ class _Choice:
         total = 0
         for number, shard in self._shards.items():
             staying_bytes = self._kept_bytes
-            if shard.held_revision and self._need.harm_max < Harm.HELD:
-                held = (part for part in shard.parts if shard.harm(part) is Harm.HELD)
+            if shard.held_revision and self._need.kind_max < HistoryKind.HELD:
+                held = (part for part in shard.parts if shard.kind_of(part) is HistoryKind.HELD)
                 staying_bytes = max(staying_bytes, size_of(held))
             total += max(0, self._sizes[number] - staying_bytes)
         return total
 
-    def take(self, goal_bytes: int, harm_max: Harm) -> None:
+    def take(self, goal_bytes: int, kind_max: HistoryKind) -> None:
         """Choose the oldest part of the shard that has the most history, until `goal_bytes` will be free."""
         largest = [(-size, number) for number, size in self._sizes.items()]
         heapify(largest)
@@ -165,9 +167,9 @@ class _Choice:
             if self._sizes[number] <= self._kept_bytes:
                 continue
 
-            harm = self._shards[number].harm(self._parts[number][0])
-            if harm > harm_max:
-                if harm is Harm.HELD:
+            kind = self._shards[number].kind_of(self._parts[number][0])
+            if kind > kind_max:
+                if kind is HistoryKind.HELD:
                     continue
                 return  # The part will soon be old enough, and shards with less history must not pay instead.
 
@@ -179,4 +181,4 @@ class _Choice:
             discard = self.discards.setdefault(number, Discard(group=number, work=self._need.work))
             discard.through = part.revision
             discard.size_bytes += part.size
-            discard.overrides_holds = harm is Harm.HELD
+            discard.overrides_holds = kind is HistoryKind.HELD

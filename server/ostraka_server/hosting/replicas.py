@@ -129,7 +129,7 @@ class Replicas:
         self._children = ChildShards(self._host, clock)
         copies = self.disk.recovery.copies
         self.splits = SplitPreparation(self.hosted, copies, roster, board, clock, self._start_task)
-        self.stragglers = Stragglers(self.hosted, self._children.uncopied, clock, copies.blame)
+        self.stragglers = Stragglers(self.hosted, self._children.uncopied, clock, copies.explain_shortage)
         self._hosting = asyncio.Lock()
         self._tasks: asyncio.TaskGroup | None = None
         self._mover = Mover(self.groups, self.digest_checks, roster, board, clock)

@@ -28,7 +28,7 @@ from ostraka_server.hosting.history_budget import (
     size_of,
 )
 from ostraka_server.hosting.hosted_group import HostedGroup
-from ostraka_server.hosting.waiting_copies import Supply, WaitingCopies
+from ostraka_server.hosting.waiting_copies import AvailableSpace, WaitingCopies
 from ostraka_server.logging_setup import fields
 from ostraka_server.membership.directory import NodeId
 from ostraka_server.membership.notices import NoticeBoard
@@ -123,19 +123,19 @@ class SpaceRecovery:
         aged = {number: each.compactor.aged_revision() for number, each in self._hosted.items()}
         snapshot = self._future_snapshot()
         if self._reserve.is_low or self.copies.has_any or snapshot:
-            supply = self._supply(aged)
+            available = self._available_space(aged)
         else:
-            supply = Supply(self._reserve.free_bytes, {}, {})
+            available = AvailableSpace(self._reserve.free_bytes, {}, {})
             self._pending.clear()
             self._expected.clear()
 
         before = self.discards, self.copies.report()
-        discards = list(self.copies.check(supply))
+        discards = list(self.copies.check(available))
         if self._reserve.is_low:
             for need in needs_of_requests(self._reserve).values():
-                discards += choose_discards(need, supply.shards, supply.free_bytes) or ()
+                discards += choose_discards(need, available.shards, available.free_bytes) or ()
 
-        for_snapshot = None if snapshot is None else choose_discards(snapshot, supply.shards, supply.free_bytes)
+        for_snapshot = None if snapshot is None else choose_discards(snapshot, available.shards, available.free_bytes)
         self._is_keeping_room = for_snapshot is not None
         discards += for_snapshot or ()
 
@@ -160,7 +160,7 @@ class SpaceRecovery:
         )
         return None if is_copying else need
 
-    def _supply(self, aged: Mapping[int, int]) -> Supply:
+    def _available_space(self, aged: Mapping[int, int]) -> AvailableSpace:
         held = {number: revision for number in self._hosted if (revision := self._held_revision(number)) is not None}
         shards: dict[int, ShardHistory] = {}
         pending_bytes = 0
@@ -175,7 +175,7 @@ class SpaceRecovery:
             if number in held and not (hosted.sink.lacks_space or hosted.sink.is_receiving):
                 shards[number] = ShardHistory(readable, aged[number], held[number])
 
-        return Supply(self._expected_bytes(pending_bytes), shards, held)
+        return AvailableSpace(self._expected_bytes(pending_bytes), shards, held)
 
     def _expected_bytes(self, pending_bytes: int) -> int:
         """Return the free space once the stores have returned `pending_bytes`.

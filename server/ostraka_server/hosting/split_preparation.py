@@ -112,11 +112,11 @@ class SplitPreparation:
         was_agreed = False
 
         def is_agreed() -> bool:
-            return set(self._copies.answers(hosted).values()) == {True}
+            return set(self._copies.split_fits_by_voter(hosted).values()) == {True}
 
         def is_answered() -> bool:
             # Once history may have been discarded, a brief error in a voter's estimate must not end the attempt.
-            return is_agreed() or (not was_agreed and False in self._copies.answers(hosted).values())
+            return is_agreed() or (not was_agreed and False in self._copies.split_fits_by_voter(hosted).values())
 
         while hosted.group.leads and hosted.has_own_store and clock.now() < gained_at + NO_GAIN_S:
             if (child_bytes := await hosted.estimate_child(key)) == inf:

@@ -31,13 +31,13 @@ class Stragglers:
         hosted: Mapping[int, HostedGroup],
         uncopied: Collection[HostedGroup],
         clock: Clock,
-        blame: Callable[[HostedGroup], str] = lambda hosted: "",
+        explain_shortage: Callable[[HostedGroup], str] = lambda hosted: "",
     ) -> None:
         """Create the monitor. Both collections are live, and `uncopied` has the new shards that lack a store.
 
-        `blame` returns the cause and the remedy if history leaves no room for a replica's copy, or else "".
+        `explain_shortage` returns the cause and the remedy if history leaves no room for a replica's copy, or else "".
         """
-        self._blame = blame
+        self._explain_shortage = explain_shortage
         self._hosted = hosted
         self._uncopied = uncopied
         self._clock = clock
@@ -59,7 +59,7 @@ class Stragglers:
         group = hosted.group
         sink = hosted.sink
         if hosted in self._uncopied or sink.lacks_space:
-            remedy = self._blame(hosted) or "Free some space or enlarge the volume"
+            remedy = self._explain_shortage(hosted) or "Free some space or enlarge the volume"
             return f"its disk has no room for a copy of the shard. {remedy}"
         if (snapshots := sink.installed - progress.snapshots_before) > 1:
             return (

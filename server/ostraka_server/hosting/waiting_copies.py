@@ -1,4 +1,4 @@
-"""Turns the snapshots and splits that wait for disk space into needs for `history_budget.py`.
+"""Chooses the history to discard for snapshots and splits that wait for disk space (`history_budget.py`).
 
 A copy involves several nodes. A snapshot contains the history of the leader's store, and a split needs room on every
 voter. The nodes exchange these facts in their notices. "Low disk space" in DESIGN.md has the rules (H7 to H10).
@@ -15,8 +15,8 @@ from ostraka_server.disk.store import HistoryPart
 from ostraka_server.hosting.history_budget import (
     MARGIN_DIVISOR,
     ShardHistory,
-    blame_history,
     choose_discards,
+    explain_history_size,
     need_of_copy,
     size_of,
 )
@@ -25,12 +25,12 @@ from ostraka_server.membership.notices import NoticeBoard
 from ostraka_server.membership.roster import Roster
 from ostraka_server.wire.membership_pb2 import Discard, Notices, SpaceReport, StoreSize, WaitingCopy
 
-SETTLE_S = 3.0
-"""How long a copy waits before history yields to it. Meanwhile notices arrive, and the log and the stores shrink."""
+DISCARD_DELAY_S = 3.0
+"""How long a copy waits before history is discarded for it. Meanwhile notices arrive, and files shrink."""
 
 
-class Supply(NamedTuple):
-    """The space that a node has, and the history that can yield to its work."""
+class AvailableSpace(NamedTuple):
+    """The space that a node has, and the history that it can discard to gain more."""
 
     free_bytes: int
     """The free space once the stores have returned everything that is already compacted or unused."""
@@ -54,7 +54,7 @@ class WaitingCopies:
     def __init__(
         self, hosted: Mapping[int, HostedGroup], reserve: DiskReserve, roster: Roster, board: NoticeBoard, clock: Clock
     ) -> None:
-        """Create the node's part. `hosted` is a live mapping of this node's replicas."""
+        """Create the tracker. `hosted` is a live mapping of this node's replicas."""
         self._hosted = hosted
         self._reserve = reserve
         self._roster = roster
@@ -66,14 +66,14 @@ class WaitingCopies:
         self._snapshots: Sequence[StoreSize] = ()
         self._is_active = False
         """Whether a copy was waiting at the last check. One further check resets the state."""
-        self._served: tuple[int, int] | None = None
-        """The group and the work of the copy to which history yields, from `_settled_at` on."""
-        self._settled_at = 0.0
+        self._selected: tuple[int, int] | None = None
+        """The group and the kind of the copy for which history is discarded, from `_discard_at` on."""
+        self._discard_at = 0.0
         self.shrinking: set[int] = set()
         """The groups whose stores must drop their garbage promptly, so that a copy of them fits on some node."""
 
     def report(self) -> SpaceReport | None:
-        """Return this node's part of the exchange, for its notices, or None if no copy waits."""
+        """Return the waiting copies for this node's notices, or None if no copy waits."""
         if not (self._copies or self._snapshots or self._requested):
             return None
         return SpaceReport(copies=self._copies, snapshots=self._snapshots, splits=self._requested.values())
@@ -87,9 +87,9 @@ class WaitingCopies:
     @property
     def is_making_room(self) -> bool:
         """Whether this node is freeing space for a copy."""
-        return self._served is not None
+        return self._selected is not None
 
-    def blame(self, hosted: HostedGroup) -> str:
+    def explain_shortage(self, hosted: HostedGroup) -> str:
         """Name history as the reason why a replica's copy does not fit, with the remedy. Return "" if it is not."""
         outdated_bytes = sum(each.history_bytes for each in self._hosted.values() if each.sink.lacks_space)
         history_bytes = sum(each.history_bytes for each in self._hosted.values()) - outdated_bytes
@@ -102,45 +102,45 @@ class WaitingCopies:
         if not 0 < lacking_bytes <= history_bytes + outdated_bytes:
             return ""
         if lacking_bytes <= history_bytes:
-            return blame_history(history_bytes)
+            return explain_history_size(history_bytes)
         return (
             f"The cause is {outdated_bytes / 2**20:,.1f} MiB of history in outdated replicas on that disk, which no "
             "compaction reaches. Enlarge the disk, or run `ostraka node replace`"
         )
 
-    def check(self, supply: Supply) -> Sequence[Discard]:
-        """Update the report, and return the history that must yield. Call this periodically."""
+    def check(self, available: AvailableSpace) -> Sequence[Discard]:
+        """Update the report, and return the history that must be discarded. Call this periodically."""
         was_active = self._is_active
         self._is_active = self.has_any
         if not (self._is_active or was_active):
             return ()
 
-        self._help_others()
-        plans = [plan for hosted in self._hosted.values() for plan in self._plans(hosted, supply)]
+        self._apply_peer_reports()
+        plans = [plan for hosted in self._hosted.values() for plan in self._plans(hosted, available)]
         for each in plans:
             each.copy.can_fit = each.discards is not None or not _lacks_room(each.copy)
         self._copies = [each.copy for each in plans]
 
-        # One copy is served at a time, because an installed snapshot may free the space for the next one.
+        # Only one copy is selected, because an installed snapshot may free the space for the next one.
         plan = min(filter(self._can_proceed, plans), key=lambda each: each.copy.size_bytes, default=None)
-        served = None if plan is None else (plan.copy.group, plan.copy.work)
+        selected = None if plan is None else (plan.copy.group, plan.copy.work)
         is_copying = self._reserve.has_set_aside or any(each.sink.is_receiving for each in self._hosted.values())
-        if served != self._served or is_copying:
-            self._served = served
-            self._settled_at = self._clock.now() + SETTLE_S
-        if plan is None or self._clock.now() < self._settled_at:
+        if selected != self._selected or is_copying:
+            self._selected = selected
+            self._discard_at = self._clock.now() + DISCARD_DELAY_S
+        if plan is None or self._clock.now() < self._discard_at:
             return ()
         return plan.discards or ()
 
-    def _help_others(self) -> None:
+    def _apply_peer_reports(self) -> None:
         """Adapt this node's replicas to the copies for which other replicas of their shards wait."""
         self.shrinking = set()
         declined: dict[int, dict[str, WaitingCopy]] = {}
-        for node, notices in self._running().items():
+        for node, notices in self._notices_by_node().items():
             for copy in notices.space.copies:
                 if copy.work == Discard.SNAPSHOT:
                     declined.setdefault(copy.group, {})[node] = copy
-                if copy.can_fit and copy.group in self._hosted and self._is_agreed(copy):
+                if copy.can_fit and copy.group in self._hosted and self._fits_all_voters(copy):
                     self.shrinking.add(copy.group)
 
         for number, hosted in self._hosted.items():
@@ -148,26 +148,28 @@ class WaitingCopies:
         led = (each for each in self._hosted.values() if each.declined_by and each.group.leads and each.has_own_store)
         self._snapshots = [_size_of_snapshot(each) for each in led]
 
-    def _plans(self, hosted: HostedGroup, supply: Supply) -> Iterator[_Plan]:
+    def _plans(self, hosted: HostedGroup, available: AvailableSpace) -> Iterator[_Plan]:
         if size := hosted.uncopied_bytes:  # The disk has filled after the leader's check, or the node was down.
-            yield self._plan_split(hosted, StoreSize(size_bytes=size, data_bytes=size), supply)
+            yield self._plan_split(hosted, StoreSize(size_bytes=size, data_bytes=size), available)
         elif (child := self._split_of(hosted)) is not None:
-            yield self._plan_split(hosted, child, supply)
+            yield self._plan_split(hosted, child, available)
         if hosted.sink.lacks_space:
-            yield self._plan_snapshot(hosted, supply)
+            yield self._plan_snapshot(hosted, available)
 
     def _can_proceed(self, plan: _Plan) -> bool:
-        return plan.copy.can_fit and _lacks_room(plan.copy) and self._is_agreed(plan.copy)
+        return plan.copy.can_fit and _lacks_room(plan.copy) and self._fits_all_voters(plan.copy)
 
-    def _is_agreed(self, copy: WaitingCopy) -> bool:
-        return copy.work != Discard.SPLIT or all(self.answers(self._hosted[copy.group]).values())
+    def _fits_all_voters(self, copy: WaitingCopy) -> bool:
+        return copy.work != Discard.SPLIT or all(self.split_fits_by_voter(self._hosted[copy.group]).values())
 
-    def _running(self) -> dict[str, Notices]:
+    def _notices_by_node(self) -> dict[str, Notices]:
         names = self._roster.names
         return {names[node]: notices for node, notices in self._board.current() if node in names}
 
-    def _voters(self, hosted: HostedGroup) -> dict[str, Notices]:
-        return {node: notices for node, notices in self._running().items() if node in hosted.group.voters.values()}
+    def _notices_by_voter(self, hosted: HostedGroup) -> dict[str, Notices]:
+        return {
+            node: notices for node, notices in self._notices_by_node().items() if node in hosted.group.voters.values()
+        }
 
     def _reports(self) -> Iterator[SpaceReport]:
         return (notices.space for _, notices in self._board.current())
@@ -178,7 +180,7 @@ class WaitingCopies:
         snapshots = (each for report in self._reports() for each in report.snapshots)
         return next((each for each in snapshots if each.group == hosted.group.id), None)
 
-    def _plan_snapshot(self, hosted: HostedGroup, supply: Supply) -> _Plan:
+    def _plan_snapshot(self, hosted: HostedGroup, available: AvailableSpace) -> _Plan:
         number = hosted.group.id
         reserve = self._reserve
         size = hosted.sink.declined_bytes
@@ -190,15 +192,15 @@ class WaitingCopies:
 
         def choose(reserved_bytes: int, shards: Mapping[int, ShardHistory]) -> list[Discard] | None:
             need = need_of_copy(Discard.SNAPSHOT, reserved_bytes, snapshot.data_bytes, size_of(parts))
-            return choose_discards(need, shards, supply.free_bytes)
+            return choose_discards(need, shards, available.free_bytes)
 
-        if number not in supply.held_revisions:  # No history yields, but removing garbage may suffice.
+        if number not in available.held_revisions:  # No history can be discarded, but garbage may suffice.
             return _Plan(copy, choose(reserve.needed_bytes, {}))
 
-        inside = {number: ShardHistory(parts, snapshot.aged_revision, supply.held_revisions[number])}
-        discards = choose(reserve.needed_bytes, {**supply.shards, **inside})
+        snapshot_history = {number: ShardHistory(parts, snapshot.aged_revision, available.held_revisions[number])}
+        discards = choose(reserve.needed_bytes, {**available.shards, **snapshot_history})
         if discards is None and reserve.refusal is not None:
-            discards = choose(reserve.floor_bytes, inside)  # Only a disk that stays full may use its reserve.
+            discards = choose(reserve.floor_bytes, snapshot_history)  # Only a disk that stays full may use its reserve.
         return _Plan(copy, discards)
 
     # Splits
@@ -222,42 +224,42 @@ class WaitingCopies:
             history_share=copied_bytes / max(1, history_bytes),
         )
         self._board.on_news()
-        return sum(max(0, size - notices.free_bytes) for notices in self._voters(hosted).values())
+        return sum(max(0, size - notices.free_bytes) for notices in self._notices_by_voter(hosted).values())
 
     def end_split(self, hosted: HostedGroup) -> None:
         """Withdraw the request of `request_split`, if there is one."""
         self._requested.pop(hosted.group.id, None)
         self._board.on_news()
 
-    def answers(self, hosted: HostedGroup) -> dict[str, bool | None]:
-        """Return whether each running voter can make room for a requested split, or None if it has not said so."""
-        answers: dict[str, bool | None] = {}
+    def split_fits_by_voter(self, hosted: HostedGroup) -> dict[str, bool | None]:
+        """Return whether each running voter can make room for a requested split, or None if it has not reported."""
+        fits: dict[str, bool | None] = {}
         if (child := self._split_of(hosted)) is None:
-            return answers
+            return fits
 
-        for node, notices in self._voters(hosted).items():
+        for node, notices in self._notices_by_voter(hosted).items():
             copies = (each for each in notices.space.copies if each.group == child.group)
             can_fit = next((each.can_fit for each in copies if each.work == Discard.SPLIT), None)
-            answers[node] = notices.free_bytes >= child.size_bytes or can_fit
-        return answers
+            fits[node] = notices.free_bytes >= child.size_bytes or can_fit
+        return fits
 
     def _split_of(self, hosted: HostedGroup) -> StoreSize | None:
         splits = (each for report in self._reports() for each in report.splits if hosted.group.replica.is_voter)
         return next((each for each in splits if each.group == hosted.group.id and 0 <= each.history_share <= 1), None)
 
-    def _plan_split(self, hosted: HostedGroup, child: StoreSize, supply: Supply) -> _Plan:
+    def _plan_split(self, hosted: HostedGroup, child: StoreSize, available: AvailableSpace) -> _Plan:
         number = hosted.group.id
         reserve = self._reserve
         copy = WaitingCopy(group=number, work=Discard.SPLIT, size_bytes=child.size_bytes, room_bytes=reserve.room_bytes)
 
-        shards = dict(supply.shards)
+        shards = dict(available.shards)
         if (own := shards.get(number)) is not None:  # Discarding this history also makes the copy smaller.
             parts = [part._replace(size=int(part.size * (1 + child.history_share))) for part in own.parts]
             shards[number] = own._replace(parts=parts)
 
         copied_bytes = int(child.history_share * size_of(hosted.readable_history))
         need = need_of_copy(Discard.SPLIT, reserve.needed_bytes, child.data_bytes, copied_bytes)
-        return _Plan(copy, choose_discards(need, shards, supply.free_bytes))
+        return _Plan(copy, choose_discards(need, shards, available.free_bytes))
 
 
 def _lacks_room(copy: WaitingCopy) -> bool:

@@ -17,7 +17,7 @@ from ostraka_server.access.policy import Policy
 from ostraka_server.access.source import PolicySource
 from ostraka_server.cluster.upgrade import Upgrade
 from ostraka_server.disk.directory.disk_reserve import DiskReserve
-from ostraka_server.hosting.history_budget import blame_history
+from ostraka_server.hosting.history_budget import explain_history_size
 from ostraka_server.status.problems import Finding, Kind
 from ostraka_server.tls.certificates import Certificates
 from ostraka_server.tls.expiry import Validity
@@ -140,7 +140,7 @@ class DiskTrend:
         remedy = "Enlarge the disk, delete keys, or add a node."
         if needed <= free < 2 * needed:
             if free + self._reserve.history_bytes >= 2 * needed:
-                remedy = f"{blame_history(self._reserve.history_bytes)}."
+                remedy = f"{explain_history_size(self._reserve.history_bytes)}."
             yield Kind.DISK_LOW.problem(
                 f"The disk of {node} is nearly full: {free >> 20:,} MiB are free, and new data is rejected below "
                 f"{needed >> 20:,} MiB. {remedy}",

@@ -20,7 +20,7 @@ from ostraka_server.calls.errors import FREE_SPACE
 from ostraka_server.cluster.split_policy import AUTOMATIC_SHARDS_MAX, WARNING_SHARDS, likely_unit
 from ostraka_server.config import Split
 from ostraka_server.gateway.routing import SHARDS_MAX, SYSTEM_GROUP, RoutingTable
-from ostraka_server.hosting.history_budget import blame_history
+from ostraka_server.hosting.history_budget import explain_history_size
 from ostraka_server.hosting.replicas import Replicas
 from ostraka_server.logging_setup import fields
 from ostraka_server.membership.roster import Roster
@@ -161,7 +161,7 @@ def of_disk(node: str, replicas: Replicas) -> Iterator[Finding]:
     if reserve.refusal is not None:
         remedy = f"History takes only {reserve.history_bytes >> 20:,} MiB of it. To create free space, {FREE_SPACE}"
         if 0 < reserve.needed_bytes - reserve.free_bytes <= reserve.history_bytes:
-            remedy = blame_history(reserve.history_bytes)
+            remedy = explain_history_size(reserve.history_bytes)
         yield Kind.DISK_FULL.problem(
             f"The disk of {node} is full: {reserve.free_bytes >> 20:,} MiB are free, and storing new data needs "
             f"{reserve.needed_bytes >> 20:,} MiB. {remedy}.",
