@@ -347,8 +347,12 @@ class HostedGroup:
     @property
     def supports_copies(self) -> bool:
         """Whether the replica is current, and can keep its log while another replica copies the group."""
-        is_current = self.has_own_store and (self.group.leads or self.group.follows_closely)
-        return is_current and self._has_room_for_log()
+        applier = self.group.applier
+
+        # The store of a follower stays at a split until the child's half has been copied.
+        is_splitting = applier.is_paused_at_split or applier.is_store_frozen
+        is_current = self.group.leads or (self.group.follows_closely and not is_splitting)
+        return self.has_own_store and is_current and self._has_room_for_log()
 
     def _is_copy(self, node: str) -> bool:
         if node == self.check.node:

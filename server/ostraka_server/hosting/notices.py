@@ -38,7 +38,7 @@ def notice_of(hosted: HostedGroup, split_revision: int, move_waits_for: str, lea
         compared_keys=hosted.check.rows.compared_keys,
         held_revision=hosted.compactor.held_revision(),
         log_needed_from=hosted.sink.log_hold.needed_from,
-        snapshot_source=hosted.sink.source,
+        snapshot_source=hosted.sink.source or 0,
         supports_copies=hosted.supports_copies,
     )
     if not group.needs_snapshot:

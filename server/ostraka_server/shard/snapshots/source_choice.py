@@ -1,6 +1,6 @@
 """Chooses the replica from which a snapshot is requested, and decides when to leave it.
 
-Rule 1. The first replica that responds becomes the source, and stays the source whoever leads.
+Rule 1. The first replica that responds becomes the source, and stays the source across elections.
 Rule 2. A source is left if it has diverged, is silent, or has delayed the copy for longer than the store's size allows.
 Rule 3. That allowance doubles with each source that exceeds it, so that a copy ends even if all sources are slow.
 Rule 4. Only the time in which the receiver waits counts. A receiver that is slow or paused does not leave its source.

@@ -1,4 +1,4 @@
-"""A large shard is copied once, whoever leads, and a source that fails costs a bounded time."""
+"""A large shard is copied once despite elections, and a source that fails costs a bounded time."""
 
 import asyncio
 from contextlib import asynccontextmanager, suppress
@@ -317,7 +317,8 @@ def test_a_snapshot_from_before_a_recovery_is_not_installed():
         delay(cluster, "copy", 8.0, cluster.followers[:1])
         survivor = await lagging_voter(cluster, client)
         await cluster.until(lambda: hosted(survivor) and hosted(survivor).sink.received_bytes > 200_000, 5.0)
-        await cluster.sleep(0.5)
+        await cluster.sleep(2.5)  # An installation waits for the first notices after a start.
+        assert hosted(survivor).sink.is_receiving
         recovery.lose(cluster, *lost)
 
         await survivor.up.replicas.freeze(FIRST_GROUP, 1001)  # This is the first step of a recovery.
