@@ -303,10 +303,13 @@ def test_the_snapshot_of_a_source_that_has_diverged_is_not_installed_even_if_it_
         delay(cluster, "copy", 8.0, [outsider(cluster)])
         receiver = await move(cluster, client)
         await cluster.until(lambda: hosted(source).source.sent_bytes > 200_000, 3.0)
+        sink = hosted(receiver).sink
+        await cluster.until(lambda: sink.is_receiving and sink.progress == (0, 0), 1.0)
 
         await consistency_checks.check(cluster)
-        await until_current(cluster, receiver, 12.0)
-        assert receiver.up.group.machine.get(b"a/1").value != b"wrong"
+        await cluster.until(lambda: sink.installed, 12.0)
+        assert hosted(receiver).store.get(b"a/1").value != b"wrong"
+        assert (taken(cluster), sink.installed) == (2, 1)
 
     run(scenario, size=4, check=consistency_checks.ALERT_ONLY)
 
