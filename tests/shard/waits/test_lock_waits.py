@@ -5,7 +5,7 @@ from __future__ import annotations
 from math import inf
 
 from ostraka.v1.exchange_pb2 import Command, Reply
-from ostraka.v1.lock_pb2 import AcquireRequest, WaitRequest
+from ostraka.v1.lock_pb2 import AcquireRequest, ReleaseRequest, WaitRequest
 from ostraka_server.levels import Level
 from ostraka_server.machine import Machine
 from ostraka_server.shard.waits.lock_waits import ABSENT_S, LockWaits
@@ -49,3 +49,16 @@ def test_a_waiter_is_absent_from_the_moment_its_call_is_cancelled() -> None:
     cancelled.respond(Reply())
     assert waits.next_eviction_at == 2.0 + ABSENT_S
     assert waits.take_all() == []
+
+
+def test_a_repeated_poll_does_not_reveal_a_lock_that_is_being_released() -> None:
+    machine, waits = queued()
+    apply(machine, entry(Command(release=ReleaseRequest(name=b"door", owner=3)), level=Level.LEASES))
+    waits.on_changes(machine.lessor.locks.changes, 0.0)
+    (release,) = waits.take_absent(ABSENT_S)
+    assert not release.only_waiting
+
+    first = call(deadline=10.0)
+    assert waits.take(first, machine.lessor.locks)
+    assert waits.take(call(deadline=10.0), machine.lessor.locks)
+    assert first.reply.HasField("error")

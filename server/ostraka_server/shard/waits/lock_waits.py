@@ -19,6 +19,7 @@ from math import inf
 from ostraka.clock import Clock
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka.v1.lock_pb2 import ReleaseRequest
+from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
 from ostraka_server.calls.deadlines import DeadlineQueue
 from ostraka_server.commands.table import LOCKS, WAIT
@@ -52,7 +53,7 @@ class LockWaits:
         """
         self._clock = clock
         self._status = status
-        self._polls = DeadlineQueue[None](clock, self._on_timeout, self._on_drop)
+        self._polls = DeadlineQueue[None](clock, self._respond, self._on_drop)
         self._waiters: dict[Waiter, Call] = {}
         self._watches: defaultdict[bytes, dict[Call, None]] = defaultdict(dict)
         self._absent: dict[Waiter, float] = {}
@@ -165,13 +166,11 @@ class LockWaits:
         return self.take_foreign(lambda name: False)
 
     def _respond(self, call: Call) -> None:
-        call.respond(self._status(call))
-
-    def _on_timeout(self, call: Call) -> None:
         if call.spec is WAIT and (call.parsed.wait.name, call.parsed.wait.owner) in self._granted:
-            call.expire(self._clock.now())  # The status would name it as the holder of a lock that is being released.
+            # The status would name the waiter as the holder of a lock that is being released.
+            call.respond(errors.deadline(surely_not_done=True))
         else:
-            self._respond(call)
+            call.respond(self._status(call))
 
     def _on_drop(self, call: Call, _: None) -> None:
         name = _lock_name(call)
