@@ -106,7 +106,7 @@ class Transaction:
         `timeout` returns the timeout of the next call. The runs of one transaction function share a `reservation`.
         """
         self._client = client
-        self._fence = fence
+        self._fence = reusable_fence(fence)
         self._timeout = timeout
         self._owns_reservation = reservation is None
         self._reservation = reservation or client._reservation(timeout())

@@ -479,3 +479,14 @@ async def test_a_commit_that_was_resent_without_its_reservation_releases_it(cloc
             await one.transact(incrementing(clock, "a", for_update=True))
         await other.transact(incrementing(clock, "a", for_update=True))
         assert lost and not expired(cluster)
+
+
+@virtual_time
+async def test_a_commit_that_waits_for_a_reservation_keeps_a_fence_from_an_iterator(clock):
+    async with clients(clock) as (_, one, other), one.lock("l") as lock:
+        holder = asyncio.create_task(other.transact(incrementing(clock, "z", work_s=0.5, for_update=True)))
+        await clock.sleep(0.1)
+        async with one.transaction(fence=iter([lock])) as tx:
+            tx.increment("z", 10)
+        await holder
+        assert (await one.get("z")).value == b"11"
