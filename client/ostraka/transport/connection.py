@@ -414,8 +414,10 @@ class Connection:
 
     def _next_frame(self) -> bytes:
         """Serialize as much of the queue as fits in one frame. The result is empty if there is nothing to send."""
-        frame = ExchangeRequest(cancel=self._withdrawn)
-        self._withdrawn.clear()
+        frame = ExchangeRequest(cancel=self._withdrawn[:FRAME_CALLS_MAX])
+        del self._withdrawn[:FRAME_CALLS_MAX]
+        if self._withdrawn:  # New calls must not overtake the cancellations that free their space on the node.
+            return frame.SerializeToString()
 
         size, now, calls = 0, self._clock.now(), frame.calls
         while self._queue and len(calls) < FRAME_CALLS_MAX:

@@ -336,3 +336,16 @@ async def test_calls_on_a_rejected_stream_are_definitely_not_applied(clock: Virt
     await turns()
     node.streams[0].break_off(to_wire(Status.RESOURCE_EXHAUSTED, "streams_max", surely_not_done=True))
     assert (await call).error.detail.surely_not_done
+
+
+@virtual_time
+async def test_many_cancellations_are_divided_among_frames(clock: VirtualClock) -> None:
+    node, connection = connect(clock)
+    node.behaviour = silent
+    calls = [asyncio.ensure_future(connection.call(put(b"k"), 5.0)) for _ in range(FRAME_CALLS_MAX + 1)]
+    await turns()
+    for call in calls:
+        call.cancel()
+    await turns()
+    assert [len(frame.cancel) for frame in node.frames if frame.cancel] == [FRAME_CALLS_MAX, 1]
+    await connection.close()
