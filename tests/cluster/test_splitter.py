@@ -65,7 +65,10 @@ class Preparation:
 
     make_room = voters_without_room
 
-    async def prepare(self, hosted: Hosted, key: bytes) -> None: ...
+    async def prepare(self, hosted: Hosted, key: bytes) -> bool:
+        return False
+
+    def release(self, hosted: Hosted) -> None: ...
 
 
 class Splitting:

@@ -123,6 +123,7 @@ class SplitTasks:
             await self._prepare(hosted, task)
         except RequestFailed as failed:
             task.failure = failed.reply
+        self._voters.release(hosted)
         task.valid_until = self._clock.now() + KEPT_S
         task.ended.set()
 
@@ -137,7 +138,22 @@ class SplitTasks:
             raise RequestFailed(errors.invalid(f"shard {group} has too few keys to be split in the middle"))
 
         task.key = key
-        if full:  # This follows the checks, so that no history is discarded for a split that is rejected anyway.
+        # This follows the checks, so that no history is discarded for a split that is rejected anyway.
+        await self._make_room(hosted, key, full)
+
+        if await self._voters.prepare(hosted, key):
+            if not hosted.group.leads:
+                raise RequestFailed(errors.no_leader(hosted.group.shard))
+
+            # Minutes may have passed, and a split for which no voter has a copy or room would stop the shard.
+            self._check(hosted, key)
+            await self._make_room(hosted, key, await self._voters.voters_without_room(hosted, key))
+        await self._flush(hosted)  # Unflushed changes would delay the start of the new shard.
+
+    async def _make_room(self, hosted: HostedGroup, key: bytes, full: list[str]) -> None:
+        """Make room for the new shard's store on the voters `full`, or raise RequestFailed."""
+        group = hosted.group.id
+        if full:
             full = await self._voters.make_room(hosted, key)
             self._check(hosted, key)
         if full:
@@ -148,9 +164,6 @@ class SplitTasks:
                     "space: free some space or enlarge the volume"
                 )
             )
-
-        await self._voters.prepare(hosted, key)
-        await self._flush(hosted)  # Unflushed changes would delay the start of the new shard.
 
     async def _flush(self, hosted: HostedGroup) -> None:
         """Wait until all entries that have been applied so far are flushed, or the store has become unusable."""

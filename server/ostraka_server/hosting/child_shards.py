@@ -52,11 +52,16 @@ class ChildShards:
         self.uncopied: set[HostedGroup] = set()
         """The children whose store could not be copied yet, usually for lack of space. Neither they nor their parents
         are flushed, so both eventually stop applying. This node should not lead while there are any."""
+        self.starting: set[int] = set()
+        """The children that are about to get their state from a local parent, and so need no snapshot."""
 
     async def start(self, parent: HostedGroup) -> None:
         """Start the child shard of a replica that is paused at a split, and copy the parent's store for it."""
         machine = parent.group.machine
         split = machine.key_range.children[-1]
+        if parent.has_own_store:
+            self.starting.add(split.group)
+
         leases = await parent.divide_leases()  # The parent is paused until its store is frozen.
         async with parent.flusher.frozen_at_split() as has_state:
             can_copy = has_state and parent.group.applier.stored_split == split  # False after a snapshot.
@@ -66,6 +71,7 @@ class ChildShards:
                 async with child.flusher.idle():  # This waits for any snapshot that is being installed.
                     if can_copy and child.group.lost and _can_start_from_parent(child, split):
                         await self._start_from(parent, child, leases if parent.group.machine is machine else None)
+        self.starting.discard(split.group)
         parent.flusher.hurry()  # After this flush, the child's rows can be removed (rule 6).
 
     async def elect(self, parent: HostedGroup, split: ChildShard) -> None:

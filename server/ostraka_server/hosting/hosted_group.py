@@ -33,6 +33,7 @@ from ostraka_server.disk.store import (
 )
 from ostraka_server.driver.driver import Driver
 from ostraka_server.epochs import FIRST_EPOCH, Configuration, Voters, ends_epoch
+from ostraka_server.hosting.prepared_child import PreparedChild
 from ostraka_server.hosting.verification import Verifier, log_damage, open_unverified, set_aside_if_damaged
 from ostraka_server.logging_setup import fields
 from ostraka_server.machine import KEY_RANGE_RECORD, Caches, ChildShard, Machine, children_in
@@ -51,7 +52,7 @@ from ostraka_server.shard.reads.read_index import ReadIndexMessage
 from ostraka_server.shard.reservations.memory import ReservedMemory
 from ostraka_server.shard.snapshots.copy_queue import CopyQueue
 from ostraka_server.shard.snapshots.installer import Installer
-from ostraka_server.shard.snapshots.messages import Chunk, OfferSnapshot, RequestChunk, SnapshotMessage
+from ostraka_server.shard.snapshots.messages import Chunk, OfferSnapshot, RequestChunk, SnapshotMessage, WantSnapshot
 from ostraka_server.shard.snapshots.sink import SnapshotSink
 from ostraka_server.shard.snapshots.size_classes import SnapshotRunners
 from ostraka_server.shard.snapshots.source import SnapshotSource
@@ -130,6 +131,9 @@ class NodeServices(Protocol):
     def on_split(self, parent: HostedGroup) -> None:
         """Start the child shard of a group that is paused at a split (`child_shards.py`)."""
 
+    def is_starting(self, group: int) -> bool:
+        """Return whether a child shard is about to get its state from its parent on this node."""
+
     async def host_all(self, children: Sequence[ChildShard]) -> None:
         """Open the replicas of those child shards whose first epoch names this node, and let them enter it."""
 
@@ -167,6 +171,9 @@ class HostedGroup:
         """Whether the replica is about to be deleted."""
         self.declined_by: Mapping[str, WaitingCopy] = {}
         """The nodes that report no room for a snapshot of this group."""
+        self.prepared_child: PreparedChild | None = None
+        """The copy for a planned split of this shard, until its files have been removed."""
+        self._borrows_large_store = False
         self._copy_bytes = 0
         self._owner = _owner(descriptor, node)
         self.store = store
@@ -453,6 +460,19 @@ class HostedGroup:
             log.warning("cannot estimate the size of a new shard", extra=fields(group=self.group.id, why=str(error)))
         return inf
 
+    @property
+    def should_prepare_child(self) -> bool:
+        """Whether a split should be preceded by the copy of the child's keys."""
+        if self.group.applier.borrows_store:
+            return self._borrows_large_store
+        is_indexed = not (self.store.unconverted_rows or self.store.is_converting)
+        return is_indexed and self.store_bytes > self._factory.thresholds.unprepared_bytes
+
+    def prepare_child(self, start: bytes, runner: Runner) -> PreparedChild:
+        """Set up and return `prepared_child` for a split at `start`."""
+        self.prepared_child = PreparedChild(self.store, self._factory, self._owner, start, runner)
+        return self.prepared_child
+
     async def divide_leases(self) -> Leases | None:
         """Return the child's half of the leases. Return None unless the replica is paused at a split."""
         applier, machine = self.group.applier, self.group.machine
@@ -471,6 +491,7 @@ class HostedGroup:
         """Start serving from the parent shard's store, which must stay frozen until `copy_store` has finished."""
         self.group.install(machine, self._node.clock.now())
         self.group.applier.borrows_store, self._is_parent_unconfirmed = True, parent.store.is_unconfirmed
+        self._borrows_large_store = parent.should_prepare_child
         start = self.group.machine.key_range.start
         for node, each in parent.check.rows.mismatches.items():
             if not each.end or each.end > start:
@@ -478,7 +499,22 @@ class HostedGroup:
 
     async def copy_store(self, parent: HostedGroup) -> None:
         """Copy this shard's keys from the parent's store, and switch to the copy. Raises StoreError or OSError."""
-        number, start = parent.group.id, self.group.machine.key_range.start
+        start = self.group.machine.key_range.start
+        image = None
+        if parent.prepared_child is not None:
+            image = await parent.prepared_child.finish(parent.store, self._owner, start)
+        if image is None:
+            image = await self._copy_frozen_store(parent, start)
+
+        await self._installer.adopt_copy(image)
+        if parent.store.is_scrubbing:
+            self.store.begin_scrub(even_if_small=True)
+        self.group.applier.borrows_store = False
+        self.group.enter_applied_epoch()
+        self._node.services.refresh()
+
+    async def _copy_frozen_store(self, parent: HostedGroup, start: bytes) -> Image:
+        number = parent.group.id
         size = parent._factory.size
         if not self._node.space.has_room(AMPLE_COPIES * size):
             size = await parent._child_bytes(start)
@@ -494,12 +530,7 @@ class HostedGroup:
             await self._node.snapshot_runner.run(
                 lambda: copy_for_child(parent._factory, number, image, self._owner, start)
             )
-        await self._installer.adopt_copy(image)
-        if parent.store.is_scrubbing:
-            self.store.begin_scrub(even_if_small=True)
-        self.group.applier.borrows_store = False
-        self.group.enter_applied_epoch()
-        self._node.services.refresh()
+        return image
 
     @property
     def has_quorum_of_other_stores(self) -> bool:
@@ -558,6 +589,8 @@ class HostedGroup:
 
     def send(self, to: ReplicaId, message: SnapshotMessage | ReadIndexMessage) -> None:
         """Send a message to another replica of the group without waiting for an iteration of the driver."""
+        if isinstance(message, WantSnapshot) and self._node.services.is_starting(self.group.id):
+            return  # A replica that has finished the split sooner would copy its whole store in vain.
         if not self.group.is_closed:
             self._node.driver.send(self.group, to, message)
 

@@ -128,8 +128,10 @@ class Replicas:
         """Called when a replica has a new store or key range."""
         self._children = ChildShards(self._host, clock)
         copies = self.disk.recovery.copies
-        self.splits = SplitPreparation(self.hosted, copies, roster, board, clock, self._start_task)
         self.stragglers = Stragglers(self.hosted, self._children.uncopied, clock, copies.explain_shortage)
+        self.splits = SplitPreparation(
+            self.hosted, copies, roster, board, clock, self._start_task, self.reserve, partial(storage.runner, "split")
+        )
         self._hosting = asyncio.Lock()
         self._tasks: asyncio.TaskGroup | None = None
         self._mover = Mover(self.groups, self.digest_checks, roster, board, clock)
@@ -385,6 +387,9 @@ class Replicas:
         self._tasks.create_task(self._children.start(parent))
         self._tasks.create_task(self._children.elect(parent, parent.group.machine.key_range.children[-1]))
 
+    def is_starting(self, group: int) -> bool:
+        return group in self._children.starting
+
     async def await_stores(self, children: Sequence[ChildShard]) -> None:
         await self._children.await_stores(children)
 
@@ -454,6 +459,7 @@ class Replicas:
 
     async def close(self) -> None:
         """Flush the applied state and close all files. `run` must have ended."""
+        await self.splits.close()
         for hosted in self.hosted.values():
             await self._parts.verifier.abandon(hosted.store)
             await hosted.flusher.flush()

@@ -1,33 +1,47 @@
-"""Prepares every voter for a split before the leader proposes it: makes room on its disk, and divides its leases.
+"""Prepares the voters for a split before the leader proposes it: makes room, copies the keys and divides the leases.
 
-The leader names the split key in its notices, and each other replica reports in its own when it is prepared. These are
-hints. A replica that is not prepared divides its leases when it applies the split, and pauses meanwhile.
+The leader names the split key in its notices, and each other replica reports its progress in its own. These are hints.
+A replica that is not prepared does the work when it applies the split, which can delay its writes.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Iterator, Mapping
 from dataclasses import dataclass
+from functools import partial
 from math import inf
 from typing import Any, Final
 
 from ostraka._shared.waiting import until
 from ostraka.clock import Clock
-from ostraka_server.hosting.hosted_group import DIVIDED_LEASES_MAX, HostedGroup
+from ostraka_server.disk.directory.disk_reserve import DiskReserve
+from ostraka_server.hosting.hosted_group import AMPLE_COPIES, DIVIDED_LEASES_MAX, HostedGroup
+from ostraka_server.hosting.prepared_child import PreparedChild
 from ostraka_server.hosting.waiting_copies import WaitingCopies
+from ostraka_server.machine import Machine
 from ostraka_server.membership.directory import NodeId
 from ostraka_server.membership.notices import NoticeBoard
 from ostraka_server.membership.roster import Roster
+from ostraka_server.runner import Runner
 from ostraka_server.wire.membership_pb2 import Notices, PlannedSplit
 
 KEPT_S: Final = 30.0
 """How long a replica stays prepared after the last request, so that a request which has timed out can be repeated."""
 
+PROPOSAL_S: Final = 5.0
+"""The leader stays prepared this much longer, so that the latest repeated request still finds the copy at its split."""
+
+FLUSH_INTERVAL_S: Final = 1.0
+"""How often a replica flushes once its copy is current. The child waits for the last flush, which must be small."""
+
+RECOUNT_S: Final = 2.0
+"""How long a replica takes to truncate its WAL and to measure its free space, after it has discarded a copy."""
+
 PAUSE_S: Final = 0.005
 """The pause after each step of a division, which leaves time for requests."""
 
 UPDATE_INTERVAL_S: Final = 0.25
-"""How often a complete division catches up with the leases that have changed."""
+"""How often a complete division catches up with the leases that have changed, and a copy's limits are checked."""
 
 ECHO_S: Final = 0.5
 """How long the leader waits for the other voters to begin. A node of a release before 0.5 never does."""
@@ -47,11 +61,15 @@ NO_GAIN_S: Final = 60.0
 @dataclass(slots=True)
 class _Plan:
     key: bytes
+    machine: Machine
+    key_range: tuple[bytes, bytes]
     made_at: float
     kept_until: float
     is_request: bool = False
     """Whether this node wants the split, as opposed to following the leader."""
     is_prepared: bool = False
+    """Whether the leases have been divided."""
+    copy: PlannedSplit.Copy.ValueType = PlannedSplit.NO_COPY
 
 
 class SplitPreparation:
@@ -65,6 +83,8 @@ class SplitPreparation:
         board: NoticeBoard,
         clock: Clock,
         start: Callable[[Coroutine[Any, Any, None]], object],
+        reserve: DiskReserve,
+        create_runner: Callable[[], Runner],
     ) -> None:
         """Create the node's part. `hosted` is a live mapping, and `start` runs a task until the node stops."""
         self._hosted = hosted
@@ -73,12 +93,19 @@ class SplitPreparation:
         self._board = board
         self._clock = clock
         self._start = start
+        self._reserve = reserve
+        self._create_runner = create_runner
         self._plans: dict[int, _Plan] = {}
+        self._children: list[PreparedChild] = []
 
     def planned(self) -> Iterator[PlannedSplit]:
         """Yield the plans for this node's notices."""
         for group, plan in self._plans.items():
-            yield PlannedSplit(group=group, key=plan.key, is_request=plan.is_request, is_prepared=plan.is_prepared)
+            # The request of a former leader would compete with that of its successor.
+            is_request = plan.is_request and group in self._hosted and self._hosted[group].group.leads
+            yield PlannedSplit(
+                group=group, key=plan.key, is_request=is_request, is_prepared=plan.is_prepared, copy=plan.copy
+            )
 
     def on_notices(self, node: NodeId, notices: Notices) -> None:
         """Prepare for the splits that another node has requested."""
@@ -89,13 +116,18 @@ class SplitPreparation:
 
     async def voters_without_room(self, hosted: HostedGroup, key: bytes) -> list[str]:
         """Return the running voters whose disks have no room for the store of a new shard that starts at `key`."""
-        free = {self._roster.names[node]: notices.free_bytes for node, notices in self._other_voters(hosted).items()}
-        if hosted.has_room_to_copy() and all(size >= hosted.store_bytes for size in free.values()):
+        # A voter that has begun its copy, perhaps for an earlier leader, needs no room for a second one.
+        copying = {node for node, each in self._other_plans(hosted, key).items() if each.copy != PlannedSplit.NO_COPY}
+        others = self._other_voters(hosted).items()
+        free = {self._roster.names[node]: notices.free_bytes for node, notices in others if node not in copying}
+        own = self._plans.get(hosted.group.id)
+        has_copy = own is not None and own.key == key and own.copy != PlannedSplit.NO_COPY
+        if (has_copy or hosted.has_room_to_copy()) and all(size >= hosted.store_bytes for size in free.values()):
             return []
 
         needed = await hosted.estimate_child(key)  # This reads the key index, so it is not done first.
         lacking = [node for node, size in free.items() if size < needed]
-        return sorted(lacking if hosted.has_room_to_copy(needed) else [*lacking, self._roster.own.name])
+        return sorted(lacking if has_copy or hosted.has_room_to_copy(needed) else [*lacking, self._roster.own.name])
 
     async def make_room(self, hosted: HostedGroup, key: bytes) -> list[str]:
         """Let history yield to a split if every running voter then has room. Return the voters that still have none."""
@@ -133,22 +165,55 @@ class SplitPreparation:
             was_agreed = True
             await clock.sleep(ESTIMATE_INTERVAL_S)
 
-    async def prepare(self, hosted: HostedGroup, key: bytes) -> None:
-        """Wait until every running voter has divided its leases at `key`."""
+    async def prepare(self, hosted: HostedGroup, key: bytes) -> bool:
+        """Wait until the voters are prepared for a split at `key`, and keep them so until `release` is called.
+
+        Return False if the shard is too small to need that.
+        """
         group = hosted.group
-        if len(group.machine.lessor.leases) <= DIVIDED_LEASES_MAX:
-            return
+        has_many_leases = len(group.machine.lessor.leases) > DIVIDED_LEASES_MAX
+        if not (has_many_leases or hosted.should_prepare_child):
+            return False
 
         def is_prepared() -> bool:
             if not group.leads or group.lost or not _can_split_at(hosted, key):
                 return True  # The caller reports that.
             plan = self._plan(hosted, key)
             plan.is_request = True
-            theirs = (each for notices in self._other_voters(hosted).values() for each in notices.planned_splits)
-            is_waiting = any(each.group == group.id and each.key == key and not each.is_prepared for each in theirs)
-            return plan.is_prepared and not is_waiting and self._clock.now() >= plan.made_at + ECHO_S
+            plan.kept_until = inf
+            if plan.copy == PlannedSplit.COPYING or self._clock.now() < plan.made_at + ECHO_S:
+                return False
+
+            others = self._other_plans(hosted, key).values()
+            if has_many_leases and not (plan.is_prepared and all(each.is_prepared for each in others)):
+                return False
+
+            # A voter that is down, runs an older release or has discarded its copy is not worth waiting for.
+            copies = [plan.copy, *(each.copy for each in others)]
+            return copies.count(PlannedSplit.COPIED) >= group.replica.quorum or PlannedSplit.COPYING not in copies
 
         await until(self._clock, is_prepared, poll_s=POLL_S)
+        return True
+
+    def release(self, hosted: HostedGroup) -> None:
+        """Let the work of `prepare` expire, unless the split is proposed within `KEPT_S`."""
+        plan = self._plans.get(hosted.group.id)
+        if plan is not None:
+            plan.kept_until = min(plan.kept_until, self._clock.now() + KEPT_S + PROPOSAL_S)
+
+    async def close(self) -> None:
+        """Remove all copies. The node's tasks must have ended."""
+        for child in self._children:
+            child.abandon("the node is stopping")
+            await child.close()
+
+    def _other_plans(self, hosted: HostedGroup, key: bytes) -> dict[NodeId, PlannedSplit]:
+        return {
+            node: each
+            for node, notices in self._other_voters(hosted).items()
+            for each in notices.planned_splits
+            if each.group == hosted.group.id and each.key == key
+        }
 
     def _other_voters(self, hosted: HostedGroup) -> dict[NodeId, Notices]:
         group = hosted.group
@@ -160,24 +225,78 @@ class SplitPreparation:
         kept_until = self._clock.now() + KEPT_S
         plan = self._plans.get(hosted.group.id)
         if plan is None or plan.key != key:
-            plan = _Plan(key, self._clock.now(), kept_until)
+            machine = hosted.group.machine
+            plan = _Plan(key, machine, machine.key_range.range, self._clock.now(), kept_until)
             if not hosted.group.lost and _can_split_at(hosted, key):
                 self._plans[hosted.group.id] = plan
                 self._start(self._divide(hosted, plan))
+                if hosted.group.replica.is_voter and hosted.should_prepare_child:
+                    plan.copy = PlannedSplit.COPYING
+                    self._start(self._copy(hosted, plan))
                 self._board.on_news()
         plan.kept_until = kept_until
         return plan
 
+    def _is_wanted(self, hosted: HostedGroup, plan: _Plan) -> bool:
+        """Return whether a plan is current, and no snapshot, damage or split has intervened."""
+        group = hosted.group
+        is_planned = self._plans.get(group.id) is plan and self._clock.now() < plan.kept_until
+        is_same_shard = group.machine is plan.machine and group.machine.key_range.range == plan.key_range
+        return is_planned and is_same_shard and not group.lost
+
+    # The child's store
+
+    async def _copy(self, hosted: HostedGroup, plan: _Plan) -> None:
+        """Keep a copy of the child's keys current, until it has been used or abandoned. A plan gets one attempt."""
+
+        def can_begin() -> bool:
+            """An earlier split may still be creating this replica's store, or removing the files of its own copy."""
+            return hosted.has_own_store and hosted.prepared_child is None
+
+        await until(self._clock, lambda: can_begin() or not self._is_wanted(hosted, plan), poll_s=POLL_S)
+        size: float = hosted.store_bytes
+        if self._is_wanted(hosted, plan) and not hosted.has_room_to_copy(AMPLE_COPIES * size):
+            size = await hosted.estimate_child(plan.key)
+
+        if self._is_wanted(hosted, plan) and hosted.has_room_to_copy(size):
+            child = hosted.prepare_child(plan.key, self._create_runner())
+            self._children.append(child)
+            self._start(self._supervise(hosted, plan, child))
+            await child.run(int(size), self._reserve, self._clock, partial(self._report, plan, PlannedSplit.COPIED))
+
+            # The leader checks the room of a voter without a copy, so it should wait until the space has returned.
+            self._report(plan, PlannedSplit.COPYING)
+            await child.close()
+            self._children.remove(child)
+            hosted.prepared_child = None
+            await self._clock.sleep(RECOUNT_S)
+        self._report(plan, PlannedSplit.NO_COPY)
+
+    async def _supervise(self, hosted: HostedGroup, plan: _Plan, child: PreparedChild) -> None:
+        """Abandon a copy that exceeds its limits or is no longer needed, but never while its split may be using it."""
+        flush_at = self._clock.now()
+        while not child.is_abandoned:
+            if self._is_wanted(hosted, plan):
+                child.enforce_limits(is_disk_low=self._reserve.is_low)
+                if plan.copy == PlannedSplit.COPIED and self._clock.now() >= flush_at:
+                    hosted.flusher.hurry()
+                    flush_at = self._clock.now() + FLUSH_INTERVAL_S
+            elif not _is_splitting_at(hosted, plan.key):
+                child.abandon("the split is no longer planned, or the replica's store has been replaced")
+            await self._clock.sleep(UPDATE_INTERVAL_S)
+
+    def _report(self, plan: _Plan, copy: PlannedSplit.Copy.ValueType) -> None:
+        if plan.copy != copy:
+            plan.copy = copy
+            self._board.on_news()
+
+    # The child's leases
+
     async def _divide(self, hosted: HostedGroup, plan: _Plan) -> None:
         """Keep a division of the replica's leases current, until the split is applied or no longer planned."""
         group = hosted.group
-        machine = hosted.group.machine
-
-        def is_wanted() -> bool:
-            is_planned = self._plans.get(group.id) is plan and self._clock.now() < plan.kept_until
-            return is_planned and group.machine is machine and not group.lost and _can_split_at(hosted, plan.key)
-
-        while is_wanted():
+        machine = plan.machine
+        while self._is_wanted(hosted, plan):
             if group.applier.is_paused_at_split or machine.is_applying:  # An earlier split may need the division.
                 await self._clock.sleep(UPDATE_INTERVAL_S)
             elif (division := machine.lessor.division_at(plan.key)).step(DIVIDED_LEASES_MAX):
@@ -196,6 +315,13 @@ class SplitPreparation:
         if not plan.is_prepared:
             plan.is_prepared = True
             self._board.on_news()
+
+
+def _is_splitting_at(hosted: HostedGroup, key: bytes) -> bool:
+    """Return whether the replica has applied the split at `key`, and may still be creating the child's store."""
+    applier = hosted.group.applier
+    is_applied = any(child.start == key for child in applier.machine.key_range.children)
+    return is_applied and (applier.is_store_frozen or (applier.is_paused_at_split and not applier.lost))
 
 
 def _can_split_at(hosted: HostedGroup, key: bytes) -> bool:

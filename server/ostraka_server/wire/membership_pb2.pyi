@@ -521,15 +521,37 @@ class PlannedSplit(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    class _Copy:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _CopyEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[PlannedSplit._Copy.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        NO_COPY: PlannedSplit._Copy.ValueType  # 0
+        """The sender copies the keys after the split, as all releases before 0.7 do."""
+        COPYING: PlannedSplit._Copy.ValueType  # 1
+        COPIED: PlannedSplit._Copy.ValueType  # 2
+
+    class Copy(_Copy, metaclass=_CopyEnumTypeWrapper):
+        """The progress of the sender's copy of the new shard's keys."""
+
+    NO_COPY: PlannedSplit.Copy.ValueType  # 0
+    """The sender copies the keys after the split, as all releases before 0.7 do."""
+    COPYING: PlannedSplit.Copy.ValueType  # 1
+    COPIED: PlannedSplit.Copy.ValueType  # 2
+
     GROUP_FIELD_NUMBER: _builtins.int
     KEY_FIELD_NUMBER: _builtins.int
     IS_REQUEST_FIELD_NUMBER: _builtins.int
     IS_PREPARED_FIELD_NUMBER: _builtins.int
+    COPY_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     key: _builtins.bytes
     is_request: _builtins.bool
     """True if the sender leads the group, and asks the other replicas to prepare."""
     is_prepared: _builtins.bool
+    """True if the sender has divided its leases."""
+    copy: Global___PlannedSplit.Copy.ValueType
     def __init__(
         self,
         *,
@@ -537,10 +559,11 @@ class PlannedSplit(_message.Message):
         key: _builtins.bytes = ...,
         is_request: _builtins.bool = ...,
         is_prepared: _builtins.bool = ...,
+        copy: Global___PlannedSplit.Copy.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "is_prepared", b"is_prepared", "is_request", b"is_request", "key", b"key"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copy", b"copy", "group", b"group", "is_prepared", b"is_prepared", "is_request", b"is_request", "key", b"key"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -42,6 +42,7 @@ from tests.simulation.stack.scenarios.lost_commits import leave_coordinators_in_
 from tests.simulation.stack.scenarios.missed_split import crash_after_the_parents_snapshot
 from tests.simulation.stack.scenarios.moving_token import evade_a_function
 from tests.simulation.stack.scenarios.overlapping_reads import read_after_each_write, replace_the_leader_between_rounds
+from tests.simulation.stack.scenarios.prepared_split import write_during_the_copy
 from tests.simulation.stack.scenarios.resent_increments import resend_increments
 from tests.simulation.stack.scenarios.slow_child import seal_before_the_copy
 from tests.simulation.stack.scenarios.unsynced_snapshot import power_loss_after_a_snapshot
@@ -253,6 +254,9 @@ MUTANTS: dict[str, Mutant] = {
     ),
     "sessions stay behind": _splitting("P6 P10 P13", {Fault.CRASH, Fault.PARTITION}, splitting.sessions_stay_behind),
     "shards without a store flushed": _splitting("P6 P10", {Fault.CRASH}, splitting.borrowers_flushed),
+    "incomplete copies used": replace(
+        _splitting("P6 P10", set(), splitting.incomplete_copies_used), script=write_during_the_copy
+    ),
     "positions guessed": _splitting("P10", set(), splitting.positions_guessed),
     "one revision for all": _splitting("P10", set(), splitting.one_revision_for_all),
     "notices enter epochs": _moving("M5", moving.notices_enter_epochs),

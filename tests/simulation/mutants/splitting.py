@@ -11,11 +11,13 @@ from ostraka.v1.kv_pb2 import RangeRequest, RangeResponse
 from ostraka_server.commands.results import Rejected
 from ostraka_server.coordination import ranges
 from ostraka_server.coordination.scatter import Scatter
+from ostraka_server.disk.store import ChildCopy, child_copy
 from ostraka_server.hosting.child_shards import ChildShards
 from ostraka_server.hosting.hosted_group import HostedGroup
 from ostraka_server.machine import ChildShard, KeyRange, Machine
 from ostraka_server.machine.sessions import Sessions
 from ostraka_server.shard.checkpoint.flusher import Flusher
+from ostraka_server.values import Delta
 from tests.simulation.mutants.mutant import WAKES_AT, Patches, method
 
 
@@ -61,6 +63,23 @@ def borrowers_flushed() -> Patches:
         return applier.is_store_frozen or (applier.borrows_store and applier.machine.key_range.began < WAKES_AT)
 
     return [patch.object(Flusher, "_is_forbidden", property(is_barred))]
+
+
+def waiting_flushes_dropped() -> Patches:
+    """A prepared copy keeps only its two latest waiting flushes. This alone is harmless, because the gap is noticed."""
+    original = ChildCopy.record
+
+    def record(self: ChildCopy, after_slot: int, delta: Delta) -> None:
+        original(self, after_slot, delta)
+        if self.waiting_flushes > 2:
+            self._backlog.popleft()
+
+    return [patch.object(ChildCopy, "record", record)]
+
+
+def incomplete_copies_used() -> Patches:
+    """A prepared copy that has missed a flush is used, because its last slot is that of the split."""
+    return [*waiting_flushes_dropped(), patch.object(child_copy, "_check_follows", lambda flush, slot: None)]
 
 
 def one_revision_for_all() -> Patches:

@@ -1,5 +1,6 @@
 """Stores checkpoints of a group's state in SQLite. `Store` is the entry point, and DESIGN.md explains the design."""
 
+from ostraka_server.disk.store.child_copy import ChildCopy
 from ostraka_server.disk.store.errors import (
     DamagedStore,
     DiskFull,
@@ -25,6 +26,7 @@ from ostraka_server.disk.store.snapshot import (
 from ostraka_server.disk.store.store import Store
 
 __all__ = [
+    "ChildCopy",
     "ConnectionFactory",
     "Connections",
     "DamagedStore",

@@ -6,6 +6,7 @@ import os
 import sqlite3
 from collections.abc import Callable
 from contextlib import closing, suppress
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
@@ -127,6 +128,15 @@ class ConnectionFactory(Protocol):
 
         It is a different file from the one in which `receive` stores a snapshot.
         """
+
+    def child_file(self, name: str) -> Image:
+        """Return a temporary file of the copy that precedes a split (`child_copy.py`). Its first write creates it."""
+
+    def remove_child_files(self) -> None:
+        """Remove all results of `child_file`, with the files that SQLite has added to them. Raises OSError."""
+
+    def factory_of(self, image: Image) -> ConnectionFactory:
+        """Return a factory that opens a temporary database as a store. The image has its commits after `save`."""
 
     def set_aside(self, suffix: str = "damaged") -> None:
         """Rename the files of the store, so that a new store can be created and they can be inspected.
@@ -274,12 +284,26 @@ class FileFactory:
     def clean(self) -> None:
         for what in ("copy", "copy-journal", "received", "received-journal", "begun", "begun-journal"):
             self._beside(what).unlink(missing_ok=True)
+        self.remove_child_files()
 
     def receive(self) -> FileImage:
         return self._empty("received")
 
     def begin(self) -> FileImage:
         return self._empty("begun")
+
+    def child_file(self, name: str) -> FileImage:
+        return FileImage(self._beside(f"child-{name}"))
+
+    def remove_child_files(self) -> None:
+        for path in self._path.parent.glob(self._beside("child-*").name):
+            path.unlink(missing_ok=True)
+
+    def factory_of(self, image: Image) -> FileFactory:
+        assert isinstance(image, FileImage)
+        factory = FileFactory(image.path)
+        factory.thresholds = self.thresholds
+        return factory
 
     def _empty(self, what: str) -> FileImage:
         image = FileImage(self._beside(what))
@@ -405,6 +429,15 @@ class MemoryFactory:
 
     def begin(self) -> MemoryImage:
         return MemoryImage(name=f"{self.name}, begun")
+
+    def child_file(self, name: str) -> MemoryImage:
+        return MemoryImage(name=f"{self.name}, child-{name}")
+
+    def remove_child_files(self) -> None:
+        """Do nothing, because an image in memory is freed with its last reference."""
+
+    def factory_of(self, image: Image) -> MemoryFactory:
+        return MemoryFactory(image.read(0, image.size), name=image.name, saved=partial(image.write, 0))
 
     def set_aside(self, suffix: str = "damaged") -> None:
         self._image = self._connection = None

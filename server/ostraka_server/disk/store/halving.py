@@ -12,12 +12,15 @@ from typing import Final
 
 from ostraka_server.disk.store import key_index
 from ostraka_server.disk.store.checksums import Total
-from ostraka_server.disk.store.layout import HELD_WEIGHT, VERSION_WEIGHT, Ledger, read_ledger, write_ledger
+from ostraka_server.disk.store.layout import HELD_WEIGHT, VERSION_WEIGHT, read_ledger, write_ledger
 from ostraka_server.disk.store.schema import read_state, write_state
 from ostraka_server.disk.store.statements import PROGRESS_INSTRUCTIONS, transaction
 
 PARENT: Final = "parent"
 """The schema under which the parent's store is attached."""
+
+_READING_INSTRUCTIONS: Final = 100 * PROGRESS_INSTRUCTIONS
+"""How often the part of a copy that only reads reports its progress. Each report waits for the GIL."""
 
 _IS_COPIED: Final = "id IN (SELECT id FROM main.version)"
 
@@ -32,15 +35,15 @@ _ROWS: Final = {
 """The rows that the child gets, in the order in which they are copied. It gets all rows of the other tables."""
 
 
-def copy_from(connection: sqlite3.Connection, start: bytes, progress: Callable[[], None], name: str) -> bool:
+def copy_from(connection: sqlite3.Connection, start: bytes, progress: Callable[[], bool | None], name: str) -> bool:
     """Fill an empty database with the keys from `start` on, and detach the parent's store `name`.
 
+    The parent may be written meanwhile. `progress` is called periodically, and interrupts the copy by returning True.
     Return False, without copying, if the parent still has rows in the inline layout. Raises DamagedStore,
     sqlite3.Error.
     """
     ledger = read_ledger(connection, name, PARENT)
     if is_converted := ledger is not None and ledger.log_after is not None:
-        assert ledger is not None
         (page_bytes,) = connection.execute(f"PRAGMA {PARENT}.page_size").fetchone()
         # The caller does the final sync, and discards a copy that has failed.
         for setting in (f"page_size = {page_bytes}", "auto_vacuum = INCREMENTAL", "synchronous = OFF"):
@@ -48,8 +51,9 @@ def copy_from(connection: sqlite3.Connection, start: bytes, progress: Callable[[
         connection.set_progress_handler(progress, PROGRESS_INSTRUCTIONS)
         with transaction(connection, "BEGIN"):
             _copy(connection, start)
-            connection.set_progress_handler(None, 0)  # The rest only reads, and each call would wait for the GIL.
-            _subtract_the_rest(connection, ledger, start, name)
+            connection.set_progress_handler(progress, _READING_INSTRUCTIONS)
+            _subtract_the_rest(connection, start, name)
+        connection.set_progress_handler(None, 0)
     connection.execute(f"DETACH {PARENT}")
     return is_converted
 
@@ -83,11 +87,14 @@ def _copy(connection: sqlite3.Connection, start: bytes) -> None:
     connection.execute(f"PRAGMA main.user_version = {mark}")
 
 
-def _subtract_the_rest(connection: sqlite3.Connection, ledger: Ledger, start: bytes, name: str) -> None:
+def _subtract_the_rest(connection: sqlite3.Connection, start: bytes, name: str) -> None:
     def rest(table: str, rows: str, weight: str) -> Total:
         query = f"SELECT coalesce(sum({rows}), 0), coalesce(sum({weight}), 0) FROM {PARENT}.{table}"
         return Total(*connection.execute(f"{query} WHERE NOT {_ROWS[table]}", {"start": start}).fetchone())
 
+    # The ledger has been copied too, so it belongs to the same checkpoint as the rows.
+    ledger = read_ledger(connection, name)
+    assert ledger is not None
     key_index.account(ledger, key_index.summarize(connection, b"", start, name, PARENT), -1)
     ledger.recent_rows -= rest("recent", "1", "0").rows
     ledger.held_sum -= rest("held", "1", HELD_WEIGHT).crcs

@@ -142,6 +142,8 @@ class Thresholds(NamedTuple):
     """The size up to which a store is verified completely before it is used. A larger one is scrubbed afterwards."""
     short_lived_bytes: int = 8 << 10
     """Like `copied_bytes`, for a version that ends before its flush. A reference costs two more rows in this case."""
+    unprepared_bytes: int = 8 << 20
+    """The size up to which a child's keys are copied only after the split, which takes a fraction of a second."""
 
 
 SMALL_THRESHOLDS: Final = Thresholds(4, 8, 3, 16, 2048, 64 << 20, 24)

@@ -130,6 +130,8 @@ class Store:
         """Whether recent lookups have waited for the disk, so that `prefetch` is worth its cost."""
         self._prefetcher = factory.prefetcher()
         self._lookups = 0
+        self.on_written: Callable[[int, Delta], None] | None = None
+        """Called by `write` after its commit, with the store's previous slot and the delta. Any thread may set it."""
         self._ledger: Ledger | None = None
         self._tables = queries.INLINE
         self._choosing_tables = threading.Lock()
@@ -496,6 +498,11 @@ class Store:
                 raise_level(connection, after.level)
         self.level = after.level
         self.history.add([*parts_of_blocks(ended.versions), *ended.parts])
+
+        # This is read after the commit, so a thread that sets it and then reads the store misses no flush.
+        on_written = self.on_written
+        if on_written is not None:
+            on_written(0 if state is None else state.applied_slot, delta)
         self._merge(2 * len(delta.changes))
 
     def _merge(self, rows_max: int) -> None:

@@ -11,6 +11,7 @@ Rule 3. The scan holds at most about two pages. When it drops changes, it sets a
 Rule 4. A scan begins by key, which suits a narrow or idle range. If that costs too much, it continues by revision,
 provided that the change log is available. If a part of the log turns out to be unusable, the scan starts again by key.
 The page is the same either way.
+Rule 5. A cursor is valid in only one store, so the scan starts again when a child shard switches to its own.
 """
 
 from __future__ import annotations
@@ -66,13 +67,18 @@ class ChangeScan:
         self._query = query
         self._bytes_max = bytes_max
         self._budget = ScanBudget(0)
+        self._begin(needs_checkpoint=needs_checkpoint)
+
+    def _begin(self, *, needs_checkpoint: bool) -> None:
+        layers = self._layers
+        self._base = layers.base
         self._created: dict[Place, Row] = {}
         self._ended: dict[Place, PastFields] = {}
         self._content_bytes = 0
         """The size of the keys and values that the page would return. A version that was seen twice counts twice."""
         self._sorted: list[KeyChange] | None = []
         """The result of `_truncate`, until another version is added."""
-        self._cutoff: Place = query.through + 1, b""
+        self._cutoff: Place = self._query.through + 1, b""
         """Changes from this place on are beyond the page."""
         self._interval_end = self._cutoff
         """Changes from this place on are left to a later interval of the scan by revision."""
@@ -83,6 +89,9 @@ class ChangeScan:
 
     def advance(self, budget: ScanBudget) -> ChangePage | None:
         """Continue for as much work as `budget` allows. Return the page if it is complete, or else None."""
+        if self._layers.base is not self._base:  # Rule 5.
+            self._begin(needs_checkpoint=True)
+
         self._budget = budget
         for _ in self._steps:
             if budget.is_spent:

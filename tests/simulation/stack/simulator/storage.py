@@ -64,6 +64,7 @@ class ChargedFactory(MemoryFactory):
     """A store whose copies take time in proportion to its size."""
 
     charge: Callable[[int], None]
+    trace: Trace
 
     def copy(self) -> MemoryImage:
         self.charge(2 * self.size)  # The copy is also verified.
@@ -74,7 +75,10 @@ class ChargedFactory(MemoryFactory):
         super().attach(target, schema)
 
     def replace(self, image: Image) -> None:
-        self.charge(image.size)
+        if image.name.endswith("child-store"):  # A prepared copy has been synced piece by piece, and is only renamed.
+            self.trace.count("prepared copy used")
+        else:
+            self.charge(image.size)
         super().replace(image)
 
 
@@ -120,6 +124,7 @@ class ProcessStorage:
         image, name = self.disk.images.get(group), f"{self.path}, group {group}"
         factory = ChargedFactory(image, name=name, saved=partial(self._saved, group))
         factory.charge = self._charge
+        factory.trace = self.trace
         self._stores[group] = factory
         return factory
 

@@ -1,0 +1,52 @@
+"""Converts a child shard's part of a flush to bytes, so that it can wait on the disk.
+
+Only the process that has packed the bytes unpacks them, so they are not a file format. They consist of small pieces,
+because `marshal` holds the GIL.
+"""
+
+from __future__ import annotations
+
+import marshal
+from collections.abc import Iterator
+from io import BytesIO
+from typing import Any, Final
+
+from ostraka_server.disk.store.statements import parts
+from ostraka_server.values import STORED, Delta, MachineState, row_of
+
+_LENGTH_BYTES: Final = 8
+
+
+def pack(delta: Delta, start: bytes) -> bytes:
+    """Return the delta's records, and its changes and old versions of the keys from `start` on."""
+    changes = [(key, row and tuple(row)) for key, row in delta.changes.items() if key >= start]
+    # `STORED` is recognized by its identity, and would be unpacked as an empty value.
+    past = [(row[0], None if row[1] is STORED else row[1], *row[2:]) for row in delta.past if row[0] >= start]
+
+    packed = BytesIO()
+    _write_list(packed, changes)
+    _write_list(packed, past)
+    _write_list(packed, list(delta.records.items()))
+    return packed.getvalue()
+
+
+def unpack(data: bytes, state: MachineState) -> Delta:
+    """Return the delta for a result of `pack`, whose integrity the caller has verified."""
+    packed = BytesIO(data)
+    changes = {key: row and row_of(row) for key, row in _read_list(packed)}
+    past: list[Any] = [(row[0], STORED, *row[2:]) if row[1] is None else row for row in _read_list(packed)]
+    records = dict(_read_list(packed))
+    return Delta(changes, past, records, state)
+
+
+def _write_list(packed: BytesIO, items: list[Any]) -> None:
+    for part in parts(items):
+        piece = marshal.dumps(list(part))
+        packed.write(len(piece).to_bytes(_LENGTH_BYTES))
+        packed.write(piece)
+    packed.write(bytes(_LENGTH_BYTES))
+
+
+def _read_list(packed: BytesIO) -> Iterator[Any]:
+    while length := int.from_bytes(packed.read(_LENGTH_BYTES)):
+        yield from marshal.loads(packed.read(length))
