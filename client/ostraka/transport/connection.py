@@ -50,7 +50,8 @@ from ostraka.v1.load_pb2 import LoadReport
 UNANSWERED_CALLS_MAX: Final = 10_000
 QUEUED_BYTES_MAX: Final = 16 * 1024 * 1024
 FRAME_CALLS_MAX: Final = 1024
-FRAME_BYTES_MAX: Final = 1024 * 1024
+FRAME_BYTES_MAX: Final = 256 * 1024
+"""A node starts no call before its whole frame has arrived, so larger frames would leave slow links idle."""
 COMMAND_BYTES_MAX: Final = 4 * 1024 * 1024 - 64 * 1024
 """A command above `FRAME_BYTES_MAX` gets its own frame, which must fit in the 4 MiB that a node accepts
 (`limits.request_bytes_max`). A larger frame would break the stream, and with it every other call."""
