@@ -527,7 +527,7 @@ class HostedGroup:
         self._copy_bytes = 0
         image = self._factory.begin()
         with self._node.space.set_aside(size):
-            await self._node.snapshot_runner.run(
+            await self._node.snapshot_runners.copying(size).run(
                 lambda: copy_for_child(parent._factory, number, image, self._owner, start)
             )
         return image
