@@ -218,6 +218,13 @@ def test_a_cold_store_prefetches_the_keys_of_a_batch_that_are_not_in_memory(is_c
     assert base.prefetched == ([b"a", b"b", b"c", b"d"] if is_cold else [])
 
 
+def test_a_follower_with_a_cold_store_prefetches_the_keys_of_an_entry() -> None:
+    base = DictBase()
+    base.is_cold = True
+    Script(new_group(base=base)).led_by_2(entry_of(put(b"a"), put(b"b")))
+    assert base.prefetched == [b"a", b"b"]
+
+
 def test_read_only_transaction_uses_no_slot() -> None:
     script = leading()
     put_first = submitted(script, RecordedCall(put()))

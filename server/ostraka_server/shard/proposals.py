@@ -18,7 +18,7 @@ decides them. If it is of a release before 0.7 or has no link to this replica, t
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import chain
+from itertools import chain, islice
 from math import inf
 from typing import NamedTuple
 
@@ -194,6 +194,10 @@ class PendingWrites:
             call.respond(errors.cancelled())
         return calls
 
+    def next_commands(self) -> list[bytes]:
+        """Return the commands from which `next_batch` would choose."""
+        return [call.command for call in islice(self._queued, ENTRY_COMMANDS_MAX)]
+
     def next_batch(self, among: Iterable[Call] | None = None, bytes_max: float = inf) -> list[Call]:
         """Remove and return the writes for one entry, from all that are queued or from `among`. There may be none.
 
@@ -368,6 +372,9 @@ class Proposer:
             return
 
         while now >= self.writes.due and self._replica.has_room:
+            machine = self._applier.machine
+            if machine.is_cold:  # `next_batch` looks up the values that the writes replace.
+                machine.prefetch(self.writes.next_commands())
             calls = self.writes.next_batch(bytes_max=leadership.backlog_bytes_max)
             if not calls:
                 return

@@ -25,6 +25,9 @@ THREADS_MAX = 8
 KEYS_PER_THREAD_MIN = 4
 """A thread and its connection cost about as much as one read from the disk."""
 
+BYTES_PER_THREAD_MAX = 1 << 20
+"""A request may be rejected after its first few large values, so the others are not worth waiting for."""
+
 # Only Linux counts the reads of each thread. Elsewhere, other threads can make a warm store appear cold.
 _COUNTED = getattr(resource, "RUSAGE_THREAD", resource.RUSAGE_SELF)
 
@@ -70,5 +73,9 @@ class Prefetcher:
     def _look_up(self, query: str, keys: Sequence[bytes]) -> None:
         # The real lookup follows, and reports any damage.
         with suppress(*UNDERLYING), closing(self._connect()) as connection, self.observing():
+            loaded_bytes = 0
             for key in keys:
-                connection.execute(query, {"key": key}).fetchall()
+                for row in connection.execute(query, {"key": key}).fetchall():
+                    loaded_bytes += sum(len(cell) for cell in row if isinstance(cell, bytes))
+                if loaded_bytes >= BYTES_PER_THREAD_MAX:
+                    return
