@@ -192,3 +192,22 @@ async def test_too_many_waiting_responses_close_the_connection(clock, monkeypatc
         link.request(get())
         await clock.sleep(0.05)
     assert link.back.is_aborted
+
+
+@virtual_time
+async def test_delayed_acknowledgements_do_not_look_like_a_faster_link(clock):
+    window = SendWindow(lambda _: True, clock)
+    frame = bytes(200_000)
+    await clock.sleep(0.1)
+    window.acknowledge(0)
+
+    # The link carries 1 MB/s. Only the last frame is acknowledged in time.
+    for _ in range(5):
+        await clock.sleep(0.2)
+        window.write(frame)
+    await clock.sleep(0.1)
+    window.acknowledge(5 * len(frame))
+    await clock.sleep(0.01)
+
+    assert window.fits(250_000)
+    assert not window.fits(500_000)

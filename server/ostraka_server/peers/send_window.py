@@ -168,6 +168,9 @@ class SendWindow:
 
             # A steady stream occupies the link during the whole round trip. A burst does not, and shows a higher rate.
             transmission_s = min(duration_s, now - mark.first_sent_at - round_trip_s)
+            # After a lost acknowledgement, bytes count as in flight that have long arrived. They cannot have crossed
+            # the link faster than they were sent.
+            transmission_s = max(transmission_s, mark.sent_at - mark.first_sent_at)
             factor = target_s / max(transmission_s, target_s / GROWTH_FACTOR_MAX)
             self._measured_bytes.add(factor * mark.in_flight_bytes, now)
         elif self.peer_position - self._peer_position_at_probe < WINDOW_BYTES_MIN // 2:
