@@ -14,7 +14,7 @@ from ostraka_server.peers import connection
 from ostraka_server.peers.connection import Incoming, Outgoing
 from ostraka_server.peers.connections import Peers
 from ostraka_server.peers.frames import FrameReader
-from ostraka_server.peers.send_window import PROBE_INTERVAL_S, RATE_KEPT_S, WINDOW_BYTES_MIN
+from ostraka_server.peers.send_window import PROBE_INTERVAL_S, RATE_KEPT_S, WINDOW_BYTES_MIN, SendWindow
 from ostraka_server.wire.replica_pb2 import Frame, Hello
 from tests.rigs.clocks import virtual_time
 from tests.shard.calls import RecordedCall, get, put
