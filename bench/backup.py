@@ -57,7 +57,8 @@ async def fill(client: Client, keys: int) -> None:
 
 async def contents(client: Client) -> Contents:
     """Read all keys and leases of a cluster."""
-    keys, digest = 0, hashlib.sha256()
+    keys = 0
+    digest = hashlib.sha256()
     async for row in client.range():
         keys += 1
         digest.update(repr((row.key, row.value, row.create_revision, row.mod_revision, row.version)).encode())

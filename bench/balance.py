@@ -21,7 +21,8 @@ BALANCERS: tuple[Name, ...] = ("round_robin", "weighted", "least_loaded")
 CALLERS = 10
 WARM_UP_S = 2.0
 """The time in which a new client learns the latencies of the nodes."""
-RUN_S, STOP_S = 0.002, 0.018
+RUN_S = 0.002
+STOP_S = 0.018
 
 
 @contextlib.contextmanager
@@ -54,7 +55,8 @@ def measure(endpoints: str, seconds: float, balancer: Name) -> Sample:
 
 def main() -> None:
     options = comparison.parser("balance", __doc__, rounds=5, seconds=4.0).parse_args()
-    load, sides = "Slow follower", dict[str, Name]({name: name for name in BALANCERS})
+    load = "Slow follower"
+    sides = dict[str, Name]({name: name for name in BALANCERS})
     with clusters.temporary() as cluster, throttled(cluster.pid_of(cluster.leader_and_follower()[1])):
         rounds = comparison.alternate(load, sides, partial(measure, cluster.endpoints, options.seconds), options.rounds)
     comparison.publish(options, {load: rounds})

@@ -22,7 +22,11 @@ from ostraka.aio import Client
 from ostraka.clock import BootClock
 from ostraka.errors import OstrakaError
 
-SLOW_S, RECOVERED_S, KILLED_S, RESTARTED_S, END_S = 5, 17, 30, 40, 55
+SLOW_S = 5
+RECOVERED_S = 17
+KILLED_S = 30
+RESTARTED_S = 40
+END_S = 55
 READS_PER_S = 150
 STEP_S = 0.5
 COLOURS = ("#4477aa", "#dd7733", "#228833")
@@ -31,8 +35,10 @@ COLOURS = ("#4477aa", "#dd7733", "#228833")
 async def shares(cluster: clusters.Cluster, balancer: Name) -> Mapping[str, list[float]]:
     """Return each node's share of the reads in each time step. The faulty node comes last."""
     _, follower = await asyncio.to_thread(cluster.leader_and_follower)
-    slow, clock = cluster.endpoints.split(",").index(follower), BootClock()
-    pid, supervisor = cluster.pids[slow], cluster.supervisor_pid
+    slow = cluster.endpoints.split(",").index(follower)
+    clock = BootClock()
+    pid = cluster.pids[slow]
+    supervisor = cluster.supervisor_pid
     found: dict[str, list[float]] = {}
     async with Client(cluster.endpoints, balancer=balancer) as client:
         reading = asyncio.create_task(_read(client))
@@ -60,7 +66,8 @@ async def shares(cluster: clusters.Cluster, balancer: Name) -> Mapping[str, list
 
 
 async def _read(client: Client) -> None:
-    clock, reads = BootClock(), set[asyncio.Task[None]]()
+    clock = BootClock()
+    reads = set[asyncio.Task[None]]()
 
     async def read() -> None:
         try:

@@ -130,7 +130,8 @@ class Brake:
     def __init__(self) -> None:
         self._stopped_at: float | None = None
         self._read = clock.BootClock()._read
-        create, fire = clock.BootClock.__init__, clock._Alarm._fire
+        create = clock.BootClock.__init__
+        fire = clock._Alarm._fire
 
         def create_stoppable(created: clock.BootClock) -> None:
             create(created)
@@ -185,7 +186,8 @@ def _running_cluster() -> Iterator[MeteredCluster]:
 
 
 def _serve(config_file: Path, pipe: Connection) -> None:
-    meter, brake = Meter(), Brake()
+    meter = Meter()
+    brake = Brake()
 
     def report() -> None:
         while True:

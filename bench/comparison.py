@@ -19,8 +19,11 @@ from typing import TypeVar
 from bench import options
 from bench.histogram import Histogram
 
-OSTRAKA, ETCD = "Ostraka", "etcd"
-RATE, P50, P99 = "per s", "p50 ms", "p99 ms"
+OSTRAKA = "Ostraka"
+ETCD = "etcd"
+RATE = "per s"
+P50 = "p50 ms"
+P99 = "p99 ms"
 WARM_UP_S = 0.2
 
 Side = TypeVar("Side")
@@ -90,7 +93,8 @@ async def closed_loop(
 
     The latencies include the calls that complete after the measured time, because those may be the slowest.
     """
-    latencies, completed = Histogram(), 0
+    latencies = Histogram()
+    completed = 0
     start = perf_counter() + warm_up_s
 
     async def repeat(caller: int) -> None:

@@ -34,7 +34,9 @@ ETCD_BATCHED = "etcd, in transactions"
 KEY_SPACE = 1 << 53
 """Random keys practically never repeat in this space."""
 ETCD_SINGLE_SHARE = 0.05
-ETCD_TXN_PUTS_MAX, ETCD_TXN_BYTES_MAX, ETCD_TXN_CALLERS = 128, 1 << 20, 8
+ETCD_TXN_PUTS_MAX = 128
+ETCD_TXN_BYTES_MAX = 1 << 20
+ETCD_TXN_CALLERS = 8
 ETCD_QUOTA_BYTES = 16 << 30
 RESTARTS = 3
 TIMEOUT_S = 300
@@ -75,7 +77,8 @@ def _grow_etcd(cluster: Cluster, keys: int, value_bytes: int, *, batched: bool) 
 def grow(ostraka: Cluster, etcd: Cluster, options: argparse.Namespace) -> Rounds:
     """Run the rounds. `keys` is the size of a cluster in the middle of a run."""
     rounds: Rounds = {}
-    sizes, cpu_s = {OSTRAKA: 0, ETCD: 0}, {OSTRAKA: ostraka.cpu_s(), ETCD: etcd.cpu_s()}
+    sizes = {OSTRAKA: 0, ETCD: 0}
+    cpu_s = {OSTRAKA: ostraka.cpu_s(), ETCD: etcd.cpu_s()}
 
     def record(side: str, system: str, keys: int, took_s: float) -> None:
         used_s = (ostraka if system == OSTRAKA else etcd).cpu_s() - cpu_s[system]
@@ -124,7 +127,8 @@ def main() -> None:
     options = parser.parse_args()
     roomy_etcd = clusters.with_variable(clusters.etcd(), f"ETCD_QUOTA_BACKEND_BYTES={ETCD_QUOTA_BYTES}")
     with clusters.temporary() as ostraka, clusters.temporary(roomy_etcd) as etcd:
-        sides, versions = {OSTRAKA: ostraka, ETCD: etcd}, {ETCD: etcd.etcd_version()}
+        sides = {OSTRAKA: ostraka, ETCD: etcd}
+        versions = {ETCD: etcd.etcd_version()}
         loads = {"growth": grow(ostraka, etcd, options), "footprint": comparison.alternate("Size", sides, footprint, 1)}
         options.keys = asyncio.run(_count(ostraka))
         loads["restart"] = comparison.alternate("Restart", sides, restart, RESTARTS)

@@ -58,10 +58,12 @@ async def pause_s(cluster: Cluster, fault: Fault) -> float:
             await asyncio.sleep(INTERVAL_S)
 
     async with asyncio.timeout(PAUSE_S_MAX), probe.connect(follower) as channel, asyncio.TaskGroup() as tasks:
-        puts, due = list[asyncio.Task[None]](), perf_counter() + random.uniform(*BEFORE_FAULT_S)
+        puts = list[asyncio.Task[None]]()
+        due = perf_counter() + random.uniform(*BEFORE_FAULT_S)
         await put_until(lambda: bool(acknowledged) and perf_counter() > due)
         with fault(cluster, cluster.pid_of(leader)):
-            first, failed = len(acknowledged) - 1, perf_counter()
+            first = len(acknowledged) - 1
+            failed = perf_counter()
             await put_until(lambda: sum(sent > failed for sent, _ in acknowledged) >= PUTS_AFTER_FAULT)
             for task in puts:
                 task.cancel()

@@ -73,7 +73,8 @@ class Fleet:
         self.clients: list[RawClient] = []
         self.retries = 0
         self._attempts = asyncio.Semaphore(ATTEMPTS_MAX if tls is None else TLS_ATTEMPTS_MAX)
-        self._port, self._random = port + case.port_offset, Random()
+        self._port = port + case.port_offset
+        self._random = Random()
         self._make = partial(RawClient, case.kind, raw_clients.header_block(case.kind), tls, HOST)
 
     async def reconnect(self, count: int) -> float:
@@ -86,7 +87,8 @@ class Fleet:
     async def ping(self, seconds: float) -> None:
         """Let each client ping as often as an idle SDK client does, evenly spread over time."""
         rate = len(self.clients) / (KEEPALIVE_INTERVAL_S + TICK_S)
-        began, sent = perf_counter(), 0
+        began = perf_counter()
+        sent = 0
         while (elapsed := perf_counter() - began) < seconds:
             for number in range(sent, sent := round(rate * elapsed)):
                 self.clients[number % len(self.clients)].ping()
@@ -111,14 +113,17 @@ class Fleet:
 
 async def measure(case: Case, cluster: Cluster, count: int, idle_s: float) -> Sample:
     """Return the figures of one case. Raises RuntimeError if a client loses its connection or a stream."""
-    endpoints, ca = cluster.endpoints.split(","), cluster.data / "certs" / "ca.crt" if case.has_tls else None
+    endpoints = cluster.endpoints.split(",")
+    ca = cluster.data / "certs" / "ca.crt" if case.has_tls else None
     async with Client(endpoints, ca=ca, timeout=STEP_S_MAX) as client:
         await _until_balanced(endpoints, ca)
         leader = (await client.shards()).shards[0].leader_address
-        pid, port = cluster.pid_of(leader), _port(leader)
+        pid = cluster.pid_of(leader)
+        port = _port(leader)
         fleet = Fleet(case, port, _context("h2") if case.has_tls else None)
         await fleet.reconnect(1)  # The first client loads code, which must not count as the memory of the clients.
-        elections, resident = _elections(endpoints, ca), _resident_kb(pid)
+        elections = _elections(endpoints, ca)
+        resident = _resident_kb(pid)
         await fleet.reconnect(count)
         used_s = cpu_s(pid)
         await (fleet.ping(idle_s) if case.kind is raw_clients.SDK else asyncio.sleep(idle_s))
@@ -153,7 +158,8 @@ def _port(endpoint: str) -> int:
 def _context(protocol: str) -> ssl.SSLContext:
     """Return a context that verifies nothing, because the clients would otherwise need more CPU time than the node."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
     context.set_alpn_protocols([protocol])
     return context
 

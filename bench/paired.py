@@ -29,7 +29,8 @@ def main() -> None:
     with clusters.temporary() as here, clusters.temporary(clusters.other_version(options.other)) as there:
         figure, measure = (RATE, _rate) if options.rates else ("us", cost)
         for operation, callers in itertools.product(options.operations, options.callers):
-            name, trial = f"{operation} x {callers}", Trial(operation, callers, options.seconds)
+            name = f"{operation} x {callers}"
+            trial = Trial(operation, callers, options.seconds)
             rounds = comparison.alternate(name, {"here": here, "there": there}, partial(measure, trial), options.rounds)
             ratios = comparison.ratios(rounds, "here", "there", figure)
             print(f"{name}, here divided by there: {comparison.spread(ratios)}", flush=True)

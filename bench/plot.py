@@ -14,7 +14,10 @@ from bench.report import Report
 
 SHARES: Final = (0.5, 0.75, 0.9, 0.95, 0.99, 0.995, 0.999, 0.9995, 0.9999)
 LABELLED_SHARES: Final = {0.5: "50 %", 0.9: "90 %", 0.99: "99 %", 0.999: "99.9 %", 0.9999: "99.99 %"}
-BLUE, ORANGE, GREY, RED = "#4477aa", "#dd7733", "#999999", "#cc3311"
+BLUE = "#4477aa"
+ORANGE = "#dd7733"
+GREY = "#999999"
+RED = "#cc3311"
 
 
 def write(report: Report, path: Path) -> None:

@@ -105,7 +105,8 @@ def _loop() -> asyncio.AbstractEventLoop:
 
 async def _load(pipe: Connection, endpoints: list[str], workload: Workload, number: int, filling: bool) -> None:
     share = workload.share(number)
-    calls, times = Random(f"calls {workload.seed} {number}"), Random(f"times {workload.seed} {number}")
+    calls = Random(f"calls {workload.seed} {number}")
+    times = Random(f"times {workload.seed} {number}")
     balancer = await _balancer(endpoints, workload)
     async with Client(endpoints, timeout=workload.timeout_s, balancer=balancer, ca=workload.ca or None) as client:
         try:

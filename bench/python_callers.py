@@ -53,7 +53,8 @@ class Store(NamedTuple):
 
 
 def _ostraka(library: str, endpoint: str) -> Store:
-    client, txn = import_module(library).Client(endpoint), import_module("ostraka.txn")
+    client = import_module(library).Client(endpoint)
+    txn = import_module("ostraka.txn")
     return Store(
         lambda key: client.put(key, VALUE),
         client.get,

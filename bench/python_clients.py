@@ -77,7 +77,8 @@ def compare(rounds: int, seconds: float) -> tuple[dict[str, Rounds], dict[str, s
                 programs[name][side] = program
         loads = {}
         for operation, name in itertools.product(OPERATIONS, SHAPES):
-            load, measure = load_name(operation, name), partial(_measure, OPERATIONS[operation], seconds)
+            load = load_name(operation, name)
+            measure = partial(_measure, OPERATIONS[operation], seconds)
             loads[load] = comparison.alternate(load, programs[name], measure, rounds)
         return loads, versions
 

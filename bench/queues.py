@@ -72,7 +72,8 @@ def _measure_workers(cluster: clusters.Cluster, jobs: int, record: Record) -> No
 
 async def _add(client: aio.Client, name: str, count: int, delay: float | None = None) -> None:
     """Add jobs to a queue, many in each transaction."""
-    job, starts = Enqueue(name, VALUE, delay=delay), iter(range(0, count, ENQUEUED_TOGETHER))
+    job = Enqueue(name, VALUE, delay=delay)
+    starts = iter(range(0, count, ENQUEUED_TOGETHER))
 
     async def produce() -> None:
         for start in starts:
@@ -94,7 +95,8 @@ def _with_tasks(tasks: int, endpoints: str, name: str) -> tuple[int, float]:
 
     async def drain() -> tuple[int, float]:
         async with aio.Client(endpoints) as client:
-            queue, start = client.queue(name, **POLICY), perf_counter()
+            queue = client.queue(name, **POLICY)
+            start = perf_counter()
             return sum(await asyncio.gather(*(work(queue) for _ in range(tasks)))), perf_counter() - start
 
     return asyncio.run(drain())

@@ -77,7 +77,8 @@ class RawClient(asyncio.Protocol):
         self.notified: asyncio.Future[None] = loop.create_future()
         self.is_broken = False
         """Whether the connection or one of its streams has ended."""
-        self._kind, self._block = kind, block
+        self._kind = kind
+        self._block = block
         self._tls = None if tls is None else TlsSession(tls, host)
         self._unsent = self._input = b""
         self._responses = self._events = 0
@@ -101,7 +102,9 @@ class RawClient(asyncio.Protocol):
         self._input += data
         while len(self._input) >= (end := frames.HEAD.size + int.from_bytes(self._input[:3])):
             payload = self._input[frames.HEAD.size : end]
-            kind, flags, self._input = self._input[3], self._input[4], self._input[end:]
+            kind = self._input[3]
+            flags = self._input[4]
+            self._input = self._input[end:]
             self._on_frame(kind, flags, payload)
 
     def ping(self) -> None:

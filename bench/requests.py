@@ -68,7 +68,8 @@ def key_name(number: int) -> str:
 
 
 def _operations(mix: dict[Operation, float], random: Random) -> Iterator[Operation]:
-    operations, cumulative = tuple(mix), tuple(accumulate(mix.values()))
+    operations = tuple(mix)
+    cumulative = tuple(accumulate(mix.values()))
     if len(operations) == 1:
         return repeat(operations[0])  # A random choice would double the cost of generating a request.
     return (random.choices(operations, cum_weights=cumulative)[0] for _ in repeat(None))

@@ -109,7 +109,8 @@ def measure(
     value_bytes: int, keys: int, *, shards: int = 1, page_bytes: int = PAGE_BYTES, ordered: bool, inline: bool = False
 ) -> Result:
     """Load, read and empty new stores. The keys arrive in random order unless `ordered` is set."""
-    random, numbers = Random(1), list(range(keys))
+    random = Random(1)
+    numbers = list(range(keys))
     if not ordered:
         random.shuffle(numbers)
     row_bytes = len(key_name(0)) + value_bytes
@@ -129,7 +130,8 @@ def measure(
         current = sum(shard.trimmed_size() for shard in all_shards)
         written = written_bytes() - written_before
 
-        sample, began = random.choices(placed, k=READS), time.process_time()
+        sample = random.choices(placed, k=READS)
+        began = time.process_time()
         for shard, key in sample:
             shard.store.get(key)
         read_s = time.process_time() - began
@@ -147,7 +149,8 @@ def measure(
 
 def _load(shards: Sequence[Shard], placed: Iterable[tuple[Shard, bytes]], value: bytes) -> None:
     """Put every key. Like a node, flush the largest shard when half of the memory for unflushed changes is in use."""
-    rows_max, rows = UNFLUSHED_BYTES_MAX // 2 // (ROW_OVERHEAD_BYTES + len(key_name(0)) + len(value)), 0
+    rows_max = UNFLUSHED_BYTES_MAX // 2 // (ROW_OVERHEAD_BYTES + len(key_name(0)) + len(value))
+    rows = 0
     for shard, key in placed:
         shard.put(key, value)
         rows += 1

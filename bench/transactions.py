@@ -15,8 +15,10 @@ from bench.comparison import Sample
 from ostraka.aio import Client
 from ostraka.txn import Put
 
-ONE_SHARD, TWO_SHARDS = "one shard", "two shards"
-FIRST_PREFIX, SPLIT_KEY = "a", "m"
+ONE_SHARD = "one shard"
+TWO_SHARDS = "two shards"
+FIRST_PREFIX = "a"
+SPLIT_KEY = "m"
 SECOND_PREFIXES = {ONE_SHARD: "b", TWO_SHARDS: "z"}
 VALUE = bytes(128)
 

@@ -14,7 +14,8 @@ from bench.clusters import Cluster
 from bench.comparison import ETCD, P99, RATE, Sample
 from bench.trial import Trial
 
-ETCD_API, NATIVE = "etcd API", "native API"
+ETCD_API = "etcd API"
+NATIVE = "native API"
 
 LOADS = {
     "Put, 1 caller": ("put", 1),

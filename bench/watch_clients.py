@@ -64,7 +64,9 @@ class Watchers:
 
     async def latency(self, leader: str, seconds: str) -> list[float]:
         """Return the times in seconds from the start of each put until the watcher has its event."""
-        writer, arrivals, latencies = self._library.connect(leader), asyncio.Queue[float](), list[float]()
+        writer = self._library.connect(leader)
+        arrivals = asyncio.Queue[float]()
+        latencies = list[float]()
         await self._watch(LATENCY_KEY, lambda: arrivals.put_nowait(perf_counter()))
         end = perf_counter() + float(seconds)
         while len(latencies) <= WARM_UP_PUTS or perf_counter() < end:
@@ -88,7 +90,8 @@ class Watchers:
         while not events:
             await asyncio.sleep(PAUSE_S)
         await asyncio.sleep(WARM_UP_S)
-        began, before = perf_counter(), events
+        began = perf_counter()
+        before = events
         await asyncio.sleep(float(seconds))
         while events == before:  # Events arrive in large batches.
             await asyncio.sleep(PAUSE_S)

@@ -179,7 +179,8 @@ def main() -> None:
     peer = clusters.etcd()
     own = clusters.etcd_api(peer.load)
     for variable in NOTIFY_VARIABLES:
-        own, peer = clusters.with_variable(own, variable), clusters.with_variable(peer, variable)
+        own = clusters.with_variable(own, variable)
+        peer = clusters.with_variable(peer, variable)
 
     with clusters.temporary(own) as ostraka, clusters.temporary(peer) as other:
         sides = {OSTRAKA: ostraka, ETCD: other}

@@ -20,7 +20,9 @@ from bench.watch_clients import WARM_UP_S
 
 LIBRARIES = {"ostraka": "ostraka.aio", "etcd": "aetcd"}
 WATCHERS = 100
-AT_LEADER, AT_FOLLOWER, FAN_OUT = "Latency at the leader", "Latency at a follower", f"{WATCHERS} watchers"
+AT_LEADER = "Latency at the leader"
+AT_FOLLOWER = "Latency at a follower"
+FAN_OUT = f"{WATCHERS} watchers"
 
 
 def latency(cluster: Cluster, *, at_follower: bool, seconds: float) -> Sample:

@@ -32,7 +32,8 @@ with Client(ENDPOINTS, balancer="weighted") as client:
     client.put("shop/grace", "12")
     moved = False
     while not moved:
-        ada, grace = client.get("shop/ada"), client.get("shop/grace")
+        ada = client.get("shop/ada")
+        grace = client.get("shop/grace")
         assert ada is not None and grace is not None
         moved = client.txn(
             [mod_revision(kv.key) == kv.mod_revision for kv in (ada, grace)],

@@ -35,7 +35,8 @@ def commands() -> str:
 
 def _sections(context: click.Context, global_options: set[str | None], described: dict[Option, str]) -> Iterator[str]:
     """Yield the section of the context's command, followed by those of its subcommands."""
-    command, title = context.command, context.command_path.removeprefix("ostraka ")
+    command = context.command
+    title = context.command_path.removeprefix("ostraka ")
     arguments = (piece for piece in command.collect_usage_pieces(context) if piece != command.options_metavar)
     usage = " ".join([context.command_path, *arguments])
     options = [] if title == SETTINGS else _options(context, global_options)

@@ -32,7 +32,8 @@ class Block:
 
     def put_into(self, text: str) -> str:
         """Return `text` with the block updated. Raises ValueError if the markers are missing."""
-        begin, end = f"<!-- {self.name}: generated -->", f"<!-- {self.name}: end -->"
+        begin = f"<!-- {self.name}: generated -->"
+        end = f"<!-- {self.name}: end -->"
         before, _, rest = text.partition(begin)
         _, found, after = rest.partition(end)
         if not found:

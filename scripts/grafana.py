@@ -25,7 +25,8 @@ from grafana_foundation_sdk.models import dashboard as models
 SOURCE = models.DataSourceRef("prometheus", "${datasource}")
 COLUMNS = 24
 """The width of Grafana's layout grid."""
-NUMBER_HEIGHT, GRAPH_HEIGHT = 4, 8
+NUMBER_HEIGHT = 4
+GRAPH_HEIGHT = 8
 FILL_PERCENT = 10
 GREY = "#6e7077"
 ALL = models.VariableOption(selected=True, text="All", value="$__all")

@@ -21,7 +21,9 @@ from bench.sites import deployments, value_clients
 from scripts.results import Result, Results
 
 WIDTH_INCHES = 5.2
-BLUE, ORANGE, GREY = "#2166ac", "#c85a10", "#707070"
+BLUE = "#2166ac"
+ORANGE = "#c85a10"
+GREY = "#707070"
 COLOURS = {OSTRAKA: BLUE, ETCD: ORANGE}
 
 _STYLE = {
@@ -66,7 +68,8 @@ def _figure(title: str, height_inches: float) -> tuple[Figure, Axes]:
 
 def _rows(axes: Axes, groups: dict[str, dict[str, list[float]]]) -> list[tuple[int, str, list[float]]]:
     """Label the vertical axis with the groups and their rows. Return the position, name and values of each row."""
-    rows, labels = [], list[str]()
+    rows = []
+    labels = list[str]()
     for group, members in groups.items():
         labels.append(group)
         for name, values in members.items():

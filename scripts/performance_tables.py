@@ -302,7 +302,8 @@ def _large_shard(result: Result) -> str:
             return ""
         return number(max(result.loads[row][OSTRAKA][figure][0] for figure in figures))
 
-    seconds, waits = operations.SECONDS, (steady_load.GET, steady_load.RENEWAL)
+    seconds = operations.SECONDS
+    waits = (steady_load.GET, steady_load.RENEWAL)
     replay = f"Replaying {large_shard.REPLAYED_CHANGES:,} changes in a watch"
     delete = f"delete of {large_shard.DELETED_KEYS:,} keys"
     rows = (

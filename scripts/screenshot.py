@@ -40,7 +40,9 @@ LOAD_SECONDS = 60
 DATA_PICTURE = ROOT / "docs" / "images" / "data-browser.png"
 
 MAP_PICTURE = ROOT / "docs" / "images" / "shard-map.png"
-MAP_NODES, MAP_ZONES, MAP_SHARDS = 9, 3, 100
+MAP_NODES = 9
+MAP_ZONES = 3
+MAP_SHARDS = 100
 MAP_SETTINGS = "[placement]\nreplicas = 3\ndead_after_ms = 20000\n"
 MAP_TIMEOUT_S = 600
 FREEZE_IF_MOVING = """

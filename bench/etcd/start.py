@@ -37,7 +37,9 @@ def start(etcd: str, data: Path, base_port: int, node: int) -> int:
 
 
 def main() -> None:
-    etcd, data, base_port = sys.argv[1], Path(sys.argv[2]), int(sys.argv[3])
+    etcd = sys.argv[1]
+    data = Path(sys.argv[2])
+    base_port = int(sys.argv[3])
     data.mkdir(parents=True, exist_ok=True)
     signal.signal(signal.SIGTERM, lambda *_: sys.exit())
     pids = [start(etcd, data, base_port, node) for node in NODES]

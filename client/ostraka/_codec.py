@@ -453,7 +453,8 @@ def key_values(kvs: Iterable[WireKeyValue]) -> list[KeyValue]:
 
 def by_key(page: kv_pb2.RangeResponse) -> dict[bytes, KeyValue]:
     """Return the key-value pairs in the response to a batch of gets, indexed by key. They may be rows or columns."""
-    found, wire = {kv.key: kv for kv in key_values(page.kvs)}, page.columns
+    found = {kv.key: kv for kv in key_values(page.kvs)}
+    wire = page.columns
     columns = wire.keys[:], wire.values[:], wire.create_revisions[:], wire.mod_revisions[:], wire.versions[:]
     if len({len(each) for each in columns}) > 1:
         error = to_wire(

@@ -174,7 +174,8 @@ class Access:
             timeout: The time limit in seconds.
         """
         edit = _limits(operations_per_s=operations_per_s, bytes_per_s=bytes_per_s, streams=streams, watches=watches)
-        edit.name, edit.must_be_new = _name(name), True
+        edit.name = _name(name)
+        edit.must_be_new = True
         edit.add_roles.extend(_names(roles))
         edit.add_certificates.extend(_names(certificates))
         return await self._apply(pb.PolicyChange(edit_user=edit), timeout)
@@ -196,7 +197,8 @@ class Access:
     ) -> pb.ChangePolicyResponse:
         """Change an existing user. The arguments are those of `add_user`, and a limit of None stays as it is."""
         edit = _limits(operations_per_s=operations_per_s, bytes_per_s=bytes_per_s, streams=streams, watches=watches)
-        edit.name, edit.must_exist = _name(name), True
+        edit.name = _name(name)
+        edit.must_exist = True
         edit.add_roles.extend(_names(add_roles))
         edit.remove_roles.extend(_names(remove_roles))
         edit.add_certificates.extend(_names(add_certificates))
@@ -312,7 +314,8 @@ def _limits(**limits: int | None) -> pb.PolicyChange.EditUser:
 
 def role_with(name: str, permissions: Names, key: Bytes | None, end: Bytes | None, prefix: Bytes | None) -> pb.Role:
     """Return a role that has these permissions on these keys. Raises ValueError."""
-    role, span = pb.Role(name=_name(name)), _span(key, end, prefix)
+    role = pb.Role(name=_name(name))
+    span = _span(key, end, prefix)
     for word in (word.strip() for text in _names(permissions) for word in text.split(",")):
         if (permission := PERMISSIONS.get(word)) is None:
             raise ValueError(f"unknown permission {word!r}: the permissions are {', '.join(PERMISSIONS)}")
@@ -336,7 +339,8 @@ def _span(key: Bytes | None, end: Bytes | None, prefix: Bytes | None) -> tuple[b
         return start, b"" if after == END_OF_KEYS else after
     if end is None:
         return None if key is None else (as_bytes(key), next_key(as_bytes(key)))
-    start, stop = b"" if key is None else as_bytes(key), as_bytes(end)
+    start = b"" if key is None else as_bytes(key)
+    stop = as_bytes(end)
     if stop and stop <= start:
         raise ValueError(f"the range is empty, because its end {stop!r} does not follow its start {start!r}")
     return start, stop

@@ -174,7 +174,9 @@ class Endpoint:
 
     def forget(self) -> None:
         """Discard the latency and silence measurements, which are obsolete after the node was unavailable."""
-        self._known_at, self._seen_at, self._unanswered_since = math.inf, -math.inf, math.inf
+        self._known_at = math.inf
+        self._seen_at = -math.inf
+        self._unanswered_since = math.inf
         self._recent.clear()
 
     def reported(self, now: float, load: LoadReport) -> None:

@@ -161,7 +161,10 @@ class Mirror:
         cache = Cache(lambda: watching, self._request, self._timeout, in_background=self._in_background)
         heir = cache._mirror
         if self._was_forked:
-            heir.entries, heir.cursor, heir.denial, heir._is_reloading = self.entries, self.cursor, self.denial, True
+            heir.entries = self.entries
+            heir.cursor = self.cursor
+            heir.denial = self.denial
+            heir._is_reloading = True
         return cache
 
     async def resume(self, owner: Cache) -> None:
@@ -232,7 +235,8 @@ class Mirror:
         deadline = self._watching.clock.now() + seconds
         reader = self._watching.feed(self._request, seconds, self.name)
         try:
-            goal, interruptions = await reader.current_position(), self._interruptions
+            goal = await reader.current_position()
+            interruptions = self._interruptions
             if not await self._wait(lambda: self._has_reached(goal, reader.cluster, tolerated), deadline):
                 why = f"{self.name} did not catch up with the cluster within {seconds:g} s"
                 raise self._watching.caller.timed_out(why)
@@ -258,8 +262,10 @@ class Mirror:
 
     async def _wait(self, condition: Callable[[], bool], deadline: float) -> bool:
         """Wait until a condition on the state is true. Return False if the deadline passes first."""
-        clock, changed = self._watching.clock, asyncio.Event()
-        timer, self._waiting[changed] = clock.call_at(deadline, changed.set), None
+        clock = self._watching.clock
+        changed = asyncio.Event()
+        timer = clock.call_at(deadline, changed.set)
+        self._waiting[changed] = None
         try:
             while not (is_true := condition()) and clock.now() < deadline:
                 changed.clear()
@@ -306,14 +312,19 @@ class Mirror:
     async def _load(self) -> None:
         feed = self._watching.feed(self._request, self._timeout, self.name, self._interrupted)
         try:
-            interruptions, cursor = self._interruptions, await feed.start()
+            interruptions = self._interruptions
+            cursor = await feed.start()
             self._has_response = True
             entries = await self._read_all(feed)
         except BaseException:
             feed.close()
             raise
-        self._feed, self.entries, self.cursor, self._is_reloading = feed, entries, cursor, False
-        self.denial, self._overcome = None, max(self._overcome, interruptions)
+        self._feed = feed
+        self.entries = entries
+        self.cursor = cursor
+        self._is_reloading = False
+        self.denial = None
+        self._overcome = max(self._overcome, interruptions)
         if not self.is_current:
             self._interrupted()
         self._notify()
@@ -369,13 +380,16 @@ class Mirror:
         is_locked = (lock := self.lock).acquire(timeout=READER_WAIT_S)  # A fork replaces the lock.
         try:
             self._applying = batches
-            entries, cursor = self.entries if is_locked else self.entries.copy(), self.cursor
+            entries = self.entries if is_locked else self.entries.copy()
+            cursor = self.cursor
             for batch in batches:
                 assert isinstance(batch, Batch), "the initial state precedes all changes"
                 assert cursor is not None
                 _apply(batch.events, entries)
                 cursor = cursor.advanced(batch.start, batch.end, batch.through)
-            self.entries, self.cursor, self._applying = entries, cursor, ()
+            self.entries = entries
+            self.cursor = cursor
+            self._applying = ()
         finally:
             if is_locked:
                 lock.release()
@@ -596,7 +610,8 @@ class Cache(CacheView):
     def _own_mirror(self) -> Mirror:
         """Return the copy of the running event loop, which is created on first use."""
         process.check_fork()
-        loop, watching = asyncio.get_running_loop(), self._current_watching()
+        loop = asyncio.get_running_loop()
+        watching = self._current_watching()
         if (mirror := self._mirrors.get(loop)) is not None and not mirror.is_parents:
             return mirror
         is_set_aside = self._mirror.is_inherited and not self._mirror.is_parents

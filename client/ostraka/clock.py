@@ -91,7 +91,8 @@ class Interrupt:
     def __init__(self, clock: Clock | None, deadline: float) -> None:
         self.has_fired = False
         """Whether the block was interrupted."""
-        self._clock, self._deadline = clock, deadline
+        self._clock = clock
+        self._deadline = deadline
         self._loop = asyncio.get_running_loop()
         self._pid = os.getpid()
         self._timer: Timer | None = None
@@ -108,7 +109,10 @@ class Interrupt:
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: object, traceback: object) -> bool:
-        task, timer, self._task, self._timer = self._task, self._timer, None, None
+        task = self._task
+        timer = self._timer
+        self._task = None
+        self._timer = None
         assert task is not None
         if timer is not None:
             timer.cancel()
@@ -193,7 +197,8 @@ class _ThreadTimer:
                 loop.call_soon_threadsafe(callback)
 
         self._thread = threading.Timer(min(seconds, THREAD_TIMER_S_MAX), expire)
-        self._thread.name, self._thread.daemon = "ostraka-timer", True
+        self._thread.name = "ostraka-timer"
+        self._thread.daemon = True
         self._thread.start()
 
     def cancel(self) -> None:

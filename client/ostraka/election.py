@@ -108,7 +108,8 @@ class Election:
             Fenced: The leadership was lost.
         """
         command = Command()
-        command.proclaim.name, command.proclaim.token = self.lock._name, self.lock.token
+        command.proclaim.name = self.lock._name
+        command.proclaim.token = self.lock.token
         command.proclaim.value = as_bytes(value)
         await self._leasing.write(command, self.lock._name)
 
@@ -173,7 +174,8 @@ class Election:
             WaitCancelled: `cancel` was called during the wait.
             ClientClosed: The client was closed.
         """
-        clock, change = self._leasing.clock, None
+        clock = self._leasing.clock
+        change = None
         deadline = clock.now() + limit_of(timeout, "timeout")
         async with self._observers.cancellable("election", self.lock.name), interruptible(clock, deadline):
             change = await self._change_after(seen)

@@ -280,7 +280,8 @@ class BaseLock(ABC):
 
     def _restart_in_child(self) -> None:
         self._parents_blocks += self._blocks
-        self._holds, self._blocks = {}, []
+        self._holds = {}
+        self._blocks = []
 
     def _me(self) -> object:
         """Return the caller's identity as an owner of this lock: its thread or task, or None without `thread_local`."""
@@ -319,7 +320,8 @@ class BaseLock(ABC):
 
         If only one `with` block holds the lock and may have moved to the caller's thread, it counts as the caller's.
         """
-        hold, blocks = self._find(), self._blocks[:]
+        hold = self._find()
+        blocks = self._blocks[:]
         if hold is None and len(blocks) == 1 and blocks[0].site.can_move and not blocks[0].is_released:
             hold = blocks[0]
         if hold is None:
@@ -405,7 +407,9 @@ class BaseLock(ABC):
     def _begin(self, site: CallSite, grant: Grant) -> None:
         """Record that the lock was acquired, and start to renew or watch its lease."""
         process.restart_after_fork(self)
-        leasing, me, held = self._leasing, self._me(), grant.held
+        leasing = self._leasing
+        me = self._me()
+        held = grant.held
         hold = LockHold(me, current_actor(), held, grant.token, site, lock_token=grant.lock_token)
         held.in_use = site.is_open or _can_release(me, self)
         name = f"{self._kind} {self.name!r}"
@@ -496,7 +500,8 @@ class BaseLock(ABC):
 
     def _forget(self, hold: Hold) -> None:
         """Stop renewing an acquisition of the lock that is about to be released."""
-        hold.is_released, hold.held.holder = True, None
+        hold.is_released = True
+        hold.held.holder = None
         self._leasing.keeper.drop(hold.held)
         if self._holds.get(hold.owner) is hold:
             del self._holds[hold.owner]

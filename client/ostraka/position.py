@@ -114,7 +114,8 @@ class Position:
             ValueError: `key` is outside the range that this position (one revision per shard) covers.
         """
         key = as_bytes(key)
-        parts, end = self._wire.parts, self._wire.end
+        parts = self._wire.parts
+        end = self._wire.end
         if key < parts[0].start or (end and key >= end):
             raise ValueError(f"the position does not cover the key {key!r}: use a position whose range includes it")
         return parts[bisect_right(parts, key, key=lambda part: part.start) - 1].revision
@@ -131,7 +132,8 @@ class Position:
         """
         start = as_bytes(start)
         end = as_bytes(end)
-        revision, own_end = self.revision_of(start), self._wire.end
+        revision = self.revision_of(start)
+        own_end = self._wire.end
         if own_end and not b"" < end <= own_end:
             raise ValueError(
                 f"the position does not cover the keys from {own_end!r} on: use a position of the whole range"

@@ -85,7 +85,8 @@ class Client(ClientMethods, TypedFactory, ClientFactories):
             return self
         core = core_of(self._inner)
         if self._standby is None or self._standby[1] is not core:
-            standby, inner = Client.__new__(Client), aio.Client.__new__(aio.Client)
+            standby = Client.__new__(Client)
+            inner = aio.Client.__new__(aio.Client)
             BaseClient.__init__(inner, core.standby())
             Wrapper.__init__(standby, Portal(inner, is_standby=True), inner)
             self._standby = standby, core

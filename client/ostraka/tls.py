@@ -117,7 +117,8 @@ class GrpcCredentials(Generic[Made]):
         return self._made
 
     def _build(self, pem: Pem) -> None:
-        now, cas = self._wall.unix_ms() / 1000, certificates(pem.ca)
+        now = self._wall.unix_ms() / 1000
+        cas = certificates(pem.ca)
         names = Counter(ca.subject for ca in cas)
         namesakes = [ca for ca in cas if names[ca.subject] > 1]
         valid = [ca for ca in namesakes if ca.not_before <= now < ca.not_after]
@@ -201,7 +202,8 @@ def default_ca_paths(bundled: Path) -> list[Path]:
     override. A program may set GRPC_DEFAULT_SSL_ROOTS_FILE_PATH in order to trust fewer CAs, so that file replaces all
     defaults, and only locations that are named by a variable are added to it.
     """
-    openssl, own = ssl.get_default_verify_paths(), _grpc_roots_file()
+    openssl = ssl.get_default_verify_paths()
+    own = _grpc_roots_file()
     file = os.environ.get(openssl.openssl_cafile_env, "" if own else openssl.openssl_cafile)
     directories = os.environ.get(openssl.openssl_capath_env, "" if own else openssl.openssl_capath)
     return [own or bundled, *(Path(each) for each in (file, *directories.split(os.pathsep)) if each)]
@@ -317,12 +319,16 @@ def flaw_of(cert: Path, key: Path) -> str | None:
     The check is an in-memory handshake with a server that trusts the certificate directly, so the issuer does not
     matter. Returns None if the certificate is accepted. Raises CertificateError if the files cannot be used.
     """
-    server, client = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    client.check_hostname, client.verify_mode, server.verify_mode = False, ssl.CERT_NONE, ssl.CERT_REQUIRED
+    server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    client.check_hostname = False
+    client.verify_mode = ssl.CERT_NONE
+    server.verify_mode = ssl.CERT_REQUIRED
     for context in (server, client):
         show(context, cert, key)
     trust(server, cert)
-    there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
+    there = ssl.MemoryBIO()
+    back = ssl.MemoryBIO()
     sides = client.wrap_bio(back, there), server.wrap_bio(there, back, server_side=True)
     for side in (*sides, *sides):
         try:

@@ -370,7 +370,8 @@ class Expire(Operation[bool]):
 
     def put_into(self, operation: kv_pb2.Operation | Command) -> None:
         update = operation.update
-        update.key, update.expiry = as_bytes(self.key), _Update.REMOVE
+        update.key = as_bytes(self.key)
+        update.expiry = _Update.REMOVE
         put_expiry(update, _Update.SET, self.ttl)
 
     def result(self, response: kv_pb2.OperationResponse) -> bool:
@@ -430,7 +431,9 @@ class Range(Operation[RangeResult]):
             raise ValueError(f"limit must be at least 1 in a transaction; got {self.limit}")
         request = operation.range
         request.key, request.range_end = key_range(self.start, self.end, self.prefix)
-        request.limit, request.keys_only, request.without_count = self.limit or 0, self.keys_only, self.without_count
+        request.limit = self.limit or 0
+        request.keys_only = self.keys_only
+        request.without_count = self.without_count
         put_order_and_filters(request, self.sort_by, self.descending, self.mod_revisions, self.create_revisions)
         _put_revision(self.revision, request)
 
@@ -593,7 +596,8 @@ class Txn(Operation[TxnResult]):
         otherwise: Iterable[Operation[Any]] = (),
     ) -> None:
         self.compares = tuple(compares)
-        self.then, self.otherwise = tuple(then), tuple(otherwise)
+        self.then = tuple(then)
+        self.otherwise = tuple(otherwise)
         for compare in self.compares:
             if not isinstance(compare, Compare):
                 raise TypeError(f"expected a compare such as value(key) == ..., not {_kind(compare)}")

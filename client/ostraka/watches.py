@@ -106,7 +106,8 @@ class Watching:
 
     def pass_to(self, successor: Watching) -> None:
         """Let the caches and queues that use this object continue with `successor`."""
-        successor.successor, self.successor = None, successor
+        successor.successor = None
+        self.successor = successor
 
     def call_on_loop(self, function: Callable[[], None]) -> None:
         """Call a function now, or soon if this object belongs to another event loop, unless that has been closed."""
@@ -163,7 +164,8 @@ def close_when_dropped(owner: object, close: Callable[[], None]) -> weakref.fina
     The method is referenced weakly, because its object may hold an exception whose traceback references `owner`. The
     object stays alive for as long as it has a task to stop.
     """
-    loop, reference = asyncio.get_running_loop(), weakref.WeakMethod(close)
+    loop = asyncio.get_running_loop()
+    reference = weakref.WeakMethod(close)
 
     def schedule() -> None:
         method = reference()
@@ -195,7 +197,8 @@ class Delivery:
         """The position up to which every event has been taken, or None during the initial state."""
         if not self._has_position:
             return None
-        current, cursor = self._current, self._cursor
+        current = self._current
+        cursor = self._cursor
         if current is not None:
             batch, remaining = current
             if isinstance(batch, Batch):
@@ -251,9 +254,11 @@ class Delivery:
 
 
 def _events_of(batch: Batch | InitialPage) -> list[Event]:
-    initial, events = isinstance(batch, InitialPage), list[Event]()
+    initial = isinstance(batch, InitialPage)
+    events = list[Event]()
     for event in batch.events:
-        kv, prev = event.kv, key_value(event.prev_kv) if event.HasField("prev_kv") else None
+        kv = event.kv
+        prev = key_value(event.prev_kv) if event.HasField("prev_kv") else None
         kind = "delete" if event.kind == watch_pb2.Event.DELETE else "put"
         fields = kind, kv.key, kv.value, kv.mod_revision, kv.create_revision, kv.version, kv.lease, prev, initial
         events.append(tuple.__new__(Event, fields))  # `Event(...)` would cost a Python call for each event.
@@ -280,7 +285,8 @@ class Watch(AsyncIterator[Event]):
         """Create a watch. Applications use `Client.watch` instead."""
         self._current_watching = watching
         self._is_initial = request.initial
-        self._request, self._timeout = request, timeout
+        self._request = request
+        self._timeout = timeout
         self._name = f"the watch of {describe_keys(request)}"
         self._use(watching())
         self._delivery: Delivery | None = None
@@ -459,7 +465,8 @@ class Watch(AsyncIterator[Event]):
     async def _receive(self, until: float) -> bool:
         """Wait until the delivery has a batch. Return False after a timeout or at the end."""
         await self._start()
-        delivery, feed = self._delivery, self._feed
+        delivery = self._delivery
+        feed = self._feed
         if self._is_closed or delivery is None:
             return False
         self._check_loop()

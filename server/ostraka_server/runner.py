@@ -63,7 +63,8 @@ class ThreadRunner:
         self._steps = _Steps()
         self._thread.start()
         self._cpu_seconds = cpu_clock_of(self._thread)
-        self._seen_steps, self._seen_cpu_s = 0, 0.0
+        self._seen_steps = 0
+        self._seen_cpu_s = 0.0
 
     def run(self, work: Callable[[], T]) -> Awaitable[T]:
         loop = asyncio.get_running_loop()
@@ -73,10 +74,12 @@ class ThreadRunner:
 
     def has_advanced(self) -> bool:
         """CPU time covers every job, even within one SQL statement. Steps cover the systems that do not report it."""
-        steps, cpu_s = self._steps.count, self._cpu_seconds()
+        steps = self._steps.count
+        cpu_s = self._cpu_seconds()
         if steps == self._seen_steps and cpu_s < self._seen_cpu_s + ADVANCE_CPU_S:
             return False
-        self._seen_steps, self._seen_cpu_s = steps, cpu_s
+        self._seen_steps = steps
+        self._seen_cpu_s = cpu_s
         return True
 
     def close(self) -> None:
@@ -84,12 +87,15 @@ class ThreadRunner:
         self._thread.join()
 
     def _run_jobs(self) -> None:
-        _thread.jobs, _thread.steps = self._jobs, self._steps
+        _thread.jobs = self._jobs
+        _thread.steps = self._steps
         while (job := self._jobs.get()) is not None:
             try:
-                result, error = job.work(), None
+                result = job.work()
+                error = None
             except BaseException as raised:
-                result, error = None, raised
+                result = None
+                error = raised
             if not job.loop.is_closed():
                 job.loop.call_soon_threadsafe(_settle, job.done, result, error)
             del job, result, error

@@ -94,7 +94,10 @@ class Portal:
         client._cores.is_pinned = True
         link = _StandbyLink(client) if is_standby else _LoopLink(client)
         self._link = link
-        self.run, self.complete, self.start, self.close = link.run, link.complete, link.start, link.close
+        self.run = link.run
+        self.complete = link.complete
+        self.start = link.start
+        self.close = link.close
         self.needs_standby = link.needs_standby
 
     def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
@@ -144,7 +147,8 @@ class _LoopLink(process.Local):
 
         Raises LoopBlocked, and does not run the coroutine, on the client's own loop thread.
         """
-        call, thread = BlockingCall(coroutine, self._finish), None
+        call = BlockingCall(coroutine, self._finish)
+        thread = None
         try:
             process.check_fork()
             if self._unattended:
@@ -249,7 +253,8 @@ class _LoopLink(process.Local):
         The coroutine starts after the earlier calls of this thread.
         """
         process.check_fork()
-        call, thread = BlockingCall(coroutine), self._thread
+        call = BlockingCall(coroutine)
+        thread = self._thread
         if thread is not None and not self._closed:
             thread.submit(call)
         if thread is None or self._closed:
@@ -644,7 +649,8 @@ class _SharedState:
     def _restart_in_child(self) -> None:
         global _alive, _shared
         process.retain(_alive, _shared)
-        _alive, _shared = set(), {}
+        _alive = set()
+        _shared = {}
 
 
 _shared_state: Final = _SharedState()

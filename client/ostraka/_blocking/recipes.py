@@ -58,7 +58,8 @@ class ReadWriteLock(ReadWriteLockMethods):
     def __init__(self, portal: Portal, inner: rwlock.ReadWriteLock) -> None:
         """Wrap an asyncio read-write lock. Applications use `Client.rwlock` instead."""
         super().__init__(portal, inner)
-        self._read, self._write = Permit(portal, inner.read()), Permit(portal, inner.write())
+        self._read = Permit(portal, inner.read())
+        self._write = Permit(portal, inner.write())
 
     def __repr__(self) -> str:
         with called_here():

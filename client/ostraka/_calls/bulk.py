@@ -136,7 +136,8 @@ class BulkRead(Generic[Result]):
 
 def item_windows(items: Items, limits: WindowSize) -> Iterator[Collection[tuple[bytes, bytes]]]:
     """Yield the keys and values in windows, in which a repeated key has its last value. Raises TypeError."""
-    window, size = dict[bytes, bytes](), 0
+    window = dict[bytes, bytes]()
+    size = 0
     for item in items.items() if isinstance(items, Mapping) else items:
         if not isinstance(item, tuple | list) or len(item) != 2:
             raise TypeError("items must be a mapping or an iterable of (key, value) pairs")
@@ -145,7 +146,8 @@ def item_windows(items: Items, limits: WindowSize) -> Iterator[Collection[tuple[
         size += len(key) + len(value)
         if limits.is_full(len(window), size):
             yield window.items()
-            window, size = {}, 0
+            window = {}
+            size = 0
     if window:
         limits.is_last = True
         yield window.items()

@@ -474,7 +474,8 @@ class Caller:
     # -- attempts, which raise TransportError if they fail
 
     def _send(self, address: str, command: bytes, timeout: float, *, elsewhere: bool) -> Sent:
-        connection, began = self._connections.to(address), self._clock.now()
+        connection = self._connections.to(address)
+        began = self._clock.now()
         return connection, connection.send(command, began + timeout, elsewhere=elsewhere), began
 
     async def _send_or_detour(self, address: str, command: bytes, deadline: float, *, to_leader: bool) -> Sent:
@@ -541,7 +542,8 @@ class Caller:
         checks: Checks = _LEADER_CHECKS,
     ) -> Response | Error:
         """Make one attempt of a unary call. Return its response, or the reason for abandoning it."""
-        interrupt, reasons = interruptible(), list[Error]()
+        interrupt = interruptible()
+        reasons = list[Error]()
 
         def abandon(reason: Error) -> None:
             reasons.append(reason)
@@ -665,7 +667,8 @@ class Caller:
                 failures = failures or Failures()
                 failures.add(address, failed)
 
-            now, deadline = self._clock.now(), began + timeout
+            now = self._clock.now()
+            deadline = began + timeout
             took_s = 0.0 if retried_at is None else now - retried_at  # The first attempt may include connecting.
             pause = self._pause_after(failures, key, now, took_s, write=write, timeout=timeout, deadline=deadline)
             if pause > 0:
@@ -693,7 +696,9 @@ class Caller:
 
         `took_s` is the duration of the previous retry, or 0 if there was none.
         """
-        error, address, attempt = failures.error, failures.address, failures.count
+        error = failures.error
+        address = failures.address
+        attempt = failures.count
         heard_at = -math.inf if failures.lacks_leader(address) else self._connections.heard_at(address)
         step = self.router.after_failure(error, address, key, write=write, attempt=attempt, now=now, heard_at=heard_at)
 

@@ -82,7 +82,8 @@ class DirectCall:
         self, address: str, command: bytes, key: bytes, began: float, timeout: float, *, to_leader: bool
     ) -> Reply | None:
         """Send a command if the node's connection is free, and return its reply. After None, await `hand_over`."""
-        router, connection = self._calls.router, self._calls.connections.existing(address)
+        router = self._calls.router
+        connection = self._calls.connections.existing(address)
         if connection is None:
             return None
         loan = connection.loan
@@ -149,6 +150,8 @@ class DirectCall:
             undo()
 
     def _settle(self, *, was_interrupted: bool) -> None:
-        loan, self._loan, self._attempt = self._loan, None, None
+        loan = self._loan
+        self._loan = None
+        self._attempt = None
         if loan is not None:
             loan.settle(self, was_interrupted=was_interrupted)

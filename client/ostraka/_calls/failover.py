@@ -166,7 +166,8 @@ class Failover:
             if attempt.recheck_s is None and attempt.due <= now:
                 attempt.recheck_s = RECHECK_S
                 if _is_long_poll(attempt.command):
-                    attempt.due, attempt.recheck_s = attempt.began + LONG_OVERDUE_S, LONG_OVERDUE_S
+                    attempt.due = attempt.began + LONG_OVERDUE_S
+                    attempt.recheck_s = LONG_OVERDUE_S
         return [attempt for attempt in self._attempts if attempt.due <= now]
 
     def _query(self, address: str, now: float) -> None:

@@ -121,7 +121,8 @@ class HedgedReads:
             p95_s = sorted(self._latencies)[SAMPLES * 95 // 100]
             self._delay = min(HEDGE_AFTER_S, max(EARLY_MIN_S, p95_s))
 
-        now, self._timer = self._clock.now(), None
+        now = self._clock.now()
+        self._timer = None
         for pending, read in list(self._in_flight.items()):
             if read.due <= now and not pending.answer.done():
                 was_sent = self._hedge(pending, read, now)

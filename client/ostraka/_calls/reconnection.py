@@ -71,7 +71,8 @@ class Reconnection:
         try:
             while self._is_due[address] or replaced:
                 self._is_due[address] = False
-                connection, arrived = self._connections.to(address), self._partial_bytes(address)
+                connection = self._connections.to(address)
+                arrived = self._partial_bytes(address)
                 if await self._can_serve(connection):
                     # Only now is there a better place for the old streams' calls, whose outcome becomes unknown.
                     await asyncio.gather(*(each.close(_ABANDONED) for each in replaced))
@@ -92,7 +93,8 @@ class Reconnection:
     async def _can_serve(self, connection: Connection) -> bool:
         """Return whether the stream's node serves any shard. A healthy node is asked for only one."""
         first, *others = self._router.sample_keys(PROBED_SHARDS_MAX)
-        began, timeout = self._clock.now(), PROBE_TIMEOUT_S + connection.request_bytes // SLOW_LINK_BYTES_PER_S
+        began = self._clock.now()
+        timeout = PROBE_TIMEOUT_S + connection.request_bytes // SLOW_LINK_BYTES_PER_S
 
         async def serves(key: bytes) -> bool:
             error = await probe(connection, key, timeout, has_credentials=self._has_credentials)

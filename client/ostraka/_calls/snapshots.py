@@ -40,7 +40,8 @@ async def read_range(caller: Caller, request: kv_pb2.RangeRequest, timeout: floa
     """Read one page of a range."""
     command = Command(range=request)
     if request.HasField("position"):  # A node of the first release ignores the position and reads the revision.
-        command.range.revision, command.range.position.cluster = single_revision(request), 0
+        command.range.revision = single_revision(request)
+        command.range.position.cluster = 0
     key = request.key
     if request.sort_order == kv_pb2.DESCENDING and request.sort_target == kv_pb2.BY_KEY:
         key = caller.router.last_key_of(*position_range(request))  # The page begins in that shard.

@@ -48,7 +48,8 @@ class WatchSource:
         self._cluster = 0
 
     async def follow(self, command: Command) -> Reply:
-        key, attempt = command.changes.key, 0
+        key = command.changes.key
+        attempt = 0
         while True:
             attempt += 1
             try:
@@ -82,7 +83,8 @@ class WatchSource:
         return PermissionDenied(f"{self._name} was denied: {error.why}", detail=error.detail)
 
     async def _call(self, command: Command) -> Reply:
-        data, timeout = command.SerializeToString(), self._timeout
+        data = command.SerializeToString()
+        timeout = self._timeout
         key = command.changes.key
         try:
             if key:
@@ -111,12 +113,14 @@ class WatchSource:
         if key not in self._addresses:
             # A long poll cannot distinguish an idle node from an unusable one, but a request for no revisions can.
             probe = Command(changes=request)
-            probe.changes.until, probe.changes.from_key = request.after, b""
+            probe.changes.until = request.after
+            probe.changes.from_key = b""
             await self._call(probe)
             self._recovered(key)
 
         self._check_cluster()
-        data, address = command.SerializeToString(), self._addresses[key]
+        data = command.SerializeToString()
+        address = self._addresses[key]
         reply = await self._caller.long_poll(address, data, key, LONG_POLL_S, attempt)
         if reply is None:
             self._on_interrupted()

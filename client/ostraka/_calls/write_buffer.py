@@ -52,7 +52,9 @@ class WriteBuffer:
 
     def increment(self, increment: Increment) -> None:
         """Buffer an increment, combined with any earlier write of the key. Raises NotACounter or OutOfBounds."""
-        key, by, ttl = as_bytes(increment.key), index(increment.by), increment.ttl
+        key = as_bytes(increment.key)
+        by = index(increment.by)
+        ttl = increment.ttl
         if not self.has(key):
             is_plain = increment.min is None and increment.max is None
             self._puts[key] = increment if is_plain else Increment(key, by, ttl=ttl)

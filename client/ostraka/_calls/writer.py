@@ -237,7 +237,8 @@ class Writer:
     async def _wait_for_orphaned(self, command: Command, keys: Sequence[bytes], deadline: float) -> None:
         """Wait for the batches whose cancelled writes could otherwise be applied after this command."""
         shard_of = self._caller.router.shard_of
-        shards, may_cross_shards = set(map(shard_of, keys)), _may_cross_shards(command)
+        shards = set(map(shard_of, keys))
+        may_cross_shards = _may_cross_shards(command)
         for task, (own, spans_shards) in list(self._orphaned.items()):
             if spans_shards:
                 # That batch may be waiting for another shard, which must not delay all writes to this one.
@@ -320,7 +321,8 @@ class Writer:
                     raise
 
                 # Any other error describes only this attempt, so the write stays in doubt (rule 6).
-                why, detail = f"{doubt.why}; then {error.what}: {error.why}", error.detail
+                why = f"{doubt.why}; then {error.what}: {error.why}"
+                detail = error.detail
                 # A node rejects a feature before it looks up the session, and its level may lag behind.
                 is_transient = isinstance(error, OutcomeUnknown | Retryable | NotUpgraded) or detail.retry_after_ms
                 # An expired session had the only record of the earlier attempts.
@@ -384,7 +386,8 @@ class Session(Exclusive):
 
     def end_all(self) -> int:
         """Record that every write of the session has ended, and return the highest sequence number so far."""
-        self._lowest, self._ended = self._next, set()
+        self._lowest = self._next
+        self._ended = set()
         return self._next - 1
 
 
@@ -462,7 +465,8 @@ class Sessions:
             ended._spares.setdefault(shard, []).append(session)
         for shard, sessions in ended._spares.items():
             self._spares.setdefault(shard, []).extend(each for each in sessions if each.is_idle)
-        ended._current, ended._spares = {}, {}
+        ended._current = {}
+        ended._spares = {}
 
     def lend(self) -> None:
         """Release the idle sessions that the event loop holds, so that threads can take them."""
@@ -515,7 +519,8 @@ class Sessions:
         for registration in self._registrations.values():
             registration.task.cancel()
         sessions = self.all()
-        self._current, self._spares = {}, {}
+        self._current = {}
+        self._spares = {}
         await asyncio.gather(*(self._close(each) for each in sessions if each.take(_LOOP) and each.is_idle))
 
     async def _register(self, shard: int, key: bytes, deadline: float) -> OstrakaError | None:

@@ -80,8 +80,10 @@ class AdminMethods(BaseClient):
             The holder, the waiters and the last holders of each lock, in name order.
         """
         command = Command()
-        request, found = command.locks, list[lock_pb2.LockInfo]()
-        request.name, request.prefix = as_bytes(prefix), True
+        request = command.locks
+        found = list[lock_pb2.LockInfo]()
+        request.name = as_bytes(prefix)
+        request.prefix = True
         while True:
             page = (await self._core.query(command, request.name or SMALLEST_KEY, timeout)).locks
             found.extend(page.locks)
@@ -108,7 +110,8 @@ class AdminMethods(BaseClient):
             raise TypeError(f"floor must be an int, not {type(floor).__name__}")
         if not 0 <= floor < TOKEN_FLOOR_LIMIT:
             raise ValueError(f"floor must be between 0 and 2**63 - 1; got {floor}")
-        deadline, starts = self._core.deadline(timeout), [SMALLEST_KEY]
+        deadline = self._core.deadline(timeout)
+        starts = [SMALLEST_KEY]
 
         async def raise_in_shard(start: bytes) -> None:
             command = Command(token_floor=lock_pb2.TokenFloorRequest(name=start, floor=floor))
@@ -162,7 +165,8 @@ class AdminMethods(BaseClient):
         `timeout` applies to each page of 1,000 leases.
         """
         command = Command()
-        request, found = command.leases, list[lease_pb2.LeaseInfo]()
+        request = command.leases
+        found = list[lease_pb2.LeaseInfo]()
         request.SetInParent()
         while True:
             page = (await self._core.query(command, SMALLEST_KEY, timeout)).leases
@@ -178,7 +182,8 @@ class AdminMethods(BaseClient):
         Raises:
             OstrakaError: The node did not respond. This call is not retried, so that it can detect a node that is down.
         """
-        request, seconds = cluster_pb2.StatusRequest(), self._core.seconds(timeout)
+        request = cluster_pb2.StatusRequest()
+        seconds = self._core.seconds(timeout)
         return await self._core.caller.call_node(checked(endpoint), STATUS, request, timeout=seconds)
 
     @traced("members")
@@ -252,7 +257,8 @@ class AdminMethods(BaseClient):
                     request = cluster_pb2.SplitRequest(key=error.detail.key)
 
     async def _split(self, request: cluster_pb2.SplitRequest, timeout: Duration | None) -> cluster_pb2.SplitResponse:
-        action, since = "splitting a shard", "0.2"
+        action = "splitting a shard"
+        since = "0.2"
         if request.key:  # Only a split at a key is idempotent.
             return await self._core.record(SPLIT, request, timeout, action=action, since=since)
         with newer_rpc(action, since):
@@ -648,7 +654,8 @@ class AdminMethods(BaseClient):
         wanted = {part.start for part in position.wire.parts[1:]}
         retry = Retry(self._core.clock, BACKOFF, deadline)
         while True:  # The node that responds may not know the newest shards yet.
-            request, left = cluster_pb2.ShardsRequest(), deadline - self._core.clock.now()
+            request = cluster_pb2.ShardsRequest()
+            left = deadline - self._core.clock.now()
             response = await self._core.caller.call_any(SHARDS, request, write=False, timeout=left)
             check_same_cluster([position.cluster], response.header.cluster)
             starts = {shard.shard: shard.start or SMALLEST_KEY for shard in response.shards}

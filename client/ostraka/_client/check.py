@@ -97,22 +97,27 @@ async def hash_shard(
     """
     request = HashRangeRequest(shard=shard, node=node, revision=revision, linearizable=True, by_checksums=by_checksums)
     request.by_sums = by_sums
-    total, keys, start = 0, 0, None
+    total = 0
+    keys = 0
+    start = None
     while True:
         page = await _call(client, HASH_RANGE, request)
         if page.by_checksums != by_checksums:
             raise ServerFault("the node cannot hash by checksums, because it runs a release before 0.5: upgrade it")
         if page.by_sums != by_sums:
             raise ServerFault("the node cannot compute row sums, because it runs a release before 0.6: upgrade it")
-        total, keys = row_hash.combine(total, row_hash.decode(page.hash)), keys + page.keys
+        total = row_hash.combine(total, row_hash.decode(page.hash))
+        keys = keys + page.keys
         start = page.start if start is None else start
         on_part(page)
         if advance is not None:
             advance(page.keys)
         if not page.more:
             return ShardHash(shard, start, page.end, page.revision, total, keys, page.unconfirmed_copy)
-        request.start, request.revision = page.end, page.revision
-        request.min_slot, request.linearizable = page.slot, False
+        request.start = page.end
+        request.revision = page.revision
+        request.min_slot = page.slot
+        request.linearizable = False
 
 
 async def hash_shards(
@@ -218,7 +223,8 @@ async def check_shards(
 async def _check_shard(
     client: Client, shard: int, progress: Callable[[ShardCheck], object], *, read_values: bool
 ) -> ShardCheck:
-    check, request = ShardCheck(shard), CompareRangeRequest(shard=shard, by_checksums=not read_values)
+    check = ShardCheck(shard)
+    request = CompareRangeRequest(shard=shard, by_checksums=not read_values)
     retry = Retry(core_of(client).clock, BACKOFF)
     scrubbed = set[str]()
     while True:

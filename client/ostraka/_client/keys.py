@@ -283,13 +283,15 @@ class KeyMethods(BaseClient):
         Example:
             await client.delete(prefix="logs/2025/", atomic=False)
         """
-        request, seconds = kv_pb2.DeleteRequest(prev_kv=prev), self._core.seconds(timeout)
+        request = kv_pb2.DeleteRequest(prev_kv=prev)
+        seconds = self._core.seconds(timeout)
         request.key, request.range_end = key_or_range(key, end, prefix)
         named: bytes = request.key
         if if_value is not None or if_revision is not None:
             if request.range_end:
                 raise ValueError("if_value and if_revision apply to one key: use txn() to delete a range conditionally")
-            delete, conditions = Delete(named, prev=prev), conditions_of(named, False, if_value, if_revision)
+            delete = Delete(named, prev=prev)
+            conditions = conditions_of(named, False, if_value, if_revision)
             done = await self._write_if(conditions, delete, named if prev else None, fence, timeout)
             if done.succeeded:
                 return done[delete]
@@ -444,7 +446,8 @@ class KeyMethods(BaseClient):
             done = await untraced(KeyMethods.txn)(self, then=[increment], fence=fence, timeout=timeout)
             return done[increment]
 
-        command, key = Command(), as_bytes(key)
+        command = Command()
+        key = as_bytes(key)
         put_increment(command, key, by, ttl, min, max)
         reply = await self._core.batcher.update(command, key, self._core.seconds(timeout))
         return reply.update.number
@@ -682,7 +685,8 @@ class KeyMethods(BaseClient):
         """
         request = kv_pb2.RangeRequest(key=SMALLEST_KEY, range_end=END_OF_KEYS, count_only=True, without_count=True)
         ReadOptions(at=at).put_into(request)
-        seconds, began = self._core.seconds(timeout), self._core.clock.now()
+        seconds = self._core.seconds(timeout)
+        began = self._core.clock.now()
         caller = self._core.caller
         answer = await read_atomically(caller, request, seconds) if at is None and caller.router.is_sharded else None
         if answer is None:
@@ -766,7 +770,8 @@ class KeyMethods(BaseClient):
         self, request: kv_pb2.DeleteRequest, fence: Fence | Iterable[Fence] | None, seconds: float
     ) -> DeleteResult:
         command = fenced(fence, delete=request)
-        key, core = lowest(request.key, command), self._core
+        key = lowest(request.key, command)
+        core = self._core
         shard_of = core.caller.router.shard_of
         is_small = not (request.prev_kv or request.range_end) and shard_of(key) == shard_of(request.key)
         write = core.batcher.write if is_small else core.writer.write
@@ -786,13 +791,17 @@ class KeyMethods(BaseClient):
         timeout: Duration | None,
     ) -> PutResult:
         if ttl is None and lease is None:
-            command, attached = fenced(fence, put=request), 0
+            command = fenced(fence, put=request)
+            attached = 0
         else:
             check_expiry(ttl, False, lease)
             expiring = leased_put(request, lease, ttl, self._core.leasing.draw)
-            command, attached = fenced(fence, leased_put=expiring), expiring.lease
-        key, core = request.key, self._core
-        anchor, seconds = lowest(key, command), core.seconds(timeout)
+            command = fenced(fence, leased_put=expiring)
+            attached = expiring.lease
+        key = request.key
+        core = self._core
+        anchor = lowest(key, command)
+        seconds = core.seconds(timeout)
 
         # A previous value can be large, and a lock in another shard makes the put a cross-shard transaction.
         shard_of = core.caller.router.shard_of

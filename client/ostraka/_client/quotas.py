@@ -10,7 +10,8 @@ from ostraka.parsing.numbers import UINT64_LIMIT
 from ostraka.transport import LIST_QUOTAS, REMOVE_QUOTA, SET_QUOTA
 from ostraka.v1 import quota_pb2
 
-_FEATURE, _SINCE = "storage quotas", "0.4"
+_FEATURE = "storage quotas"
+_SINCE = "0.4"
 
 
 class QuotaMethods(BaseClient):

@@ -22,7 +22,8 @@ _closing: Final = Background()
 @contextmanager
 def visiting(client: BaseClient, endpoints: list[str], token: TokenSource) -> Iterator[None]:
     """Set a client's cores aside, and give it new ones for these endpoints until the block ends."""
-    pid, homes = os.getpid(), client._cores
+    pid = os.getpid()
+    homes = client._cores
     home = homes.latest
     reads = replace(home.options.reads, weights={})
     visit = Core(replace(home.options, seeds=endpoints, reads=reads, transport=WithToken(GrpcTransport(), token)))
@@ -47,7 +48,8 @@ def visiting(client: BaseClient, endpoints: list[str], token: TokenSource) -> It
 
 def _close(core: Core) -> None:
     """Close a core on its own event loop, or only its sockets if that loop cannot run any more."""
-    loop, current = core.caller.loop, asyncio._get_running_loop()
+    loop = core.caller.loop
+    current = asyncio._get_running_loop()
     if loop is None or core.has_retired:
         core.caller.close_unused()
     elif loop is current:

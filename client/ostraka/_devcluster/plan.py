@@ -19,7 +19,8 @@ NAME = re.compile("n[1-9][0-9]?")
 """The names of nodes. Higher numbers would make their client ports collide with replica ports."""
 REPLICA_PORTS = 100  # Offset from the client ports.
 HTTP_PORTS = 2000
-ETCD_PORTS, ETCD_HTTP_PORTS = 200, 300
+ETCD_PORTS = 200
+ETCD_HTTP_PORTS = 300
 FACTORS = (1, 3, 5, 7)
 """The replication factors that a cluster accepts."""
 
@@ -139,7 +140,8 @@ def plan_named(
 
 def plan_on(names: Sequence[str], data_dir: Path, ports: Sequence[int], certs: Path | None = None) -> list[Node]:
     """Plan the nodes with these names in `data_dir`. `ports` is the concatenation of their `Node.ports`."""
-    count, nodes = len(ports) // len(names), []
+    count = len(ports) // len(names)
+    nodes = []
     for number, name in enumerate(names):
         client, replica, http, *etcd = ports[number * count : (number + 1) * count]
         nodes.append(Node(name, data_dir / name, client, replica, http, certs, tuple(etcd)))
@@ -253,7 +255,8 @@ def nodes_in(file: Path) -> Saved | None:
         return None
     try:
         document = json.loads(file.read_text("utf-8"))
-        names, founders = [node["node"] for node in document["nodes"]], document.get("founders")
+        names = [node["node"] for node in document["nodes"]]
+        founders = document.get("founders")
         if not names or len(set(names)) < len(names) or not all(map(NAME.fullmatch, names)):
             raise ValueError("invalid node names")
         if not isinstance(founders, int | None):

@@ -233,7 +233,10 @@ class Feed:
 
     def close(self) -> None:
         """Withdraw all requests, and discard the batches that have not been taken."""
-        self._is_closed, self._ready, self._page, self._error = True, {}, None, None
+        self._is_closed = True
+        self._ready = {}
+        self._page = None
+        self._error = None
         self._stop()
 
     # Starting
@@ -264,7 +267,9 @@ class Feed:
         assert self._after is not None, "`start` must have determined the position"
         # The position determines the result, so the read needs no read index.
         request = RangeRequest(key=start, range_end=self._request.range_end, position=self._after.wire())
-        request.limit, request.strength, request.without_count = int(self._page_keys.size), SERIALIZABLE, True
+        request.limit = int(self._page_keys.size)
+        request.strength = SERIALIZABLE
+        request.without_count = True
 
         began = self._clock.now()
         response = (await self._source.follow(Command(range=request))).range
@@ -328,19 +333,25 @@ class Feed:
 
     async def _read(self, part: _WatchedPart, after: int, from_key: bytes, until: int) -> ChangesResponse:
         command = self._changes(part, after, until=until)
-        command.changes.from_key, command.changes.continuing = from_key, True
+        command.changes.from_key = from_key
+        command.changes.continuing = True
         response = (await self._source.follow(command)).changes
         self._check_cluster(response.header)
         return response
 
     def _changes(self, part: _WatchedPart, after: int, *, until: int) -> Command:
-        command, options = Command(), self._request
+        command = Command()
+        options = self._request
         request = command.changes
-        request.key, request.after, request.until = part.start, after, until
+        request.key = part.start
+        request.after = after
+        request.until = until
         if options.range_end:
             request.range_end = part.end or _END_OF_KEYS
         if options.prev_kv or options.no_puts or options.no_deletes:
-            request.prev_kv, request.no_puts, request.no_deletes = options.prev_kv, options.no_puts, options.no_deletes
+            request.prev_kv = options.prev_kv
+            request.no_puts = options.no_puts
+            request.no_deletes = options.no_deletes
         return command
 
     def _divide(self, part: _WatchedPart, key: bytes) -> _WatchedPart:

@@ -168,7 +168,8 @@ class Survey:
     def _voter_summary(self) -> str:
         if has_only_voters(self.report):
             return ""
-        states, named = self.states(), by_name(self.report)
+        states = self.states()
+        named = by_name(self.report)
         voters = [node for node in admitted(self.report) if node.votes]
         ready = sum(named[node.node].id == node.id and states.get(node.node) == "ready" for node in voters)
         if list(states.values()).count("ready") - ready == len(states) - len(voters) >= 0:  # The count adds nothing.
@@ -177,7 +178,8 @@ class Survey:
 
     def _voter_problems(self) -> Iterator[str]:
         """Describe the missing voters that the status of the members does not reveal."""
-        states, named = self.states(), by_name(self.report)
+        states = self.states()
+        named = by_name(self.report)
         for node in admitted(self.report):
             if node.votes and (named[node.node].id != node.id or node.node not in states):
                 subject = node.node if named[node.node].id == node.id else f"The former {node.node}"

@@ -28,7 +28,9 @@ lock."""
 async def release(leasing: Leasing, name: bytes, owner: int, reason: str = "", timeout: float | None = None) -> bool:
     """Remove `owner` from a lock or its queue, and return whether it held the lock. An owner of 0 means the holder."""
     command = Command()
-    command.release.name, command.release.owner, command.release.reason = name, owner, reason
+    command.release.name = name
+    command.release.owner = owner
+    command.release.reason = reason
     command.release.force = not owner
     reply = await leasing.write(command, name, timeout)
     return reply.release.released
@@ -62,7 +64,8 @@ class Acquisition(ABC, Generic[Won]):
             try:
                 if self._owner:  # The previous attempt may be queued or hold the lock, and would block this one.
                     await release(self._leasing, self._name, self._owner, timeout=self._request_s())
-                    self._owner, failure = 0, None
+                    self._owner = 0
+                    failure = None
                 grant = await self._attempt()
                 if grant:
                     return grant
@@ -135,8 +138,11 @@ class Acquisition(ABC, Generic[Won]):
     async def _request(self, value: bytes) -> AcquireResponse:
         command = Command()
         request = command.acquire
-        request.name, request.owner, request.value = self._name, self._owner, value
-        request.ttl_ms, request.no_wait = ms_of(self._ttl), not self._queues
+        request.name = self._name
+        request.owner = self._owner
+        request.value = value
+        request.ttl_ms = ms_of(self._ttl)
+        request.no_wait = not self._queues
         request.by.CopyFrom(self._leasing.who(self._label))
         try:
             return (await self._leasing.write(command, self._name, self._request_s())).acquire
@@ -146,8 +152,10 @@ class Acquisition(ABC, Generic[Won]):
 
     async def _wait(self, seconds: float) -> AcquireResponse | None:
         """Wait in the lock's queue for up to `seconds`. Return the response, or None if the cluster is unavailable."""
-        command, name = Command(), self._name
-        command.wait.name, command.wait.owner = name, self._owner
+        command = Command()
+        name = self._name
+        command.wait.name = name
+        command.wait.owner = self._owner
         try:
             timeout = max(seconds, SLACK_S)
             reply = await self._leasing.caller.call(command.SerializeToString(), name, write=False, timeout=timeout)

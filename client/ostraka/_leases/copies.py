@@ -127,7 +127,8 @@ class LeaseCall:
 
         Return None if the shard was only presumed to have a copy of the lease and has none.
         """
-        request, sent_at = RenewRequest(key=held.key, leases=[held.id], ttl_ms=ttl_ms, add=add), self._clock.now()
+        request = RenewRequest(key=held.key, leases=[held.id], ttl_ms=ttl_ms, add=add)
+        sent_at = self._clock.now()
         settled = [new for new in held.pending_ttls if new.is_abandoned]  # This write fences them off.
         new = PendingTtl(ttl_ms / 1000)
         if not add and ttl_ms >= SHORTEST_TTL_MS:

@@ -217,7 +217,8 @@ class LeaseKeeper:
 
     def _add(self, held: HeldLease, key: bytes) -> bool:
         """Start tracking the lease `held` in the shard of `key`. Return whether it was not tracked there before."""
-        primary, shard = held.primary or held, self._router.shard_of(key)
+        primary = held.primary or held
+        shard = self._router.shard_of(key)
         known = self._shards_of(primary)
         if shard in known:
             return False
@@ -253,7 +254,8 @@ class LeaseKeeper:
         It is due for renewal now and expires with `held`.
         """
         primary = held.primary or held
-        now, until = self._clock.now(), held.valid_until
+        now = self._clock.now()
+        until = held.valid_until
         return HeldLease(primary.id, key, primary.ttl, primary, is_confirmed=False, valid_until=until, due_at=now)
 
     def _is_kept(self, held: HeldLease) -> bool:
@@ -286,7 +288,8 @@ class LeaseKeeper:
 
     async def _run(self) -> None:
         while self._held:
-            first, now = self._first(), self._clock.now()
+            first = self._first()
+            now = self._clock.now()
             if first is None or first.due_at > now:
                 await self._sleep_until(inf if first is None else first.due_at)
                 continue
@@ -376,7 +379,8 @@ class LeaseKeeper:
 
         Those for which the response is inconclusive stay due.
         """
-        command, key = Command(), max(held.key for held in due)
+        command = Command()
+        key = max(held.key for held in due)
         command.renew.key = key
         command.renew.allows_pending = True
         command.renew.leases.extend([held.id for held in due])

@@ -294,7 +294,10 @@ class Lease:
 
     def _restart_in_child(self) -> None:
         if self._site is not None or (self._given_id is None and self._held.renewed_at):
-            self._site, self._is_foreign, self._is_inherited, self._held.is_lost = None, True, True, True
+            self._site = None
+            self._is_foreign = True
+            self._is_inherited = True
+            self._held.is_lost = True
         elif self._given_id is None:  # Each process must grant a lease of its own.
             self._held = HeldLease(self._leasing.draw(), self._held.key, self._ttl)
 
@@ -369,7 +372,9 @@ class Lease:
             Retryable, OutcomeUnknown: The cluster was unavailable. The lease is no longer renewed, and expires.
         """
         self._check_loop()
-        was_granted, self._site, self._held.holder = self._site is not None, None, None
+        was_granted = self._site is not None
+        self._site = None
+        self._held.holder = None
         self._leasing.keeper.drop(self._held)
 
         call = self._leasing.call()
@@ -388,9 +393,11 @@ class Lease:
         self._check_loop()
         if self._is_inherited:
             self._held = HeldLease(self._given_id or self._leasing.draw(), self._held.key, self._ttl)
-            self._is_foreign, self._is_inherited = self._given_id is not None, False
+            self._is_foreign = self._given_id is not None
+            self._is_inherited = False
 
-        leasing, before = self._leasing, self._held
+        leasing = self._leasing
+        before = self._held
         call = leasing.call(seconds_of(timeout))
         with leasing.caller.meter.timing("lease_grant"):
             # An existing lease may have copies in several shards, all of which need the new TTL.
@@ -405,11 +412,14 @@ class Lease:
 
         leasing.keeper.drop(before)
         held.on_lost = leasing.reporter(self._on_lost, self, f"lease {self.id}", kind="lease", is_renewed=renew)
-        held.in_use, held.holder = site.is_open or held.in_use, site
+        held.in_use = site.is_open or held.in_use
+        held.holder = site
         if isolation.recordings and self._site is None:
             undo = partial(Lease._end_with_test, keeper=leasing.keeper, before=before, was_foreign=self._is_foreign)
             isolation.undo_after_test(self, undo, leasing.caller)
-        self._held, self._is_foreign, self._site = held, False, site
+        self._held = held
+        self._is_foreign = False
+        self._site = site
 
         if leasing.is_closed:
             leasing.keeper.lose(held)
@@ -451,7 +461,8 @@ async def describe(leasing: Leasing, name: bytes, after_revision: int = 0) -> Lo
     With `after_revision`, first wait up to `WAIT_S` seconds for a later change.
     """
     command = Command()
-    command.locks.name, command.locks.after_revision = name, after_revision
+    command.locks.name = name
+    command.locks.after_revision = after_revision
     timeout = WAIT_S if after_revision else leasing.timeout
     try:
         reply = await leasing.caller.call(command.SerializeToString(), name, write=False, timeout=timeout)

@@ -232,7 +232,8 @@ class LeaseProtocol:
     async def _renew_copies(
         self, request: RenewRequest, on_renewed: Callable[[bytes, RenewResponse], object] = lambda *_: None
     ) -> Renewal:
-        responses, sent = dict[bytes, RenewResponse](), set[bytes]()
+        responses = dict[bytes, RenewResponse]()
+        sent = set[bytes]()
 
         async def renew_in(key: bytes, is_named: bool) -> _Visited:
             if key in sent:
@@ -316,7 +317,8 @@ class LeaseProtocol:
         suspects = [lease for at, lease in enumerate(renewal.leases) if renewal.may_be_orphaned(at)]
         if len(renewal.leases) == 1:
             return set(suspects)
-        orphans, middle = set[int](), len(suspects) // 2
+        orphans = set[int]()
+        middle = len(suspects) // 2
         for half in filter(None, (suspects[:middle], suspects[middle:])):
             orphans |= await self._orphans(await self._renew_copies(RenewRequest(leases=half, add=True)))
         return orphans
@@ -371,7 +373,8 @@ class LeaseProtocol:
         self, lease: Hashable, keys: Mapping[int, bytes], copy: Callable[[Mapping[int, bytes]], Awaitable[bool]]
     ) -> None:
         """Copy a lease to the shards of these keys, or wait for other calls that are already copying it there."""
-        copying, layout = self._copying, len(self._shards.starts())
+        copying = self._copying
+        layout = len(self._shards.starts())
         others = {shard: other for shard in keys if (other := copying.get((lease, shard, layout))) is not None}
         mine = {shard: key for shard, key in keys.items() if shard not in others}
 

@@ -81,7 +81,8 @@ class EtcdTransport(Protocol):
 
 def parse_endpoints(text: str, *, has_tls_files: bool) -> tuple[list[str], bool]:
     """Return the addresses in a list of etcd's endpoints, and whether they use TLS. Raises ValueError."""
-    addresses, schemes = list[str](), set[str]()
+    addresses = list[str]()
+    schemes = set[str]()
     for endpoint in several(text):
         scheme, _, address = endpoint.rpartition("://")
         if scheme.lower() not in ("", "http", "https"):
@@ -105,7 +106,10 @@ class Etcd:
         """Create a client. `timeout_s` limits the first contact, so that a wrong address is reported soon."""
         self.cluster_id: int | None = None
         """The id of the cluster, once it has responded."""
-        self._transport, self._addresses, self._login, self.clock = transport, addresses, login, clock
+        self._transport = transport
+        self._addresses = addresses
+        self._login = login
+        self.clock = clock
         self._timeout_s = timeout_s
         self._address = addresses[0]
         self._token: ForeignToken | None = None
@@ -139,7 +143,8 @@ class Etcd:
 
     async def _retry(self, attempt: Callable[[str], Awaitable[_T]]) -> _T:
         """Repeat a read until it succeeds or time runs out. Every member is tried at least once."""
-        retry, problems = Retry(self.clock, _BACKOFF, limit_s=self._timeout_s), dict[str, str]()
+        retry = Retry(self.clock, _BACKOFF, limit_s=self._timeout_s)
+        problems = dict[str, str]()
         while True:
             address = self._address
             try:
@@ -154,7 +159,8 @@ class Etcd:
                 raise (ResponseTooLarge if is_too_large else SourceError)(
                     f"a request to etcd at {address} has failed ({message}): {remedy}"
                 )
-            problems[address], self._token = f"{address} ({_SDK_OPTIONS.sub('', message)})", None
+            problems[address] = f"{address} ({_SDK_OPTIONS.sub('', message)})"
+            self._token = None
             self._address = self._addresses[(self._addresses.index(address) + 1) % len(self._addresses)]
             if not await retry.pause() and self._address in problems:
                 raise SourceUnavailable(
@@ -178,7 +184,8 @@ class Etcd:
         if (header := getattr(response, "header", None)) is not None:
             if self.cluster_id not in (None, header.cluster_id):
                 raise SourceError(f"{address} belongs to another etcd cluster: pass the endpoints of one cluster")
-            self.cluster_id, self._timeout_s = header.cluster_id, max(self._timeout_s, TIMEOUT_S_MIN)
+            self.cluster_id = header.cluster_id
+            self._timeout_s = max(self._timeout_s, TIMEOUT_S_MIN)
         return response
 
 

@@ -70,7 +70,8 @@ async def import_etcd(client: Client, etcd: Etcd, show: Show = lambda *_: None) 
     shard = await Shard.find(client)
     source = await Source.current(etcd)
     shard.check_source(etcd)
-    name, state = f"{IMPORT_NAME}cluster {etcd.cluster_id:x} at revision {source.revision}", shard.state
+    name = f"{IMPORT_NAME}cluster {etcd.cluster_id:x} at revision {source.revision}"
+    state = shard.state
     if not (state.closed or state.empty):
         if state.backup != name or state.header.revision != state.finish_revision:
             raise not_empty(shard.prefix, state)
@@ -97,7 +98,9 @@ class Shard:
     """The shard of the etcd prefix, and its state after the latest step."""
 
     def __init__(self, client: Client, prefix: bytes, state: RestoreResponse) -> None:
-        self.prefix, self.state, self.steps = prefix, state, Steps(client)
+        self.prefix = prefix
+        self.state = state
+        self.steps = Steps(client)
         self.key = prefix or FIRST_KEY
         self.run = 0
         """The run under which this attempt has closed the shard."""
@@ -152,13 +155,18 @@ class _Import:
     """One attempt to import a state of etcd."""
 
     def __init__(self, client: Client, shard: Shard, source: Source, leases: LeaseTable, show: Show) -> None:
-        self._client, self._shard, self._source, self._leases, self._show = client, shard, source, leases, show
+        self._client = client
+        self._shard = shard
+        self._source = source
+        self._leases = leases
+        self._show = show
         self._clock = core_of(client).clock
         self._row_hash = 0
         self._sizes = Sizes(shard.steps, shard.prefix)
 
     async def run(self, name: str) -> Imported:
-        shard, source = self._shard, self._source
+        shard = self._shard
+        source = self._source
         await self._read_leases()
         await source.check_unchanged()
         self._show(0.1, "emptying the prefix" if shard.state.closed else "closing the prefix")
@@ -186,7 +194,8 @@ class _Import:
 
     async def _rows(self) -> AsyncGenerator[Sequence[RowFields]]:
         """Yield the pages of etcd as rows that can be stored and whose leases are known, and hash them."""
-        prefix, checked_at = self._shard.prefix, self._clock.now()
+        prefix = self._shard.prefix
+        checked_at = self._clock.now()
         async for page in self._source.pages():
             rows = [
                 (prefix + kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease) for kv in page
@@ -204,7 +213,8 @@ class _Import:
 
     async def _verify(self) -> None:
         """Compare the shard with the rows that were read, and with the number of keys that etcd has counted."""
-        keys, leases = self._source.keys, len(self._leases)
+        keys = self._source.keys
+        leases = len(self._leases)
         advance = progress(self._show, "verifying", keys, "key", 0.85, 1.0)
         stored = await hash_shard(self._client, self._shard.state.header.shard, advance=advance)
         state = await self._shard.refresh()

@@ -60,7 +60,9 @@ class Source:
         self, revision: int, on_too_large: Callable[[SourceError], None]
     ) -> AsyncIterator[Sequence[pb.KeyValue]]:
         """Each request covers the remaining keys that have the prefix `scope`."""
-        start, scope, limit = _FIRST_KEY, b"", PAGE_KEYS_MIN
+        start = _FIRST_KEY
+        scope = b""
+        limit = PAGE_KEYS_MIN
         keys_max = growing(PAGE_KEYS_MAX, PAGE_SCALE_MAX)
         while True:
             began = self._pacer.clock.now()
@@ -88,7 +90,8 @@ class Source:
             elif end == END_OF_KEYS:
                 return
             else:
-                start, scope = end, end[:-1]
+                start = end
+                scope = end[:-1]
 
     async def lease_ids(self) -> list[int]:
         """Return the ids of the leases that one member knows."""
@@ -150,7 +153,8 @@ class Source:
     async def _check_events(self, events: Sequence[pb.Event]) -> None:
         ended = set[int]()
         for event in events:
-            is_delete, lease = event.type == pb.Event.DELETE, event.prev_kv.lease
+            is_delete = event.type == pb.Event.DELETE
+            lease = event.prev_kv.lease
             if is_delete and lease and (lease in ended or await self._has_expired(lease)):
                 ended.add(lease)
                 continue

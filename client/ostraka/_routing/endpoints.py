@@ -118,7 +118,8 @@ def endpoints_of(endpoints: str | Iterable[str] | None, host: str | None, port: 
     Raises ValueError if both forms are used, if the list is empty, or if an endpoint is invalid.
     """
     if endpoints is None:
-        name, number = DEFAULT_HOST if host is None else host, DEFAULT_PORT if port is None else port
+        name = DEFAULT_HOST if host is None else host
+        number = DEFAULT_PORT if port is None else port
         return [checked(written(name, number))]
     if host is not None or port is not None:
         raise ValueError("pass either endpoints or host= and port=, not both")
@@ -225,7 +226,8 @@ def _balancer(text: str) -> str:
 
 def token_from_env() -> dict[str, Any]:
     """Return the client option `token` or `token_file`, if the environment sets one. Raises ValueError."""
-    token, file = tokens.Secret(os.environ.get("OSTRAKA_TOKEN", "")), os.environ.get("OSTRAKA_TOKEN_FILE")
+    token = tokens.Secret(os.environ.get("OSTRAKA_TOKEN", ""))
+    file = os.environ.get("OSTRAKA_TOKEN_FILE")
     if token and file:
         raise ValueError("both OSTRAKA_TOKEN and OSTRAKA_TOKEN_FILE are set: unset one of them")
     if token:

@@ -56,7 +56,8 @@ class Failures:
     def add(self, address: str, failed: TransportError) -> None:
         """Record a failed attempt of the call."""
         self.count += 1
-        self.address, self.error = address, failed.error
+        self.address = address
+        self.error = failed.error
         cause = failed.error
         if cause.detail.reason != DEADLINE:
             kind = from_wire(cause, write=False, origin=address)

@@ -122,7 +122,8 @@ class Nodes:
             endpoint = self._all.get(member.client_address)
             if endpoint is None:
                 endpoint = self._all[member.client_address] = self._new_endpoint(member.client_address)
-            endpoint.node, endpoint.zone = member.node, member.zone
+            endpoint.node = member.node
+            endpoint.zone = member.zone
             if member.client_address not in self._weights:
                 endpoint.weight = self._node_weights.get(member.node, DEFAULT_WEIGHT)
 
@@ -261,7 +262,8 @@ class Nodes:
             self._ejection_counts[address] = self._ejection_counts.get(address, 0) + 1
             self._update_candidates()
         if (ejection.why, ejection.is_reachable) != (why, reachable):
-            ejection.why, ejection.is_reachable = why, reachable
+            ejection.why = why
+            ejection.is_reachable = reachable
             self._update_candidates()
         if ejection.until <= now:  # Many calls that fail together count as one failure.
             ejection.failures += 1

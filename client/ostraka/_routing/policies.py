@@ -82,17 +82,21 @@ class SmoothWeighted:
         self._credit: dict[str, float] = {}
 
     def pick(self, endpoints: Sequence[Endpoint], now: float) -> Endpoint:
-        credit, paid = self._credit, 0.0
-        picked, most = endpoints[0], -math.inf
+        credit = self._credit
+        paid = 0.0
+        picked = endpoints[0]
+        most = -math.inf
         for endpoint in endpoints:
-            weight, address = self.weight(endpoint), endpoint.address
+            weight = self.weight(endpoint)
+            address = endpoint.address
             if address not in credit:  # A random start keeps clients from all beginning with the same endpoint.
                 credit[address] = self._rng.uniform(0.0, weight)
             owned = credit[address] + weight
             credit[address] = owned
             paid += weight
             if owned > most:
-                picked, most = endpoint, owned
+                picked = endpoint
+                most = owned
         credit[picked.address] -= paid
         return picked
 
@@ -266,12 +270,14 @@ def _live_factors(endpoints: Sequence[Endpoint], now: float) -> dict[str, _Facto
     typical_load = median(reported) if reported else 0.0
     factors = {}
     for each in endpoints:
-        latency, load = _latency(each, typical, now), each.utilization(now)
+        latency = _latency(each, typical, now)
+        load = each.utilization(now)
         # A slow node with little load is idle only because it is avoided.
         is_slow = latency > SIMILAR_RATIO * typical
         if load is None or (is_slow and load < typical_load):
             load = typical_load
-        speed, free = (typical / latency) ** 2, max(FREE_MIN, 1.0 - load)
+        speed = (typical / latency) ** 2
+        free = max(FREE_MIN, 1.0 - load)
         factors[each.address] = _Factors(free, min(SPEED_MAX, speed))
     return factors
 
@@ -284,7 +290,8 @@ def _median_latency(endpoints: Sequence[Endpoint], now: float) -> float:
 
 def _latency(endpoint: Endpoint, typical: float, now: float) -> float:
     """Return an endpoint's expected latency, which is at least the time for which it has left reads unanswered."""
-    latency, silence = endpoint.latency(now), endpoint.silence(now)
+    latency = endpoint.latency(now)
+    silence = endpoint.silence(now)
     if latency is None:
         latency = typical
     if silence <= SILENCE_MIN_S:

@@ -220,16 +220,24 @@ class Router:
     def _adopt_voters(self, voters: dict[int, frozenset[str]]) -> None:
         if voters != self._voters:
             self._voters = voters
-            self._forward_pause_s, self._ignores_forwards_until = FORWARD_PAUSE_MIN_S, -math.inf
+            self._forward_pause_s = FORWARD_PAUSE_MIN_S
+            self._ignores_forwards_until = -math.inf
 
     def forget_cluster(self) -> None:
         """Forget the known nodes and leaders, because another cluster has replaced the one at the client's endpoints.
 
         The next shard layout is accepted regardless of its version.
         """
-        self._layout, self.feature_level, self.stale = 0, 0, True
-        self._addresses, self._leaders, self._last_leaders, self._avoided = {}, {}, {}, {}
-        self._members, self._voters, self.time_reading = [], {}, (0, 0.0)
+        self._layout = 0
+        self.feature_level = 0
+        self.stale = True
+        self._addresses = {}
+        self._leaders = {}
+        self._last_leaders = {}
+        self._avoided = {}
+        self._members = []
+        self._voters = {}
+        self.time_reading = (0, 0.0)
         self.nodes.learn(())
         for address in self.nodes.seeds:
             self.nodes.reached(address)

@@ -82,8 +82,11 @@ class Retry:
     def __init__(
         self, clock: Clock, backoff: Backoff, deadline: float = inf, *, limit_s: float = inf, rng: Random | None = None
     ) -> None:
-        self._clock, self._backoff, self._rng = clock, backoff, rng
-        self._deadline, self._limit_s = deadline, limit_s
+        self._clock = clock
+        self._backoff = backoff
+        self._rng = rng
+        self._deadline = deadline
+        self._limit_s = limit_s
         self._failing_since = inf
         self.failures = 0
         """The number of calls of `pause` since the last `reset`."""
@@ -91,7 +94,8 @@ class Retry:
     async def pause(self, retry_after_ms: int = 0) -> bool:
         """Record a failure, and wait for the next attempt. Return False immediately if that would be too late."""
         now = self._clock.now()
-        self.failures, self._failing_since = self.failures + 1, min(self._failing_since, now)
+        self.failures = self.failures + 1
+        self._failing_since = min(self._failing_since, now)
         pause_s = self._backoff.pause_s(self.failures, self._rng, retry_after_ms)
         if now + pause_s >= min(self._deadline, self._failing_since + self._limit_s):
             return False
@@ -100,7 +104,8 @@ class Retry:
 
     def reset(self) -> None:
         """Record a success, after which the backoff and `limit_s` start again."""
-        self.failures, self._failing_since = 0, inf
+        self.failures = 0
+        self._failing_since = inf
 
     async def repeat(self, send: Callable[[], Awaitable[Reply]], is_retryable: Callable[[Reply], bool]) -> Reply:
         """Send a request until it succeeds, its error is not retryable, or time runs out. Return the last reply."""

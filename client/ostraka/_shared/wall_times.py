@@ -16,7 +16,9 @@ def is_unambiguous(states: Iterable[tuple[int, int]], at_ms: int, now_ms: int) -
     wrong, so its state can have begun anywhere between its neighbors. If the other times are out of order, it is
     unknown which of them are wrong, and nothing is certain in the period in which they contradict each other.
     """
-    latest_ms, current, is_certain = 0, 0, True
+    latest_ms = 0
+    current = 0
+    is_certain = True
     trusts_now = at_ms <= now_ms + SKEW_MS_MAX
     for unix_ms, number in states:
         if trusts_now and unix_ms > now_ms + SKEW_MS_MAX:
@@ -25,6 +27,7 @@ def is_unambiguous(states: Iterable[tuple[int, int]], at_ms: int, now_ms: int) -
         if unix_ms <= at_ms:
             if latest_ms > at_ms:
                 return False
-            is_certain, current = unix_ms >= latest_ms or (is_certain and number == current), number
+            is_certain = unix_ms >= latest_ms or (is_certain and number == current)
+            current = number
         latest_ms = max(latest_ms, unix_ms)
     return is_certain

@@ -110,7 +110,8 @@ class Findings:
 
 def check_saved(lines: Iterable[str]) -> Findings:
     """Check a history that was saved as `lines`. Raises ValueError if it is malformed."""
-    findings, last = Findings(), None
+    findings = Findings()
+    last = None
     for last in load(lines):
         if isinstance(last, Round):
             try:

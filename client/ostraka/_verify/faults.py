@@ -26,7 +26,9 @@ class Faults:
 
     def __init__(self, cluster: Cluster, client: Client, verifier: Verifier) -> None:
         self.injected = Counter[str]()
-        self._cluster, self._client, self._verifier = cluster, client, verifier
+        self._cluster = cluster
+        self._client = client
+        self._verifier = verifier
         self._clock = core_of(client).clock
 
     async def run(self) -> None:

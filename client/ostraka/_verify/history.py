@@ -122,7 +122,8 @@ def _line(fields: dict[str, Any]) -> str:
 
 def load(lines: Iterable[str]) -> Iterator[Round | Circumstances]:
     """Parse the lines that `dump` has produced, one round at a time. Raises ValueError."""
-    lines, number = iter(lines), 1
+    lines = iter(lines)
+    number = 1
     for line in lines:
         try:
             fields = json.loads(line)

@@ -78,7 +78,9 @@ def _violation(title: str, violation: Violation) -> Iterator[str]:
 def _chart(timeline: Timeline, events: Sequence[Event], violations: Iterable[Violation], span_s: float) -> list[str]:
     width = timeline.interval_s / span_s
     errors_max = max(each.errors for each in timeline.intervals)
-    slowest, median, errors = [], [], []
+    slowest = []
+    median = []
+    errors = []
     for index, each in enumerate(timeline.intervals):
         box = f'<rect x="{index * width:.3%}" width="{width:.3%}"'
         if (longest_s := each.latency_s(1)) and (median_s := each.latency_s(0.5)):

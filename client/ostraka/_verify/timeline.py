@@ -140,6 +140,7 @@ class Timeline:
     def _current(self) -> Interval:
         while (index := int(self.elapsed_s() / self.interval_s)) >= INTERVALS_MAX:
             pairs = zip_longest(self.intervals[::2], self.intervals[1::2], fillvalue=Interval())
-            self.intervals, self.interval_s = [first + second for first, second in pairs], 2 * self.interval_s
+            self.intervals = [first + second for first, second in pairs]
+            self.interval_s = 2 * self.interval_s
         self.intervals += [Interval() for _ in range(index + 1 - len(self.intervals))]
         return self.intervals[index]

@@ -88,7 +88,10 @@ class Verifier:
 
     def __init__(self, client: Client, options: Options, rng: Random, save: Callable[[Round, bool], object]) -> None:
         self.name = f"{rng.getrandbits(40):010x}"
-        self._client, self._options, self._rng, self._save = client, options, rng, save
+        self._client = client
+        self._options = options
+        self._rng = rng
+        self._save = save
         self._clock = core_of(client).clock
         self.findings, self.timeline = Findings(), Timeline(self._clock)
         self.shards = 0

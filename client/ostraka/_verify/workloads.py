@@ -65,7 +65,9 @@ class Workloads:
     """Makes and records requests. A step ends at the first request that fails, and raises its error."""
 
     def __init__(self, client: Client, timeline: Timeline, rng: Random, lock: bytes, *, stale_reads: bool) -> None:
-        self._client, self._timeline, self._rng = client, timeline, rng
+        self._client = client
+        self._timeline = timeline
+        self._rng = rng
         self._lock = lock
         self._stale_reads = stale_reads
         self._stamp = Stamps(timeline.elapsed_s)
@@ -75,7 +77,8 @@ class Workloads:
     async def register(self, round: OpenRound, process: int) -> None:
         """Put or delete a register, and read it immediately, usually from another node."""
         key, area = self._rng.choice(list(round.registers.items()))
-        timeline, shard = self._timeline, area.shard
+        timeline = self._timeline
+        shard = area.shard
 
         # A write that is blocked also holds up the read after it, and the events of the watch.
         with timeline.waiting("linearizability", shard):
@@ -112,7 +115,8 @@ class Workloads:
                 round.transfers.append(Transaction(process, began, self._stamp(), Outcome.OK, (read,)))
 
     async def _book(self, round: OpenRound, process: int, amounts: dict[bytes, int]) -> bool:
-        began, gets = self._stamp(), {key: Get(key) for key in round.accounts}
+        began = self._stamp()
+        gets = {key: Get(key) for key in round.accounts}
         result = await self._client.txn(then=gets.values())
         reads = {key: _read(key, result[get]) for key, get in gets.items()}
         round.transfers.append(Transaction(process, began, self._stamp(), Outcome.OK, tuple(reads.values())))
@@ -123,7 +127,8 @@ class Workloads:
         steps += [Write(reads[key].key, value) for key, value in values.items()]
         compares = [mod_revision(key) == (reads[key].revision or 0) for key in values]
         puts = [Put(key, value, lease=round.accounts[key].lease) for key, value in values.items()]
-        began, outcome = self._stamp(), Outcome.UNKNOWN
+        began = self._stamp()
+        outcome = Outcome.UNKNOWN
         try:
             outcome = Outcome.OK if await self._client.txn(compares, then=puts) else Outcome.FAILED
         except Retryable:
@@ -148,7 +153,8 @@ class Workloads:
 
     async def _fenced_put(self, round: OpenRound, process: int, token: int) -> None:
         ((key, area),) = round.guarded.items()
-        began, revision = self._stamp(), None
+        began = self._stamp()
+        revision = None
         with suppress(Fenced):
             revision = (await self._client.put(key, str(token), lease=area.lease, fence=(self._lock, token))).revision
         outcome = Outcome.FAILED if revision is None else Outcome.OK

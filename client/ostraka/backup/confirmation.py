@@ -91,7 +91,9 @@ class Witnesses:
 
     def confirm(self, cut_hash: int) -> Confirmation:
         """Compare the row hash of a cut with those of the replicas. Raises BackupContradicted."""
-        agreed, dissent, gaps = list[int](), list[str](), list[str]()
+        agreed = list[int]()
+        dissent = list[str]()
+        gaps = list[str]()
         for votes in self._votes:
             tally = votes.tally()
             value, count = tally[0] if tally else (0, 0)
@@ -114,7 +116,8 @@ async def ask_replicas(
 ) -> Witnesses:
     """Let every voter hash its shard at a position. A replica that fails is left out."""
     core = core_of(client)
-    turns, nodes = asyncio.Semaphore(SHARDS_AT_ONCE), (await client.nodes()).nodes
+    turns = asyncio.Semaphore(SHARDS_AT_ONCE)
+    nodes = (await client.nodes()).nodes
     silent = {each.node for each in nodes} - {each.node for each in nodes if each.reachable}
     addresses = {each.node: each.client_address for each in sorted(nodes, key=lambda each: each.reachable)}
 

@@ -199,7 +199,8 @@ def _check_replaceable(path: str | os.PathLike[str], source: Source, *, overwrit
     remedy = "choose another file name, or pass --overwrite to replace it"
     try:
         with BackupReader(path) as existing:
-            meta, latest = existing.meta, existing.latest
+            meta = existing.meta
+            latest = existing.latest
     except BackupDamaged as error:
         raise BackupRejected(f"{path} is a damaged backup, which may still have useful data; {remedy}") from error
     if meta.get("cluster_id") != source.cluster_id:

@@ -127,7 +127,8 @@ class _Renewer:
 
         async def hold(start: bytes) -> bytes:
             response = await self._send(start, self._core.timeout)
-            revisions[start], self._starts[start] = response.header.revision, None
+            revisions[start] = response.header.revision
+            self._starts[start] = None
             return response.end
 
         await visit_shards(self.client, hold)
@@ -145,7 +146,8 @@ class _Renewer:
         await asyncio.gather(*releases, return_exceptions=True)
 
     async def _renew(self, start: bytes, delay: float = 0.0) -> None:
-        caller, clock = self._core.caller, self._core.clock
+        caller = self._core.caller
+        clock = self._core.clock
         due = clock.now() + delay
         while not caller.is_closed:
             await caller.pause(due)

@@ -75,7 +75,8 @@ async def copy_rows(
         for start, end, revision in parts:
             pending: asyncio.Task[RangeResponse] | None = request(start, end, revision)
             while pending is not None:
-                page, pending = await pending, None
+                page = await pending
+                pending = None
                 check_cluster(page.header, cut.source)
                 if page.more:
                     pending = request(next_key(page.kvs[-1].key), end, revision)
@@ -94,7 +95,8 @@ async def copy_changes(job: Job, previous: Position, cut: TakenCut, add: Callabl
         Compacted: The cluster no longer has all of these changes.
         NewBackupNeeded: The cluster has not reached `previous`.
     """
-    after, until = _cursor(previous), _cursor(cut.position)
+    after = _cursor(previous)
+    until = _cursor(cut.position)
     if not until.has_reached(after):
         raise NewBackupNeeded("the cluster's state is older than the backup's latest cut, so it has lost some writes")
     requests = [
@@ -110,7 +112,8 @@ async def copy_changes(job: Job, previous: Position, cut: TakenCut, add: Callabl
         add(events := list(map(_event, page.events)))
         job.observer.advance(len(events))
         if page.through < request.until:
-            request.after, request.from_key = page.through, page.next_key
+            request.after = page.through
+            request.from_key = page.next_key
             # A node scans the whole key range for each page. Halving the range avoids quadratic time.
             if events and (middle := sorted(event.key for event in events)[len(events) // 2]) > request.key:
                 requests.append(_split_off(request, middle))
@@ -145,7 +148,9 @@ def _pacer(job: Job) -> BulkPacer:
 
 async def _read_rows(job: Job, start: bytes, end: bytes, revision: int, limit: int) -> RangeResponse:
     request = RangeRequest(key=start, range_end=end or END_OF_KEYS, position=Position.at(revision, start, end).wire)
-    request.limit, request.strength, request.without_count = limit, SERIALIZABLE, True
+    request.limit = limit
+    request.strength = SERIALIZABLE
+    request.without_count = True
     page = await read_range(job.core.caller, request, job.core.timeout)
     if page.more and not page.kvs:
         raise ServerFault("the node returned an empty page of a range scan but reported that more keys follow")
@@ -153,7 +158,8 @@ async def _read_rows(job: Job, start: bytes, end: bytes, revision: int, limit: i
 
 
 async def _read_changes(job: Job, request: ChangesRequest) -> ChangesResponse:
-    command, timeout = Command(changes=request).SerializeToString(), max(job.core.timeout, CHANGES_TIMEOUT_S)
+    command = Command(changes=request).SerializeToString()
+    timeout = max(job.core.timeout, CHANGES_TIMEOUT_S)
     reply, _ = await job.core.caller.find_replica(command, request.key, timeout=timeout)
     return reply.changes
 

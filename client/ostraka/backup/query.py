@@ -13,7 +13,8 @@ from ostraka.backup.verification import interruptible
 
 __all__ = ["InvalidQuery", "Page", "Value", "query"]
 
-PAGE_ROWS, PAGE_BYTES = 10_000, 16 << 20
+PAGE_ROWS = 10_000
+PAGE_BYTES = 16 << 20
 
 Value = bytes | int | float | None
 """A value of a result. Text is returned as bytes too, because SQL can produce text that is not valid UTF-8."""
@@ -51,11 +52,13 @@ def query(backup: BackupReader, sql: str, parameters: Mapping[str, str] | None =
         with _only_reading(connection), closing(database.execute(sql, dict(parameters or {}))) as cursor:
             if cursor.description is None:
                 raise InvalidQuery("the statement has no result; pass a SELECT statement")
-            page, size = Page([column[0] for column in cursor.description], []), 0
+            page = Page([column[0] for column in cursor.description], [])
+            size = 0
             for row in cursor:
                 if len(page.rows) == PAGE_ROWS or size >= PAGE_BYTES:
                     yield page
-                    page, size = Page(page.columns, []), 0
+                    page = Page(page.columns, [])
+                    size = 0
                 page.rows.append(row)
                 size += sum(len(value) for value in row if isinstance(value, bytes))
     yield page

@@ -327,7 +327,8 @@ def latest_number(connection: sqlite3.Connection) -> int:
 
 def page_of(connection: sqlite3.Connection, select: str, parameters: dict[str, Any] | Sequence[Any]) -> list[Any]:
     """Return as many of the first rows of a query as fit in a page. Its first two columns are a key and a value."""
-    page, size = [], 0
+    page = []
+    size = 0
     with closing(connection.execute(f"{select} LIMIT {PAGE_ROWS}", parameters)) as cursor:
         for row in cursor:
             page.append(row)

@@ -108,7 +108,8 @@ async def restore(
     if not 0 <= min_revision < MIN_REVISION_LIMIT:
         raise ValueError(f"min_revision must be between 0 and 2**61 - 1; got {min_revision}")
     layout = _Layout(split, _checked_keys(split_at), shards)
-    cut, clock = cut or backup.latest, wall or SystemWallClock()
+    cut = cut or backup.latest
+    clock = wall or SystemWallClock()
     if not (cut.consistent or allow_stale):
         raise RestoreRejected(
             "the backup was taken from one node, so it may lack key ranges, recent writes and parts of transactions: "
@@ -165,7 +166,8 @@ class _Restore:
         self._name = f"cut {cut.number} ({timestamp(cut.time_ms)}, hash {cut.row_hash >> 96:08x}) of cluster {source}"
 
     async def run(self, start: Callable[[], Start], layout: _Layout) -> Restored:
-        steps, wanted = self._steps, self._backup.settings(self._cut).get(etcd_prefix.PREFIX_KEY)
+        steps = self._steps
+        wanted = self._backup.settings(self._cut).get(etcd_prefix.PREFIX_KEY)
         key_bytes, value_bytes = self._longest_key_and_value(wanted)
         with _as_rejection():
             shards = await steps.survey(max([key_bytes, *map(len, layout.split_at)]), value_bytes)

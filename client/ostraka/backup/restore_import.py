@@ -106,14 +106,16 @@ class _Importer:
             leases = map(self._leases.get, sorted(set(lease_ids) - {0}))
             request = RestoreImportRequest(key=keys[0], run=self._run, rows=columns, leases=leases)
             response = await self._steps.write(Command(restore_import=request), keys[0])
-            shard, taken = response.header.shard, bisect_left(keys, response.end) if response.end else len(keys)
+            shard = response.header.shard
+            taken = bisect_left(keys, response.end) if response.end else len(keys)
             self.starts[shard] = response.start or FIRST_KEY
             self._leases.add_copies(shard, set(lease_ids[:taken]) - {0})
             rows = rows[taken:]
 
     async def add_leases(self, key: bytes, leases: Iterable[RestoredLease], batch_bytes: int) -> None:
         """Import leases, or links between their copies, into the shard of `key`."""
-        remaining, count = iter(leases), max(1, batch_bytes // (_ROW_BYTES + _OWNER_BYTES + 2 * len(self.starts)))
+        remaining = iter(leases)
+        count = max(1, batch_bytes // (_ROW_BYTES + _OWNER_BYTES + 2 * len(self.starts)))
         while batch := list(islice(remaining, count)):
             request = RestoreImportRequest(key=key, run=self._run, leases=batch)
             await self._steps.write(Command(restore_import=request), key)

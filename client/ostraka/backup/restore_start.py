@@ -42,7 +42,8 @@ def start_after(cuts: Iterable[Cut], now_ms: int, min_revision: int = 0) -> Star
         if age_ms is None:
             is_wrong = cut.time_ms > now_ms + CLOCK_TOLERANCE_MS  # The cut can then be as old as any cluster.
             age_ms = latest_age_ms = max(0, now_ms - (TOKEN_EPOCH_MS if is_wrong else cut.time_ms))
-        highest, age_ms = max(highest, cut.highest_revision), max(age_ms, now_ms - cut.time_ms)
+        highest = max(highest, cut.highest_revision)
+        age_ms = max(age_ms, now_ms - cut.time_ms)
         reached = max(cut.highest_revision + 1000 * age_ms, min_revision) + TOKEN_MARGIN
         for shard in cut.shards:
             count = max(shard.token_base + reached, 1000 * (now_ms - TOKEN_EPOCH_MS))

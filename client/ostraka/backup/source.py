@@ -123,7 +123,8 @@ async def describe(client: Client) -> Source:
         shards.append(shard := _shard(reply.describe_shard.description))
         return shard.end
 
-    response, shards = await _with_all_settings(partial(_describe_cluster, client)), list[SourceShard]()
+    response = await _with_all_settings(partial(_describe_cluster, client))
+    shards = list[SourceShard]()
     await visit_shards(client, describe_shard)
     return _source(response, sorted(shards, key=lambda shard: shard.start))
 
@@ -268,7 +269,8 @@ def _divide(replicas: Sequence[SourceShard]) -> tuple[list[SourceShard], list[tu
     A replica that has not applied a split overlaps its child shard. The child, which starts later, is the newer one.
     """
     bounds = sorted({SMALLEST_KEY, *(bound for each in replicas for bound in (each.start, each.end) if bound)})
-    shards, missing = list[SourceShard](), list[tuple[bytes, bytes]]()
+    shards = list[SourceShard]()
+    missing = list[tuple[bytes, bytes]]()
     for start, end in pairwise([*bounds, b""]):
         if covering := [each for each in replicas if _covers(each, start)]:
             shards.append(max(covering, key=lambda each: each.start)._replace(start=start, end=end))

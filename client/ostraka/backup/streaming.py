@@ -61,7 +61,8 @@ async def stream_backup(relay: Relay, directory: Path, free_bytes_min: int) -> N
 
 def _parts(path: Path) -> Iterator[tuple[bytes, int]]:
     """Yield the parts of a file and then its hash, each with the number of the file's bytes that follow it."""
-    remaining, digest = path.stat().st_size, sha256()
+    remaining = path.stat().st_size
+    digest = sha256()
     with path.open("rb") as file:
         while part := file.read(PART_BYTES):
             digest.update(part)

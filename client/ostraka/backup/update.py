@@ -109,14 +109,16 @@ async def follow_backup(
     """
     if not 0 < interval <= INTERVAL_S_MAX:
         raise ValueError(f"interval must be positive and at most 5 hours; got {interval:g} seconds")
-    job, clock = Job(client, observer or Observer(), run_blocking, retry_limit_s=inf), core_of(client).clock
+    job = Job(client, observer or Observer(), run_blocking, retry_limit_s=inf)
+    clock = core_of(client).clock
     meta, first, latest = await job.access_file(lambda: _inspect(path))
     check_identity(meta, await job.retry(lambda: describe(client)))
     async with Cuts(job, since=latest.position) as cuts:
         verified_at = compared_at = -inf
         while True:
             due = clock.now() + interval
-            known_first, known_latest = first, latest
+            known_first = first
+            known_latest = latest
             _, first, latest = await job.access_file(lambda: _inspect(path))
             if first != known_first or latest.number < known_latest.number:
                 job.observer.replaced(latest)
@@ -129,7 +131,8 @@ async def follow_backup(
                 result = await _append_cut(job, cuts, path, wall, should_confirm=compares)
             except BackupChanged:
                 continue
-            latest, compared_at = result.cut, clock.now() if compares else compared_at
+            latest = result.cut
+            compared_at = clock.now() if compares else compared_at
             on_cut(result)
             await clock.sleep(due - clock.now())
 

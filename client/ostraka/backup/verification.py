@@ -85,7 +85,8 @@ class _Sums:
     """The hash and the number of one kind of record, as differences from each cut to the next."""
 
     def __init__(self, name: str, noun: str) -> None:
-        self._name, self._noun = name, noun
+        self._name = name
+        self._noun = noun
         self._hashes: defaultdict[int, int] = defaultdict(int)
         self._counts: defaultdict[int, int] = defaultdict(int)
         self._hash = self._count = 0
@@ -140,7 +141,8 @@ def _pages(
     """Add the pages of a query to `sums`, and yield them. `place_of` returns the parameters that follow a row."""
     while True:
         with backup.transaction() as connection:
-            page, latest = page_of(connection, select, after), latest_number(connection)
+            page = page_of(connection, select, after)
+            latest = latest_number(connection)
         if not page:
             return
         sums.add(page, latest)

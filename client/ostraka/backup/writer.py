@@ -128,7 +128,8 @@ class _Writer:
         confirm: Confirm | None,
     ) -> Cut:
         """Write the leases, the settings and the description of a cut whose rows are in the table `kv`."""
-        connection, number = self._connection, previous.number + 1 if previous else 1
+        connection = self._connection
+        number = previous.number + 1 if previous else 1
         lease_versions.record(connection, number, time_ms)
         self._record_settings(number, settings or {})
         leases = _Totals(previous.leases, 0, previous.lease_hash) if previous else _Totals()
@@ -343,7 +344,8 @@ class CutWriter(_Writer):
         with explained(self._name, "read"):
             self._identity = self._path.stat()
         with BackupReader(path) as backup, backup.transaction() as connection:
-            self.previous, self.meta = backup.latest, backup.meta
+            self.previous = backup.latest
+            self.meta = backup.meta
             select = "SELECT checksum FROM cuts WHERE cut = ?"
             (self._checksum,) = connection.execute(select, (self.previous.number,)).fetchone()
         with explained(self._name, "write"), ExitStack() as resources:
@@ -461,7 +463,8 @@ def _insert(connection: sqlite3.Connection, statement: str, rows: Sequence[RowFi
     Python's sqlite3 module searches for an adapter whenever it binds bytes, a bool or None, so those are avoided.
     """
     for start in range(0, len(rows), ROWS_PER_STATEMENT):
-        chunk, fields = rows[start : start + ROWS_PER_STATEMENT], list[Any]()
+        chunk = rows[start : start + ROWS_PER_STATEMENT]
+        fields = list[Any]()
         for key, value, created, modified, version, lease in chunk:
             fields += bytearray(key), bytearray(value), created, modified, version
             fields += lease and str(lease), +is_text(key), +is_text(value)

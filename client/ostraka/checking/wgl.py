@@ -123,13 +123,15 @@ class _Searcher(Generic[Op, State]):
                 return self._unexplained(len(seen), exhausted_budget=True)
             seen.add(configuration)
             self._path.append((operation, state, choices))
-            state, choices = after, self._choices(after)
+            state = after
+            choices = self._choices(after)
         order = tuple(self._operations[operation] for operation, _, _ in self._path)
         return Search(len(seen), False, None, order, state)
 
     def _choices(self, state: State) -> Iterator[tuple[int, State]]:
         """Yield each operation that can be linearized next with the resulting state, earliest deadline first."""
-        step, operations = self._model.step, self._operations
+        step = self._model.step
+        operations = self._operations
         window, first_to_return = self._timeline.window()
         possible = []
         for operation in window:

@@ -251,13 +251,15 @@ async def _follow(client: Client, change: Change, response: ChangeResponse, time
         for line in plan:
             _note(line)
     clock = BootClock()
-    furthest, advanced_at = 0.0, clock.now()
+    furthest = 0.0
+    advanced_at = clock.now()
     with status_display(clock) as show:
 
         def progress(report: NodesResponse) -> None:
             nonlocal furthest, advanced_at
             if (fraction := completed_fraction(response, report)) > furthest:
-                furthest, advanced_at = fraction, clock.now()
+                furthest = fraction
+                advanced_at = clock.now()
             show(furthest, progress_line(response, report, is_stalled=clock.now() >= advanced_at + STALLED_S))
 
         return await client.wait_for_change(response, progress=progress, wait_timeout=timeout)

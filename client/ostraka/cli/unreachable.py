@@ -87,7 +87,8 @@ def hint_if_unreachable(endpoints: Sequence[str], timeout: float) -> Iterator[No
 
     The check runs in a thread, because a DNS lookup can block for longer than the request's timeout.
     """
-    condition, is_done = Condition(), False
+    condition = Condition()
+    is_done = False
 
     def watch() -> None:
         with condition:

@@ -155,11 +155,13 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
 
     def _compare_with_active(self) -> None:
         """Warn if the active process does not send this process's tasks to this process's broker."""
-        record, own = self._client.get(self._prefix + "active"), self._application()
+        record = self._client.get(self._prefix + "active")
+        own = self._application()
         try:
             active = record.json() if record else {}
             is_current = active["token"] == self._lock.info().holder.token
-            unsent, broker = sorted({*own["tasks"]} - {*active["tasks"]}), active["broker"]
+            unsent = sorted({*own["tasks"]} - {*active["tasks"]})
+            broker = active["broker"]
         except (ValueError, TypeError, KeyError):  # Release 0.4 does not describe its application.
             return
 
@@ -225,7 +227,8 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         now = self._now(entry)
         try:
             fields = record.json()
-            last_run_at, entry.total_run_count = datetime.fromisoformat(fields["at"]), int(fields["count"])
+            last_run_at = datetime.fromisoformat(fields["at"])
+            entry.total_run_count = int(fields["count"])
             lead = last_run_at - now
             entry.last_run_at = last_run_at.astimezone(now.tzinfo)  # Before Celery 5.6, crontab does not convert it.
         except (ValueError, TypeError, KeyError, OverflowError):

@@ -111,7 +111,9 @@ class _Windows:
 
     async def _hits(self, base: str) -> tuple[KeyValue | None, KeyValue | None, int]:
         """Return the tally, the oldest hit and the total cost of the hits. Hits that cost 1 are only counted."""
-        tally, units, others = Get(base + "tally"), Range(prefix=base + "unit/", limit=1), Range(prefix=base + "cost/")
+        tally = Get(base + "tally")
+        units = Range(prefix=base + "unit/", limit=1)
+        others = Range(prefix=base + "cost/")
         read = await self._client.txn(then=[tally, units, others])
         oldest = min((*read[units].kvs, *read[others].kvs), key=lambda hit: hit.key.rpartition(b"/")[2], default=None)
         return read[tally], oldest, read[units].count + sum(int(hit.value) for hit in read[others].kvs)
@@ -151,7 +153,8 @@ class _Windows:
 
     async def _counters(self, base: str) -> tuple[KeyValue | None, KeyValue | None]:
         """Return `previous`, which expires when the latest window ends, and `latest`, which expires a window later."""
-        previous, latest = Get(base + "previous"), Get(base + "latest")
+        previous = Get(base + "previous")
+        latest = Get(base + "latest")
         read = await self._client.txn(then=[previous, latest])
         return read[previous], read[latest]
 
@@ -164,7 +167,8 @@ class _Windows:
             previous, latest = await self._counters(base)
             is_same_window = mod_revision(base + "previous") == (previous.mod_revision if previous else 0)
             if previous and latest:
-                room, weighted = limit - _count(latest) - amount, _count(previous)
+                room = limit - _count(latest) - amount
+                weighted = _count(previous)
                 if 0 <= room < weighted:  # Only then does the decision depend on the time.
                     weighted = int(weighted * await self._remaining(previous.key, expiry) / expiry)
                     if room < weighted and not await self._client.txn([is_same_window]):

@@ -42,7 +42,8 @@ def _of_number(text: str, unit: timedelta) -> timedelta:
 
 
 def _of_parts(text: str) -> timedelta:
-    total, place = timedelta(), 0
+    total = timedelta()
+    place = 0
     while place < len(text) or not text:
         part = _PART.match(text, place)
         if part is None:

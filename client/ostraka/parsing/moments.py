@@ -122,7 +122,8 @@ def _problem(text: str) -> str:
 
 
 def _naive(match: re.Match[str]) -> datetime:
-    date, hour = match["date"], int(match["hour"] or 0)
+    date = match["date"]
+    hour = int(match["hour"] or 0)
     if match[2]:
         year, month, day = map(int, date.split(match[2]))
         midnight = datetime(year, month, day)

@@ -39,10 +39,12 @@ def size(text: str) -> int:
                 f"{text!r} is not a valid size: use a number of bytes such as 67108864, or a form such as 512KiB, "
                 "64MiB or 1GiB"
             ) from None
-    number, prefix = Decimal(match[1]), (match[2] or "").lower()
+    number = Decimal(match[1])
+    prefix = (match[2] or "").lower()
     power = " kmgt".index(prefix or " ")
     if prefix and not match[3]:
-        binary, decimal = f"{match[1]}{prefix.upper()}iB", number * 1000**power
+        binary = f"{match[1]}{prefix.upper()}iB"
+        decimal = number * 1000**power
         raise ValueError(
             f"{text!r} has an ambiguous unit: write {binary} for powers of 1024, or {decimal:f} for powers of 1000"
         )

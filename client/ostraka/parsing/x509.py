@@ -13,7 +13,9 @@ from datetime import UTC, datetime
 from typing import Final, NamedTuple
 
 _BLOCK: Final = re.compile(rb"-----BEGIN CERTIFICATE-----([A-Za-z0-9+/=\s]*)-----END CERTIFICATE-----")
-_OBJECT_ID, _UTC_TIME, _VERSION = 0x06, 0x17, 0xA0
+_OBJECT_ID = 0x06
+_UTC_TIME = 0x17
+_VERSION = 0xA0
 
 _ECDSA: Final = "2a8648ce3d0201"
 _ALGORITHMS: Final = {
@@ -83,7 +85,8 @@ def _certificate(pem: bytes, der: bytes) -> Certificate:
 def _elements(der: bytes) -> Iterator[_Element]:
     """Split consecutive DER elements. Raises ValueError or IndexError if one is truncated."""
     while der:
-        length, start = der[1], 2
+        length = der[1]
+        start = 2
         if length >= 0x80:  # The long form: the low bits count the bytes that hold the length.
             start += length - 0x80
             length = int.from_bytes(der[2:start], "big")

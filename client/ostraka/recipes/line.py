@@ -71,7 +71,8 @@ class Line:
 
         Revisions order the contenders of one shard. Those of different shards are merged by the ages of their locks.
         """
-        leasing, rows = self.leasing, sorted(await self.read(), key=lambda row: row.create_revision)
+        leasing = self.leasing
+        rows = sorted(await self.read(), key=lambda row: row.create_revision)
         shards: dict[int, list[LockInfo]] = {}
         for info in await asyncio.gather(*(describe(leasing, row.key) for row in rows)):
             if info.HasField("holder"):  # Otherwise the contender has left since the read.

@@ -151,6 +151,7 @@ class Node:
             log_file.write(f"[ostraka.testing] {text}\n")
 
     def _close(self) -> None:
-        self._is_closed, self._state = True, "killed"
+        self._is_closed = True
+        self._state = "killed"
         self._process.kill()
         self._process.wait()

@@ -236,7 +236,8 @@ class Connection:
         """Return a new call id and a frame with that one call, or None if it is too large. This is thread-safe."""
         if len(command) > COMMAND_BYTES_MAX:
             return None
-        frame, call_id = ExchangeRequest(), next(self._ids)
+        frame = ExchangeRequest()
+        call_id = next(self._ids)
         call = frame.calls.add()
         call.id, call.timeout_ms, call.command, call.elsewhere = call_id, _node_timeout_ms(timeout), command, elsewhere
         return call_id, frame.SerializeToString()
@@ -420,7 +421,9 @@ class Connection:
         if self._withdrawn:  # New calls must not overtake the cancellations that free their space on the node.
             return frame.SerializeToString()
 
-        size, now, calls = 0, self._clock.now(), frame.calls
+        size = 0
+        now = self._clock.now()
+        calls = frame.calls
         while self._queue and len(calls) < FRAME_CALLS_MAX:
             length = len(self._queue[0].command)
             if calls and size + length > FRAME_BYTES_MAX:
@@ -557,7 +560,8 @@ class ConnectionPool:
     async def close(self) -> None:
         """End every call and stream. Later calls get new connections."""
         connections = (*self._current.values(), *self._retiring)
-        self._current, self._retiring = {}, []
+        self._current = {}
+        self._retiring = []
         await asyncio.gather(*(connection.close() for connection in connections))
 
 

@@ -87,7 +87,8 @@ class Connector:
 
     async def connect(self, address: str) -> Link:
         """Return a new connection on which calls can start. Raises TransportError."""
-        context, last = self.context(), self._backoffs.get(address)
+        context = self.context()
+        last = self._backoffs.get(address)
         if last is not None:
             has_new_certificates = last.context is not context
             has_succeeded = last.link is not None and not last.link.was_useless
@@ -141,7 +142,9 @@ class Connector:
 
     async def _race(self, address: str, targets: list[_Target], context: ssl.SSLContext | None) -> Link | _Failure:
         """Try the IP addresses of a name with staggered starts, and return the first connection."""
-        ended, attempts, winner = asyncio.Event(), list[asyncio.Task[Link | _Failure]](), None
+        ended = asyncio.Event()
+        attempts = list[asyncio.Task[Link | _Failure]]()
+        winner = None
         try:
             while True:
                 outcomes = [each.result() for each in attempts if each.done()]
@@ -168,7 +171,10 @@ class Connector:
                     loser.close(ConnectionError("another address of the node responded first"))
 
     async def _attempt(self, address: str, target: _Target, context: ssl.SSLContext | None) -> Link | _Failure:
-        loop, sock, link, was_accepted = asyncio.get_running_loop(), None, None, False
+        loop = asyncio.get_running_loop()
+        sock = None
+        link = None
+        was_accepted = False
         family, socket_address = target
         try:
             async with interruptible(self._clock, self._clock.now() + HANDSHAKE_TIMEOUT_S):

@@ -37,7 +37,8 @@ class TokenSource:
         """Return the token to send now. This never fails."""
         if self.file is not None:
             try:
-                self._token, self._problem = tokens.read(self.file), ""
+                self._token = tokens.read(self.file)
+                self._problem = ""
             except ValueError as error:
                 if str(error) != self._problem:
                     self._problem = str(error)
@@ -124,7 +125,9 @@ class TokenStream:
     """A `Stream` whose token came from a file, and can therefore be replaced."""
 
     def __init__(self, stream: Stream, token: Secret, source: TokenSource) -> None:
-        self.send, self.receive, self.close = stream.send, stream.receive, stream.close
+        self.send = stream.send
+        self.receive = stream.receive
+        self.close = stream.close
         self._stream = stream
         self._token = token
         self._source = source

@@ -95,7 +95,8 @@ class GrpcTransport:
 
     def _restart_in_child(self) -> None:
         process.retain(self._current, self._open)
-        self._current, self._open = {}, set()
+        self._current = {}
+        self._open = set()
 
     async def open(self, address: str, *, token: str | None = None) -> GrpcStream:
         return await self.open_call(address, EXCHANGE, token)
@@ -129,7 +130,8 @@ class GrpcTransport:
         return sum(link.partial_bytes(address) for link in self._open)
 
     async def close(self) -> None:
-        attempts, links = [each.link for each in self._current.values()], list(self._open)
+        attempts = [each.link for each in self._current.values()]
+        links = list(self._open)
         self._current.clear()
         self._times_closed += 1
         self._connector.forget_connections()
@@ -144,7 +146,8 @@ class GrpcTransport:
     def abandon(self) -> None:
         """Close the sockets after their event loop has been closed. Later calls get new connections."""
         links = self._open
-        self._current, self._open = {}, set()
+        self._current = {}
+        self._open = set()
         self._connector.forget_connections()
         for link in links:
             link.abandon()
@@ -201,7 +204,8 @@ class GrpcTransport:
         raise TransportError(to_wire(Status.UNAVAILABLE, "the node accepts connections, but no calls"))
 
     def _connection_to(self, address: str) -> _Current:
-        context, current = self._connector.context(), self._current.get(address)
+        context = self._connector.context()
+        current = self._current.get(address)
         if current is not None and current.context is not context and current.link.done():
             # The certificates have changed. The running calls finish on the old connection.
             link = current.established

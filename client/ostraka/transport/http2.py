@@ -49,8 +49,12 @@ _PREFIX: Final = struct.Struct(">BI")
 """The start of each gRPC message: whether it is compressed, and its length."""
 _FRAME: Final = struct.Struct(">IBI")
 """The start of each HTTP/2 frame: its length in three bytes and its type in one, its flags, and its stream."""
-_DATA, _SETTINGS, _GOAWAY, _WINDOW_UPDATE = 0, 4, 7, 8
-_END_STREAM, _PADDED = 1, 8
+_DATA = 0
+_SETTINGS = 4
+_GOAWAY = 7
+_WINDOW_UPDATE = 8
+_END_STREAM = 1
+_PADDED = 8
 _FIRST_WINDOW_BYTES: Final = 65_535
 
 
@@ -90,7 +94,8 @@ class TlsSession:
 
     def __init__(self, context: ssl.SSLContext, host: str | None) -> None:
         """Begin the client's side of a connection to `host`, or the server's side if `host` is None."""
-        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._incoming = ssl.MemoryBIO()
+        self._outgoing = ssl.MemoryBIO()
         self.session = context.wrap_bio(self._incoming, self._outgoing, server_side=host is None, server_hostname=host)
         self.is_established = False
         self.has_peer_closed = False
@@ -290,7 +295,8 @@ class Http2:
         """Return the bytes that must now be written to the socket."""
         plain = b""
         if self._tls is None or (self._tls.is_established and self.failure is None):
-            plain, self._outgoing = self._outgoing + self._h2.data_to_send(), b""
+            plain = self._outgoing + self._h2.data_to_send()
+            self._outgoing = b""
         try:
             return plain if self._tls is None else self._tls.encrypt(plain)
         except ssl.SSLError as error:
@@ -324,7 +330,8 @@ class Http2:
         start = 0
         while len(data) - start >= _FRAME.size and self.failure is None:
             size_and_kind, flags, stream = _FRAME.unpack_from(data, start)
-            size, kind = size_and_kind >> 8, size_and_kind & 0xFF
+            size = size_and_kind >> 8
+            kind = size_and_kind & 0xFF
             if size > HTTP2_FRAME_BYTES_MAX:
                 raise ProtocolError
             end = start + _FRAME.size + size
@@ -367,7 +374,8 @@ class Http2:
 
     def _handle(self, event: events.Event) -> None:
         if isinstance(event, events.RemoteSettingsChanged):
-            self.is_ready, self._initial_window = True, self._h2.remote_settings.initial_window_size
+            self.is_ready = True
+            self._initial_window = self._h2.remote_settings.initial_window_size
             self._resume_sending()
             return
 

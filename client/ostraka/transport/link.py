@@ -137,7 +137,8 @@ class Link(asyncio.BufferedProtocol):
 
     def lend(self, rpc: Rpc) -> Loan | None:
         """Lend the connection to threads, if `rpc` is its only call and nothing is being sent or received."""
-        transport, http2 = self._transport, self._http2
+        transport = self._transport
+        http2 = self._http2
         if self._loan is not None or self._failure is not None or transport is None or http2.rpcs != {rpc.id: rpc}:
             return None
 
@@ -147,7 +148,8 @@ class Link(asyncio.BufferedProtocol):
             return None
 
         transport.pause_reading()
-        self._loan, self._lent = Loan(self, self._socket, http2, rpc, self._clock), rpc
+        self._loan = Loan(self, self._socket, http2, rpc, self._clock)
+        self._lent = rpc
         return self._loan
 
     def drain(self) -> None:
@@ -174,7 +176,8 @@ class Link(asyncio.BufferedProtocol):
 
     def resume(self, unsent: bytes) -> None:
         assert self._transport is not None
-        self._loan, self._lent = None, None
+        self._loan = None
+        self._lent = None
         if self._http2.failure is None and not self._transport.is_closing():
             self._transport.write(unsent)
             self._transport.resume_reading()
@@ -227,7 +230,8 @@ class Link(asyncio.BufferedProtocol):
 
     def _flush(self) -> None:
         """Write the pending bytes, and close the connection if it has failed or is of no further use."""
-        http2, transport = self._http2, self._transport
+        http2 = self._http2
+        transport = self._transport
         if self._failure is not None or transport is None:
             return
         data = http2.data_to_send()
@@ -258,7 +262,9 @@ class Link(asyncio.BufferedProtocol):
         """End the silence if bytes have arrived, either on the event loop or on a thread."""
         reads = self._http2.reads
         if reads != self._reads:
-            self._reads, self._silent_s, self._has_pinged = reads, 0.0, False
+            self._reads = reads
+            self._silent_s = 0.0
+            self._has_pinged = False
 
     def _check_upload(self) -> None:
         """End the silence if data that was waiting for the socket at the last tick has been sent."""

@@ -133,7 +133,8 @@ def _blocks_threading() -> bool:
 
 def _run_as(thread: threading.Thread) -> None:
     """Run a `Thread` that was not started. `current_thread` would take that lock if the thread were not registered."""
-    active, ident = vars(threading)["_active"], threading.get_ident()
+    active = vars(threading)["_active"]
+    ident = threading.get_ident()
     active[ident] = thread
     try:
         thread.run()
@@ -146,7 +147,8 @@ def leaker() -> Callable[[object], object]:
     try:
         import ctypes
 
-        increment, reference = ctypes.pythonapi.Py_IncRef, ctypes.py_object
+        increment = ctypes.pythonapi.Py_IncRef
+        reference = ctypes.py_object
     except (ImportError, AttributeError):
         return retain
     return lambda state: increment(reference(state))

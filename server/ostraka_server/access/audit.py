@@ -90,7 +90,8 @@ class AuditLog:
     def unauthenticated(self, peer: str, operation: str, why: str, *, enforced: bool, user: str = "") -> None:
         """Record that a caller has no valid credentials. `why` must not quote them. `user` owns an expired token."""
         self.failed_authentications[enforced] += 1
-        host, hosts = peer.rpartition(":")[0] or peer, self._usage.get(Kind.AUTHENTICATION, ())
+        host = peer.rpartition(":")[0] or peer
+        hosts = self._usage.get(Kind.AUTHENTICATION, ())
         source = host if host in hosts or len(hosts) < HOSTS_MAX else _OTHER_HOSTS
         if self._admit(Kind.AUTHENTICATION, source, operation):
             event = "authentication failed" if enforced else "authentication would fail"

@@ -259,7 +259,8 @@ class Draft:
             raise ChangeError(f"a token's hash must be its SHA-256 hash of {HASH_BYTES} bytes; got {len(token.hash)}")
         if len(token.label.encode()) > TEXT_BYTES_MAX:
             raise ChangeError(f"a token's label must have at most {TEXT_BYTES_MAX} bytes")
-        user, token_id = self._existing_user(name), token.hash[:ID_BYTES]
+        user = self._existing_user(name)
+        token_id = token.hash[:ID_BYTES]
         if token_id in self._tokens:
             if any(each.hash == token.hash for each in user.tokens):
                 return  # A repeated request does not extend the token's life.
@@ -310,7 +311,8 @@ class Draft:
         self._require_role(self._native_role(request.name))
         grants = self._role(request.name)
         for cut in map(_checked, request.grants):
-            found, kept = _touching(grants, cut), []
+            found = _touching(grants, cut)
+            kept = []
             for each in grants[found]:
                 if each.start < cut.start:
                     kept.append(each._replace(end=cut.start))

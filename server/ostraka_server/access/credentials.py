@@ -40,7 +40,8 @@ class Credentials:
         is_private: bool = False,
         peer: str = "",
     ) -> None:
-        self.peer, self.is_private = peer, is_private
+        self.peer = peer
+        self.is_private = is_private
         self.certificate_names = () if authorization else certificate_names
         """It is empty if there is an `authorization` header, so that a bad token never falls back to a certificate."""
         self.token_hash = b""
@@ -89,7 +90,8 @@ class AdminToken:
         return bool(self._hash)
 
     def _read(self, path: Path) -> None:
-        self._hash, problem = b"", ""
+        self._hash = b""
+        problem = ""
         try:
             with path.open("rb") as file:
                 token = file.read(FILE_BYTES_MAX).decode("latin-1").strip()

@@ -69,9 +69,12 @@ class PolicyEditor:
         clock: Clock,
         wall: WallClock,
     ) -> None:
-        self._source, self._system, self._upgrade = source, system, upgrade
+        self._source = source
+        self._system = system
+        self._upgrade = upgrade
         self._store = SystemStore(system.group)
-        self._clock, self._wall = clock, wall
+        self._clock = clock
+        self._wall = wall
         self._has_client_ca = config.tls.client_ca is not None
         self._writing = asyncio.Lock()  # Concurrent changes would otherwise fail each other's comparison.
 
@@ -148,13 +151,16 @@ class PolicyEditor:
 
         Each restore stores them only once, so that a repeated request does not undo later changes.
         """
-        deadline, marker = self._clock.now() + TIMEOUT_FRACTION * timeout_s, RUN_PREFIX + run.to_bytes(8)
+        deadline = self._clock.now() + TIMEOUT_FRACTION * timeout_s
+        marker = RUN_PREFIX + run.to_bytes(8)
         access = {key: value for key, value in settings.items() if key.startswith(PREFIX)}
         others = {marker: b""} | {key: value for key, value in settings.items() if key not in access}
         async with self._writing:
-            revision, version = await self._refresh(deadline), self._source.policy.version
+            revision = await self._refresh(deadline)
+            version = self._source.policy.version
             if not (await self._read(marker, deadline)).mod_revision:
-                edit, check = partial(_restore, access), partial(_check_restorer, author)
+                edit = partial(_restore, access)
+                check = partial(_check_restorer, author)
                 version = await self._commit(edit, check, revision, deadline, others, marker)
         missing, enforced = await self._confirmations(version, deadline)
         if access and (not enforced or self._source.is_awaited(version)):
@@ -213,7 +219,8 @@ class PolicyEditor:
         `revision` comes from `_refresh`. The key `absent`, if given, must not exist. The policy may not grow beyond
         `size_max`.
         """
-        stored, now_ms = self._source.stored, self._wall.unix_ms()
+        stored = self._source.stored
+        now_ms = self._wall.unix_ms()
         # A restore may place the same grants in the pages slightly differently, which must not make it fail.
         allowed = 2 * size_max if others else max(size_max, stored.size)
         draft = Draft(stored.policy, now_ms)

@@ -139,9 +139,11 @@ class Freshness:
 
     def judge(self, now: float) -> tuple[str, float]:
         """Return why the node must reject clients, or "", and the time at which that may change without any news."""
-        own, newest = self.enforced, self.newest
+        own = self.enforced
+        newest = self.newest
         contact_until = self.contact.at + self._silence_s_max
-        has_contact, until = now < contact_until, inf
+        has_contact = now < contact_until
+        until = inf
         remedy = "use another node" if has_contact else _WAY_OUT
         may_turn_on = own.mode != ACCESS_ON and (self._has_admin or own.version < newest.version)
         self.is_in_doubt = may_turn_on and not has_contact

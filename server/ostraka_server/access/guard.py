@@ -71,7 +71,10 @@ class _Identity:
     __slots__ = ("actor", "name", "rights", "shortcuts", "usage", "user")
 
     def __init__(self, user: User, rights: Rights, usage: Usage, policy: Policy) -> None:
-        self.user, self.name, self.rights, self.usage = user, user.name, rights, usage
+        self.user = user
+        self.name = user.name
+        self.rights = rights
+        self.usage = usage
         self.shortcuts = shortcuts(rights)
         enforced = policy.mode == ACCESS_ON
         self.actor = Actor(user=user.name, admin=rights.is_admin, enforced=enforced) if policy.mode else None
@@ -93,8 +96,12 @@ class Guard:
         observer: Observer | None = None,
     ) -> None:
         """Create the guard. It denies every RPC whose path is not in `audiences`."""
-        self.audiences, self.etcd_root_is_admin = audiences, etcd_root_is_admin
-        self.source, self.audit, self.clock, self.wall = source, audit, clock, wall
+        self.audiences = audiences
+        self.etcd_root_is_admin = etcd_root_is_admin
+        self.source = source
+        self.audit = audit
+        self.clock = clock
+        self.wall = wall
         self.observer = observer or Observer(clock)
         """Counts the RPCs and the messages of streams that are not commands."""
         self.admin_token = AdminToken(admin_token_file, clock)
@@ -138,7 +145,8 @@ class Guard:
 
     def _refresh(self) -> None:
         if (policy := self.source.policy) is not self._policy:
-            self._policy, self._identities = policy, {}
+            self._policy = policy
+            self._identities = {}
             self._usage = {name: usage for name, usage in self._usage.items() if name in policy.users}
             self.passwords.retain(lambda token_hash: policy.with_login(token_hash) is not None)
 
@@ -318,8 +326,12 @@ class ClientCaller(Caller):
         policy = self._source.policy
         if policy is self._policy and not (self._expires_ms and self._guard.wall.unix_ms() >= self._expires_ms):
             return self._identity
-        self._policy, self._expires_ms, self._is_local_admin, self._owner = policy, 0, False, ""
-        before, identity = self._identity, self._authenticate(self._read_credentials(), policy)
+        self._policy = policy
+        self._expires_ms = 0
+        self._is_local_admin = False
+        self._owner = ""
+        before = self._identity
+        identity = self._authenticate(self._read_credentials(), policy)
         self._identity = identity
         if identity is not None:
             self._last_name = identity.name
@@ -370,7 +382,8 @@ class ClientCaller(Caller):
 
     def open(self, method: str, *, is_stream: bool = False) -> Reply | None:
         """Admit an RPC like `check_rpc`, and count it if it is a stream. Call `close` when it has ended."""
-        source, self._is_etcd = self._source, method in ETCD_METHODS
+        source = self._source
+        self._is_etcd = method in ETCD_METHODS
         self._method = method
         if not source.policy.mode and source.rejection is None and source.doubt is None:
             self._streams = is_stream
@@ -407,8 +420,10 @@ class ClientCaller(Caller):
 
     def check_rpc(self, method: str) -> Reply | None:
         """Return the error that rejects the RPC with this path, or None if the caller may start it."""
-        source, audience = self._source, self._guard.audiences.get(method)
-        mode, staleness = source.policy.mode, source.rejection
+        source = self._source
+        audience = self._guard.audiences.get(method)
+        mode = source.policy.mode
+        staleness = source.rejection
         if audience in _PRIVILEGED and method not in _RECOVERY and (doubt := self._in_doubt([NEEDS[audience]])):
             return doubt
         if audience is Audience.ANYONE or (not mode and staleness is None):
@@ -426,7 +441,8 @@ class ClientCaller(Caller):
             return self._unauthenticated(method)
         if audience is Audience.PER_COMMAND:
             return None
-        allowance, now = identity.usage.upkeep, self._guard.clock.now()
+        allowance = identity.usage.upkeep
+        now = self._guard.clock.now()
         if not allowance.take(1, 0, now) and (rejection := self._limited(allowance.rejection(now))) is not None:
             return rejection
         if audience is None:
@@ -460,7 +476,8 @@ class ClientCaller(Caller):
 
     def admit(self, call: Call) -> Reply | None:
         self._is_counted = True
-        source, identity = self._source, None
+        source = self._source
+        identity = None
         if source.doubt is not None and (doubt := self._in_doubt(needs_of(call.spec, call.request))) is not None:
             return doubt
         if source.policy.mode or source.rejection is not None:
@@ -487,7 +504,8 @@ class ClientCaller(Caller):
         if (rejection := self.recheck()) is not None or self._source.policy.mode != ACCESS_ON:
             return rejection
         assert self._identity is not None, "`recheck` has identified the caller"
-        allowance, now = self._identity.usage.bulk, self._guard.clock.now()
+        allowance = self._identity.usage.bulk
+        now = self._guard.clock.now()
         return None if allowance.take(1, size_bytes, now) else self._limited(allowance.rejection(now))
 
     def recheck(self, spec: CommandSpec[Any] | None = None, request: Message | None = None) -> Reply | None:
@@ -521,7 +539,8 @@ class ClientCaller(Caller):
         if (identity := self._identify()) is None:
             return self._unauthenticated(operation)
 
-        allowance, now = identity.usage.bulk, self._guard.clock.now()
+        allowance = identity.usage.bulk
+        now = self._guard.clock.now()
         is_over_limit = identity.usage.has_rates and not allowance.take(1, request.ByteSize(), now)
         if is_over_limit and (rejection := self._limited(allowance.rejection(now))) is not None:
             return rejection
@@ -590,7 +609,8 @@ class ClientCaller(Caller):
 
     def _check(self, spec: CommandSpec[Any], request: Any, operations: int, size_bytes: int | None) -> Reply | None:
         """Authenticate, limit and authorize a command, in this order. A size of None is computed if it is needed."""
-        identity, source = self._identify(), self._source
+        identity = self._identify()
+        source = self._source
         if source.rejection is not None and not self._is_local_admin:
             return source.rejection
         if identity is None:

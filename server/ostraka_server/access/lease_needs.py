@@ -49,7 +49,9 @@ class LeaseNeeds:
 
     def __init__(self, groups: Mapping[int, Group], gateway: Gateway, clock: Clock) -> None:
         """`groups` is the live mapping of this node's replicas."""
-        self._groups, self._gateway, self._clock = groups, gateway, clock
+        self._groups = groups
+        self._gateway = gateway
+        self._clock = clock
         self._writable: set[tuple[Rights, int, int, int]] = set()
         """The rights that cover all keys of a large lease, with its shard, its id and its size."""
         self._fetched: dict[tuple[int, int], _Copy | None] = {}
@@ -76,7 +78,9 @@ class LeaseNeeds:
         """Like `to_keep`, for the copies in all shards, because the lease ends with any of them. Raises NotKnownYet."""
         if (need := self.to_keep(rights, shard, lease)) is not None:
             return need
-        seen, named, is_complete = {shard}, list(lease.also), True
+        seen = {shard}
+        named = list(lease.also)
+        is_complete = True
         while named:
             if (other := named.pop()) in seen:
                 continue
@@ -115,7 +119,9 @@ class LeaseNeeds:
         named = await request(Command(renew=RenewRequest(key=key, leases=[lease], add=True)))  # It changes nothing.
         if named.HasField("error"):
             return None
-        command, lock, keys = Command(lease_keys=LeaseKeysRequest(key=key, lease=lease)), b"", list[bytes]()
+        command = Command(lease_keys=LeaseKeysRequest(key=key, lease=lease))
+        lock = b""
+        keys = list[bytes]()
         while not (page := await request(command)).HasField("error"):
             for info in page.leases.leases:
                 lock = info.lock

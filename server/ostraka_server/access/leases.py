@@ -51,7 +51,9 @@ class LeaseScreen:
         self, groups: Mapping[int, Group], source: PolicySource, gateway: Gateway, audit: AuditLog, clock: Clock
     ) -> None:
         """Create the check of one node. `groups` is the live mapping of its replicas."""
-        self._groups, self._source, self._audit = groups, source, audit
+        self._groups = groups
+        self._source = source
+        self._audit = audit
         self._needs = LeaseNeeds(groups, gateway, clock)
 
     def check(self, group: Group, call: Call) -> Reply | None:
@@ -64,10 +66,12 @@ class LeaseScreen:
 
     def _check_permissions(self, group: Group, call: Call) -> Reply | None:
         """Require the permissions for what the leases hold. Renewals of other leases in the same call proceed."""
-        actor, get = call.parsed.actor, group.machine.lessor.leases.get
+        actor = call.parsed.actor
+        get = group.machine.lessor.leases.get
         user = (policy := self._source.policy).users.get(actor.user)
         rights = policy.rights_of(() if user is None else tuple(user.roles))
-        hidden, may_adopt = set[int](), True
+        hidden = set[int]()
+        may_adopt = True
         for spec, request in call.requests:
             named = dict.fromkeys(_named(spec, request))
             for lease in filter(None, map(get, named)):
@@ -112,7 +116,8 @@ class LeaseScreen:
 
     def _check_owners(self, group: Group, call: Call) -> Reply | None:
         """Log the use of another user's lease, and keep users from taking its id in a shard without a copy."""
-        actor, get = call.parsed.actor, group.machine.lessor.leases.get
+        actor = call.parsed.actor
+        get = group.machine.lessor.leases.get
         for spec, request in call.requests:
             if actor.admin and (spec is REVOKE or spec is RELEASE or (spec is RENEW and request.add)):
                 continue

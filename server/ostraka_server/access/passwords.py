@@ -32,7 +32,8 @@ BLOCK_SIZE: Final = 8
 PASSES: Final = 5
 """The parameter p of scrypt for new passwords. Of OWASP's equivalent minimums, this one needs little memory."""
 
-SALT_BYTES, KEY_BYTES = 16, 32
+SALT_BYTES = 16
+KEY_BYTES = 32
 
 _NO_PASSWORD: Final = Password(salt=bytes(SALT_BYTES))
 """Stands in for a user who does not exist or has no password. Checking it takes as long, and always fails."""
@@ -63,7 +64,9 @@ class Passwords:
             raise RequestFailed(errors.invalid(f"a password must have at most {PASSWORD_BYTES_MAX} bytes"))
         stored = Password(salt=secrets.token_bytes(SALT_BYTES))
         if level >= Level.PASSWORD_PARAMETERS:
-            stored.n, stored.r, stored.p = COST, BLOCK_SIZE, PASSES
+            stored.n = COST
+            stored.r = BLOCK_SIZE
+            stored.p = PASSES
 
         await self._until_idle(self._new_passwords)
         key = await self._derive(self._new_passwords, partial(_key_of, password, stored))
@@ -115,7 +118,9 @@ class Passwords:
 
 
 def _key_of(password: str, stored: Password) -> bytes:
-    n, r, p = stored.n or COST, stored.r or BLOCK_SIZE, stored.p or 1
+    n = stored.n or COST
+    r = stored.r or BLOCK_SIZE
+    p = stored.p or 1
     return scrypt(password.encode(), salt=stored.salt, n=n, r=r, p=p, dklen=KEY_BYTES)
 
 

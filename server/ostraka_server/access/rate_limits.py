@@ -55,7 +55,8 @@ class _Rate:
     def set(self, per_s: int, now: float) -> None:
         """Change the limit. The amount that has not been refilled yet stays the same."""
         owed = max(0.0, self.full_at - now) * self.per_s
-        self.per_s, self.full_at = per_s, now + owed / per_s if per_s else now
+        self.per_s = per_s
+        self.full_at = now + owed / per_s if per_s else now
 
     def charge(self, amount: int, now: float) -> None:
         if self.per_s:
@@ -69,7 +70,8 @@ class Allowance:
 
     def __init__(self, user: str) -> None:
         self._user = user
-        self.operations, self.bytes = _Rate(), _Rate()
+        self.operations = _Rate()
+        self.bytes = _Rate()
         self._is_used_up = False
 
     def take(self, operations: int, size_bytes: int, now: float) -> bool:
@@ -101,7 +103,8 @@ class Usage:
     def __init__(self, user: str) -> None:
         self._user = user
         self._limits = UserLimits()
-        self.bulk, self.upkeep = Allowance(user), Allowance(user)
+        self.bulk = Allowance(user)
+        self.upkeep = Allowance(user)
         self.has_rates = False
         self.counts_bytes = False
         self.streams = 0
@@ -111,7 +114,8 @@ class Usage:
     def set(self, limits: UserLimits, now: float) -> None:
         """Apply the user's current limits."""
         self._limits = limits
-        operations, size = limits.operations_per_s, limits.bytes_per_s
+        operations = limits.operations_per_s
+        size = limits.bytes_per_s
         self.has_rates, self.counts_bytes = bool(operations or size), bool(size)
         self.bulk.operations.set(operations, now)
         self.bulk.bytes.set(size, now)

@@ -32,7 +32,8 @@ class _Keys:
 
     def has_all(self, keys: Sequence[bytes]) -> bool:
         """Return whether all keys are in the set. It takes one step for each range that they fall into."""
-        keys, index = keys[:], 0
+        keys = keys[:]
+        index = 0
         if keys and (low := min(keys)):
             end = self._ends[bisect_right(self._starts, low)]
             if end is None or max(keys) < end:
@@ -48,7 +49,8 @@ class _Keys:
 
 def shortcuts(rights: Rights) -> dict[CommandSpec[Any], Shortcut]:
     """Return the shortcuts of a user with these rights, by kind of command."""
-    readable, writable = _Keys(rights, READ), _Keys(rights, WRITE)
+    readable = _Keys(rights, READ)
+    writable = _Keys(rights, WRITE)
     return {
         GET: lambda request: readable.has(request.key),
         PUT: lambda request: writable.has(request.key) and not request.prev_kv,

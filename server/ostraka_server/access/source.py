@@ -68,7 +68,11 @@ class PolicySource:
         """Called after `policy` has been replaced, and when `rejection` or `doubt` has changed."""
         self.exposure: Callable[[], str] = cache(partial(exposure_of, config))
         """Returns why access control could be bypassed or overheard at this node, or ""."""
-        self._roster, self._peers, self._links, self._storage, self._clock = roster, peers, links, storage, clock
+        self._roster = roster
+        self._peers = peers
+        self._links = links
+        self._storage = storage
+        self._clock = clock
         self._saved = Stamp.decode(storage.access())
         if self._saved is None:
             log.warning("access.json is damaged, so this node waits for the other nodes before it serves clients")
@@ -81,7 +85,8 @@ class PolicySource:
         self._replica_version = 0
         self._served = 0, 0
         """The latest epoch and round in which a leader of the system group is known to have served."""
-        self._problem, self._judge_at = "", inf
+        self._problem = ""
+        self._judge_at = inf
         self._timer: Timer | None = None
         self._loading = asyncio.Lock()
         self._news = asyncio.Event()
@@ -139,10 +144,12 @@ class PolicySource:
         assert self._system is not None
         group = self._system.group
         async with self._loading:
-            store, slot = SystemStore(group), group.machine.applied_slot
+            store = SystemStore(group)
+            slot = group.machine.applied_slot
             if (row := store.get(HEAD_KEY)) is None:
                 return
-            head, configuration = PolicyHead.FromString(row.value), group.replica.configuration
+            head = PolicyHead.FromString(row.value)
+            configuration = group.replica.configuration
             numbers = tuple(self.stored.outdated(head)) if head.version > self.policy.version else ()
             values = {number: page.value for number in numbers if (page := store.get(page_key(number))) is not None}
             if len(values) < len(numbers):
@@ -206,7 +213,9 @@ class PolicySource:
     async def _confirm(self) -> None:
         """Save the newest known version, sync the store, and notify the other nodes. A full disk only delays this."""
         assert self._system is not None
-        version, slot, newest = self.policy.version, self._slot, self.newest
+        version = self.policy.version
+        slot = self._slot
+        newest = self.newest
         if self._saved != newest and not self._freshness.is_unsure:
             self._saved = await self.in_thread(partial(self._save, newest))
         if self._confirmed < version and self._saved == newest and await self._system.sync_store() >= slot:
@@ -241,7 +250,8 @@ class PolicySource:
             self._exposures[node.id] = message.access_exposure
         elif not (message.HasField("access") or message.HasField("notices")):
             return  # This report only confirms a link, and says nothing about the policy.
-        state, known = message.access, self.newest
+        state = message.access
+        known = self.newest
         mode = AccessMode.ValueType(state.mode)
         self._freshness.hear(node.system_replica, Stamp(state.version, mode), state.confirmed, self._clock.now())
         self._note_contact(node, message)
@@ -253,7 +263,9 @@ class PolicySource:
             self._note_progress()
 
     def _note_contact(self, node: NodeRecord, message: Hello | Report) -> None:
-        contact, state, now = self._freshness.contact, message.access, self._clock.now()
+        contact = self._freshness.contact
+        state = message.access
+        now = self._clock.now()
         notices = message.notices.replicas if isinstance(message, Report) else ()
         notice = next((each for each in notices if each.group == SYSTEM_GROUP), Notice())
         if notice.serving:
@@ -267,7 +279,8 @@ class PolicySource:
         """Count this node as heard. Return the latest epoch that may have begun with its vote, or 0 before `open`."""
         if self._system is None:
             return 0
-        replica, (served_epoch, served_round) = self._system.group.replica, self._served
+        replica = self._system.group.replica
+        (served_epoch, served_round) = self._served
         epoch = max(served_epoch, replica.epoch + replica.acceptor.may_have_sealed(served_round))
         self._freshness.contact.hear(self._roster.own.system_replica, epoch, self._clock.now())
         return epoch
@@ -280,8 +293,12 @@ class PolicySource:
     # Enforcement
 
     def _enforce(self, stored: StoredPolicy, slot: int) -> None:
-        before, policy, is_news = self.policy, stored.policy, stored.policy.version > self.newest.version
-        self.stored, self.policy, self._slot = stored, policy, slot
+        before = self.policy
+        policy = stored.policy
+        is_news = stored.policy.version > self.newest.version
+        self.stored = stored
+        self.policy = policy
+        self._slot = slot
         self._freshness.enforce(Stamp(policy.version, policy.mode), has_admin=has_admin_with_credentials(policy))
         if policy.mode != before.mode:
             mode = AccessMode.Name(policy.mode).removeprefix("ACCESS_").lower()
@@ -305,17 +322,21 @@ class PolicySource:
                 self._timer.cancel()
             self._judge_at, self._timer = until, self._clock.call_at(until, self._on_timer)
         if problem != self._problem:
-            self._problem, has_changed = problem, True
+            self._problem = problem
+            has_changed = True
             self.rejection = Condition.LOADING.reply(f"node {self._roster.own.name} {problem}") if problem else None
         if self._freshness.is_in_doubt != (self.doubt is not None):
-            has_changed, message = True, f"node {self._roster.own.name} {IN_DOUBT}"
+            has_changed = True
+            message = f"node {self._roster.own.name} {IN_DOUBT}"
             self.doubt = Condition.LOADING.reply(message) if self._freshness.is_in_doubt else None
         if has_changed:
             for listener in tuple(self.listeners):
                 listener()
 
     def _on_timer(self) -> None:
-        before, doubt, self._judge_at = self._problem, self.doubt, inf
+        before = self._problem
+        doubt = self.doubt
+        self._judge_at = inf
         self._judge()
         if self.doubt is not None and doubt is None:
             log.warning("checking permissions although access control is not on", extra=fields(why=IN_DOUBT))

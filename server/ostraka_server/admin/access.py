@@ -38,7 +38,8 @@ EXPLAIN_OTHER = "Explain for another user"
 def who_am_i(rpc: Rpc[pb.WhoAmIRequest]) -> pb.WhoAmIResponse:
     """Describe the caller and its grants."""
     _editor(rpc)
-    response, caller = pb.WhoAmIResponse(mode=rpc.node.access.policy.mode), client_caller()
+    response = pb.WhoAmIResponse(mode=rpc.node.access.policy.mode)
+    caller = client_caller()
     if caller is not None and caller.user is not None:
         response.user.CopyFrom(_public(caller.user))
         response.grants.extend(caller.rights.grants())
@@ -57,7 +58,9 @@ async def get_policy(rpc: Rpc[pb.GetPolicyRequest]) -> pb.GetPolicyResponse:
 
 def explain_request(rpc: Rpc[pb.ExplainRequest]) -> pb.ExplainResponse:
     """Explain whether the caller, or the user that an admin names, may make a request."""
-    request, policy, caller = rpc.request, _readable(rpc).policy, client_caller()
+    request = rpc.request
+    policy = _readable(rpc).policy
+    caller = client_caller()
     if caller is not None and request.user in ("", caller.name) and caller.user is not None:
         return explain(policy, caller.user, caller.rights, request, rpc.node.audiences)
     # This comes first, so that the response does not reveal which users exist.
@@ -94,7 +97,8 @@ def route_accounts(rpc: Rpc[ChangeAccountsRequest]) -> int:
 
 def route_settings(rpc: Rpc[RestoreSettingsRequest]) -> int:
     """Validate a backup's settings, and record who restores them."""
-    editor, request = _editor(rpc), rpc.request
+    editor = _editor(rpc)
+    request = rpc.request
     _set_author(request)
     if not (request.run and all(each.key.startswith(SETTINGS_PREFIX) for each in request.settings)):
         why = f"run must not be 0, and every key must start with {SETTINGS_PREFIX.decode()}"
@@ -105,8 +109,10 @@ def route_settings(rpc: Rpc[RestoreSettingsRequest]) -> int:
 
 async def write_settings(rpc: Rpc[RestoreSettingsRequest]) -> RestoreSettingsResponse:
     """Store a backup's settings, which include the access policy and the prefix of etcd's API."""
-    request, clock = rpc.request, rpc.node.clock
-    settings, deadline = {each.key: each.value for each in request.settings}, clock.now() + rpc.timeout_s
+    request = rpc.request
+    clock = rpc.node.clock
+    settings = {each.key: each.value for each in request.settings}
+    deadline = clock.now() + rpc.timeout_s
     prefix = settings.pop(PREFIX_KEY, None)
     await rpc.running.editor.restore(request.run, settings, request.author, rpc.timeout_s)
     if prefix is not None:  # The prefix may be stored only after its shard has been pinned.

@@ -32,8 +32,10 @@ class Dispatcher:
 
     async def call(self, path: str, request: Message, timeout_s: float) -> Any:
         """Execute an RPC as the current caller, and return its response. Raises RequestFailed."""
-        method, rpc = METHODS[path], Rpc(request, timeout_s, self._node, self.call)
-        group, caller = method.at(rpc), client_caller()
+        method = METHODS[path]
+        rpc = Rpc(request, timeout_s, self._node, self.call)
+        group = method.at(rpc)
+        caller = client_caller()
         is_fulfilled = group is None and isinstance(request, SplitRequest | TransferLeaderRequest)
         if caller is None or is_fulfilled or (running := self._node.running()) is None:
             return await self._execute(method, rpc, group)
@@ -41,7 +43,8 @@ class Dispatcher:
 
         def record(response: Message | None) -> None:
             if (event := events.describe(request, response)) is not None:
-                event.user, age_s = user, self._node.clock.now() - began
+                event.user = user
+                age_s = self._node.clock.now() - began
                 running.events.record(event, age_s=age_s, states=events.identity(request, response))
 
         try:

@@ -30,7 +30,8 @@ from ostraka_server.wire.policy_pb2 import ChangeAccountsRequest, ChangeAccounts
 def list_events(rpc: Rpc[EventsRequest]) -> EventsResponse:
     """Return a page of the events that this node has."""
     rpc.check_member()
-    recorder, caller = rpc.running.events, client_caller()
+    recorder = rpc.running.events
+    caller = client_caller()
     try:
         response = recorder.after(rpc.request.after)
     except NoStore:

@@ -84,7 +84,9 @@ def _row(
     return Method(f"/ostraka.v1.{name}", *types, audience, handler, at, default_timeout_s)
 
 
-_USERS, _MONITORS, _ADMINS = Audience.USERS, Audience.MONITORS, Audience.ADMINS
+_USERS = Audience.USERS
+_MONITORS = Audience.MONITORS
+_ADMINS = Audience.ADMINS
 _BACKUPS = Audience.BACKUPS
 
 _ROWS: Final = (

@@ -33,7 +33,8 @@ def read_exported_leases(reply: Reply, command: Command, machine: Machine, time_
 
 def description_of(machine: Machine) -> ShardDescription:
     """Return a shard's key range, revision and token parameters."""
-    key_range, lessor = machine.key_range, machine.lessor
+    key_range = machine.key_range
+    lessor = machine.lessor
     return ShardDescription(
         shard=key_range.group,
         start=key_range.start,

@@ -161,7 +161,8 @@ class Call:
     @property
     def bounds(self) -> Bounds | None:
         """The key range by which the call is routed, or None if it names no key and no lock. It is not cached."""
-        bounds, command = self.spec.bounds(self.request), self.parsed
+        bounds = self.spec.bounds(self.request)
+        command = self.parsed
         is_fenced_txn = self.spec is FENCED and command.fenced.HasField("txn")
         if is_fenced_txn and bounds and command.client and TXN.bounds(command.fenced.txn) is None:
             return Bounds(b"\0", bounds.end)  # SDKs keep the session of a transaction without keys in the first shard.

@@ -53,16 +53,20 @@ def query_of(request: ChangesRequest, machine: Machine) -> ChangeQuery:
 
 def fill_changes(response: ChangesResponse, query: ChangeQuery, page: ChangePage) -> None:
     """Copy a page of changes into its response."""
-    response.through, response.next_key = page.through, page.next_key
+    response.through = page.through
+    response.next_key = page.next_key
     if query.is_clipped:
         response.end = query.end or b""
     if page.orders:
         response.write_indexes.extend(write_indexes(page))
-    add, with_prev = response.events.add, query.prev
+    add = response.events.add
+    with_prev = query.prev
     for revision, key, row, past in page.changes:
         event = add()
         if row is None:
-            event.kind, event.kv.key, event.kv.mod_revision = Event.DELETE, key, revision
+            event.kind = Event.DELETE
+            event.kv.key = key
+            event.kv.mod_revision = revision
         else:
             fill_row(event.kv, row)
         if with_prev and past is not None:

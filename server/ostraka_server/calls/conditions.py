@@ -100,7 +100,9 @@ class Condition(Enum):
         return member
 
     def __init__(self, code: Status, reason: Reason.ValueType, retry_after_ms: int = 0) -> None:
-        self.code, self.reason, self.retry_after_ms = code, reason, retry_after_ms
+        self.code = code
+        self.reason = reason
+        self.retry_after_ms = retry_after_ms
 
     def reply(self, message: str, *, surely_not_done: bool = True, **details: Any) -> Reply:
         """Build the error reply for a call that failed with this condition.

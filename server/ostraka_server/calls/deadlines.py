@@ -128,7 +128,9 @@ class DeadlineQueue(Generic[V]):
     def _scan(self) -> None:
         now = self._clock.now()
         interval_s = max(RESOLUTION_S, len(self._calls) * RESOLUTION_PER_CALL_S)
-        self._timer, self._earliest, self._next_scan_from = None, inf, now + interval_s
+        self._timer = None
+        self._earliest = inf
+        self._next_scan_from = now + interval_s
 
         overdue = [(call, entry) for call, entry in self._calls.items() if entry[0] <= now]
         for call, entry in overdue:

@@ -92,7 +92,8 @@ def fill_numbers(reply: Reply, spec: CommandSpec[Any], request: Any, numbers: Se
         reply.revoke.shards.extend(numbers[2:])
     if spec is CREATE_LEASE:
         spec = GRANT
-    names, response = _NUMBERS[spec], getattr(reply, spec.name)
+    names = _NUMBERS[spec]
+    response = getattr(reply, spec.name)
     for name, number in zip(names, numbers, strict=False):
         setattr(response, name, number)
     header: ResponseHeader = response.header
@@ -115,7 +116,8 @@ def _read_leases(reply: Reply, command: Command, machine: Machine, time_ms: int)
     for lease in page[:limit]:
         keys = list(islice(lease.keys, KEYS_MAX))
         _fill_lease(reply.leases.leases.add(), lease, keys, time_ms)
-        items, size = items + len(keys), size + sum(map(len, keys))
+        items = items + len(keys)
+        size = size + sum(map(len, keys))
         if items >= LISTED_KEYS_MAX or size >= LISTED_BYTES_MAX:
             break
     reply.leases.more = len(page) > len(reply.leases.leases)
@@ -124,7 +126,8 @@ def _read_leases(reply: Reply, command: Command, machine: Machine, time_ms: int)
 
 def _read_lease_keys(reply: Reply, command: Command, machine: Machine, time_ms: int) -> ResponseHeader:
     request = command.lease_keys
-    lease, after = machine.lessor.leases.get(request.lease), request.after
+    lease = machine.lessor.leases.get(request.lease)
+    after = request.after
     if lease is not None and may_manage(actor_of(command), lease.owner):
         start, end = max(machine.key_range.start, after + b"\0"), machine.key_range.end
         ordered = lease.sorted_keys()
@@ -139,7 +142,8 @@ def _read_lease_keys(reply: Reply, command: Command, machine: Machine, time_ms: 
 
 def _read_locks(reply: Reply, command: Command, machine: Machine, time_ms: int) -> ResponseHeader:
     request = command.locks
-    locks, limit = machine.lessor.locks, _limit(request.limit)
+    locks = machine.lessor.locks
+    limit = _limit(request.limit)
     is_listing = request.prefix or not request.name
     found = locks.all(request.name, request.after) if is_listing else filter(None, (locks.get(request.name),))
     page = list(islice(found, limit + 1))
@@ -154,9 +158,13 @@ def _read_locks(reply: Reply, command: Command, machine: Machine, time_ms: int) 
 
 
 def _read_lock_status(reply: Reply, command: Command, machine: Machine, time_ms: int) -> ResponseHeader:
-    request, lessor = command.wait, machine.lessor
-    response, status = reply.acquire, lock_status(lessor, request.name, request.owner)
-    response.token, response.position, response.owner = status.token, status.position, request.owner
+    request = command.wait
+    lessor = machine.lessor
+    response = reply.acquire
+    status = lock_status(lessor, request.name, request.owner)
+    response.token = status.token
+    response.position = status.position
+    response.owner = request.owner
     if status.token:
         elapsed_ms = time_ms - lessor.leases.time_ms  # The status is as of the last applied entry.
         response.remaining_ms = max(0, status.remaining_ms - elapsed_ms)
@@ -165,10 +173,12 @@ def _read_lock_status(reply: Reply, command: Command, machine: Machine, time_ms:
 
 def _read_ttl(reply: Reply, command: Command, machine: Machine, time_ms: int) -> ResponseHeader:
     request = command.ttl
-    response, lease = reply.ttl, machine.lessor.leases.of(request.key)
+    response = reply.ttl
+    lease = machine.lessor.leases.of(request.key)
     response.exists = lease is not None or machine.get(request.key) is not None
     if lease is not None:
-        response.lease, response.remaining_ms = lease.id, max(0, lease.deadline_ms - time_ms)
+        response.lease = lease.id
+        response.remaining_ms = max(0, lease.deadline_ms - time_ms)
     return response.header
 
 
@@ -193,14 +203,19 @@ def _limit(requested: int) -> int:
 
 
 def _fill_lease(info: LeaseInfo, lease: Lease, keys: Iterable[bytes], time_ms: int) -> None:
-    info.lease, info.ttl_ms, info.lock, info.owner = lease.id, lease.ttl_ms, lease.lock, lease.owner
+    info.lease = lease.id
+    info.ttl_ms = lease.ttl_ms
+    info.lock = lease.lock
+    info.owner = lease.owner
     info.remaining_ms = max(0, lease.deadline_ms - time_ms)
     info.keys.extend(keys)
     info.key_count = len(lease.keys)
 
 
 def _fill_lock(info: LockInfo, lock: Lock, lessor: Lessor, time_ms: int) -> None:
-    info.name, info.revision, info.waiter_count = lock.name, lock.revision, len(lock.queue)
+    info.name = lock.name
+    info.revision = lock.revision
+    info.waiter_count = len(lock.queue)
     if lock.holder is not None and (lease := lessor.leases.get(lock.holder.owner)) is not None:
         _fill_owner(info.holder, lock.holder, time_ms)
         info.holder.remaining_ms = max(0, lease.deadline_ms - time_ms)
@@ -211,12 +226,10 @@ def _fill_lock(info: LockInfo, lock: Lock, lessor: Lessor, time_ms: int) -> None
 
 
 def _fill_owner(owner: LockOwner, contender: Contender, time_ms: int) -> None:
-    owner.owner, owner.token, owner.ttl_ms, owner.lost = (
-        contender.owner,
-        contender.token,
-        contender.ttl_ms,
-        contender.lost,
-    )
+    owner.owner = contender.owner
+    owner.token = contender.token
+    owner.ttl_ms = contender.ttl_ms
+    owner.lost = contender.lost
     owner.by.MergeFromString(contender.by)
     owner.value = contender.value
     if contender.token:

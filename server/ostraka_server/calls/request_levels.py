@@ -133,7 +133,8 @@ def _features_above(message: Message, level: int) -> Iterator[Feature]:
 @cache
 def _leads_above(field: FieldDescriptor, level: int) -> bool:
     """Return whether a protobuf field, or any field nested in it, requires a feature level above `level`."""
-    seen, unvisited = {field}, [field]
+    seen = {field}
+    unvisited = [field]
     while unvisited:
         each = unvisited.pop()
         if any(_is_above(name, level) for name in (each.full_name, *_enum_names(each).values())):

@@ -89,7 +89,9 @@ class ReplyBuilder:
             except (KeyError, ValueError):  # The session has saved the result of another request under this number.
                 return errors.sequence_reused()
         elif isinstance(result, results.StagedResult):
-            header, reply.stage.group, reply.stage.slot = reply.stage.header, result.group, result.slot
+            header = reply.stage.header
+            reply.stage.group = result.group
+            reply.stage.slot = result.slot
             reply.stage.held.extend(result.held)
             reply.stage.members.extend(result.members)
             _fill_responses(reply.stage.responses, result.results)
@@ -288,14 +290,19 @@ def _read_keys(reply: Reply, request: GetsRequest, machine: Machine, bytes_max: 
 
     Its `count` is the number of keys that were read.
     """
-    response, keys = reply.range, request.keys[:GETS_KEYS_MAX]
-    response.read_revision, response.count, response.more = machine.revision, len(keys), len(keys) < len(request.keys)
-    size, rows = 0, list[Row]()
+    response = reply.range
+    keys = request.keys[:GETS_KEYS_MAX]
+    response.read_revision = machine.revision
+    response.count = len(keys)
+    response.more = len(keys) < len(request.keys)
+    size = 0
+    rows = list[Row]()
     for looked_at, row in enumerate(map(machine.rows.get, keys)):
         if row is not None:
             size += len(row[0]) + len(row[1]) + MESSAGE_BYTES
             if size > bytes_max and rows:
-                response.count, response.more = looked_at, True
+                response.count = looked_at
+                response.more = True
                 break
             rows.append(row)
     if request.takes_columns:

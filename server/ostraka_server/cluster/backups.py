@@ -98,11 +98,13 @@ class Backups:
 
     async def read_replica(self, request: pb.ReadReplicaRequest) -> pb.ReadReplicaResponse:
         """Return a page of a local replica's keys. It is read in steps."""
-        page, limits = _page(request.start or b"\0", request.end or FROM_KEY_ON), self._config.limits
+        page = _page(request.start or b"\0", request.end or FROM_KEY_ON)
+        limits = self._config.limits
         current = self._read_shard(request.shard, lambda machine: machine.revision)
         if (rejected := RANGE.check(page)) is not None:
             raise RequestFailed(errors.rejected(rejected))
-        scan, revision = RangeScan(page, limits.range_response_bytes_max), request.revision or current
+        scan = RangeScan(page, limits.range_response_bytes_max)
+        revision = request.revision or current
 
         def read_step(machine: Machine) -> RangeResult | None:
             rows = machine.key_range.check(RANGE, page) or machine.rows_at(revision)
@@ -206,7 +208,8 @@ class Backups:
 
     async def _execute(self, command: Command, timeout_s: float) -> None:
         """Execute a command in the system group, which this node leads."""
-        system, deadline = self._groups[SYSTEM_GROUP], self._clock.now() + TIMEOUT_FRACTION * timeout_s
+        system = self._groups[SYSTEM_GROUP]
+        deadline = self._clock.now() + TIMEOUT_FRACTION * timeout_s
         if system.machine.level < Level.BACKUPS:
             raise RequestFailed(self._upgrade.rejection("a backup", Level.BACKUPS))
         await SystemStore(system).execute(command, deadline)

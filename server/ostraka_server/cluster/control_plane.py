@@ -51,7 +51,8 @@ class ControlPlane:
 
         `clients` carries RPCs to the other nodes. `client_ports` connects to their client ports, to check new nodes.
         """
-        system, table = replicas.groups[SYSTEM_GROUP], replicas.local.table
+        system = replicas.groups[SYSTEM_GROUP]
+        table = replicas.local.table
         survey = Survey(config.placement, replicas, levels, peers.is_reachable, clock, roster=roster, board=board)
         self.view = survey.view
         """Returns this node's current view of all nodes and groups."""
@@ -72,7 +73,8 @@ class ControlPlane:
             lambda: {number: group.size_bytes for number, group in self.view().groups.items()},
             replicas.can_flush,
         )
-        own_nodes, election_timeout_s = OneCluster(clients, replicas.cluster), config.paxos.election_timeout_ms / 1000
+        own_nodes = OneCluster(clients, replicas.cluster)
+        election_timeout_s = config.paxos.election_timeout_ms / 1000
         stable_after_s = config.placement.stable_after_ms / 1000
         self.balancer = LeaderBalancer(replicas, own_nodes, roster, board, clock, election_timeout_s, stable_after_s)
         changes = NodeChanges(store, roster, self.view, self.upgrade, client_ports, clock)
@@ -94,7 +96,8 @@ class ControlPlane:
         leader_tasks: list[Task] = [publisher.run, placer.run, self.etcd_addresses.run]
         if config.placement.admit == "auto":
             leader_tasks.append(changes.admit_automatically)
-        self._survey, self._lead = survey, partial(run_while_leading, system, leader_tasks)
+        self._survey = survey
+        self._lead = partial(run_while_leading, system, leader_tasks)
 
     @property
     def tasks(self) -> list[Task]:

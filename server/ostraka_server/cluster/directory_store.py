@@ -66,6 +66,7 @@ class DirectoryStore:
         row = self._store.get(DIRECTORY_KEY)
         if row is not None and row.version and row.mod_revision != self._revision:
             directory = Directory.decode(row.value)
-            self._stored_version, self._revision = directory.version, row.mod_revision
+            self._stored_version = directory.version
+            self._revision = row.mod_revision
             if directory.node(self._roster.own.id) is not None:  # A copied store may predate this node's admission.
                 self._roster.adopt(directory)

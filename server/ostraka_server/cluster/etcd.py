@@ -94,7 +94,9 @@ class EtcdAlarms:
     """The NOSPACE alarms that operators raise. Their keys are not under `settings/`, so a backup omits them."""
 
     def __init__(self, system: Group, clock: Clock) -> None:
-        self._system, self._store, self._clock = system, SystemStore(system), clock
+        self._system = system
+        self._store = SystemStore(system)
+        self._clock = clock
 
     async def set(self, request: SetAlarmRequest, timeout_s: float) -> SetAlarmResponse:
         """Store or delete an alarm at the leader of the system group. It is idempotent. Raises RequestFailed."""
@@ -130,10 +132,18 @@ class EtcdPin:
         clock: Clock,
     ) -> None:
         """Create the component. `call` executes an administrative RPC. `clients` carries RPCs to the other nodes."""
-        self._config, self._prefix, self._replicas, self._gateway = config, prefix, replicas, gateway
-        self._call, self._upgrade, self._roster, self._is_reachable = call, upgrade, roster, is_reachable
-        self._clients, self._clock = clients, clock
-        self._system, self._table = replicas.hosted[SYSTEM_GROUP], replicas.local.table
+        self._config = config
+        self._prefix = prefix
+        self._replicas = replicas
+        self._gateway = gateway
+        self._call = call
+        self._upgrade = upgrade
+        self._roster = roster
+        self._is_reachable = is_reachable
+        self._clients = clients
+        self._clock = clock
+        self._system = replicas.hosted[SYSTEM_GROUP]
+        self._table = replicas.local.table
         self._store = SystemStore(self._system.group)
         self._enabling = asyncio.Lock()  # Otherwise a request for another prefix would split and pin before it fails.
 
@@ -232,7 +242,8 @@ class EtcdPin:
 
     async def _has_prefix(self, node: str, deadline: float) -> bool:
         """Return whether a node has the prefix, or cannot be asked because it is not connected or the time is up."""
-        address, timeout_s = self._roster.client_addresses.get(node), deadline - self._clock.now()
+        address = self._roster.client_addresses.get(node)
+        timeout_s = deadline - self._clock.now()
         if not address or not self._is_reachable(node) or timeout_s <= 0:
             return True
         try:

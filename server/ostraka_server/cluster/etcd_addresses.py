@@ -27,7 +27,10 @@ class EtcdAddressStore:
     """Combines the addresses that the nodes have advertised to this process with the stored ones."""
 
     def __init__(self, system: Group, roster: Roster, hears: Callable[[str], bool], clock: Clock) -> None:
-        self._store, self._roster, self._hears, self._clock = SystemStore(system), roster, hears, clock
+        self._store = SystemStore(system)
+        self._roster = roster
+        self._hears = hears
+        self._clock = clock
         self._stored: dict[str, tuple[str, str]] = {}
         self._changed = asyncio.Event()
         roster.listeners.append(self._changed.set)

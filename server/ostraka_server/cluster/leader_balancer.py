@@ -131,7 +131,8 @@ class LeaderBalancer:
 
     def drain(self) -> None:
         """Record that an operator has transferred a shard's leadership away from this node."""
-        self._drained_at, self._is_fully_drained = self._clock.now(), True
+        self._drained_at = self._clock.now()
+        self._is_fully_drained = True
 
     def announce_manual_transfer(self, group: int, target: NodeId) -> None:
         """Ask the next leader of a shard not to undo an operator's transfer for the sake of a better location."""
@@ -162,7 +163,8 @@ class LeaderBalancer:
             if (late_s := self._clock.now() - due) > self._election_timeout_s / 2:
                 self._handle_late_check(late_s)
                 continue
-            self._late_checks, self._late_checks_tolerated = 0, LATE_CHECKS
+            self._late_checks = 0
+            self._late_checks_tolerated = LATE_CHECKS
             if self._replicas.disk.speed.is_slow and self._handle_slow_disk():
                 continue
 

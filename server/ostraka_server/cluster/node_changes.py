@@ -212,7 +212,8 @@ def _response(
     if isinstance(request, DrainNodeRequest) and not request.cancel:
         response.draining = change.directory.occupants[request.node].id
     elif isinstance(request, MoveReplicaRequest):
-        source, target = [request.from_node], [request.to_node]
+        source = [request.from_node]
+        target = [request.to_node]
         response.requested.CopyFrom(
             ShardMove(shard=request.shard, from_nodes=source, to_nodes=target, reason=ShardMove.REQUESTED)
         )

@@ -93,7 +93,8 @@ class Placer:
 
     async def _update_directory(self, view: View, failed: Mapping[int, str]) -> None:
         """Remove the released nodes, end the expired drains, cancel the failed requests and forget old ones."""
-        directory, age_ms = view.directory, self._survey.age_ms
+        directory = view.directory
+        age_ms = self._survey.age_ms
         released = due_removals(view)
         undrained = [node for node in directory.admitted if 0 < node.drain_ms <= age_ms(node.changed_in)]
         old = {each.group for each in directory.requested_moves if age_ms(each.made_in) >= 1000 * PIN_S}
@@ -131,7 +132,8 @@ class Placer:
     ) -> None:
         for move in moves:
             if move not in self._board.requested_moves:
-                voters, why = ", ".join(voter.node for voter in move.voters), Reason(move.reason).name.lower()
+                voters = ", ".join(voter.node for voter in move.voters)
+                why = Reason(move.reason).name.lower()
                 log.info("starting a move", extra=fields(group=move.group, to=voters, why=why))
         for move in self._board.requested_moves:
             group = view.groups.get(move.group)

@@ -46,7 +46,8 @@ class Survey:
         self._roster = roster
         self._board = board
         self._history = NodeHistory(settings)
-        self._of_nodes, self._of_moves = Observations(), Observations()
+        self._of_nodes = Observations()
+        self._of_moves = Observations()
         self._admitted_at = {node.id: -inf for node in roster.directory.nodes}
         self._adopted_at: dict[int, float] = {}
         self._record_changes()
@@ -87,7 +88,8 @@ class Survey:
 
     def view(self) -> View:
         """Return the current view, with the current addresses and zones of the nodes."""
-        own, table = self._replicas.notices(), self._replicas.local.table
+        own = self._replicas.notices()
+        table = self._replicas.local.table
         own.moves.extend(self._board.requested_moves)
         own.observations.CopyFrom(self._board.observations)
         descriptors = filter(None, (table.descriptor(shard.group) for shard in table.layout.shards))
@@ -113,7 +115,8 @@ class Survey:
 
     def _continue_drains(self, others: Iterable[Notices]) -> None:
         """Adopt the age of each drain from the node that has known it longest, so that no restart prolongs it."""
-        directory, now = self._roster.directory, self._clock.now()
+        directory = self._roster.directory
+        now = self._clock.now()
         for notices in others:
             for node_id, left_ms in notices.observations.drain_left_ms.items():
                 node = directory.node(node_id)
@@ -122,7 +125,8 @@ class Survey:
                     self._adopted_at[node.changed_in] = min(began, self._adopted_at[node.changed_in])
 
     def _record_changes(self) -> None:
-        directory, now = self._roster.directory, self._clock.now()
+        directory = self._roster.directory
+        now = self._clock.now()
         for node in directory.nodes:
             self._admitted_at.setdefault(node.id, now)
         versions = [node.changed_in for node in directory.admitted if node.is_drained]

@@ -66,7 +66,8 @@ def _rows(kvs: Iterable[KeyValue]) -> tuple[Row, ...]:
 def fill_range(response: RangeResponse, found: RangeResult) -> None:
     """Copy the rows, the count and the `more` flag of a range read's result into its protobuf response."""
     fill_rows(response.kvs, found.rows)
-    response.more, response.count = found.more, found.count
+    response.more = found.more
+    response.count = found.count
 
 
 def fill_response(to: Reply | OperationResponse, result: OperationResult) -> ResponseHeader:
@@ -86,15 +87,18 @@ def fill_response(to: Reply | OperationResponse, result: OperationResult) -> Res
         if prev is not None:
             fill_row(update.prev_kv, prev)
     elif isinstance(result, DeleteResult):
-        header, to.delete.deleted = to.delete.header, result.deleted
+        header = to.delete.header
+        to.delete.deleted = result.deleted
         fill_rows(to.delete.prev_kvs, result.prev)
     elif isinstance(result, TxnResult):
         return fill_transaction(to.txn, result)
     elif isinstance(result.found, RangeResult):
-        header, to.range.read_revision = to.range.header, result.read_revision
+        header = to.range.header
+        to.range.read_revision = result.read_revision
         fill_range(to.range, result.found)
     else:
-        header, to.get.read_revision = to.get.header, result.read_revision
+        header = to.get.header
+        to.get.read_revision = result.read_revision
         if result.found is not None:
             fill_row(to.get.kv, result.found)
     header.revision = result.revision
@@ -122,10 +126,12 @@ def encode_result(to: Answer, result: Result | OperationResult) -> None:
         if prev is not None:
             fill_row(update.prev, prev)
     elif isinstance(result, DeleteResult):
-        to.delete.revision, to.delete.deleted = result.revision, result.deleted
+        to.delete.revision = result.revision
+        to.delete.deleted = result.deleted
         fill_rows(to.delete.prev, result.prev)
     elif isinstance(result, TxnResult):
-        to.txn.revision, to.txn.succeeded = result.revision, result.succeeded
+        to.txn.revision = result.revision
+        to.txn.succeeded = result.succeeded
         for each in result.results:
             encode_result(to.txn.results.add(), each)
     elif isinstance(result, ReadResult):
@@ -157,11 +163,14 @@ def encode_result(to: Answer, result: Result | OperationResult) -> None:
 def _encode_read(to: Answer, result: ReadResult) -> None:
     found = result.found
     if isinstance(found, RangeResult):
-        to.range.revision, to.range.read_revision = result.revision, result.read_revision
-        to.range.more, to.range.count = found.more, found.count
+        to.range.revision = result.revision
+        to.range.read_revision = result.read_revision
+        to.range.more = found.more
+        to.range.count = found.count
         fill_rows(to.range.rows, found.rows)
     else:
-        to.row.revision, to.row.read_revision = result.revision, result.read_revision
+        to.row.revision = result.revision
+        to.row.read_revision = result.read_revision
         if found is not None:
             fill_row(to.row.row, found)
 

@@ -221,7 +221,8 @@ def written_twice(request: TxnRequest) -> str | None:
 
 def _writes_of_either(request: TxnRequest) -> _Writes:
     """Return the writes of a transaction's `then` and `otherwise` branches. Only one runs, so they may share keys."""
-    then, otherwise = _writes_of_list(request.then), _writes_of_list(request.otherwise)
+    then = _writes_of_list(request.then)
+    otherwise = _writes_of_list(request.otherwise)
     return _Writes(then.puts | otherwise.puts, then.deletes + otherwise.deletes)
 
 

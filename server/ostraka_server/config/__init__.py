@@ -74,7 +74,9 @@ SEGMENT_OVERHEAD_BYTES = 144 * KiB
 
 
 # Where the first node of a development cluster listens, so that the client's defaults find it.
-CLIENT, REPLICA, HTTP = Address("127.0.0.1", 7401), Address("127.0.0.1", REPLICA_PORT), Address("127.0.0.1", 9401)
+CLIENT = Address("127.0.0.1", 7401)
+REPLICA = Address("127.0.0.1", REPLICA_PORT)
+HTTP = Address("127.0.0.1", 9401)
 
 AS_LISTENED = Address("", 0)
 """Placeholder for an advertised address that is not set. `Config` replaces it with the listen address."""
@@ -352,7 +354,8 @@ class Config:
             yield f"require_tls does not allow listening on {ports} without TLS: set tls.cert, tls.key and tls.ca"
 
     def _problems_of_sizes(self) -> Iterator[str]:
-        paxos, limits = self.paxos, self.limits
+        paxos = self.paxos
+        limits = self.limits
         if paxos.election_timeout_ms <= 2 * paxos.heartbeat_ms:
             yield "paxos.election_timeout_ms must be more than twice paxos.heartbeat_ms"
         row = limits.key_bytes_max + limits.value_bytes_max

@@ -204,5 +204,6 @@ def _member(table: object) -> Member:
             raise ValueError(f"unknown member key {name}{nearest(name, names)}")
     if missing := [name for name in names if name not in table]:
         raise ValueError(f"member {table.get('node', '')!r} is missing {', '.join(missing)}")
-    replica, client = Address.parse(table["replica_address"]), Address.parse(table["client_address"])
+    replica = Address.parse(table["replica_address"])
+    client = Address.parse(table["client_address"])
     return Member(parse_name(table["node"]), replica, client)

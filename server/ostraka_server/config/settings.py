@@ -131,7 +131,8 @@ def settings_of(tree: type, prefix: str = "") -> dict[str, Setting]:
     found: dict[str, Setting] = {}
     hints = get_type_hints(tree, include_extras=True)
     for field in dataclasses.fields(tree):
-        hint, key = hints[field.name], prefix + field.name
+        hint = hints[field.name]
+        key = prefix + field.name
         if get_origin(hint) is Annotated:
             of_type, about = get_args(hint)
             required = field.default is dataclasses.MISSING
@@ -263,7 +264,8 @@ def _integer(setting: Setting, raw: object, where: str) -> int:
 
 
 def _milliseconds(text: str) -> int:
-    length, unit = duration(text, bare=timedelta(milliseconds=1)), timedelta(milliseconds=1)
+    length = duration(text, bare=timedelta(milliseconds=1))
+    unit = timedelta(milliseconds=1)
     if length % unit:
         raise ValueError(f"{text!r} is not a whole number of milliseconds")
     return length // unit

@@ -126,7 +126,8 @@ class Checker:
                 report.checks.append(saved.describe_mismatches(hosted.check))
             if has_progress:
                 progress = report.checks[-1].progress
-                progress.compared_at_ms, progress.next_key = rows.compared_at_ms, rows.next_key
+                progress.compared_at_ms = rows.compared_at_ms
+                progress.next_key = rows.next_key
 
     def receive(self, peer: NodeRecord, report: Report) -> None:
         """Take the progress from a leader's report, and the mismatches from any report as hints."""
@@ -135,7 +136,8 @@ class Checker:
                 continue
             rows = hosted.check.rows
             if message.HasField("progress") and peer.name == hosted.group.leader_node:
-                rows.compared_at_ms, rows.next_key = message.progress.compared_at_ms, message.progress.next_key
+                rows.compared_at_ms = message.progress.compared_at_ms
+                rows.next_key = message.progress.next_key
             for each in message.mismatches:
                 known = rows.mismatches.get(each.node)
                 if each.node in hosted.check.nodes and (known is None or each.outvoted > known.is_outvoted):
@@ -183,7 +185,8 @@ class Checker:
             await self._repairer.hand_over(hosted)
 
     async def _recheck(self, hosted: HostedGroup) -> None:
-        group, rows = hosted.group, hosted.check.rows
+        group = hosted.group
+        rows = hosted.check.rows
         shard_end = b"" if group.lost else group.machine.key_range.end
         for node, mismatch in tuple(rows.mismatches.items()):
             if node not in hosted.check.nodes or (shard_end and mismatch.start >= shard_end):
@@ -198,11 +201,13 @@ class Checker:
 
     async def _save(self) -> None:
         """Save the state if it has changed. The position within a periodic comparison is saved less often."""
-        state, now = saved.describe(hosted.check for hosted in self._hosted.values()), self._clock.now()
+        state = saved.describe(hosted.check for hosted in self._hosted.values())
+        now = self._clock.now()
         if state != self._saved and (
             now >= self._saved_at + PROGRESS_INTERVAL_S or _essence(state) != _essence(self._saved)
         ):
-            self._saved, self._saved_at = state, now
+            self._saved = state
+            self._saved_at = now
             await self._runner.run(partial(self._storage.save_checks, saved.encode(state)))
 
 

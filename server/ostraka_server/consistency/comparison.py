@@ -136,8 +136,11 @@ class Comparer:
         self, hosted: HostedGroup, request: HashRangeRequest, skipped: Collection[str]
     ) -> Comparison | Reply | None:
         """Make one attempt. Return None, and record nothing, if row sums do not show that the replicas agree."""
-        group, check, machine = hosted.group, hosted.check, hosted.group.machine
-        epoch, voters = group.replica.configuration.epoch, dict(group.voters)
+        group = hosted.group
+        check = hosted.check
+        machine = hosted.group.machine
+        epoch = group.replica.configuration.epoch
+        voters = dict(group.voters)
         learners = {each: group.names[each] for each in (group.replica.id, *group.replica.peers) if each in group.names}
         replicas = {name: replica for replica, name in (learners | voters).items()}
         failures = dict.fromkeys(skipped, _SKIPPED)
@@ -178,13 +181,15 @@ class Comparer:
         """Return another replica's hash and number of keys for exactly the range and the revision of `first`."""
         request = HashRangeRequest(shard=shard, start=first.start, end=first.end, by_checksums=first.by_checksums)
         request.by_sums = first.by_sums
-        request.revision, request.min_slot = first.revision, first.slot
+        request.revision = first.revision
+        request.min_slot = first.slot
         total = keys = 0
         while True:
             page = await self._hash(node, replica, first.epoch, request)
             if page.start != request.start or not (page.more or page.end == first.end):
                 raise unavailable("the shard was split during the comparison")
-            total, keys = row_hash.combine(total, row_hash.decode(page.hash)), keys + page.keys
+            total = row_hash.combine(total, row_hash.decode(page.hash))
+            keys = keys + page.keys
             if not page.more:
                 return _Hash((total, keys), page.unconfirmed_copy)
             request.start = page.end
@@ -213,7 +218,9 @@ class Walk:
         *,
         by_checksums: bool,
     ) -> None:
-        self._comparer, self._hosted, self._is_needed = comparer, hosted, is_needed
+        self._comparer = comparer
+        self._hosted = hosted
+        self._is_needed = is_needed
         self._by_checksums = by_checksums
         self._clock = clock
         self._keys = TransferSize(RANGE_KEYS, KEYS_MAX)
@@ -248,6 +255,8 @@ class Walk:
 
     def advance(self, result: Comparison) -> None:
         """Continue after a range. The replicas that failed in it are skipped, as each would delay every range."""
-        self._start, self._skipped, self.is_complete = result.end, result.failures, not result.more
+        self._start = result.end
+        self._skipped = result.failures
+        self.is_complete = not result.more
         if result.more:
             self._hosted.check.rows.compared_keys += result.keys

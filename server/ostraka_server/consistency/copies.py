@@ -29,7 +29,9 @@ class Confirmer:
 
     async def confirm(self, hosted: HostedGroup) -> None:
         """Confirm the replica once it has agreed with the majority in every range. Stop if its store is replaced."""
-        group, check, store = hosted.group, hosted.check, hosted.store
+        group = hosted.group
+        check = hosted.check
+        store = hosted.store
         walk = self._comparer.walk(
             hosted, lambda: hosted.store is store and needs_confirmation(hosted), by_checksums=True
         )

@@ -43,7 +43,9 @@ def _describe_replica(node: str, result: Comparison, hosted: HostedGroup, notice
         # A replica's own notice shows that it was rebuilt before its next digest does.
         is_outdated = mismatch.is_outvoted and notice is not None and not notice.diverged
         if not is_outdated and (finding := _finding(is_outvoted=mismatch.is_outvoted)) >= replica.finding:
-            replica.finding, replica.by_digest, replica.why = finding, True, ""
+            replica.finding = finding
+            replica.by_digest = True
+            replica.why = ""
     return replica
 
 

@@ -61,7 +61,8 @@ class RangeHasher:
 
     async def _catch_up(self, hosted: HostedGroup, request: HashRangeRequest, deadline: float) -> None:
         """Wait until the replica's state is as recent as the request demands."""
-        group, began = hosted.group, self._clock.now()
+        group = hosted.group
+        began = self._clock.now()
         reads = group.read_index.pending
         while not group.lost:
             slot = group.machine.applied_slot
@@ -79,7 +80,8 @@ class RangeHasher:
         raise unavailable(_NO_STATE)
 
     async def _hash(self, hosted: HostedGroup, request: HashRangeRequest, deadline: float) -> HashRangeResponse:
-        group, machine = hosted.group, hosted.group.machine
+        group = hosted.group
+        machine = hosted.group.machine
         first, last = key_range = machine.key_range.range
         start, end = max(request.start, first), min(filter(None, (request.end, last)), default=b"")
         if end and start >= end:
@@ -98,7 +100,9 @@ class RangeHasher:
             by_checksums=request.by_checksums,
             by_sums=request.by_sums,
         )
-        total, keys_left, began = 0, min(request.limit or KEYS_MAX, KEYS_MAX), self._clock.now()
+        total = 0
+        keys_left = min(request.limit or KEYS_MAX, KEYS_MAX)
+        began = self._clock.now()
         reads_values = not (request.by_checksums or request.by_sums)
         walk = Walk((start, end or None), values=reads_values or CHECKSUMS, keys=self._step_rows)
         while response.more:
@@ -112,7 +116,8 @@ class RangeHasher:
                 total = row_hash.combine(total, part.total)
                 keys_left = max(0, keys_left - cost)
                 response.keys += part.keys
-                response.end, response.more = walk.rest[0] if walk.rest else end, walk.rest is not None
+                response.end = walk.rest[0] if walk.rest else end
+                response.more = walk.rest is not None
                 await self._clock.sleep(STEP_PAUSE_S)
             # The response must arrive in time, but it must also make progress.
             if response.end != start and (not keys_left or 2 * self._clock.now() >= deadline + began):
@@ -127,7 +132,8 @@ def _hash_step(walk: Walk, view: Rows, step_rows: int, keys_max: int) -> tuple[R
     Also return how much of `keys_max` the step has used.
     """
     step_rows = min(step_rows, keys_max)
-    budget, rows = ScanBudget(step_rows - 1), list[Row]()
+    budget = ScanBudget(step_rows - 1)
+    rows = list[Row]()
     while walk.rest is not None and not budget.is_spent:
         rows += walk.read(view, budget)
     return RowSum(len(rows), row_hash.hash_rows(rows)), step_rows

@@ -86,7 +86,8 @@ class Nodes:
         return descriptor.leader
 
     async def _call(self, node: str, method: Method[Response], request: Message, timeout_s: float) -> Response:
-        record, address = self._roster.directory.named(node), self._roster.client_addresses.get(node)
+        record = self._roster.directory.named(node)
+        address = self._roster.client_addresses.get(node)
         if record is None or not address:
             raise RequestFailed(errors.no_such_node(node))
         if self._board.of_node(record.id) is None:  # Otherwise every range would wait for the timeout.

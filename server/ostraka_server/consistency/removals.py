@@ -72,7 +72,8 @@ class Removals:
 
     async def _compare(self, hosted: HostedGroup, departing: set[str]) -> None:
         """Compare all rows of a group. The findings are recorded like those of any other comparison."""
-        walk, advanced_at = self._comparer.walk(hosted, lambda: departing), self._clock.now()
+        walk = self._comparer.walk(hosted, lambda: departing)
+        advanced_at = self._clock.now()
         async for result in walk:
             failures = dict.fromkeys(departing, result) if isinstance(result, Reply) else result.failures
             if failed := sorted(departing.intersection(failures)):

@@ -45,9 +45,11 @@ class Repairer:
 
     async def hand_over(self, hosted: HostedGroup) -> None:
         """If the replica leads although it is outvoted, try each other voter that is not as the next leader."""
-        group, check = hosted.group, hosted.check
+        group = hosted.group
+        check = hosted.check
         for target in group.successors():
-            leadership, now = group.replica.leadership, self._clock.now()
+            leadership = group.replica.leadership
+            now = self._clock.now()
             if leadership is None or not check.is_outvoted:
                 return
             is_sound = target in group.voters and group.voters[target] not in check.outvoted
@@ -56,7 +58,9 @@ class Repairer:
 
     async def repair(self, hosted: HostedGroup) -> bool:
         """Rebuild the replica if it has diverged and the rules permit it. Return whether it was rebuilt."""
-        group, check, machine = hosted.group, hosted.check, hosted.group.machine
+        group = hosted.group
+        check = hosted.check
+        machine = hosted.group.machine
         epoch = group.replica.configuration.epoch
         if not self._may_rebuild(hosted):
             return False
@@ -76,20 +80,26 @@ class Repairer:
         return True
 
     def _may_rebuild(self, hosted: HostedGroup) -> bool:
-        group, check, applier = hosted.group, hosted.check, hosted.group.applier
+        group = hosted.group
+        check = hosted.check
+        applier = hosted.group.applier
         is_splitting = applier.is_paused_at_split or applier.is_store_frozen
         is_busy = group.leads or group.replica.is_frozen or is_splitting or not group.has_own_store
         return check.node in check.outvoted and self.policy(hosted) == ComparedReplica.AUTOMATIC and not is_busy
 
     async def _verify_others(self, hosted: HostedGroup) -> set[str]:
         """Compare the whole group. Return the voters that agree on everything if they are a majority, or else none."""
-        group, check = hosted.group, hosted.check
-        witnesses, start, more = set(group.voters.values()), b"", True
+        group = hosted.group
+        check = hosted.check
+        witnesses = set(group.voters.values())
+        start = b""
+        more = True
         while len(witnesses := witnesses - check.all_mismatches.keys() - {check.node}) >= group.replica.quorum:
             if not more:
                 return witnesses
             if isinstance(result := await self._comparer.compare(hosted, start), Reply):
                 break
             witnesses.intersection_update(result.verdicts.agreeing)
-            start, more = result.end, result.more
+            start = result.end
+            more = result.more
         return set()

@@ -27,10 +27,13 @@ def describe(checks: Iterable[DigestCheck]) -> SavedChecks:
     """Return the state to save. Groups in their initial state are omitted."""
     saved = SavedChecks()
     for check in checks:
-        message, rows = describe_mismatches(check), check.rows
-        message.repaired_at_ms, message.outvoted = check.repaired_at_ms, check.is_outvoted_by_digest
+        message = describe_mismatches(check)
+        rows = check.rows
+        message.repaired_at_ms = check.repaired_at_ms
+        message.outvoted = check.is_outvoted_by_digest
         if rows.compared_at_ms or rows.next_key:
-            message.progress.compared_at_ms, message.progress.next_key = rows.compared_at_ms, rows.next_key
+            message.progress.compared_at_ms = rows.compared_at_ms
+            message.progress.next_key = rows.next_key
         if message != GroupCheck(group=rows.group):
             saved.groups.append(message)
     return saved
@@ -38,8 +41,10 @@ def describe(checks: Iterable[DigestCheck]) -> SavedChecks:
 
 def restore(check: DigestCheck, message: GroupCheck) -> None:
     """Continue from the state that an earlier process has saved."""
-    check.repaired_at_ms, check.was_outvoted = message.repaired_at_ms, message.outvoted
-    check.rows.compared_at_ms, check.rows.next_key = message.progress.compared_at_ms, message.progress.next_key
+    check.repaired_at_ms = message.repaired_at_ms
+    check.was_outvoted = message.outvoted
+    check.rows.compared_at_ms = message.progress.compared_at_ms
+    check.rows.next_key = message.progress.next_key
     for each in message.mismatches:
         check.rows.mismatches[each.node] = RowMismatch(each.start, each.end, each.slot, each.outvoted)
     check.update_group()

@@ -49,7 +49,8 @@ class Schedule:
 
     async def compare(self, hosted: HostedGroup) -> None:
         """Continue a group's comparison until it is complete, a voter fails, or this replica no longer leads."""
-        group, rows = hosted.group, hosted.check.rows
+        group = hosted.group
+        rows = hosted.check.rows
         while group.replica.serving:
             end = group.machine.key_range.end
             if end and rows.next_key >= end:  # A split has taken the remaining keys.
@@ -70,5 +71,6 @@ class Schedule:
 
     def _finish(self, hosted: HostedGroup) -> None:
         rows = hosted.check.rows
-        rows.compared_at_ms, rows.next_key = self._wall.unix_ms(), b""
+        rows.compared_at_ms = self._wall.unix_ms()
+        rows.next_key = b""
         log.info("compared the rows of all replicas", extra=fields(group=rows.group, mismatches=len(rows.mismatches)))

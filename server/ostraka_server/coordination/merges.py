@@ -51,7 +51,10 @@ async def merge_gets(scatter: Scatter) -> Reply:
     The reply has no status per key. If a shard fails, is slow or fills the reply, the whole batch is therefore
     rejected, and the client sends one batch per shard. That keeps one shard from delaying the keys of the others.
     """
-    call, clock, whole, bytes_left = scatter.call, scatter.clock, Reply(), scatter.bytes_max
+    call = scatter.call
+    clock = scatter.clock
+    whole = Reply()
+    bytes_left = scatter.bytes_max
     if not call.parsed.gets.any_shards:
         return errors.several_shards(GETS.name, [shard.shard for shard in scatter.shards])
 
@@ -84,12 +87,15 @@ async def merge_gets(scatter: Scatter) -> Reply:
 
 async def merge_locks(scatter: Scatter) -> Reply:
     """List the locks of several shards in name order, until the response is full."""
-    reply, limit = Reply(), min(scatter.call.parsed.locks.limit or PAGE_MAX, PAGE_MAX)
-    page, later_shards = reply.locks, len(scatter.shards)
+    reply = Reply()
+    limit = min(scatter.call.parsed.locks.limit or PAGE_MAX, PAGE_MAX)
+    page = reply.locks
+    later_shards = len(scatter.shards)
 
     def take(found: LocksResponse) -> bool:
         nonlocal later_shards
-        later_shards, room = later_shards - 1, limit - len(page.locks)
+        later_shards = later_shards - 1
+        room = limit - len(page.locks)
         if not page.header.node:
             page.header.CopyFrom(found.header)
         page.locks.extend(found.locks[:room])
@@ -103,7 +109,8 @@ async def merge_locks(scatter: Scatter) -> Reply:
 async def merge_leases(scatter: Scatter) -> Reply:
     """List the leases of several shards in id order. A lease that has copies in several shards is listed once."""
     pages = await scatter.gather(_copy_for_each_shard(scatter))
-    reply, limit = Reply(), min(scatter.call.parsed.leases.limit or PAGE_MAX, PAGE_MAX)
+    reply = Reply()
+    limit = min(scatter.call.parsed.leases.limit or PAGE_MAX, PAGE_MAX)
     reply.leases.header.CopyFrom(pages[0].header)
     complete_through = min((page.leases[-1].lease for page in pages if page.more), default=None)
     leases: dict[int, LeaseInfo] = {}

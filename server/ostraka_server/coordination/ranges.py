@@ -48,7 +48,8 @@ async def merge_range(scatter: Scatter) -> Reply:
     page. A read in any other order needs the first rows of all parts.
     """
     request = scatter.call.parsed.range
-    shards, reply = scatter.shards, Reply()
+    shards = scatter.shards
+    reply = Reply()
     shared_revision = min((shard.revision for shard in shards[1:]), default=0)
     if problem := _problem(request, shared_revision):
         if not shared_revision and not _problem(request, _ANY_REVISION):
@@ -110,7 +111,8 @@ def merge_rows(
     if request.count_only:
         return
     last_known = {each.kvs[-1].key for each in responses if each.more}
-    order, size = order_of(request), 0
+    order = order_of(request)
+    size = 0
     for kv in merge(*(each.kvs for each in responses), key=order, reverse=request.sort_order == DESCENDING):
         size += MESSAGE_BYTES + len(kv.key) + len(kv.value)
         if whole.kvs and (len(whole.kvs) == request.limit or size > bytes_max):
@@ -143,13 +145,15 @@ async def _fix_revisions(scatter: Scatter, parts: Sequence[RangeRequest], page: 
     responses = await _read_all(scatter, counts)
     merge_summaries(scatter.call.parsed.range, parts, responses, page)
     for part, response in zip(parts, responses, strict=True):
-        part.revision, part.strength = response.read_revision, SERIALIZABLE
+        part.revision = response.read_revision
+        part.strength = SERIALIZABLE
         part.at_unix_ms = part.max_staleness_ms = part.min_revision = 0
 
 
 async def _read_page(scatter: Scatter, parts: Sequence[RangeRequest], page: RangeResponse) -> None:
     """Read the shards' parts of a range in key order, until the page is full."""
-    request, size = scatter.call.parsed.range, 0
+    request = scatter.call.parsed.range
+    size = 0
 
     def is_full() -> bool:
         return len(page.kvs) == request.limit > 0 or size > scatter.bytes_max // 2
@@ -241,12 +245,15 @@ def _position_boundaries(request: RangeRequest) -> Sequence[bytes]:
 
 def _part(request: RangeRequest, keys: Slice) -> RangeRequest:
     """Return a copy of the request that is restricted to `keys`, with one revision instead of one per shard."""
-    part, restricted = RangeRequest(), clipped(request, keys.start, keys.end)
+    part = RangeRequest()
+    restricted = clipped(request, keys.start, keys.end)
     assert restricted is not None, "the shard's keys must overlap the requested range"
     part.CopyFrom(restricted)
     part.ClearField("position")
     if request.HasField("position"):
-        part.revision, part.strength, part.min_revision = _revision_at(request.position, part.key), SERIALIZABLE, 0
+        part.revision = _revision_at(request.position, part.key)
+        part.strength = SERIALIZABLE
+        part.min_revision = 0
     return part
 
 

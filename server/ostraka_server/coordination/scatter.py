@@ -139,7 +139,8 @@ class Scatter:
         follows splits and leader changes. If `may_wait` is false, the part fails instead of waiting for a leader or for
         a cross-shard transaction.
         """
-        call, command = self.call, Command(actor=actor_of(self.call.parsed), **{self.call.spec.name: request})
+        call = self.call
+        command = Command(actor=actor_of(self.call.parsed), **{self.call.spec.name: request})
         retry_until = min(call.deadline, self.clock.now() + OVERLOAD_RETRY_S)
         send = partial(self.client.request, command, call.deadline, waits_until=call.waits_until, shared=not may_wait)
         reply = await Retry(self.clock, RETRY_BACKOFF, retry_until, rng=self.client.random).repeat(send, is_overloaded)
@@ -163,7 +164,9 @@ class Scatter:
         As many parts are in flight as have been taken, up to `READ_AHEAD_MAX`. Many small shards then cost few round
         trips, and at most half of the work is wasted. A part that is not taken can neither fail nor delay the call.
         """
-        unsent, in_flight, taken = iter(requests), deque[asyncio.Task[Reply]](), 0
+        unsent = iter(requests)
+        in_flight = deque[asyncio.Task[Reply]]()
+        taken = 0
         try:
             while True:
                 room = min(max(1, taken), READ_AHEAD_MAX) - len(in_flight)

@@ -96,7 +96,9 @@ def _parse(data: bytes) -> wire.Message:
 
 
 def _read_beats(envelope: wire.Message) -> Sequence[Addressed]:
-    sender, receiver, beats = envelope.sender, envelope.receiver, envelope.beats
+    sender = envelope.sender
+    receiver = envelope.receiver
+    beats = envelope.beats
     columns = (beats.group, beats.epoch, beats.round, beats.nonce, beats.decided_through)
 
     # Older releases do not send these columns, and the last two are also left out if they hold only zeros.
@@ -152,7 +154,8 @@ def _read_slots(slots: Iterable[wire.Slot]) -> tuple[Entry, ...]:
 
 def _pre_promise(to: wire.Message, message: m.PrePromise) -> None:
     body = to.pre_promise
-    body.granted, body.decided_through = message.granted, message.decided_through
+    body.granted = message.granted
+    body.decided_through = message.decided_through
     body.promised.CopyFrom(_ballot(message.promised))
 
 
@@ -209,13 +212,16 @@ def _read_heartbeat_ack(ballot: Ballot, ack: wire.HeartbeatAck) -> m.HeartbeatAc
 
 
 def _decided(to: wire.Message, message: m.Decided) -> None:
-    to.decided.first, to.decided.decided_through = message.first, message.decided_through
+    to.decided.first = message.first
+    to.decided.decided_through = message.decided_through
     to.decided.entries.extend(_slots(message.entries))
 
 
 def _offer(to: wire.Message, message: s.OfferSnapshot) -> None:
     body = to.offer_snapshot
-    body.slot, body.size, body.digest = message.slot, message.size, message.digest
+    body.slot = message.slot
+    body.size = message.size
+    body.digest = message.digest
 
 
 def _read_promise(ballot: Ballot, promise: wire.Promise) -> m.Promise:

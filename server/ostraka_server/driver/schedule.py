@@ -83,7 +83,9 @@ class Schedule:
 
     def start_iteration(self, now: float) -> list[Group]:
         """Return the groups that have new input or have reached their deadline, and mark their input as handled."""
-        awake, self._awake, self.has_work = self._awake, {}, False
+        awake = self._awake
+        self._awake = {}
+        self.has_work = False
 
         # A lone request need not visit every group.
         if len(awake) == 1 and now < self.next_deadline:
@@ -120,8 +122,10 @@ class Schedule:
         if at < self._timer_at:
             if self._timer is not None:
                 self._timer.cancel()
-            self._timer, self._timer_at = self._clock.call_at(at, self._on_timer), at
+            self._timer = self._clock.call_at(at, self._on_timer)
+            self._timer_at = at
 
     def _on_timer(self) -> None:
-        self._timer, self._timer_at = None, inf
+        self._timer = None
+        self._timer_at = inf
         self.request_iteration()

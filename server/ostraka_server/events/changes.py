@@ -87,7 +87,8 @@ class Comparison:
 
     def states(self) -> dict[str, str]:
         """Return the current value of each subject that the view can judge."""
-        view, states = self.view, {}
+        view = self.view
+        states = {}
         for node in view.directory.nodes:
             role = "leaving" if node.state is State.LEAVING else "drained" if node.is_drained else "active"
             if node.state is not State.REMOVED or f"member/{tag(node.id)}" in self.known:
@@ -148,8 +149,11 @@ class Comparison:
         return Change(Kind.LOG_STARTED.event(message), states | {"log": "started", "level": str(view.feature_level)})
 
     def _membership(self, node: NodeRecord, role: str) -> Iterator[Change]:
-        name, subject = node.name, f"member/{tag(node.id)}"
-        before, states, nodes = self._was(subject), {subject: role}, [node.name]
+        name = node.name
+        subject = f"member/{tag(node.id)}"
+        before = self._was(subject)
+        states = {subject: role}
+        nodes = [node.name]
         if node.successor in self.view.nodes:
             nodes.append(self.view.nodes[node.successor].name)
         replaced = f", and {'a new ' * (nodes[1] == name)}{nodes[1]} takes its place" if nodes[1:] else ""
@@ -168,7 +172,8 @@ class Comparison:
         yield Change(event, states)
 
     def _contact(self, node: NodeRecord, value: str, time_ms: int) -> Change:
-        name, subject = node.name, f"down/{tag(node.id)}"
+        name = node.name
+        subject = f"down/{tag(node.id)}"
         if not value:
             since = "it was declared dead" if self._was(subject) == "dead" else "it went down"
             message = f"{name} is up again, {lasted(self.known[subject], time_ms)} after {since}."
@@ -207,7 +212,8 @@ class Comparison:
             before, after = frozenset(tags), frozenset(value.split(" ")[1:])
             if not epoch:
                 parent = [parents[number]] if number in parents else []
-                origin, key = groups_named(parent) or "another shard", show(self.view.groups[number].newest.start)
+                origin = groups_named(parent) or "another shard"
+                key = show(self.view.groups[number].newest.start)
                 message = f"Shard {number} was split from {origin} at the key {key}."
                 yield Change(Kind.SHARD_SPLIT.event(message, shards=[number, *parent]), {f"voters/{number}": value})
             elif not before or before == after:
@@ -216,13 +222,15 @@ class Comparison:
                 reason = _MOVE_REASONS.get(self.move_reasons.get((number, int(epoch)), 0), "")
                 moves[before - after, after - before, reason].append(number)
         for (left, joined, reason), numbers in moves.items():
-            sources, targets = ", ".join(self._names(left)), ", ".join(self._names(joined))
+            sources = ", ".join(self._names(left))
+            targets = ", ".join(self._names(joined))
             how = f"moved from {sources} to {targets}" if left else f"added on {targets}"
             subject = (
                 "A replica of {} was" if max(len(left), len(joined)) * len(numbers) == 1 else "Replicas of {} were"
             )
             words = subject.format(groups_named(numbers)), how if joined else f"removed from {sources}", reason
-            message, nodes = f"{' '.join(filter(None, words))}.", self._names(left | joined)
+            message = f"{' '.join(filter(None, words))}."
+            nodes = self._names(left | joined)
             states = {f"voters/{number}": changed[number] for number in numbers}
             yield Change(Kind.REPLICA_MOVED.event(message, nodes=nodes, shards=numbers), states)
 
@@ -264,7 +272,8 @@ class Comparison:
         return f", with {'' if self.view.has_quorum(group) else 'only '}{live} reachable"
 
     def _why_deposed(self, number: int, former: str) -> str:
-        node, group = self._record(former), self.view.groups[number]
+        node = self._record(former)
+        group = self.view.groups[number]
         if node is None or node.id not in group.voters or node.state is not State.ACTIVE:
             return "which is giving up its replicas"
         if self._has_stopped(node):

@@ -14,7 +14,9 @@ MESSAGE_MAX: Final = 1000
 NAMES_MAX, NAME_MAX = 64, 128
 """The limits on the nodes that an event names. Those of an interrupted request have not been validated."""
 
-INFO, WARNING, ERROR = ClusterEvent.INFO, ClusterEvent.WARNING, ClusterEvent.ERROR
+INFO = ClusterEvent.INFO
+WARNING = ClusterEvent.WARNING
+ERROR = ClusterEvent.ERROR
 
 
 class Kind(StrEnum):

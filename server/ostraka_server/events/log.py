@@ -37,7 +37,8 @@ class EventLog:
 
     def __init__(self, store: SystemStore) -> None:
         self._store = store
-        self._revision, self._head = 0, EventHead()
+        self._revision = 0
+        self._head = EventHead()
 
     def head(self) -> tuple[int, EventHead]:
         """Return the revision of the head's row, and the head, which must not be modified."""
@@ -51,7 +52,8 @@ class EventLog:
         """Return the first `limit` events whose ID is greater than `last_id`, in the order of their IDs."""
 
         def of_kind(kind: str, count: int) -> Iterator[ClusterEvent]:
-            read, numbers = partial(self._read, kind), range(count)[-EVENTS_PER_KIND:]
+            read = partial(self._read, kind)
+            numbers = range(count)[-EVENTS_PER_KIND:]
             return map(read, numbers[bisect_right(numbers, last_id, key=lambda number: read(number).id) :])
 
         _, head = self.head()
@@ -81,7 +83,8 @@ def append(
     stored: EventHead, batches: Mapping[NodeId, Sequence[Observation]], members: Collection[NodeId], recoveries: int
 ) -> dict[bytes, bytes]:
     """Return the rows that add the nodes' observations to the log. There are none if all have been processed before."""
-    head, rows = EventHead(), {}
+    head = EventHead()
+    rows = {}
     head.CopyFrom(stored)
     states = {each.subject: each for each in stored.states}
     accepted: list[ClusterEvent] = []
@@ -95,7 +98,8 @@ def append(
                 states.update((new.subject, new) for new in each.states)
                 accepted.append(each.event)
                 if each.HasField("follows"):
-                    head.cluster_observations, head.cluster_observer = head.cluster_observations + 1, node
+                    head.cluster_observations = head.cluster_observations + 1
+                    head.cluster_observer = node
             head.sequences[node] = max(each.sequence, head.sequences.get(node, 0))
     if head == stored:
         return {}

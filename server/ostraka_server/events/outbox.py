@@ -36,7 +36,10 @@ class Outbox:
         """The file as the previous process has left it. Its version is empty if there was none."""
         self.pending = list(self.previous.pending)
         self.has_stopped = False
-        self._node, self._version, self._storage, self._clock = node, version, storage, clock
+        self._node = node
+        self._version = version
+        self._storage = storage
+        self._clock = clock
         self._sequence = max((each.sequence for each in self.pending), default=0)
         self._unsaved = asyncio.Event()
 

@@ -95,13 +95,19 @@ class Recorder:
         wall: WallClock,
     ) -> None:
         """Create the recorder, and record the start of the node. This blocks the calling thread."""
-        self._status, self._serving, self._peers, self._links = status, serving, peers, links
-        self._clock, self._wall = clock, wall
-        self._system, self._own = serving.replicas.groups[SYSTEM_GROUP], status.roster.own
+        self._status = status
+        self._serving = serving
+        self._peers = peers
+        self._links = links
+        self._clock = clock
+        self._wall = wall
+        self._system = serving.replicas.groups[SYSTEM_GROUP]
+        self._own = status.roster.own
         self._log = EventLog(SystemStore(self._system))
         self._outbox = Outbox(self._own.id, status.version, storage, clock)
         self._writer = Writer(self._system, self._log, status.roster, clock)
-        self._of_node, self._of_cluster = _Steady(), _Steady()
+        self._of_node = _Steady()
+        self._of_cluster = _Steady()
         self._move_reasons: dict[tuple[int, int], int] = {}
         self._rebuilds: Counter[tuple[int, str]] = Counter()
         self._restores: dict[int, int] = {}
@@ -208,7 +214,9 @@ class Recorder:
             self._peers.send_report(report)
 
     def _record_start(self) -> None:
-        name, version, previous = self._own.name, self._status.version, self._outbox.previous
+        name = self._own.name
+        version = self._status.version
+        previous = self._outbox.previous
         has_crashed = bool(previous.version) and not previous.has_stopped
         crash = " Its previous process ended without a shutdown." * has_crashed
         message = f"{name} started with version {version}.{crash}"
@@ -234,7 +242,8 @@ class Recorder:
 
     def _receive(self, sender: NodeRecord, report: Report) -> None:
         self._writer.receive(sender.id, report.observations)
-        now, occupants = self._clock.now(), self._status.roster.directory.occupants
+        now = self._clock.now()
+        occupants = self._status.roster.directory.occupants
         relayed = (each.node for each in report.peers if each.is_linked and self._links.relays(each.node))
         for node in filter(None, map(occupants.get, relayed)):
             # A relay proves nothing until it has had the time to notice the same silence as this node.
@@ -253,7 +262,8 @@ class Recorder:
             return
         (_, head), now, status = self._log.head(), self._clock.now(), self._status
         self._outbox.acknowledge(head)
-        known, found = self._outbox.states(head), status.conditions()
+        known = self._outbox.states(head)
+        found = status.conditions()
         own = Problems(
             tag(self._own.id), (each for each in found if each.kind not in OF_THE_CLUSTER), known, status.name
         )
@@ -278,9 +288,11 @@ class Recorder:
         return {new.subject: new for each in unwritten for new in each.states if new.subject.startswith("process/")}
 
     def _observe_cluster(self, known: Mapping[str, SubjectState], found: list[Finding], follows: int) -> None:
-        view, now = self._serving.control.view(), self._clock.now()
+        view = self._serving.control.view()
+        now = self._clock.now()
         relayed = {node.id for name, node in view.directory.occupants.items() if self._links.relays(name)}
-        due, problems = self._due | self._relayed_due, Problems(CLUSTER, found, known)
+        due = self._due | self._relayed_due
+        problems = Problems(CLUSTER, found, known)
         comparison = Comparison(view, known, self._own.name, self._peers.is_reachable, relayed, self._move_reasons, due)
         states = comparison.states() | problems.states()
         is_sure = self._system.leads and now >= self._serving.since + STEADY_WITHOUT_LEADER_S

@@ -32,8 +32,11 @@ class Writer:
     """Collects the nodes' batches and writes them. A lost batch does no harm, because its node sends it again."""
 
     def __init__(self, system: Group, log: EventLog, roster: Roster, clock: Clock) -> None:
-        self._system, self._store, self._log = system, SystemStore(system), log
-        self._roster, self._clock = roster, clock
+        self._system = system
+        self._store = SystemStore(system)
+        self._log = log
+        self._roster = roster
+        self._clock = clock
         self.batches: dict[NodeId, Sequence[Observation]] = {}
         """The latest batch of each node. The log may already have its observations."""
         self._arrived = asyncio.Event()
@@ -56,7 +59,8 @@ class Writer:
             await self._clock.sleep(WRITE_INTERVAL_S)
 
     async def _write(self, batches: dict[NodeId, Sequence[Observation]], deadline: float) -> None:
-        directory, (revision, head) = self._roster.directory, self._log.head()
+        directory = self._roster.directory
+        (revision, head) = self._log.head()
         rows = append(head, batches, {node.id for node in directory.admitted}, directory.recoveries)
         if rows and await self._store.compare_and_set({HEAD_KEY: revision}, rows, deadline):
             machine = self._system.machine

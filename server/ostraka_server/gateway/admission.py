@@ -198,7 +198,8 @@ class Tally:
             return
         replies = reply.batch.replies or repeat(reply)  # Each command of a batch has its own reply.
         for (spec, _), each in zip(call.requests, replies, strict=False):
-            operation, calls = spec.label, call.size if spec.counted_as else 1
+            operation = spec.label
+            calls = call.size if spec.counted_as else 1
             if spec is GETS:
                 calls = reply.range.count or calls  # The keys that did not fit are requested again.
             elif spec is TXNS or spec is CROSS_SHARD_TXNS:

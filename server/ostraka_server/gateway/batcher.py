@@ -159,7 +159,8 @@ class _UnaryQueue:
 
     async def submit(self, request: Any, deadline: float, client: Caller) -> Any:
         """Add a request to the next batch, and return its `_BatchMember.result`."""
-        loop, now = asyncio.get_running_loop(), self._clock.now()
+        loop = asyncio.get_running_loop()
+        now = self._clock.now()
         caller = _BatchMember(request, deadline, client, loop.create_future())
         self._waiting.append(caller)
 
@@ -200,7 +201,8 @@ class _UnaryQueue:
     def _flush(self) -> None:
         """Send the waiting requests, in one batch for each group of similar deadlines."""
         self._set_timer(inf)
-        left, self._waiting = [each for each in self._waiting if not each.result.done()], []
+        left = [each for each in self._waiting if not each.result.done()]
+        self._waiting = []
         while left:
             # A batch has the earliest deadline of its requests, so that no write starts after its own deadline.
             earliest = min(each.deadline for each in left)
@@ -272,7 +274,8 @@ def _combine_puts(requests: Sequence[PutRequest]) -> Command:
 
 def _separate_puts(requests: Sequence[PutRequest], reply: Reply) -> Sequence[PutResponse]:
     """Return a response for each put of a batch. Their revisions are consecutive, and the reply has the last one."""
-    header, responses = reply.put.header, []
+    header = reply.put.header
+    responses = []
     last = header.revision
     for revision in range(last - len(requests) + 1, last + 1):
         header.revision = revision
@@ -303,7 +306,8 @@ def _combine_txns(requests: Sequence[TxnRequest]) -> Command:
 
 def _separate_txns(requests: Sequence[TxnRequest], reply: Reply) -> Sequence[TxnResponse | None]:
     """Return the response to each transaction of a batch with a complete header, or None if it was skipped."""
-    header, responses = reply.txns.header, list[TxnResponse | None]()
+    header = reply.txns.header
+    responses = list[TxnResponse | None]()
     for response in reply.txns.responses:
         header.revision = response.header.revision
         response.header.CopyFrom(header)

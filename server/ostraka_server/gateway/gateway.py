@@ -206,7 +206,8 @@ class Gateway:
 
     def open(self, backend: Backend) -> None:
         """Start accepting calls."""
-        self.backend, self.rejection = backend, None
+        self.backend = backend
+        self.rejection = None
         backend.shards.table.subscribe(self._unpark)
 
     def reject_all(self, rejection: Reply) -> None:
@@ -584,7 +585,8 @@ class Gateway:
         return shards
 
     def _locate_by_number(self, call: Call) -> Target:
-        table, number = self._table, call.shard_number
+        table = self._table
+        number = call.shard_number
         if number:
             if table.shard(number) is None and self._clock.now() >= call.received_at + LAYOUT_LAG_S:
                 return errors.no_such_shard(number)

@@ -122,7 +122,8 @@ class _LeaseRequest:
 
     async def renew(self, request: RenewRequest) -> Reply:
         """Renew all copies. Those that have responded do not expire while the request waits for the others."""
-        timers, caller = dict[bytes, Timer](), current_caller()
+        timers = dict[bytes, Timer]()
+        caller = current_caller()
 
         def renew_later(key: bytes, pause_s: float) -> None:
             def renew_again() -> None:
@@ -150,7 +151,8 @@ class _LeaseRequest:
         """Revoke all copies."""
         responses = await self._protocol.revoke(request.lease)
         header = responses[0].header if responses else self.shards.header
-        revoked, deleted = any(each.revoked for each in responses), sum(each.deleted for each in responses)
+        revoked = any(each.revoked for each in responses)
+        deleted = sum(each.deleted for each in responses)
         return Reply(revoke=RevokeResponse(header=header, revoked=revoked, deleted=deleted))
 
     async def release(self, request: ReleaseRequest) -> Reply:
@@ -158,7 +160,8 @@ class _LeaseRequest:
 
         No other shard is searched, because the same owner may hold an unrelated lock there.
         """
-        name, owner = request.name, request.owner
+        name = request.name
+        owner = request.owner
         if request.force:
             locks = (await self.shards.read(Command(locks=LocksRequest(name=name)), name)).locks.locks
             owner = locks[0].holder.owner if locks else 0
@@ -240,7 +243,8 @@ class _GatewayShards:
 
     async def _send(self, command: Command, *, is_idempotent: bool) -> Reply:
         """Execute a command, and retry it after a leader change if that is safe."""
-        is_write, is_unknown = not (command.HasField("leases") or command.HasField("locks")), False
+        is_write = not (command.HasField("leases") or command.HasField("locks"))
+        is_unknown = False
         reply = errors.deadline(surely_not_done=True)
         overload_until = self._clock.now() + OVERLOAD_RETRY_S
         retry = Retry(self._clock, RETRY_BACKOFF, self._deadline, rng=self._gateway.random)

@@ -88,7 +88,8 @@ class LocalReplicas:
 
     def feature_level(self, number: int) -> int:
         """Return the highest level that a group is known to have, or 0. Its descriptor may lag behind its replica."""
-        descriptor, group = self.table.descriptor(number), self.groups.get(number)
+        descriptor = self.table.descriptor(number)
+        group = self.groups.get(number)
         described = 0 if descriptor is None else descriptor.feature_level
         return described if group is None or group.lost else max(described, group.machine.level)
 
@@ -136,7 +137,8 @@ class LocalReplicas:
             return None if call.is_read else self._check_space(group, call)
 
         # Nodes create the steps of two-phase commit, so `request_bytes_max` has not limited their size.
-        size, limit = len(call.command), group.replica.config.window_bytes
+        size = len(call.command)
+        limit = group.replica.config.window_bytes
         if size > limit and call.spec in (STAGE, COMMIT):
             return errors.too_large(
                 f"the part of the transaction in shard {group.shard}, including what it read in other shards, has "

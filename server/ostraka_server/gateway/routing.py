@@ -171,7 +171,8 @@ class RoutingTable:
 
         SDKs ignore a layout whose version is lower than one that they have seen.
         """
-        self.retired, self._skipped_layouts = retired, recoveries * MAX_GROUPS
+        self.retired = retired
+        self._skipped_layouts = recoveries * MAX_GROUPS
         self.layout = replace(self.layout, number=self._skipped_layouts + len(self.layout.shards))
 
     def subscribe(self, listener: Callable[[int], object]) -> None:

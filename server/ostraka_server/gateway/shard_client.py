@@ -142,7 +142,8 @@ class ShardClient:
             forwarded = command.HasField("commit")  # A commit is valid only under its coordinator's own ballot.
             now = self._clock.now()
             call = Call(command.SerializeToString(), command, deadline, on_reply, received_at=now, forwarded=forwarded)
-            call.waits_until, call.is_shared = min(deadline, waits_until), shared
+            call.waits_until = min(deadline, waits_until)
+            call.is_shared = shared
             self._router.begin(call)
             return call
 
@@ -192,7 +193,8 @@ class ShardClient:
 
     def _forward_stale_read(self, group: int, call: Call) -> bool:
         """Send a read that needs no leader to any voter, if this node cannot serve it. Return whether it was sent."""
-        descriptor, local = self.table.descriptor(group), self.local.groups.get(group)
+        descriptor = self.table.descriptor(group)
+        local = self.local.groups.get(group)
         if descriptor is None or not call.is_local_read or (local is not None and local.accepts_reads):
             return False
 
@@ -252,7 +254,8 @@ class ShardClient:
 
     def _abandon_stranded(self) -> None:
         """Stop waiting for nodes that no longer lead or cannot be reached. A slow leader is still waited for."""
-        self._is_check_scheduled, now = False, self._clock.now()
+        self._is_check_scheduled = False
+        now = self._clock.now()
         for route, traffic in list(self._routes.items()):
             leader = self.table.leader_of(route.group)
             is_superseded = leader is not None and leader not in route.leaders

@@ -47,7 +47,8 @@ async def execute_for_stream(gateway: Gateway, command: Command, timeout_ms: int
 
     The request and the reply are both paced, because one change or one election can wake all watches of the node.
     """
-    intake, data = gateway.stream_intake, command.SerializeToString()
+    intake = gateway.stream_intake
+    data = command.SerializeToString()
 
     def start(on_reply: Callable[[Reply], None]) -> Call | None:
         def pace(reply: Reply) -> None:

@@ -16,7 +16,8 @@ CONVERSION_STEP_BYTES = 12 << 20
 
 def delete_bytes(store: Store) -> int:
     """Return the space for the largest delete, or the end of the largest lease, that the store's content allows."""
-    keys, key_bytes = min(store.rows, DELETE_KEYS_MAX), min(store.key_bytes, DELETE_KEYS_MAX * KEY_UNIT_BYTES)
+    keys = min(store.rows, DELETE_KEYS_MAX)
+    key_bytes = min(store.key_bytes, DELETE_KEYS_MAX * KEY_UNIT_BYTES)
     history = keys * ENDED_ROW_BYTES + key_bytes * KEY_FACTOR
     # Each record may stand for a leased key. These keys can be scattered, so each may change a page of two tables.
     row_bytes = INDEX_ROW_BYTES + KEY_FACTOR * store.key_bytes / max(1, store.rows)

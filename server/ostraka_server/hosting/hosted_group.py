@@ -166,7 +166,9 @@ class HostedGroup:
         self._descriptor = descriptor
         self._factory = factory
         self._node = node
-        config, clock, driver = node.config, node.clock, node.driver
+        config = node.config
+        clock = node.clock
+        driver = node.driver
         self.is_unwanted = False
         """Whether the replica is about to be deleted."""
         self.declined_by: Mapping[str, WaitingCopy] = {}
@@ -180,7 +182,8 @@ class HostedGroup:
         self.store.begin_scrub()
         self.unverified_bytes = 0
         """The size of the store until it has been verified, and then 0."""
-        self._is_parent_unconfirmed, self._opened_at = False, clock.now()
+        self._is_parent_unconfirmed = False
+        self._opened_at = clock.now()
         self.group = self._open_group(machine)
         self.check = DigestCheck(self.group, self._is_copy)
         self.catching_up = CatchingUp(clock, self._has_room_for_log)
@@ -279,7 +282,9 @@ class HostedGroup:
 
     async def remove_files(self) -> None:
         """Delete the store and all temporary copies. The group must be closed, and `run` must have ended."""
-        node, store, suffix = self._node, self.store, self._kept_as()
+        node = self._node
+        store = self.store
+        suffix = self._kept_as()
 
         def remove_store() -> None:
             store.close_writer()
@@ -475,7 +480,8 @@ class HostedGroup:
 
     async def divide_leases(self) -> Leases | None:
         """Return the child's half of the leases. Return None unless the replica is paused at a split."""
-        applier, machine = self.group.applier, self.group.machine
+        applier = self.group.applier
+        machine = self.group.machine
         while applier.machine is machine and applier.is_paused_at_split and not applier.lost:
             if not machine.lessor.division_at(machine.key_range.end).step(DIVIDED_LEASES_MAX):
                 return machine.lessor.divide()
@@ -490,7 +496,8 @@ class HostedGroup:
     def borrow_store(self, parent: HostedGroup, machine: Machine) -> None:
         """Start serving from the parent shard's store, which must stay frozen until `copy_store` has finished."""
         self.group.install(machine, self._node.clock.now())
-        self.group.applier.borrows_store, self._is_parent_unconfirmed = True, parent.store.is_unconfirmed
+        self.group.applier.borrows_store = True
+        self._is_parent_unconfirmed = parent.store.is_unconfirmed
         self._borrows_large_store = parent.should_prepare_child
         start = self.group.machine.key_range.start
         for node, each in parent.check.rows.mismatches.items():
@@ -639,7 +646,8 @@ class HostedGroup:
     # Opening
 
     def _create_flusher(self) -> Flusher:
-        node, config = self._node, self._node.config
+        node = self._node
+        config = self._node.config
         retention = Retention(
             self.group.id,
             node.log,
@@ -648,7 +656,8 @@ class HostedGroup:
             needed_from=self._log_needed_from,
             truncate=node.driver.truncate,
         )
-        interval_s, urgent_entries = config.store.flush_interval_ms / 1000, config.store.unflushed_entries_max // 2
+        interval_s = config.store.flush_interval_ms / 1000
+        urgent_entries = config.store.unflushed_entries_max // 2
         return Flusher(
             self.group.applier, self.store, node.store_runner, node.clock, interval_s, urgent_entries, retention
         )
@@ -692,8 +701,10 @@ class HostedGroup:
         return await _load_machine(self._descriptor.group, self._node, store, inherited)
 
     def _open_group(self, machine: Machine) -> Group:
-        descriptor, node = self._descriptor, self._node
-        config, durable = node.config, self._recover(machine.applied_slot)
+        descriptor = self._descriptor
+        node = self._node
+        config = node.config
+        durable = self._recover(machine.applied_slot)
         configuration = machine.configuration or Configuration(
             FIRST_EPOCH, descriptor.founders, machine.key_range.began
         )
@@ -732,7 +743,8 @@ class HostedGroup:
 
     def _recover(self, applied_slot: int) -> Durable:
         """Return the durable state of the replica. Decided entries that the store lacks are applied later."""
-        number, acceptor_log = self._descriptor.group, self._node.log
+        number = self._descriptor.group
+        acceptor_log = self._node.log
         if (logged := self._descriptor.logged) is not None:  # A new group or a tombstone, without decided entries.
             through = max(applied_slot, logged.decided_through)
             entries = tuple(each for each in logged.entries if each.slot > through)
@@ -740,7 +752,8 @@ class HostedGroup:
         if number not in acceptor_log.recovered:  # A new group.
             return Durable(decided_through=max(applied_slot, acceptor_log.base(number)))
         acceptor_log.truncate(number, self.store.installed_slot())  # This completes an interrupted install.
-        recovered, base = acceptor_log.recovered[number], acceptor_log.base(number)
+        recovered = acceptor_log.recovered[number]
+        base = acceptor_log.base(number)
         if applied_slot >= base and (lacks := acceptor_log.last_missing_slot(number, applied_slot)) > base:
             # An applied entry has become unreadable, so the store must be durable without it.
             durable = self.store.checkpoint()
@@ -771,7 +784,8 @@ def _machine_loader(
     group: int, node: NodeParts, store: Store, inherited: Leases | None = None
 ) -> Callable[..., Machine]:
     """Return a function that reads the store's records and creates the machine. It may run in any thread."""
-    state, cache = store.state() or EMPTY_STATE, node.caches.begin(group)
+    state = store.state() or EMPTY_STATE
+    cache = node.caches.begin(group)
     without = () if inherited is None else (PREFIX, KEY_PREFIX)
 
     def create(*, as_writer: bool = True) -> Machine:

@@ -15,7 +15,8 @@ from ostraka_server.wire.membership_pb2 import Notice
 def notice_of(hosted: HostedGroup, split_revision: int, move_waits_for: str, learners: Iterable[ReplicaId]) -> Notice:
     """Return the current state of a replica. `split_revision` is the revision at which its shard was split off."""
     group = hosted.group
-    replica, machine = group.replica, group.machine
+    replica = group.replica
+    machine = group.machine
     received_bytes, snapshot_bytes = hosted.sink.progress
     notice = Notice(
         group=group.id,
@@ -43,7 +44,8 @@ def notice_of(hosted: HostedGroup, split_revision: int, move_waits_for: str, lea
     )
     if not group.needs_snapshot:
         notice.start, notice.end = machine.key_range.range
-        notice.split_slot, notice.split_revision = machine.key_range.began, split_revision
+        notice.split_slot = machine.key_range.began
+        notice.split_revision = split_revision
         notice.feature_level = machine.level
         notice.applied_slot = replica.lag.applied_through()
         for child in machine.key_range.children:

@@ -86,7 +86,8 @@ class Reconciler:
             self._review(number)
 
     def _review(self, number: int) -> None:
-        local, report = self._host.local, self._reports.latest(number)
+        local = self._host.local
+        report = self._reports.latest(number)
         if (group := local.groups.get(number)) is not None:
             self._peers.introduce(group)
         if report is None:
@@ -99,7 +100,8 @@ class Reconciler:
             self._reconcile(report.notice)
 
     def _reconcile(self, notice: Notice) -> None:
-        number, is_voter = notice.group, self._assignments.is_voter(notice)
+        number = notice.group
+        is_voter = self._assignments.is_voter(notice)
         hosted = self._host.hosted.get(number)
         if hosted is None:
             if self._must_open(notice):

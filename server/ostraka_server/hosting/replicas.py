@@ -348,7 +348,8 @@ class Replicas:
 
     async def delete(self, hosted: HostedGroup, release: Callable[[], Notice | None]) -> None:
         """Delete a replica that has moved away: stop it, write its tombstone, and only then remove its store."""
-        group, number = hosted.group, hosted.group.id
+        group = hosted.group
+        number = hosted.group.id
         hosted.is_unwanted = True
         async with hosted.flusher.idle():  # This waits until no child shard uses the store.
             if (notice := release()) is None:

@@ -41,7 +41,8 @@ class GroupReports:
     def update(self, node: NodeId, notices: Notices) -> list[int]:
         """Replace the notices of a node. Return the groups for which more than their progress has changed."""
         sender = self._admitted(node)
-        before, summaries = self._summaries.pop(node, {}), {}
+        before = self._summaries.pop(node, {})
+        summaries = {}
         if sender is not None and notices.replicas:
             for notice in notices.replicas:
                 self._by_group[notice.group][node] = Report(notice, sender)

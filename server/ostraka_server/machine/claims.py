@@ -20,7 +20,9 @@ from ostraka.v1.kv_pb2 import TxnRequest
 from ostraka_server.commands.members import key_of
 from ostraka_server.commands.spans import KEYS, LOCKS, Span
 
-_KEY, _LEASE, _LOCK = b"k", b"e", b"n"
+_KEY = b"k"
+_LEASE = b"e"
+_LOCK = b"n"
 _AFTER_KEYS = b"l"
 """The byte after `_KEY`, which ends a claim on an unbounded range of keys."""
 

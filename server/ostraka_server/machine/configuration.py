@@ -60,7 +60,8 @@ class StoredConfiguration:
         """Begin the epoch that a seal has named."""
         if configuration.epoch > self.epoch + 1:
             self.forced_slot = configuration.began
-        self.current, self._is_changed = configuration, True
+        self.current = configuration
+        self._is_changed = True
 
     def changed(self) -> Mapping[bytes, bytes | None]:
         if self.current is None or not self._is_changed:

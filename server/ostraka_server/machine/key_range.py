@@ -99,14 +99,22 @@ class KeyRange:
         record = decoded(Record, records.get(KEY_RANGE_RECORD, b""))
         children = _children(record)
         if record.group in (0, self.group):
-            self.start, self.end, self.children = record.start, record.end, children
-            self.began, self.parent, self.is_pinned = record.began, record.parent, record.pinned
+            self.start = record.start
+            self.end = record.end
+            self.children = children
+            self.began = record.began
+            self.parent = record.parent
+            self.is_pinned = record.pinned
         else:
             child = next((each for each in children if each.group == self.group), None)
             if child is None:
                 raise MalformedRecord(f"the checkpoint of shard {self.group} has the key range of shard {record.group}")
-            self.start, self.end, self.children = child.start, child.end, ()
-            self.began, self.parent, self._changed = child.slot, record.group, True
+            self.start = child.start
+            self.end = child.end
+            self.children = ()
+            self.began = child.slot
+            self.parent = record.group
+            self._changed = True
             self.first_configuration = child.configuration
         self.has_all_keys = not (self.start or self.end)
 
@@ -140,8 +148,11 @@ class KeyRange:
 
     def assign(self, start: bytes, end: bytes, began: int) -> None:
         """Set the key range of a shard that does not get its state from a parent."""
-        self.start, self.end, self.began = start, end, began
-        self.has_all_keys, self._changed = not (start or end), True
+        self.start = start
+        self.end = end
+        self.began = began
+        self.has_all_keys = not (start or end)
+        self._changed = True
 
     def has(self, key: bytes) -> bool:
         """Return whether the key belongs to this shard."""
@@ -156,7 +167,8 @@ class KeyRange:
         if not self.is_exactly(request.key, request.end):
             why = f"shard {self.group} does not have exactly the keys to be pinned: see `ostraka shards`"
             return Rejected(common_pb2.INVALID, why)
-        self.is_pinned, self._changed = not request.release, True
+        self.is_pinned = not request.release
+        self._changed = True
         return None
 
     def split(
@@ -168,7 +180,9 @@ class KeyRange:
             return False
         inherited = None if configuration is None else configuration._replace(began=slot)
         self.children = (*self.children, ChildShard(slot, group, at, self.end, revision, inherited))
-        self.end, self.has_all_keys, self._changed = at, False, True
+        self.end = at
+        self.has_all_keys = False
+        self._changed = True
         return True
 
     def check(self, spec: CommandSpec[Any], request: Any) -> Rejected | None:

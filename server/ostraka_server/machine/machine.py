@@ -108,13 +108,16 @@ class Machine:
         self._layers = Layers(base, cache or Cache(), now)
         self.key_range = KeyRange(group)
         """The shard's key range. Callers must not modify it."""
-        self._history, self._times, self._sessions = History(), RevisionTimes(), Sessions()
+        self._history = History()
+        self._times = RevisionTimes()
+        self._sessions = Sessions()
         self.staging = Staging(self.key_range)
         """The staged (prepared) parts of cross-shard transactions. Callers must not modify them."""
         self.lessor = Lessor(self._layers, self.key_range, self.staging.claims)
         """The leases and locks. Callers must not modify them."""
         self._participant = Participant(self.key_range, self._layers, self.lessor, self.staging, self.rows_at)
-        leases, locks = self.lessor.leases, self.lessor.locks
+        leases = self.lessor.leases
+        locks = self.lessor.locks
         if inherited is not None:
             leases.take_over(inherited)
         self._configuration = StoredConfiguration()
@@ -164,8 +167,10 @@ class Machine:
         """Maps each kind of write command to the function that executes it."""
 
     def _create_handlers(self) -> Mapping[CommandSpec[Any], Handler]:
-        lessor, participant = self.lessor, self._participant
-        revising, in_steps = self._revising, self._revising_in_steps
+        lessor = self.lessor
+        participant = self._participant
+        revising = self._revising
+        in_steps = self._revising_in_steps
         return {
             table.PUT: self._put,
             table.PUTS: self._put_many,
@@ -406,11 +411,13 @@ class Machine:
         digest.skip(revision)
 
     def _split(self, slot: int, split: Split, digest: StateDigest) -> None:
-        revision, configuration = self._revision, self.configuration
+        revision = self._revision
+        configuration = self.configuration
         if split.HasField("repeated"):
             self._sessions.is_incomplete = False  # No adopted entry follows, and the child inherits this state.
             voters = {voter.replica: voter.node for voter in split.repeated.voters}
-            revision, configuration = split.repeated.revision, Configuration(split.repeated.epoch, voters)
+            revision = split.repeated.revision
+            configuration = Configuration(split.repeated.epoch, voters)
         if self.key_range.split(slot, split.group, split.at, revision, configuration):
             digest.split(split.group, split.at)
 
@@ -833,7 +840,8 @@ class Machine:
         if self._flushing_slot == self._applied_slot or self.is_applying:
             return None
         frozen = self._layers.begin_flush(self._applied_slot)
-        self._flushing_slot, self._flushing_revision = self._applied_slot, self._revision
+        self._flushing_slot = self._applied_slot
+        self._flushing_revision = self._revision
         self._flushing_garbage, self._flushing_range = self._history.changes_after, self.key_range.range
         past = frozen.past(self._flushing_garbage)
         state = MachineState(self._applied_slot, self._revision, self._digest, self._level)
@@ -842,8 +850,10 @@ class Machine:
     def end_flush(self) -> None:
         """Record that the changes returned by `begin_flush` have been written to the checkpoint on disk."""
         self._layers.end_flush()
-        self._flushed_slot, self._flushed_revision = self._flushing_slot, self._flushing_revision
-        self._flushed_garbage, self._flushed_range = self._flushing_garbage, self._flushing_range
+        self._flushed_slot = self._flushing_slot
+        self._flushed_revision = self._flushing_revision
+        self._flushed_garbage = self._flushing_garbage
+        self._flushed_range = self._flushing_range
 
 
 def _without_leases(steps: Steps[Result]) -> Steps[Result]:

@@ -83,8 +83,11 @@ class Restore:
         """Fill in the response to a step, and return its unfilled header."""
         record = self._record
         response.start, response.end = self._key_range.range
-        response.run, response.backup, response.closed = record.run, record.backup, self.is_closed
-        response.finish_revision, response.finish_token_floor = record.finish_revision, record.finish_token_floor
+        response.run = record.run
+        response.backup = record.backup
+        response.closed = self.is_closed
+        response.finish_revision = record.finish_revision
+        response.finish_token_floor = record.finish_token_floor
         response.leases = len(self._lessor.leases)
         return response.header
 
@@ -133,7 +136,8 @@ class Restore:
 
     def _discard_some(self, revision: int, digest: StateDigest) -> Steps[None]:
         """Delete the first keys at `revision`, and end the first leases once no key is left."""
-        leases, rows = self._lessor.leases, list[Row]()
+        leases = self._lessor.leases
+        rows = list[Row]()
         walk = Walk((self._key_range.start, self._key_range.end or None), keys=STEP_KEYS)
         while walk.rest is not None and len(rows) <= DISCARDED_MAX:
             yield
@@ -157,7 +161,8 @@ class Restore:
             return self._other_run(), revision
         if not self.is_closed:
             return invalid("the restore has already finished, so nothing more can be imported"), revision
-        rows, leases = (yield from self._new_rows(request)), self._lessor.leases
+        rows = yield from self._new_rows(request)
+        leases = self._lessor.leases
         new_leases = self._new_leases(request, rows)
         if len(leases) + len(new_leases) > (leases_max := self._lessor.leases_max):
             why = f"shard {self._key_range.group} would exceed the maximum of {leases_max} leases: split it"
@@ -179,7 +184,8 @@ class Restore:
         return NumbersResult(revision, ()), revision
 
     def finish(self, request: pb.RestoreFinishRequest, revision: int, digest: StateDigest) -> Applied:
-        record, locks = self._record, self._lessor.locks
+        record = self._record
+        locks = self._lessor.locks
         if request.run != record.run:
             return self._other_run(), revision
         if self.is_closed:
@@ -188,13 +194,15 @@ class Restore:
             locks.raise_token_floor(max(request.token_floor, record.token), revision)
             digest.token_base(locks.token_base)
             opened = Record(run=record.run, backup=record.backup)
-            opened.finish_revision, opened.finish_token_floor = request.revision, request.token_floor
+            opened.finish_revision = request.revision
+            opened.finish_token_floor = request.token_floor
             self._store(opened, digest)
         return NumbersResult(revision, ()), revision
 
     def _new_rows(self, request: pb.RestoreImportRequest) -> Steps[Sequence[Row]]:
         """Return the request's rows that belong to this shard and that it does not have yet."""
-        columns, (start, end) = columns_of(request.rows), self._key_range.range
+        columns = columns_of(request.rows)
+        (start, end) = self._key_range.range
         first, last = bisect_left(columns[0], start), bisect_left(columns[0], end) if end else None
         rows = list(map(row_of, zip(*columns, strict=True)))[first:last]
         # Only a repeated import needs a lookup per row.
@@ -206,7 +214,8 @@ class Restore:
         """Return the request's leases that the shard lacks, except those of skipped rows only."""
         if not request.leases:
             return ()
-        leases, used = self._lessor.leases, {row.lease for row in rows}
+        leases = self._lessor.leases
+        used = {row.lease for row in rows}
         skipped = set(request.rows.lease_ids) - used
         new = {
             each.lease: Lease(
@@ -224,7 +233,9 @@ class Restore:
         return revision
 
     def _store(self, record: Record, digest: StateDigest) -> None:
-        self._record, self.is_closed, self._is_changed = record, record.closed, True
+        self._record = record
+        self.is_closed = record.closed
+        self._is_changed = True
         digest.restore(record.run, closed=record.closed)
 
     def _other_run(self) -> Rejected:
@@ -235,7 +246,8 @@ class Restore:
 
 def _has_keys(rows: Callable[[], Rows], bounds: Bounds) -> Steps[bool]:
     """Return whether a range has a key. This may have to skip any number of deleted ones."""
-    walk, step = Walk(bounds, keys=1), new_step()
+    walk = Walk(bounds, keys=1)
+    step = new_step()
     while walk.rest is not None:
         if step.is_spent:
             yield

@@ -196,7 +196,8 @@ class Sessions:
         size = content_bytes(result)
         # An error is always kept, because `AnswerLost` would report the write as applied.
         if size and session.content_bytes + size > SESSION_ANSWER_BYTES_MAX and type(result) is not Rejected:
-            result, size = AnswerLost(), 0
+            result = AnswerLost()
+            size = 0
         self._add(session, sequence, result, size)
         while self._bytes > SESSIONS_BYTES_MAX and len(self._table) > 1:
             self._evict(digest)

@@ -18,7 +18,9 @@ from ostraka_server.values import Row
 
 COUNTER_MIN, COUNTER_MAX = -(1 << 63), (1 << 63) - 1
 
-_SET, _SET_IF_NONE, _REMOVE = UpdateRequest.SET, UpdateRequest.SET_IF_NONE, UpdateRequest.REMOVE
+_SET = UpdateRequest.SET
+_SET_IF_NONE = UpdateRequest.SET_IF_NONE
+_REMOVE = UpdateRequest.REMOVE
 
 _is_decimal = re.compile(rb"0|-?[1-9][0-9]{0,18}").fullmatch
 """Matches the canonical form of an integer of up to 19 digits. It reads at most 21 bytes of a value."""
@@ -45,7 +47,8 @@ def evaluate(
     if prev is None and request.must_exist:
         why = f"key {_quoted(request.key)} does not exist: put it first, or do not set must_exist"
         return Rejected(common_pb2.NO_SUCH_KEY, why)
-    change, number = request.WhichOneof("change"), 0
+    change = request.WhichOneof("change")
+    number = 0
     if change == "increment":
         current = _counter_in(prev)
         if isinstance(current, Rejected):
@@ -62,7 +65,8 @@ def evaluate(
         return None
     else:
         value = prev.value
-    expiry, is_leased = request.expiry, prev is not None and prev.lease
+    expiry = request.expiry
+    is_leased = prev is not None and prev.lease
     if expiry == _SET or (expiry == _SET_IF_NONE and not is_leased):
         lease = lessor.new_lease_for(request.key, request.ttl_ms, revision, pending)
     elif request.lease:

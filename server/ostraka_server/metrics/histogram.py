@@ -30,7 +30,8 @@ def quantile(bounds: Sequence[float], counts: Sequence[float], share: float) -> 
 
     The result is 0 if there are no observations. Observations above the last bound are treated as equal to it.
     """
-    wanted, below = share * sum(counts), 0.0
+    wanted = share * sum(counts)
+    below = 0.0
     for index, count in enumerate(counts):
         if count and below + count >= wanted:
             low = bounds[index - 1] if index else 0.0

@@ -46,7 +46,8 @@ class MachinePorts:
 
     def __init__(self, node: Node, certificates: Certificates | None = None) -> None:
         """Create the object that opens a node's network ports. Without `certificates`, no port uses TLS."""
-        config, clock = node.config, node.surroundings.clock
+        config = node.config
+        clock = node.surroundings.clock
         self._node = node
         self._files = OpenFiles(config)
         self._files.warn_if_scarce()
@@ -129,7 +130,8 @@ class MachinePorts:
 
     async def open(self) -> None:
         self._aging = StreamAging(self._node.surroundings.clock, self._open_streams)
-        config, load = self._node.config, LoadService(self._load, self._node.surroundings.clock)
+        config = self._node.config
+        load = LoadService(self._load, self._node.surroundings.clock)
         for setting in LISTEN_SETTINGS:
             if (wanted := getattr(config, setting)) is not None:
                 check_address(wanted, setting)
@@ -171,7 +173,8 @@ class MachinePorts:
             await server.start()
         log.info("listening", extra=fields(**{name: str(address) for name, address in bound.items()}))
         clients = min(config.limits.connections_allowed, self._files.quota.limit)
-        engine, memory = config.effective_rpc_engine, config.limits.memory_bytes
+        engine = config.effective_rpc_engine
+        memory = config.limits.memory_bytes
         log.info("accepting clients", extra=fields(rpc_engine=engine, connections_max=clients, memory_bytes=memory))
 
     def serve(self, serving: Serving) -> None:

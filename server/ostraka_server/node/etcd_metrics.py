@@ -78,7 +78,8 @@ def etcd_metrics(keyspace: Keyspace, status: NodeStatus, rpcs: Mapping[str, Meth
 
     def replica() -> Mapping[Labels, Replica]:
         try:
-            shard, serving = keyspace.shard, status.serving()
+            shard = keyspace.shard
+            serving = status.serving()
         except EtcdError:
             return {}
         if serving is None or (hosted := serving.replicas.hosted.get(shard)) is None:

@@ -72,7 +72,8 @@ class EtcdPorts:
 
     async def open(self) -> dict[str, Address]:
         """Start listening, and return the bound address of each port by its name. Raises PortTaken."""
-        config, bound = self._node.config, dict[str, Address]()
+        config = self._node.config
+        bound = dict[str, Address]()
         await self.api.snapshots.open()
         if config.listen_etcd is not None:
             guest = self._new_guest() if _shares_port(config) else None
@@ -90,7 +91,8 @@ class EtcdPorts:
             bound["etcd"] = listen(self.grpc, config.listen_etcd, "listen_etcd", self._certificates)
             await self.grpc.start()
         if config.listen_etcd_http is not None:
-            clock, certificates = self._node.surroundings.clock, self._certificates
+            clock = self._node.surroundings.clock
+            certificates = self._certificates
             http = HttpServer(self._gateway("listen_etcd_http"), config.limits, clock, self._files, self._unsent)
             self._http.append(http)
             monitor = self._node.status.monitor
@@ -123,7 +125,8 @@ class EtcdPorts:
         return guest
 
     def _gateway(self, setting: str) -> JsonGateway:
-        node, clock = self._node, self._node.surroundings.clock
+        node = self._node
+        clock = self._node.surroundings.clock
         return JsonGateway(self.api, node.guard, node.config.limits, clock, self._stats, self._metrics, setting)
 
 

@@ -21,7 +21,8 @@ class StreamAging:
 
     def __init__(self, clock: Clock, open_streams: Callable[[], int]) -> None:
         """Check the number of `open_streams` periodically until `close`."""
-        self._clock, self._open_streams = clock, open_streams
+        self._clock = clock
+        self._open_streams = open_streams
         self._check()
 
     def close(self) -> None:

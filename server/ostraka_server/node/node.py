@@ -118,7 +118,8 @@ class Node:
 
         Raises DirectoryRefused if the data directory cannot be used.
         """
-        clock, clients = surroundings.clock, surroundings.clients
+        clock = surroundings.clock
+        clients = surroundings.clients
         self.config = config
         self.surroundings = surroundings
         self.serving: Serving | None = None
@@ -139,7 +140,9 @@ class Node:
         self.handshake = self._handshake()
         self.roster = self.handshake.roster
         self.board = NoticeBoard(clock)
-        addresses, book, sockets = self.roster.client_addresses, self.handshake.book, surroundings.sockets
+        addresses = self.roster.client_addresses
+        book = self.handshake.book
+        sockets = surroundings.sockets
         self.peers: Peers = Peers(
             self.handshake, self.gateway.serve, book.addresses, clock, sockets, lambda *rpc: self.rpcs.serve(*rpc)
         )
@@ -230,7 +233,8 @@ class Node:
         )
 
     def _policy_source(self) -> PolicySource:
-        storage, clock = self.surroundings.storage, self.surroundings.clock
+        storage = self.surroundings.storage
+        clock = self.surroundings.clock
         source = PolicySource(self.config, self.roster, self.peers, self.links, storage, clock)
 
         # The policy's state also travels in the handshake, which precedes the first report.
@@ -276,21 +280,27 @@ class Node:
         return await self.admin.serve_peer(path, request, timeout_s)
 
     def _queues(self) -> Queues:
-        name, clock = self.config.node, self.surroundings.clock
+        name = self.config.node
+        clock = self.surroundings.clock
         clients = LocalClients(name, self.gateway, self.admin.serve_peer, clock, self.surroundings.random)
         return Queues(name, self.gateway, clients, self.rpcs, self.roster.client_addresses, clock)
 
     def _census_for(self, replicas: Replicas) -> Census | None:
         if not (queues_max := self.config.limits.queue_metrics_max):
             return None
-        table, clock = replicas.local.table, self.surroundings.clock
+        table = replicas.local.table
+        clock = self.surroundings.clock
         return Census(self.config.node, self.gateway, table, queues_max, clock, self.clocks.unix_ms)
 
     def _assemble(self, replicas: Replicas) -> Serving:
         """Construct the components that need the cluster ID or the open replicas, and start accepting requests."""
-        clock, clients = self.surroundings.clock, self.surroundings.clients
-        config, roster, board = self.config, self.roster, self.board
-        addresses, levels = roster.client_addresses, self.handshake.levels
+        clock = self.surroundings.clock
+        clients = self.surroundings.clients
+        config = self.config
+        roster = self.roster
+        board = self.board
+        addresses = roster.client_addresses
+        levels = self.handshake.levels
         replicas.local.check_stamped = LeaseScreen(replicas.groups, self.access, self.gateway, self.audit, clock).check
         control = ControlPlane(
             config,
@@ -329,7 +339,9 @@ class Node:
         )
 
     def _monitor_for(self, serving: Serving) -> ProblemMonitor:
-        monitor, name, replicas = self.status.monitor, self.config.node, serving.replicas
+        monitor = self.status.monitor
+        name = self.config.node
+        replicas = serving.replicas
         monitor.checks += (
             partial(of_disk, name, replicas),
             partial(of_stragglers, name, replicas),
@@ -373,7 +385,8 @@ class Node:
         )
 
     def _editor_for(self, serving: Serving) -> PolicyEditor:
-        system, control = serving.replicas.hosted[SYSTEM_GROUP], serving.control
+        system = serving.replicas.hosted[SYSTEM_GROUP]
+        control = serving.control
         clock = self.surroundings.clock
         return PolicyEditor(self.config, self.access, system, control.upgrade, clock, self.clocks)
 
@@ -405,7 +418,9 @@ class Node:
 
     def _observe_requests(self, replicas: Replicas, events: Recorder) -> None:
         """Connect the log of slow requests, the audit log and the event log to the requests of clients."""
-        config, observer, system = self.config, self.gateway.observer, replicas.groups[SYSTEM_GROUP]
+        config = self.config
+        observer = self.gateway.observer
+        system = replicas.groups[SYSTEM_GROUP]
         observer.slow_s = config.logging.slow_request_ms / 1000 or inf
         observer.slow_log.disk_waits = replicas.driver.long_disk_waits
         observer.audit(config.access.audit_prefixes, self.audit.write)

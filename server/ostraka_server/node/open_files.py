@@ -26,7 +26,8 @@ class OpenFiles:
     def __init__(self, config: Config) -> None:
         """Raise the soft limit as far as the limits on connections require, and as the system allows."""
         self._config = config
-        limits, grpc_ports = config.limits, 1 + (config.listen_etcd is not None)
+        limits = config.limits
+        grpc_ports = 1 + (config.listen_etcd is not None)
         wanted = grpc_ports * limits.connections_allowed
         wanted += 0 if config.listen_etcd_http is None else limits.http_connections_allowed
         granted, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -42,7 +43,8 @@ class OpenFiles:
 
     def warn_if_scarce(self) -> None:
         """Warn if the node accepts fewer connections than the operator expects, and name the remedy."""
-        limits, sharing_ports = self._config.limits, len(self._config.client_ports) // self._parts
+        limits = self._config.limits
+        sharing_ports = len(self._config.client_ports) // self._parts
         expected = sharing_ports * limits.connections_max or min(limits.clients, CLIENTS_EXPECTED)
         if self.quota.limit < expected:
             details = fields(connections_max=self.quota.limit, configured=expected, remedy=REMEDY)

@@ -179,7 +179,8 @@ class Acceptor:
 
     def report(self, first: int) -> Promise | None:
         """Build the promise for the slots from `first` on, or return None if it would exceed PROMISE_BYTES_MAX."""
-        accepted, faulty = self.accepted_from(first), self.faulty_from(first)
+        accepted = self.accepted_from(first)
+        faulty = self.faulty_from(first)
         payload_bytes = sum(len(entry.payload) for entry in accepted)
         overhead_bytes = SLOT_BYTES * (len(accepted) + len(faulty))
         if payload_bytes + overhead_bytes > PROMISE_BYTES_MAX:
@@ -232,7 +233,9 @@ class Acceptor:
         by_slot = {copy.slot: copy for copy in copies}
         while self.decided_through < self._marked_through:
             slot = self.decided_through + 1
-            entry, lost, copy = self.accepted.get(slot), self.faulty.get(slot), by_slot.get(slot)
+            entry = self.accepted.get(slot)
+            lost = self.faulty.get(slot)
+            copy = by_slot.get(slot)
             if lost and copy and copy.ballot.epoch == lost.ballot.epoch and copy.ballot >= lost.ballot:
                 entry = copy
             if entry is None or entry.ballot.epoch >= self.promised.epoch:

@@ -114,7 +114,8 @@ class ElectionTimer:
         self._denied.clear()
 
         self.forget_leader()
-        self._order, self._succession_until = succession.order, now + self._config.election_timeout_s
+        self._order = succession.order
+        self._succession_until = now + self._config.election_timeout_s
         self.due_at = min(self.due_at, now + succession.rank * self._config.election_step_s)
         return [(each, recent[each]) for each in succession.order if each in recent]
 

@@ -146,7 +146,8 @@ class Formation:
 
     def _advance(self) -> bool:
         before = self._own
-        own, others = self._own.identity, self.expected - {self._own.identity.node}
+        own = self._own.identity
+        others = self.expected - {self._own.identity.node}
         if self._own.stage is Stage.FORMATTED and self._heard.keys() == others:
             identities = [own, *(each.identity for each in self._heard.values())]
             members = tuple(sorted(identities, key=lambda identity: identity.node))

@@ -195,7 +195,8 @@ class Leadership:
 
     def _send_proposals(self, ready: Ready) -> None:
         """Broadcast the new proposals. The leader's own vote counts only after its sync."""
-        entries, self._unsent = tuple(self._unsent), []
+        entries = tuple(self._unsent)
+        self._unsent = []
         for other in self._others:
             self._replicate(other, entries, ready)
         own_vote = Accepted(self.ballot, tuple([entry.slot for entry in entries]))
@@ -319,7 +320,8 @@ class Leadership:
     def _heartbeat(self, now: float, again_at: float) -> Heartbeat:
         self.heartbeat_at = again_at
         if self.next_slot >= self._spare_reset_slot + SPARE_RESET_ENTRIES:
-            self.spare, self._spare_reset_slot = (), self.next_slot
+            self.spare = ()
+            self._spare_reset_slot = self.next_slot
 
         nonce = self._next_nonce()
         self._heartbeat_times.append((nonce, now))

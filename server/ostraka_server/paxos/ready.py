@@ -73,7 +73,8 @@ class Ready:
         end = len(self.decided)
         if first_unsynced is not None:
             end = bisect_left(self.decided, first_unsynced, key=lambda entry: entry.slot)
-        durable, self.decided = self.decided[:end], self.decided[end:]
+        durable = self.decided[:end]
+        self.decided = self.decided[end:]
         return durable
 
     def __bool__(self) -> bool:

@@ -206,7 +206,8 @@ class Replica:
 
     def step(self, sender: ReplicaId, message: Message, now: float) -> None:
         """Process a message from another replica, or a message to itself that a sync has released."""
-        epoch, ballot = self._epoch, message.ballot
+        epoch = self._epoch
+        ballot = message.ballot
         is_from_voter = sender in epoch.possible_voters and ballot.epoch == epoch.number
         if not is_from_voter and not self._screen(sender, message, now):
             return None
@@ -814,7 +815,8 @@ class Replica:
 
     def _on_nack(self, sender: ReplicaId, message: Nack, now: float) -> None:
         self._epoch.note_round(message.promised)
-        lead, campaign = self.leadership, self._campaign
+        lead = self.leadership
+        campaign = self._campaign
         if message.promised.epoch > self.epoch:
             self._on_later_epoch(sender, self.decided_through + 1, now)  # It has decided at least the seal.
         elif lead is not None and message.ballot == lead.ballot < message.promised:

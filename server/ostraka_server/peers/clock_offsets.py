@@ -70,7 +70,8 @@ class ClockOffsets:
 
     def unix_ms(self) -> int:
         """Return this node's time, or the median of at least three clocks if this node's is far from that."""
-        own, now = self._wall.unix_ms(), self._clock.now()
+        own = self._wall.unix_ms()
+        now = self._clock.now()
         others = [each.unix_ms + round(1000 * (now - each.at)) for each in self._current().values()]
         median = median_low([own, *others]) if len(others) > 1 else own
         return median if abs(median - own) > DISTRUST_MS else own
@@ -80,7 +81,8 @@ class ClockOffsets:
 
         Unlike `unix_ms`, it is nearly the same on all nodes. A report is left out while the bounds are far apart.
         """
-        times, now = [self._wall.unix_ms()], self._clock.now()
+        times = [self._wall.unix_ms()]
+        now = self._clock.now()
         times += [
             each.unix_ms + unproven_ms + round(1000 * (now - each.at))
             for each in self._current().values()

@@ -255,7 +255,9 @@ class Outgoing(_Dialed):
             self._receive_flow_control(frame)
 
     def _receive_response(self, frame: Frame) -> None:
-        handler, rejection, peer = self._owner.handler, printable(frame.rejection), None
+        handler = self._owner.handler
+        rejection = printable(frame.rejection)
+        peer = None
         if frame.HasField("hello"):  # Even the Hello of a node that rejects this one may have a newer directory.
             self.check_name(frame.hello.self.node)
             try:
@@ -360,7 +362,8 @@ class Incoming(_Connection):
         elif not self._is_closing:
             if self.peer is None:
                 self._owner.on_incoming(peer.name)
-            self.peer, self.sends_reports = peer, hello.sends_reports
+            self.peer = peer
+            self.sends_reports = hello.sends_reports
             if expects_response:
                 self.write(encode(Frame(hello=handler.hello())))
                 if hello.feature_level >= Level.ACKNOWLEDGED_BYTES:
@@ -381,7 +384,8 @@ class Incoming(_Connection):
 
     def _finish(self, response: Frame) -> None:
         """Send a last Hello or rejection. Closing the connection immediately could discard it."""
-        self.peer, self._is_closing = None, True
+        self.peer = None
+        self._is_closing = True
         self.write(encode(response))
         clock = self._owner.clock
         clock.call_at(clock.now() + CLOSING_S, self.close)

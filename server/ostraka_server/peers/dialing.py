@@ -92,7 +92,8 @@ class Dialer:
 
     async def run(self) -> None:
         """Connect, and reconnect whenever the connection is lost. Failed attempts back off exponentially."""
-        clock, failures = self._owner.clock, 0
+        clock = self._owner.clock
+        failures = 0
         try:
             while True:
                 self._peer_is_up.clear()
@@ -148,7 +149,8 @@ class Dialer:
         Raises OSError or PeerRejected if no connection is made, if the peer rejects it or closes it immediately, or
         if the link is flapping.
         """
-        node, clock = self._node, self._owner.clock
+        node = self._node
+        clock = self._owner.clock
         link = await self._sockets.connect(partial(Outgoing, self._owner, node, address), address)
         made = clock.now()
         try:

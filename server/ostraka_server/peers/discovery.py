@@ -98,7 +98,9 @@ class Discovery:
             await self._background.cancel()
 
     def _start_round(self) -> None:
-        standing, book, applicants = self._standing, self._handshake.book, self._handshake.applicants
+        standing = self._standing
+        book = self._handshake.book
+        applicants = self._handshake.applicants
         applicants.refresh()
         for applicant, address in applicants.unverified():
             self._start(applicant, self._verify, applicant, address)

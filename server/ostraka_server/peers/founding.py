@@ -65,7 +65,9 @@ class Founding:
 
     async def init(self, timeout_s: float) -> InitResponse:
         """Form the cluster unless it exists. Raises RequestFailed."""
-        standing, node, began = self._standing, self._config.node, self._clock.now()
+        standing = self._standing
+        node = self._config.node
+        began = self._clock.now()
         if standing.cluster:
             if pending := sorted(self._others.keys() & standing.roster.applicants.keys()):
                 raise _rejected(f"{_belongs(node, standing.cluster)}, which lacks {', '.join(pending)}. {_REMEDY}")
@@ -128,7 +130,8 @@ class Founding:
 
     def _obstacles(self, responses: _Responses) -> Iterator[str]:
         """Yield the reasons why no cluster may be formed, which waiting does not remove."""
-        own, application = self._handshake.announcement, self._standing.application
+        own = self._handshake.announcement
+        application = self._standing.application
         for address, found in responses.items():
             for each in found:
                 if isinstance(each, Rejected):
@@ -139,7 +142,9 @@ class Founding:
             yield _has_found(own.identity.node, application.cluster)
 
     def _obstacles_in(self, greeting: Greeting) -> Iterator[str]:
-        own, theirs, name = self._handshake.announcement, greeting.announcement, greeting.sender.name
+        own = self._handshake.announcement
+        theirs = greeting.announcement
+        name = greeting.sender.name
         is_recorded_otherwise = name in {each.node for each in own.members} and theirs.identity not in own.members
         if theirs.stage is Stage.STARTED:
             yield f"{_belongs(name, greeting.cluster)}. {_REMEDY}"

@@ -95,7 +95,8 @@ class Links:
         """Return this node's view of its links, to be sent to the other nodes."""
         report = Report(incarnation=self._incarnation, has_joined=self._has_joined)
         for node in self._others:
-            theirs, is_linked = self._latest(node), self._is_linked(node)
+            theirs = self._latest(node)
+            is_linked = self._is_linked(node)
             if theirs is not None:
                 report.peers.add(
                     node=node, incarnation=theirs.incarnation, is_linked=is_linked, has_joined=theirs.has_joined
@@ -112,9 +113,11 @@ class Links:
         """
         linked = [node for node in self._others if self._is_linked(node)]
         self._relays = self._find_relays(linked)
-        found, now = self._find_problems(linked), self._clock.now()
+        found = self._find_problems(linked)
+        now = self._clock.now()
         if not found:
-            self._has_joined, self._failing_since = True, None
+            self._has_joined = True
+            self._failing_since = None
         elif self._failing_since is None:
             self._failing_since = now
         is_tolerated = self._has_joined and (self._failing_since is None or now < self._failing_since + GRACE_S)

@@ -177,7 +177,9 @@ class RpcClient:
         self._is_flush_scheduled = False
 
     def _send_frame(self) -> None:
-        frame, size, now = Frame(cancellations=self._cancellations), 0, self._clock.now()
+        frame = Frame(cancellations=self._cancellations)
+        size = 0
+        now = self._clock.now()
         self._cancellations.clear()
         for id_, (call, relay) in self._unsent.items():
             timeout_ms = min(max(1, int((call.deadline - now) * 1000 * NODE_TIMEOUT_SHARE)), TIMEOUT_MS_MAX)
@@ -212,7 +214,8 @@ class RpcServer:
         """Start the requests in a frame, and cancel those that it cancels."""
         for request in frame.requests:
             if (id_ := request.id) > self._last_id:  # A repeated request is never executed again.
-                self._last_id, self._calls[id_] = id_, None
+                self._last_id = id_
+                self._calls[id_] = None
                 if self._serve_unary is not None and request.HasField("unary"):
                     coroutine = self._serve_unary(request.unary, request.timeout_ms / 1000)
                     task = self._calls[id_] = asyncio.create_task(coroutine)

@@ -93,7 +93,8 @@ class TcpSockets:
         return await self._connect(make, last, address)
 
     async def _connect(self, make: Callable[[], P], ip: str, address: Address) -> P:
-        loop, clock = asyncio.get_running_loop(), self._clock
+        loop = asyncio.get_running_loop()
+        clock = self._clock
         context = None if self._certificates is None else self._certificates.to_replicas.get()
         protocol = make()
         raw = socket.socket(socket.AF_INET6 if ":" in ip else socket.AF_INET, socket.SOCK_STREAM, socket.IPPROTO_TCP)

@@ -108,7 +108,8 @@ class PeerTransport:
 
     def _is_direct(self, node: str) -> bool:
         """Return whether `node` is this node, or is connected and runs a release that accepts these RPCs."""
-        peers, known = self._peers, self._levels.known.get(node)
+        peers = self._peers
+        known = self._levels.known.get(node)
         is_connected = peers.is_reachable(node) and peers.hears(node)
         return node == peers.handler.node or (is_connected and known is not None and known.level >= RPC_LEVEL)
 

@@ -167,7 +167,9 @@ class Changes:
     def move(self, shard: int, source_name: str, target_name: str) -> Change:
         """Move the replica of a shard from one node to another."""
         _require_names([source_name, target_name])
-        view, source, target = self._view, self._member(source_name), self._member(target_name)
+        view = self._view
+        source = self._member(source_name)
+        target = self._member(target_name)
         if shard in view.unreported:
             raise _cannot_move(shard, NO_REPLICA)
         if (group := view.groups.get(shard)) is None:
@@ -178,7 +180,8 @@ class Changes:
             view.pending_request(group) or (target.id in group.voters and source.id not in group.voters)
         ):
             return self._change([])
-        what, voters = _group_name(shard), ", ".join(view.names(group.voters))
+        what = _group_name(shard)
+        voters = ", ".join(view.names(group.voters))
         if source.id not in group.voters:
             raise Rejection(
                 Cause.CONFLICT, f"node {source.name} has no replica of {what}: move it from one of {voters}"
@@ -202,7 +205,8 @@ class Changes:
 
     def configure(self, factor: int | None = None, paused: bool | None = None, *, allow_lower: bool = False) -> Change:
         """Set the replication factor, and pause or resume automatic placement. None leaves a setting as it is."""
-        current, warnings = self._directory.replication_factor, []
+        current = self._directory.replication_factor
+        warnings = []
         if factor is not None and factor != current:
             self._require_valid_factor(factor, allow_lower)
             if factor == 1:
@@ -330,14 +334,16 @@ class Changes:
         return replace(applicant.record, state=State.ACTIVE, successor=0)
 
     def _require_space_to_succeed(self, new: NodeRecord, leaving: Iterable[NodeRecord]) -> None:
-        old, notices = {node.id for node in leaving}, self._first_notices(new)
+        old = {node.id for node in leaving}
+        notices = self._first_notices(new)
         inherited = (g for g in self._view.groups.values() if g.number == SYSTEM_GROUP or old & g.voters)
         needed = sum(group.size_bytes for group in inherited) + notices.observations.reserve_bytes
         if needed > notices.free_bytes:
             raise Rejection(Cause.NOT_READY, lack_of_space(new.name, needed - notices.free_bytes))
 
     def _require_valid_factor(self, factor: int, allow_lower: bool) -> None:
-        current, active = self._directory.replication_factor, len(self._directory.in_state(State.ACTIVE))
+        current = self._directory.replication_factor
+        active = len(self._directory.in_state(State.ACTIVE))
         if factor not in REPLICATION_FACTORS:
             raise Rejection(Cause.INVALID, f"the replication factor must be 1, 3, 5 or 7, not {factor}")
         if factor > active:
@@ -377,7 +383,8 @@ class Changes:
         successor = self._view.nodes.get(first.successor)
         names = " ".join(sorted({node.name for node in leaving}))
         if successor is None or successor.state is not State.ACTIVE:
-            what, undo = f"the removal of {names}", f"cancel it with `ostraka node remove --cancel {names}`"
+            what = f"the removal of {names}"
+            undo = f"cancel it with `ostraka node remove --cancel {names}`"
         else:
             what = f"the replacement of {first.name} by {successor.name}"
             undo = f"run `ostraka node replace {successor.name} NEW` if the new node has failed"

@@ -105,12 +105,17 @@ class MoveHistory:
     def supervise(self, view: View, moves: Iterable[Move], now: float) -> tuple[Sequence[Move], Sequence[Move]]:
         """Record the moves that are due. Return those that continue, and those that are abandoned as stuck."""
         if view.directory.version != self._version:  # An operator's change must not wait for a cooldown.
-            self._version, self._departed_until = view.directory.version, {}
-        earlier, self._attempts, abandoned = self._attempts, {}, []
+            self._version = view.directory.version
+            self._departed_until = {}
+        earlier = self._attempts
+        self._attempts = {}
+        abandoned = []
         for move in moves:
-            group, voters = view.groups[move.group], view.owners(move.voters)
+            group = view.groups[move.group]
+            voters = view.owners(move.voters)
             assert voters is not None
-            progress, attempt = _progress(group, voters - group.voters), earlier.get(move.group)
+            progress = _progress(group, voters - group.voters)
+            attempt = earlier.get(move.group)
             if attempt is None or attempt.move != move or progress > attempt.progress:
                 attempt = _Attempt(move, progress, now)
             if Reason(move.reason).is_rebalancing:

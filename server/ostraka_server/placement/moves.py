@@ -65,7 +65,9 @@ class PlannedMove:
 
 def due_moves(view: View, planned: Iterable[PlannedMove]) -> list[Move]:
     """Return the requests for the running moves of a plan, and for those that the rate limits allow to start."""
-    limits, requests, seen = _Limits(view), [], set()
+    limits = _Limits(view)
+    requests = []
+    seen = set()
     for move in planned:
         group = move.group
         if move.obstacle or group.number in seen:

@@ -78,8 +78,10 @@ class _Planner:
         view = self._view
         if (running := view.running.get(group.number)) is None or not view.has_quorum(group):
             return
-        reason, after = Reason(running.reason), running.voters
-        departing, joining = group.voters - after, after - group.voters
+        reason = Reason(running.reason)
+        after = running.voters
+        departing = group.voters - after
+        joining = after - group.voters
         if not joining <= self._usable & view.live.keys():
             return
         if view.count_live(after) < min(view.count_live(group.voters), len(after)):
@@ -105,7 +107,8 @@ class _Planner:
 
     def _restore(self, group: GroupView) -> None:
         """Give a group the wanted number of voters, none of which is dead or leaving."""
-        view, wanted = self._view, self._view.wanted_voters(group)
+        view = self._view
+        wanted = self._view.wanted_voters(group)
         voters = self._voters[group.number]
         unfit = {node for node in voters if node not in self._active or view.is_dead_in(group, node)}
         if not unfit and len(voters) == wanted:
@@ -121,7 +124,8 @@ class _Planner:
             self._grow(group, wanted)
 
     def _shrink(self, group: GroupView, wanted: int) -> None:
-        view, kept = self._view, set(self._voters[group.number])
+        view = self._view
+        kept = set(self._voters[group.number])
 
         def rank(node: NodeId) -> tuple[object, ...]:
             is_doubtful = view.nodes[node].is_drained or node in view.unstable or not group.has_store(node)
@@ -137,7 +141,8 @@ class _Planner:
         self._add(group, Reason.SURPLUS, self._voters[group.number] - kept, ())
 
     def _replace(self, group: GroupView, old: NodeId) -> None:
-        view, voters = self._view, self._voters[group.number]
+        view = self._view
+        voters = self._voters[group.number]
         reason = Reason.REPAIR if old in self._active else Reason.DECOMMISSION
         heir = view.nodes[old].successor
         awaits_heir = heir in self._active and heir not in voters and heir not in view.dead
@@ -154,7 +159,8 @@ class _Planner:
 
     def _grow(self, group: GroupView, wanted: int) -> None:
         """Add all missing voters in one seal, or else as many as give the group an odd number."""
-        voters, candidates = self._voters[group.number], self._targets(group)
+        voters = self._voters[group.number]
+        candidates = self._targets(group)
         size = min(wanted, len(voters) + len(candidates))
         if size < wanted and size % 2 == 0:
             size -= 1
@@ -190,13 +196,15 @@ class _Planner:
         A cluster with fewer nodes than its factor is not rebalanced. Spreading single voters over two nodes would make
         it depend on both.
         """
-        voters, factor = self._voters[group.number], self._view.directory.replication_factor
+        voters = self._voters[group.number]
+        factor = self._view.directory.replication_factor
         return voters <= self._usable and len(voters) == self._view.wanted_voters(group) >= factor
 
     def _diversify(self, groups: Iterable[GroupView]) -> bool:
         planned = len(self._moves)
         for group in groups:
-            voters, zones = self._voters[group.number], self._zones[group.number]
+            voters = self._voters[group.number]
+            zones = self._zones[group.number]
             if (most := max(zones.values(), default=0)) > 1:
                 crowded = (voter for voter in voters if zones[self._zone[voter]] == most)
                 source = max(crowded, key=lambda n: (len(self._shards[n]), n != group.leader, n))
@@ -223,7 +231,8 @@ class _Planner:
         def load(node: NodeId) -> tuple[int, str]:
             return len(self._shards[node]), self._name[node]
 
-        planned, targets = len(self._moves), set(self._usable)
+        planned = len(self._moves)
+        targets = set(self._usable)
         while targets and self._horizon > 0:
             target = min(targets, key=load)
             least = len(self._shards[target]) + 2
@@ -333,7 +342,9 @@ class _Planner:
         is_named: bool = False,
     ) -> None:
         """Plan a move. `is_named` says that an operator has chosen its target."""
-        view, departing, joining = self._view, frozenset(departing), frozenset(joining)
+        view = self._view
+        departing = frozenset(departing)
+        joining = frozenset(joining)
         voters = self._voters[group.number]
         is_target_needed = departing <= view.live.keys() and 2 * view.count_live(voters - departing) <= len(voters)
         delay = explanations.STALLED if group.number in view.stalled else ""

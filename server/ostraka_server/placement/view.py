@@ -99,7 +99,8 @@ class View:
         The observations of `observer` are used while the system group has no leader.
         """
         self.directory = directory
-        self._routed, self._observer = routed or {}, observer
+        self._routed = routed or {}
+        self._observer = observer
         self.nodes = {node.id: node for node in directory.nodes}
         occupants = {node.id for node in directory.occupants.values()}
         self.live = {node: notices[node] for node in self.nodes if node in occupants and node in notices}
@@ -212,7 +213,8 @@ class View:
 
     def wanted_voters(self, group: GroupView) -> int:
         """Return the number of voters that a group should have. It never shrinks for lack of nodes."""
-        wanted, active = self.directory.replication_factor, self._active_count
+        wanted = self.directory.replication_factor
+        active = self._active_count
         if group.number == SYSTEM_GROUP and active >= SYSTEM_VOTERS:
             wanted = max(wanted, SYSTEM_VOTERS)
         if active >= wanted:

@@ -37,7 +37,11 @@ class QuotaKeeper:
     def __init__(self, local: LocalReplicas, upgrade: Upgrade, roster: Roster, clock: Clock, random: Random) -> None:
         self.exceeded: list[Exceeded] = []
         """The quotas that have been reached, in the order of their prefixes."""
-        self._local, self._upgrade, self._roster, self._clock, self._random = local, upgrade, roster, clock, random
+        self._local = local
+        self._upgrade = upgrade
+        self._roster = roster
+        self._clock = clock
+        self._random = random
         self._system = local.groups[SYSTEM_GROUP]
         self._store = SystemStore(self._system)
         self._limits: Mapping[bytes, stored.Limit] = {}
@@ -91,7 +95,8 @@ class QuotaKeeper:
         """Add the meters of the shards that this node leads or that have no leader. This also notices a first quota."""
         self._refresh()
         if self._limits:
-            leader_of, own = self._local.table.leader_of, self._roster.own.name
+            leader_of = self._local.table.leader_of
+            own = self._roster.own.name
             report.usage.extend(each for n, each in self._ledger.shards.items() if leader_of(n) in (own, None))
 
     def receive(self, peer: NodeRecord, report: Report) -> None:
@@ -124,7 +129,8 @@ class QuotaKeeper:
         """Read the quotas and the meters of the local replicas, and update the gate."""
         row = self._store.get(stored.QUOTAS_KEY)
         if row is not None and row.mod_revision != self._revision and self._system.machine.level >= Level.QUOTAS:
-            self._limits, self._revision = stored.decode(row.value), row.mod_revision
+            self._limits = stored.decode(row.value)
+            self._revision = row.mod_revision
         elif not self._revision:
             return
         self._recoveries = self._roster.directory.version >> LINEAGE_SHIFT
@@ -143,7 +149,8 @@ class QuotaKeeper:
 
     def _direct(self, group: Group) -> None:
         """Propose the meters that a shard should have, unless it has them or newer ones."""
-        usage, version = group.machine.usage, (self._recoveries, self._revision)
+        usage = group.machine.usage
+        version = (self._recoveries, self._revision)
         inputs = group.replica.ballot, version, usage.version
         if self._directed.get(group.id) == inputs or version < usage.version:
             return

@@ -25,12 +25,14 @@ class Ledger:
     def add(self, usage: ShardUsage) -> None:
         """Use a shard's meters, unless later ones are known."""
         if self._is_news(usage.group, usage.recoveries, usage.slot):
-            known, self.shards[usage.group] = self.shards.get(usage.group), usage
+            known = self.shards.get(usage.group)
+            self.shards[usage.group] = usage
             self.changes += known is None or _content(known) != _content(usage)
 
     def add_replica(self, group: int, machine: Machine) -> None:
         """Use the meters of a replica on this node, unless later ones are known."""
-        meters, recoveries = machine.usage.meters, machine.usage.version[0]
+        meters = machine.usage.meters
+        recoveries = machine.usage.version[0]
         if not machine.is_applying and self._is_news(group, recoveries, machine.applied_slot):
             usage = ShardUsage(group=group, recoveries=recoveries, slot=machine.applied_slot)
             usage.ids.extend([each.id for each in meters])
@@ -49,7 +51,8 @@ class Ledger:
 
     def describe(self, limits: Mapping[bytes, Limit], recoveries: int, layout: Layout) -> list[Quota]:
         """Return the quotas with their usage."""
-        sizes, quotas = self.sizes(recoveries), []
+        sizes = self.sizes(recoveries)
+        quotas = []
         measured = {
             n: {*each.ids} - {*each.measuring} for n, each in self.shards.items() if each.recoveries == recoveries
         }

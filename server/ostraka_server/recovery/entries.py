@@ -69,7 +69,8 @@ class ForcedEntries:
 
     def _skipping(self, entry: Entry) -> bytes:
         entry.format = max(entry.format, Level.MEMBERSHIP)
-        entry.wall_ms, entry.skip_to_revision = self._wall_ms, self._plan.revision
+        entry.wall_ms = self._wall_ms
+        entry.skip_to_revision = self._plan.revision
         return entry.SerializeToString()
 
 

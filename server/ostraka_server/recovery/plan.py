@@ -75,7 +75,8 @@ class Inventory:
 
     def has_quorum(self, group: int) -> bool:
         """Return whether a majority of the latest epoch's voters has survived, and can get the state of that epoch."""
-        held, best = self.held[group], self.best_copy(group)
+        held = self.held[group]
+        best = self.best_copy(group)
         if best is None or any(each.replica.promised_epoch > best.replica.epoch for each in held):
             return False
         voting = [each for each in held if each.replica.is_open and each.node.replica_in(group) in best.replica.voters]
@@ -143,14 +144,17 @@ def make_plan(inventory: Inventory) -> RecoveryPlan:
     identity = inventory.directory.recoveries, [node.id for node in inventory.directory.admitted]
     plan.id = blake2b(repr(identity).encode() + plan.SerializeToString(deterministic=True), digest_size=5).hexdigest()
     # These numbers are not part of the ID, because they also depend on groups that are still serving requests.
-    plan.revision, plan.revision_jump, plan.token_floor = revision + jump, jump, token + jump
+    plan.revision = revision + jump
+    plan.revision_jump = jump
+    plan.token_floor = token + jump
     plan.epoch = max(previous.epoch, 0, *(each.promised_epoch for each in inventory.replicas())) + EPOCH_JUMP
     return plan
 
 
 def confirmed_directory(inventory: Inventory, plan: RecoveryPlan) -> Directory:
     """Return the directory that starts a plan. It removes the lost nodes, and cancels the changes in progress."""
-    directory, data = inventory.directory, plan.SerializeToString(deterministic=True)
+    directory = inventory.directory
+    data = plan.SerializeToString(deterministic=True)
     # The hash orders two plans that are confirmed on different nodes at the same time.
     lineage = int.from_bytes(blake2b(data, digest_size=4).digest()) % (1 << RECOVERIES_SHIFT - LINEAGE_SHIFT)
     version = (directory.recoveries + 1 << RECOVERIES_SHIFT) + (lineage << LINEAGE_SHIFT)
@@ -207,8 +211,11 @@ def _without_copy(inventory: Inventory, shard: KnownShard, end: bytes, copies: C
     ancestors = [each for each in copies if _has_missed(each.replica, shard)]
     if ancestors:
         node, parent = max(ancestors, key=lambda each: each.replica.start)
-        planned.source, planned.node, planned.parent = GroupRecovery.PARENT, node.name, parent.group
-        planned.revision, planned.written_at_ms = parent.revision, parent.written_at_ms
+        planned.source = GroupRecovery.PARENT
+        planned.node = node.name
+        planned.parent = parent.group
+        planned.revision = parent.revision
+        planned.written_at_ms = parent.written_at_ms
     else:
         planned.source, planned.node = GroupRecovery.EMPTY, inventory.survivors[0].name
         planned.start, planned.end = shard.start, end

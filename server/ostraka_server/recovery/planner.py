@@ -42,7 +42,8 @@ class Planner:
         """Return the plan for a request, and start it if the request confirms it. Raises RequestFailed."""
         settled_by = self._clock.now() + min(SETTLE_S, timeout_s - 2 * INSPECT_TIMEOUT_S)
         while True:
-            directory, is_last = self._roster.directory, self._clock.now() >= settled_by
+            directory = self._roster.directory
+            is_last = self._clock.now() >= settled_by
             if request.confirm and request.confirm == (recorded := recorded_plan(directory)).id:
                 return recorded
             _check_names(directory, request.lost, self._roster.own)

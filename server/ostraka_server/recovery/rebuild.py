@@ -58,7 +58,8 @@ class Rebuild:
 
     async def run(self) -> None:
         """Return once the group has left the epoch of the recovery. This node must have frozen it."""
-        number, log_limiter = self._planned.shard, LogLimiter(self._clock)
+        number = self._planned.shard
+        log_limiter = LogLimiter(self._clock)
         while self._replicas.log.state(number).promised.epoch <= self._plan.epoch:
             try:
                 await self._step()
@@ -77,7 +78,8 @@ class Rebuild:
             if self._planned.source == GroupRecovery.EMPTY:
                 await self._start_empty()
             return
-        group, replica = hosted.group, hosted.group.replica
+        group = hosted.group
+        replica = hosted.group.replica
         decided = replica.decided_through
         if not replica.is_frozen or replica.is_sealed or group.machine.applied_slot < decided:
             return

@@ -42,7 +42,8 @@ class Nodes:
         """Return a page of a group's log from a node that has frozen the groups of this plan."""
         if node.id == self._roster.own.id:
             return await self._own.read_log(group, first)
-        address, data = self._address(node), b""
+        address = self._address(node)
+        data = b""
         while True:
             request = ReadLogRequest(plan=plan, group=group, first_slot=first, offset=len(data))
             response = await READ_LOG.call(self._clients, address, request, READ_TIMEOUT_S)

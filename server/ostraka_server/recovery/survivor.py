@@ -96,7 +96,8 @@ def _logged(log: AcceptorLog, group: int) -> InspectedReplica:
 
 
 def _described(group: Group) -> InspectedReplica:
-    replica, machine = group.replica, group.machine
+    replica = group.replica
+    machine = group.machine
     described = InspectedReplica(
         group=group.id,
         promised_epoch=replica.epoch,
@@ -109,12 +110,14 @@ def _described(group: Group) -> InspectedReplica:
         is_busy=group.is_verifying,
     )
     if not group.lost:
-        described.has_state, described.diverged = True, group.is_outvoted
+        described.has_state = True
+        described.diverged = group.is_outvoted
         described.is_busy = machine.applied_slot < replica.decided_through or not group.has_own_store
         described.epoch = replica.configuration.epoch
         described.voters.extend(group.voters)
         described.start, described.end = machine.key_range.range
-        described.revision, described.written_at_ms = machine.revision, machine.written_at_ms
+        described.revision = machine.revision
+        described.written_at_ms = machine.written_at_ms
         described.token_offset = machine.lessor.locks.token_at(0)
     return described
 
@@ -123,7 +126,9 @@ def _read_page(log: AcceptorLog, group: int, first: int) -> LogPage:
     """Read the entries from the slot `first` on, skipping missing and damaged ones. This runs on the log's thread."""
     logged = _logged(log, group)
     page = LogPage(decided_slot=logged.decided_slot, last_slot=logged.last_slot, through_slot=first + PAGE_SLOTS - 1)
-    slot, last, room = max(first, logged.truncated_slot + 1), min(page.through_slot, logged.last_slot), PAGE_BYTES
+    slot = max(first, logged.truncated_slot + 1)
+    last = min(page.through_slot, logged.last_slot)
+    room = PAGE_BYTES
     while slot <= last and room > 0:
         entries = log.read(group, slot, last, room)
         for entry in entries:

@@ -302,7 +302,8 @@ class Applier:
     def _may_apply(self) -> bool:
         if self.lost or self.is_paused_at_split:
             return False
-        machine, delete_bytes = self.machine, self._flushing_delete_bytes
+        machine = self.machine
+        delete_bytes = self._flushing_delete_bytes
         if machine.is_applying:  # No flush can begin before the entry is complete.
             if machine.lessor.deleter.found_rows <= UNFLUSHED_DELETES_MAX:
                 return True

@@ -60,7 +60,8 @@ class ApplyBudget:
 
     def renew(self) -> None:
         """Start the time budget for a new iteration of the driver, and resume the groups that had to stop."""
-        self._spent_ms, self._second_budget_end_ms = 0.0, inf
+        self._spent_ms = 0.0
+        self._second_budget_end_ms = inf
         while self._stopped and self._spent_ms < APPLY_MS_MAX:
             resume = next(iter(self._stopped))
             del self._stopped[resume]

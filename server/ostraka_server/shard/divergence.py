@@ -130,7 +130,8 @@ class DigestCheck:
     @property
     def nodes(self) -> list[str]:
         """The nodes that have a replica of the group."""
-        replica, names = self._group.replica, self._group.names
+        replica = self._group.replica
+        names = self._group.names
         return sorted(names[each] for each in (replica.id, *replica.peers) if each in names)
 
     def start_round(self) -> int | None:
@@ -165,7 +166,8 @@ class DigestCheck:
         """Record the state digest of a node's replica, and compare it with the others at its slot."""
         round_ = self._rounds.setdefault(slot, _Round())
         if round_.digests.get(node) != digest:
-            round_.digests[node], round_.changed_at = digest, now
+            round_.digests[node] = digest
+            round_.changed_at = now
         if self._is_copy(node):
             round_.copies.add(node)
         self._unjudged[node] = slot
@@ -194,7 +196,8 @@ class DigestCheck:
 
         Return whether there was a majority to compare it with.
         """
-        digests, group = round_.digests, self._group
+        digests = round_.digests
+        group = self._group
         voters = [group.names.get(replica) for replica in group.voters]
         if (agreed := majority_value(digests, voters, round_.copies)) is not None:
             if digests[node] == agreed:
@@ -226,7 +229,8 @@ class DigestCheck:
     def _clear(self, node: str, slot: int) -> None:
         self._witnesses.add(node)
         if node == self.node:
-            self.verified_slot, self.was_outvoted = slot, False
+            self.verified_slot = slot
+            self.was_outvoted = False
         if self.mismatches.pop(node, None) is not None:
             log.info(
                 "replica's state digest matches the majority again",

@@ -510,7 +510,8 @@ class Group:
             self._reroute(self.read_index.pending.fail(number))
         if self.has_changed:
             self.stats.leaders += self.replica.leader not in (None, self._announced[0])
-            self._announced, self._has_new_voters = (self.replica.leader, self.replica.serving), False
+            self._announced = (self.replica.leader, self.replica.serving)
+            self._has_new_voters = False
             self._notify()
 
     # Verification after a start
@@ -640,7 +641,9 @@ class Group:
         return [send for send in sends if not isinstance(send.message, Fetch)]
 
     def _process_inbox(self, now: float) -> None:
-        inbox, self._inbox, self._inbox_bytes = self._inbox, [], 0
+        inbox = self._inbox
+        self._inbox = []
+        self._inbox_bytes = 0
         for sender, message in inbox:
             self.replica.step(sender, message, now)
         self.read_index.report_decided(now)
@@ -673,7 +676,8 @@ class Group:
 
     def _followers_wait_for(self, entry: Entry, carried: Sequence[Call]) -> bool:
         """Return whether watches or reads on followers should learn of a decision before the next heartbeat."""
-        now, leadership = self._clock.now(), self.replica.leadership
+        now = self._clock.now()
+        leadership = self.replica.leadership
         if now < self.read_index.watched_until and leadership and not leadership.pending:  # No decision follows soon.
             return entry.slot == self.replica.decided_through
         return bool(carried and self.read_index.readers(now) and self._waits.unblocks_reads(carried))

@@ -36,7 +36,8 @@ class CallSamples:
 
     def take(self) -> None:
         """Record a sample that covers the time since the previous one."""
-        before, now = self._before, self._totals()
+        before = self._before
+        now = self._totals()
         self._before = now
         length, answered, failed, cpu, *counts = (new - old for new, old in zip(now, before, strict=True))
         bounds = next(iter(self._tally.seconds.values())).bounds

@@ -116,18 +116,23 @@ class OrcaLoad:
         self._clock = clock
         self._unary_rpcs = unary_rpcs
         self._measured_at = clock.now()
-        self._requests, self._errors = _Rate(), _Rate()
+        self._requests = _Rate()
+        self._errors = _Rate()
         self._report = b""
 
     def report(self) -> bytes:
         """Return a serialized `LoadReport`."""
         measured = self._load.report()
         if self.number != self._load.number:
-            now, rpcs, report = self._clock.now(), self._unary_rpcs(), LoadReport.FromString(measured)
-            seconds, parts = max(1e-3, now - self._measured_at), report.utilization
+            now = self._clock.now()
+            rpcs = self._unary_rpcs()
+            report = LoadReport.FromString(measured)
+            seconds = max(1e-3, now - self._measured_at)
+            parts = report.utilization
             report.rps_fractional = self._requests.measure(sum(rpcs.values()), seconds)
             report.eps = self._errors.measure(sum(rpcs.get(code, 0) for code in NODE_ERRORS), seconds)
             report.application_utilization = max(parts["cpu"], parts["queue"]) * max(1.0, parts["lag"], parts["sync"])
             self._report = report.SerializeToString(deterministic=True)
-            self.number, self._measured_at = self._load.number, now
+            self.number = self._load.number
+            self._measured_at = now
         return self._report

@@ -117,7 +117,8 @@ class NodeStatus:
             return []
         if serving.replicas.disk.is_stalled:
             return ["the disk is not completing writes: check the volume and the kernel log"]
-        local, unroutable = serving.replicas.local, []
+        local = serving.replicas.local
+        unroutable = []
         if not self._has_routes:
             unroutable = routing_problems(local, self.name) if self._is_starting() else []
             self._has_routes = not unroutable
@@ -184,7 +185,8 @@ class NodeStatus:
     @property
     def awaited(self) -> list[str]:
         """The nodes that this node needs before it can serve, each with its address, such as "n2 at db2:7501"."""
-        missing, members = self._handshake.missing, self.members
+        missing = self._handshake.missing
+        members = self.members
         if self.ready or (not missing and 2 * sum(member.reachable for member in members) > len(members)):
             return []
         absent = (member for member in members if member.node in missing or not member.reachable)
@@ -203,7 +205,8 @@ class NodeStatus:
             return [self._configured_member(each) for each in self._config.members]
         if directory.node(self.roster.own.id) is None:
             return []
-        shards, members = self._shards_by_voter(), []
+        shards = self._shards_by_voter()
+        members = []
         for node in directory.occupants.values():
             if node.name == self.name and self.is_removed:
                 continue
@@ -217,7 +220,8 @@ class NodeStatus:
         """Return the groups of the shards in which each node votes. Without a node directory, every node votes."""
         if (serving := self.serving()) is None:
             return defaultdict(lambda: [] if self.roster.directory.version else [*SHARDS.keys() - {SYSTEM_GROUP}])
-        table, shards = serving.replicas.local.table, defaultdict(list)
+        table = serving.replicas.local.table
+        shards = defaultdict(list)
         for shard in table.layout.shards:
             descriptor = table.descriptor(shard.group)
             for node in () if descriptor is None else descriptor.replicas:
@@ -342,8 +346,10 @@ class NodeStatus:
 
 
 def _replica_status(serving: Serving, group: Group, votes: bool) -> pb.ReplicaStatus:
-    replica, machine = group.replica, group.machine
-    hosted, check = serving.replicas.hosted[group.id], serving.replicas.digest_checks[group.id]
+    replica = group.replica
+    machine = group.machine
+    hosted = serving.replicas.hosted[group.id]
+    check = serving.replicas.digest_checks[group.id]
     status = pb.ReplicaStatus(
         group=group.id,
         shard=group.shard,

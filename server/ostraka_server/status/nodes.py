@@ -42,7 +42,9 @@ def count_voters(view: View, is_reachable: Callable[[str], bool]) -> dict[int, V
 
 def report_nodes(view: View, applicants: Iterable[Applicant], is_reachable: Callable[[str], bool]) -> pb.NodesResponse:
     """Return the response to the Nodes RPC, without its header."""
-    directory, moves, reachable = view.directory, plan(view), _reachable(view, is_reachable)
+    directory = view.directory
+    moves = plan(view)
+    reachable = _reachable(view, is_reachable)
     response = pb.NodesResponse(
         version=directory.version,
         replication_factor=directory.replication_factor,
@@ -58,7 +60,8 @@ def report_nodes(view: View, applicants: Iterable[Applicant], is_reachable: Call
     for applicant in applicants:
         if applicant.record.id not in view.nodes:
             node = _describe(applicant.record, pb.Node.PENDING)
-            node.reachable, node.problem = True, applicant.problem
+            node.reachable = True
+            node.problem = applicant.problem
             node.free_bytes = applicant.free_bytes or 0
             response.nodes.append(node)
     removed = nlargest(REMOVED_MAX, directory.in_state(State.REMOVED), key=lambda record: record.changed_in)
@@ -67,7 +70,8 @@ def report_nodes(view: View, applicants: Iterable[Applicant], is_reachable: Call
 
 
 def _describe_admitted(view: View, moves: Sequence[PlannedMove], reachable: set[NodeId]) -> list[pb.Node]:
-    system, votes = view.groups.get(SYSTEM_GROUP), view.votes()
+    system = view.groups.get(SYSTEM_GROUP)
+    votes = view.votes()
     replicas = Counter(voter for group in view.shards for voter in group.voters)
     leaders = Counter(group.leader for group in view.shards)
     held: defaultdict[NodeId, dict[int, GroupView]] = defaultdict(dict)
@@ -79,8 +83,10 @@ def _describe_admitted(view: View, moves: Sequence[PlannedMove], reachable: set[
             held[holder][move.group.number] = move.group
     described = []
     for record in view.directory.admitted:
-        node, groups = _describe(record, _STATES[record.state]), held[record.id].values()
-        node.reachable, node.dead = record.id in reachable, record.id in view.dead
+        node = _describe(record, _STATES[record.state])
+        groups = held[record.id].values()
+        node.reachable = record.id in reachable
+        node.dead = record.id in view.dead
         node.votes, node.replicas, node.leaders = votes[record.id], replicas[record.id], leaders[record.id]
         node.leads_system_group = system is not None and system.leader == record.id
         node.copies = sum(group.is_current(record.id) for group in groups)
@@ -118,7 +124,8 @@ def _describe_shards(view: View, moves: Sequence[PlannedMove], reachable: set[No
         )
     names = set(view.names(reachable))
     for number, voters in view.unreported.items():
-        live, wanted = sorted(names.intersection(voters)), len(voters) or view.directory.replication_factor
+        live = sorted(names.intersection(voters))
+        wanted = len(voters) or view.directory.replication_factor
         blocked = "" if live else NO_REPLICA  # The live voters of a new shard report it within moments.
         described.append(
             pb.ShardPlacement(

@@ -67,13 +67,15 @@ class Overview:
         """Return the content of /status.json. This waits for the other nodes for at most `POLL_TIMEOUT_S`."""
         now = self._clock.now()
         if self._poll is None or now >= self._poll_started_at + POLL_SHARED_S:
-            self._poll, self._poll_started_at = self._background.start(self._poll_others()), now
+            self._poll = self._background.start(self._poll_others())
+            self._poll_started_at = now
         others = await asyncio.shield(self._poll)
         members = [] if self._status.is_removed else self._status.members
         responses = {member.node: others.get(member.node) if member.reachable else None for member in members}
         responses[self._status.name] = self._status.report(with_samples=True)
         statuses = {node: status for node, status in responses.items() if status is not None}
-        shards, report = [] if self._status.is_removed else list(self._shards(responses)), self._status.nodes()
+        shards = [] if self._status.is_removed else list(self._shards(responses))
+        report = self._status.nodes()
         numbers = [shard["shard"] for shard in shards]
         if self._status.is_removed:
             report = NodesResponse()

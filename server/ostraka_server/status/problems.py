@@ -129,7 +129,8 @@ class ProblemMonitor:
             kinds = {each.kind for each in problems}
             for kind in sorted(self._logged - kinds):
                 log.info("problem resolved", extra=fields(kind=kind))
-            self._logged, self._messages = kinds, {each.message for each in problems}
+            self._logged = kinds
+            self._messages = {each.message for each in problems}
             await self._clock.sleep(CHECK_INTERVAL_S)
 
     def watch_limit(self, setting: str, what: str, rejections: Callable[[], int]) -> None:
@@ -143,12 +144,14 @@ class ProblemMonitor:
 
     def watch_rejections(self, message: str, summary: str, rejections: Callable[[], int]) -> None:
         """Report a limit with this message for some time after the counter `rejections` has increased."""
-        seen, reported_until = 0, -inf
+        seen = 0
+        reported_until = -inf
 
         def check() -> Iterator[Finding]:
             nonlocal seen, reported_until
             if (count := rejections()) != seen:
-                seen, reported_until = count, self._clock.now() + LIMIT_REPORTED_S
+                seen = count
+                reported_until = self._clock.now() + LIMIT_REPORTED_S
             if self._clock.now() < reported_until:
                 yield Kind.LIMIT_REACHED.problem(message, summary, instance=summary)
 
@@ -157,7 +160,8 @@ class ProblemMonitor:
 
 def of_disk(node: str, replicas: Replicas) -> Iterator[Finding]:
     """Yield the problems of a node's disk."""
-    reserve, disk = replicas.reserve, replicas.disk
+    reserve = replicas.reserve
+    disk = replicas.disk
     if reserve.refusal is not None:
         remedy = f"History takes only {reserve.history_bytes >> 20:,} MiB of it. To create free space, {FREE_SPACE}"
         if 0 < reserve.needed_bytes - reserve.free_bytes <= reserve.history_bytes:
@@ -196,7 +200,8 @@ def of_clock(node: str, clocks: ClockOffsets) -> Iterator[Finding]:
     """Yield a problem if a node's wall clock disagrees with those of the other nodes."""
     if offsets := clocks.disagreements():
         other, offset_ms = min(sorted(offsets.items()), key=lambda each: abs(each[1]))
-        distance, direction = duration(round(abs(offset_ms) / 1000)), "behind" if offset_ms > 0 else "ahead of"
+        distance = duration(round(abs(offset_ms) / 1000))
+        direction = "behind" if offset_ms > 0 else "ahead of"
         yield Kind.CLOCK_OFFSET.problem(
             f"The clock of {node} is {distance} {direction} the clock of {other}. Synchronize the clocks with NTP.",
             f"the clock of {node} disagreed with those of the other nodes",

@@ -78,7 +78,8 @@ def votes_in(local: LocalReplicas, node: str, number: int) -> bool:
 
     The local replica is not sufficient: a new one knows only the founders, and an outdated one may have moved away.
     """
-    group, descriptor = local.groups.get(number), local.table.descriptor(number)
+    group = local.groups.get(number)
+    descriptor = local.table.descriptor(number)
     if group is not None and (descriptor is None or descriptor.epoch <= group.replica.configuration.epoch):
         return group.replica.is_voter
     return descriptor is not None and node in descriptor.replicas
@@ -94,7 +95,8 @@ def replica_problems(local: LocalReplicas, node: str, elections: Elections | Non
     def why(group: Group) -> str | None:
         return None if elections is not None and elections.tolerates(group) else why_not_ready(group)
 
-    table, system = local.table, local.groups[SYSTEM_GROUP]
+    table = local.table
+    system = local.groups[SYSTEM_GROUP]
     reasons: dict[int, str | None] = {}
     if system.lost or votes_in(local, node, SYSTEM_GROUP):
         reasons[SYSTEM_SHARD] = why(system)

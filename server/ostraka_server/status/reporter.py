@@ -170,7 +170,8 @@ class Reporter:
             self._peers.send_report(links)
 
     def _check_links(self) -> None:
-        problems, self._checked_at = self._links.problems(), self._clock.now()
+        problems = self._links.problems()
+        self._checked_at = self._clock.now()
         if problems != self._problems:
             if self._sent_links.has_joined and not self._problems:
                 log.warning("node is not ready: check the network", extra=fields(why="; ".join(problems)))

@@ -36,7 +36,9 @@ class Certificates:
 
     def __init__(self, settings: Settings) -> None:
         """Load the certificate and key files. Raises CertificateError if one of them cannot be used."""
-        cert, key, ca = settings.cert, settings.key, settings.ca
+        cert = settings.cert
+        key = settings.key
+        ca = settings.ca
         assert cert is not None and key is not None and ca is not None, (
             "a validated TLS configuration has a certificate, a key and a CA"
         )
@@ -71,7 +73,8 @@ class Certificates:
 
     def for_clients(self) -> MadeOfFiles[ssl.SSLContext]:
         """Return the contexts for a port that is not served by gRPC and accepts the same clients as the client port."""
-        cert, key = self.as_client.cert, self.as_client.key
+        cert = self.as_client.cert
+        key = self.as_client.key
         assert cert is not None and key is not None
         return _contexts(
             ssl.PROTOCOL_TLS_SERVER, Path(cert), Path(key), self.client_authorities, self.check_client, self.clients
@@ -82,7 +85,8 @@ class Certificates:
 
         With `http1`, the port also offers HTTP/1.1. It prefers HTTP/2, because some gRPC clients offer both.
         """
-        cert, key = self.as_client.cert, self.as_client.key
+        cert = self.as_client.cert
+        key = self.as_client.key
         assert cert is not None and key is not None
 
         def make() -> ssl.SSLContext:
@@ -202,7 +206,8 @@ def _authorities(cert: Path, key: Path, ca: Path, for_clients: Mapping[str, Path
 
     The other CAs in these files may be retired. `ClientCertificates` finds those that a client still depends on.
     """
-    chain, trusted = parse(Tls(ca, cert, key).read().cert, cert), authorities_in(ca)
+    chain = parse(Tls(ca, cert, key).read().cert, cert)
+    trusted = authorities_in(ca)
     roots = [each for each in trusted if each.issuer == each.subject]
     candidates = {"tls.ca": path_to(roots, [*chain, *trusted])[-1:]}
     candidates |= {name: authorities_in(file) for name, file in for_clients.items()}
@@ -219,7 +224,8 @@ def _period(cert: Path, key: Path, ca: Path) -> tuple[float, float]:
     An intermediate CA counts even if it is only in `ca`. Of several copies there, the one that lasts longest counts.
     """
     pem = Tls(ca, cert, key).read()
-    chain, trusted = parse(pem.cert, cert), []
+    chain = parse(pem.cert, cert)
+    trusted = []
     with suppress(CertificateError):  # OpenSSL accepts some CAs that `cryptography` cannot parse.
         trusted = [each for each in parse(pem.ca, ca) if each.issuer != each.subject]
     while issuers := [each for each in trusted if has_signed(each, chain[-1])]:

@@ -52,7 +52,9 @@ async def listen(
     With `contexts`, connections use TLS. As on the gRPC port, 0.0.0.0 and :: both include IPv4 and IPv6.
     With `has_queue`, many clients can connect at the same time, and those beyond `HANDSHAKES_MAX` wait for their turn.
     """
-    loop, serving, backlog = asyncio.get_running_loop(), contexts is None, BACKLOG if has_queue else 128
+    loop = asyncio.get_running_loop()
+    serving = contexts is None
+    backlog = BACKLOG if has_queue else 128
     if (dual_stack := dual_stack_socket(address)) is not None:
         bound = await loop.create_server(make, sock=dual_stack, backlog=backlog, start_serving=serving)
     else:

@@ -91,7 +91,8 @@ def descends(
     certificate: x509.Certificate, cas: Sequence[x509.Certificate], intermediates: Sequence[x509.Certificate]
 ) -> bool:
     """Return whether `certificate` is one of `cas` or was signed by one, directly or through `intermediates`."""
-    unused, reached = [each for each in intermediates if _is_ca(each)], [certificate]
+    unused = [each for each in intermediates if _is_ca(each)]
+    reached = [certificate]
     while reached:
         current = reached.pop()
         if any(current == ca or has_signed(ca, current) for ca in cas):

@@ -41,7 +41,9 @@ class _Tarjan:
 
     def from_root(self, root: int) -> Iterator[list[int]]:
         """Yield the strongly connected components that are reachable from `root` and have not been yielded yet."""
-        order, lowest, kinds = self._order, self._lowest, self._kinds
+        order = self._order
+        lowest = self._lowest
+        kinds = self._kinds
         if order[root]:
             return
         path = [(root, self._enter(root))]

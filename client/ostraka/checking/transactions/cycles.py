@@ -195,10 +195,12 @@ class _Search:
             state = came_by[state][1]
             way.append(came_by[state][0])
         edges: list[Edge] = []
-        source, kind = 0, 0
+        source = 0
+        kind = 0
         for edge in reversed(way):
             if self._cost(edge.source):
-                source, kind = edge.source, edge.kind
+                source = edge.source
+                kind = edge.kind
             if self._cost(edge.target):
                 edges.append(Edge(source, kind, edge.target))
         return tuple(edges) if len({edge.source for edge in edges}) == len(edges) else ()

@@ -30,11 +30,13 @@ class Reasons:
         """Yield one line of explanation for each edge of `cycle`, naming its transactions T1, T2 and so on."""
         names = {edge.source: f"T{number}" for number, edge in enumerate(cycle.edges, start=1)}
         for edge in cycle.edges:
-            source, target = names[edge.source], names[edge.target]
+            source = names[edge.source]
+            target = names[edge.target]
             yield f"{source} {NAMES[edge.kind]} {target}: {self._why(edge, source, target)}"
 
     def _why(self, edge: Edge, source: str, target: str) -> str:
-        first, second = self._versions.transactions[edge.source], self._versions.transactions[edge.target]
+        first = self._versions.transactions[edge.source]
+        second = self._versions.transactions[edge.target]
         if edge.kind == REALTIME:
             return (
                 f"transaction {source} returned at time {first.returned}, before transaction {target} "

@@ -120,7 +120,8 @@ class _Check(Generic[Request, Answer]):
         for number, is_return in self._events():
             if is_return:
                 if self._places[number] > floor:
-                    floor, shown_by = self._places[number], number
+                    floor = self._places[number]
+                    shown_by = number
             elif not self._model.is_read(self._seen[number].request):
                 if shown_by is not None and self._places[number] <= floor:
                     yield self._too_low(number, floor, shown_by)

@@ -32,7 +32,8 @@ def _operations(seen: Seen, keys: Sequence[bytes]) -> Iterator[Operation]:
 
     `keys` is the sorted list of all keys that were ever put.
     """
-    request, answer = seen.request, seen.answer
+    request = seen.request
+    answer = seen.answer
     if isinstance(request, Put):
         revision = answer.revision if isinstance(answer, Changed) else None
         yield _operation(seen, Kind.PUT, request.key, request.value, revision)

@@ -276,7 +276,8 @@ def banner(endpoints: Sequence[str], data_dir: Path, certs: Path | None = None, 
     """
     program = _client_command(endpoints, endpoints[0], certs)
     scheme = "http" if certs is None else "https"
-    etcd_addresses, etcd_commands = [], []
+    etcd_addresses = []
+    etcd_commands = []
     if serving := [node for node in nodes if node.etcd_ports]:
         ca = "" if certs is None else (f" --cacert {shlex.quote(str(certs / 'ca.crt'))}")
         etcd_addresses = [

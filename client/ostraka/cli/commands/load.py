@@ -204,7 +204,8 @@ class _Job:
 
     def load_text(self) -> LoadResult:
         """Load a dump, a CSV file or an export of another system."""
-        file, path = self.file, self._path()
+        file = self.file
+        path = self._path()
         floor = token_floor.read(path) if self.floor is None and path else self.floor
 
         async def loading(client: Client) -> LoadResult:
@@ -223,7 +224,8 @@ class _Job:
     def load_backup(self, at: datetime | None, number: int | None) -> LoadResult:
         """Verify a backup, and load the cut that --at or --cut selects."""
         path = self._path()
-        is_file, name = path is not None and not is_stream(path), str(path or "the input")
+        is_file = path is not None and not is_stream(path)
+        name = str(path or "the input")
         with BackupReader(name) if is_file else BackupReader.from_stream(self.stream, name) as backup:
             cut = selected_cut(backup, at, number)
             _warn(f"Using cut {cut.number} of {backup.latest.number}, taken at {timestamp(cut.time_ms)}.")

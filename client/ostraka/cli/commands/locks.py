@@ -204,7 +204,8 @@ def elect(session: Session, name: str, value: str | None, command: Sequence[str]
       ostraka elect scheduler host-1 -- ./scheduler
       ostraka elect --listen scheduler
     """
-    options, published = HolderOptions(**flags), os.fsencode(value or "")
+    options = HolderOptions(**flags)
+    published = os.fsencode(value or "")
 
     async def observe(client: Client, signals: Signals) -> int:
         election = client.election(os.fsencode(name))
@@ -246,7 +247,8 @@ def _hold(
 
     Only an election can have no command. Raises Failure if the lock is not acquired in time, or is lost.
     """
-    wait, lost = options.wait, asyncio.Event()
+    wait = options.wait
+    lost = asyncio.Event()
 
     async def hold(client: Client, signals: Signals) -> int:
         held = create(client, timeout=options.ttl, label=options.label, on_lost=lambda _: lost.set())

@@ -78,7 +78,8 @@ def put(
     The command prints the ID of the job. If VALUE is -, the job is read from standard input, including any trailing
     newline. With --dedup-key and --json, the field `new` reports whether the job was added.
     """
-    data, key = read_value(value, file), optional_bytes(dedup_key)
+    data = read_value(value, file)
+    key = optional_bytes(dedup_key)
 
     async def add(client: Client) -> dict[str, int]:
         target = client.queue(os.fsencode(name))

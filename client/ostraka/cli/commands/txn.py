@@ -103,7 +103,9 @@ def _prompt(terminal: BinaryIO) -> TxnParser:
 
     An invalid line is reported and can be typed again.
     """
-    parser, prompted, had_errors = TxnParser(), -1, False
+    parser = TxnParser()
+    prompted = -1
+    had_errors = False
     while parser.section < len(SECTIONS):
         if parser.section != prompted:
             prompted = parser.section

@@ -156,7 +156,8 @@ class Follower:
             ) from error
 
     async def _follow(self, watch: Watch) -> int:
-        limit, count = self._options.limit, 0
+        limit = self._options.limit
+        count = 0
         if sys.stderr.isatty():
             notify("Watching for changes. Press Ctrl-C to stop.")
         while count < (limit or inf) and (events := await self._next_revision(watch)):
@@ -164,7 +165,8 @@ class Follower:
                 position = watch.position if number == len(events) else self._position
                 code = await self._handle(event, position)
                 if code == Exit.OK:
-                    self._position, count = position, count + 1
+                    self._position = position
+                    count = count + 1
                 if self._signals.terminating is not None:
                     return 128 + self._signals.terminating
                 if code != Exit.OK:
@@ -243,7 +245,8 @@ class _InterruptionHandler(logging.Handler):
 
 @contextmanager
 def _reporting_interruptions() -> Iterator[None]:
-    logger, handler = logging.getLogger("ostraka"), _InterruptionHandler()
+    logger = logging.getLogger("ostraka")
+    handler = _InterruptionHandler()
     logger.addHandler(handler)
     try:
         yield

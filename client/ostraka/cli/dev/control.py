@@ -29,7 +29,8 @@ class Request(NamedTuple):
 @contextmanager
 def listening(data_dir: Path) -> Iterator[int | None]:
     """Create the pipe and yield its file descriptor, or None if the file system does not support named pipes."""
-    path, pipe = data_dir / PIPE, None
+    path = data_dir / PIPE
+    pipe = None
     with ExitStack() as undo:
         with suppress(OSError):
             path.unlink(missing_ok=True)

@@ -50,7 +50,8 @@ class ClusterFiles:
 
     def add(self, name: str) -> Node:
         """Create the files of a new node. It gets free ports if its usual ones are in use."""
-        certs, etcd = self.nodes[0].certs, bool(self.nodes[0].etcd_ports)
+        certs = self.nodes[0].certs
+        etcd = bool(self.nodes[0].etcd_ports)
         (node,) = plan_named([name], self.data_dir, self.base_port, certs, etcd=etcd)
         if in_use(node.ports):
             (node,) = plan_named([name], self.data_dir, 0, certs, etcd=etcd)
@@ -69,7 +70,8 @@ class ClusterFiles:
         self._change([each for each in self.nodes if each != node])
 
     def _change(self, nodes: list[Node]) -> None:
-        self.founders, self.nodes = self.founders or len(self.nodes), nodes
+        self.founders = self.founders or len(self.nodes)
+        self.nodes = nodes
         self._write_configurations()
 
     def _write_configurations(self) -> None:

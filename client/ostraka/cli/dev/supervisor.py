@@ -143,7 +143,8 @@ class Supervisor:
     def wipe(self, node: str) -> None:
         """Restart `node` without its data."""
         if self._children[node].running:
-            self._children[node].is_to_be_wiped, self._children[node].act_at = True, math.inf
+            self._children[node].is_to_be_wiped = True
+            self._children[node].act_at = math.inf
             self._due.append(Send(node, signal.SIGKILL))
         elif not self._stopping:
             self._children[node] = _Child()

@@ -71,7 +71,9 @@ class _Header:
 
     def __init__(self, lines: _Lines) -> None:
         """Read the CSV header, consuming all lines up to and including it. Raises BadFile if there is no header."""
-        self.delimiter, self.spaced, self.ignored = DELIMITERS[0], False, list[str]()
+        self.delimiter = DELIMITERS[0]
+        self.spaced = False
+        self.ignored = list[str]()
         preamble: dict[int, str] = {}
         for line in filter(str.strip, lines):
             for delimiter in DELIMITERS:

@@ -69,7 +69,8 @@ class Input:
 
 def starts_with(file: BinaryIO, magic: bytes) -> tuple[bool, BinaryIO]:
     """Return whether a file or pipe starts with `magic`, and a stream that reads it from the start."""
-    read, head = _reader(file), b""
+    read = _reader(file)
+    head = b""
     while len(head) < len(magic) and magic.startswith(head) and (more := read(READ_BYTES)):
         head += more
     return head.startswith(magic), io.BufferedReader(_CountingStream(head, read))

@@ -21,7 +21,8 @@ def as_json(message: Message) -> dict[str, object]:
     for field in message.DESCRIPTOR.fields:
         if field.name == "header":
             continue
-        name, value = field.name, getattr(message, field.name)
+        name = field.name
+        value = getattr(message, field.name)
         if isinstance(value, Message):
             value = as_json(value) if message.HasField(name) else None
         elif isinstance(value, bytes) and not name.endswith("digest"):

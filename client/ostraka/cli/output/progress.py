@@ -44,7 +44,8 @@ def progress(
 
         def advance(done: int) -> None:
             nonlocal calls, unreported
-            calls, unreported = calls + 1, unreported + done
+            calls = calls + 1
+            unreported = unreported + done
             if calls % calls_per_update == 0:
                 bar.advance(task, unreported)
                 unreported = 0
@@ -86,7 +87,9 @@ class _StatusLines:
         self._printed_at = clock.now() + FIRST_LINE_S - LINE_INTERVAL_S
 
     def show(self, fraction: float, text: str) -> None:
-        line, now = f"{min(int(100 * fraction), 99):3} %  {printable(text)}", self._clock.now()
+        line = f"{min(int(100 * fraction), 99):3} %  {printable(text)}"
+        now = self._clock.now()
         if now - self._printed_at >= (UNCHANGED_LINE_INTERVAL_S if line == self._printed else LINE_INTERVAL_S):
-            self._printed, self._printed_at = line, now
+            self._printed = line
+            self._printed_at = now
             click.echo(line, err=True)

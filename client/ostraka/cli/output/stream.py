@@ -29,7 +29,8 @@ async def write_now(data: bytes) -> None:
 
 
 async def _until_writable(descriptor: int) -> None:
-    loop, writable = asyncio.get_running_loop(), asyncio.Event()
+    loop = asyncio.get_running_loop()
+    writable = asyncio.Event()
     loop.add_writer(descriptor, writable.set)
     try:
         await writable.wait()

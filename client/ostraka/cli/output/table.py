@@ -59,7 +59,8 @@ def _aligned_width(cells: Sequence[str]) -> int:
     """
     widths = sorted(map(cell_len, cells))
     padding_max = 2 * sum(widths) + 40 * len(widths)
-    padding, width = 0, 0
+    padding = 0
+    width = 0
     for narrower, wider in enumerate(widths):
         padding += narrower * (wider - width)
         if padding > padding_max or wider > ALIGNED_WIDTH_MAX:

@@ -36,7 +36,8 @@ async def run_for_event(script: str, event: Event, position: Position | None, si
     """Run `script`, forward signals to it, and return its exit code."""
     # Windows gets no shell, because cmd.exe would parse the contents of the variables that it expands.
     words = shlex.split(script) if sys.platform == "win32" else ["/bin/sh", "-c", script]
-    variables, receiver = _variables(event, position), signals.receiver
+    variables = _variables(event, position)
+    receiver = signals.receiver
     with ExitStack() as files:
         value = files.enter_context(TemporaryFile())
         value.write(event.value)

@@ -84,7 +84,8 @@ class GuardedCommand:
             self._child.close()
 
     async def _wait(self) -> int:
-        child, lost = self._child, self._guard.lost
+        child = self._child
+        lost = self._guard.lost
         await child.started.wait()
         if child.error is not None:
             return report_start_error(self._program, child.error)
@@ -106,7 +107,8 @@ class GuardedCommand:
 
     async def _stop(self) -> None:
         """Stop the command and its descendants. If some cannot be killed, keep holding the lock while they run."""
-        child, name = self._child, self._guard.name
+        child = self._child
+        name = self._guard.name
         if self._policy.kill_after:
             child.terminate(force=False)
             await self._wait_for_end(self._policy.kill_after)

@@ -88,7 +88,8 @@ class Signals:
 
     async def run(self, work: Callable[[], Awaitable[int]]) -> int:
         """Start delivering signals and return the exit code of `work`, or 128 + N if signal N cancels it."""
-        loop, self._task = asyncio.get_running_loop(), asyncio.current_task()
+        loop = asyncio.get_running_loop()
+        self._task = asyncio.current_task()
         if self._uses_sigwait and self._intercepted:
             self._reader = threading.Thread(target=self._read, args=(loop, threading.get_ident()), daemon=True)
             self._reader.start()

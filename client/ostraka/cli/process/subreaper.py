@@ -95,7 +95,9 @@ def main() -> None:
         raise NotImplementedError("the subreaper process of `ostraka lock` requires Linux; check is_available() first")
     import ctypes
 
-    parent, report, command = int(sys.argv[1]), int(sys.argv[2]), sys.argv[4:]
+    parent = int(sys.argv[1])
+    report = int(sys.argv[2])
+    command = sys.argv[4:]
     mask = [int(number) for number in sys.argv[3].split(",") if number]
     os.set_inheritable(report, False)
     signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
@@ -134,7 +136,8 @@ def _supervise(parent: int, report: int, command: int) -> None:
         try:
             while (reaped := os.waitpid(-1, os.WNOHANG))[0]:
                 if reaped[0] == command:
-                    events, command = f"exited {shell_code(os.waitstatus_to_exitcode(reaped[1]))}\n", 0
+                    events = f"exited {shell_code(os.waitstatus_to_exitcode(reaped[1]))}\n"
+                    command = 0
         except ChildProcessError:
             _report(report, events + "ended 0\n")
             return

@@ -102,7 +102,10 @@ def read_proc() -> ProcessTable:
         with suppress(OSError, IndexError), open(f"/proc/{name}/stat", "rb") as file:  # The process may have exited.
             # The fields follow the program name, which is in parentheses and may contain any byte. See proc(5).
             fields = file.read().rpartition(b")")[2].decode().split()
-            state, parent, threads, start_time = fields[0], int(fields[1]), int(fields[17]), fields[19]
+            state = fields[0]
+            parent = int(fields[1])
+            threads = int(fields[17])
+            start_time = fields[19]
             if state not in "ZX" or threads > 1:  # A process is listed as a zombie once its main thread has exited.
                 table[Process(int(name), start_time)] = Status(parent, state in "Tt")
     return table

@@ -40,7 +40,8 @@ def compare(line: str) -> Compare:
         close = tokens.index(Token(b")", "sign"))
     except ValueError:
         raise BadLine(f'{name} needs a key in parentheses: {name}("key")') from None
-    keys, rest = _key_arguments(name, tokens[1:close]), tokens[close + 1 :]
+    keys = _key_arguments(name, tokens[1:close])
+    rest = tokens[close + 1 :]
     if name in _PREDICATES:
         if rest:
             raise BadLine(f"{name}(...) takes no operator or operand: remove {str(rest[0])!r} and the rest of the line")

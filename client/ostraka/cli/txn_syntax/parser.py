@@ -58,7 +58,8 @@ class TxnParser:
             starts_like_compare(line) and not self.lines and self._headings <= {COMPARES}
         ):
             self.compares.append(compare(line))
-            self.section, self._after_heading = COMPARES, False
+            self.section = COMPARES
+            self._after_heading = False
         else:
             self._add_operation(line)
 
@@ -70,14 +71,17 @@ class TxnParser:
                 "and `otherwise:` in this order, each at most once"
             )
         self._headings.add(section)
-        self.section, self._after_heading, self._comment = section, True, None
+        self.section = section
+        self._after_heading = True
+        self._comment = None
 
     def _add_operation(self, line: str) -> None:
         parsed = operation(line)
         self._check_section()
         (self.then if self.section == THEN else self.otherwise).append(parsed)
         self.lines[parsed] = line
-        self._after_heading, self._comment = False, None
+        self._after_heading = False
+        self._comment = None
 
     def _check_section(self) -> None:
         """Raise BadLine if it is ambiguous whether the next operation belongs to the `then` or the `otherwise` list."""

@@ -62,7 +62,9 @@ def tokenize_compare(line: str) -> list[Token]:
 
 
 def _split(line: str, pattern: re.Pattern[str]) -> list[Token]:
-    found, offset, line = [], 0, line.strip()
+    found = []
+    offset = 0
+    line = line.strip()
     if character := invisible(line):
         raise BadLine(
             f"the line contains the invisible character {character}: retype the line, or use \\xNN escapes in "

@@ -298,7 +298,9 @@ class Queue:
         Raises:
             Retryable: The cluster did not respond in time.
         """
-        seconds, keys, count = core_of(self._client).seconds(timeout), self._keys, 0
+        seconds = core_of(self._client).seconds(timeout)
+        keys = self._keys
+        count = 0
         scan = self._client.range(keys.jobs, keys.end, page_size=PAGE_KEYS, keys_only=True, timeout=seconds)
         while rows := await scan.page():
             count += sum(not row.key.endswith(CLAIM) for row in rows)
@@ -387,7 +389,8 @@ class _LoopWarning:
         """Record a redelivery."""
         if self._has_warned:
             return
-        now, job = core_of(client).clock.now(), claim.entry
+        now = core_of(client).clock.now()
+        job = claim.entry
         if len(self._first) >= LOOP_JOBS_MAX:
             self._first.clear()
         at, deliveries = self._first.setdefault(job.id, (now, job.deliveries))

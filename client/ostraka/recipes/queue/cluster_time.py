@@ -20,7 +20,8 @@ _BACKOFF: Final = Backoff(0.05)
 
 async def read_ms(core: Core, timeout: float) -> int:
     """Request the cluster's time, and return a time that has passed. Raises NotUpgraded or Retryable."""
-    deadline, old_nodes = core.clock.now() + timeout, 0
+    deadline = core.clock.now() + timeout
+    old_nodes = 0
     retry = Retry(core.clock, _BACKOFF, deadline)
     while (sent_at := core.clock.now()) < deadline:
         response = await core.call(MEMBERS, MembersRequest(), deadline - sent_at)

@@ -38,9 +38,11 @@ class Combiner:
 
         A transaction with an `otherwise` branch is never merged. That includes the repetition of an acknowledgement.
         """
-        core, timeout = core_of(self._client), None
+        core = core_of(self._client)
+        timeout = None
         if not txn.otherwise:
-            deadline, shard = core.deadline(None), core.caller.router.shard_of(job)
+            deadline = core.deadline(None)
+            shard = core.caller.router.shard_of(job)
             result: asyncio.Future[TxnResult | None] = core.caller.check_loop().create_future()
             members = self._waiting.get(shard)
             if members is None or len(members) >= self._members_max:
@@ -78,7 +80,8 @@ class Combiner:
         """Return the result of each transaction, or None for each if they must be sent separately."""
         if len(txns) < 2:
             return [None] * len(txns)
-        compares, then = [each for txn in txns for each in txn.compares], [each for txn in txns for each in txn.then]
+        compares = [each for txn in txns for each in txn.compares]
+        then = [each for txn in txns for each in txn.then]
         try:
             done = await self._client.txn(compares, then=then)
         except TooLarge:  # The jobs are large, or the nodes allow fewer operations.

@@ -65,8 +65,11 @@ class Head(ABC):
 
     async def _read(self, scan: Scan, end: bytes, wanted: int) -> Found:
         """Find the first unclaimed jobs with a scan that ends at the key `end`."""
-        jobs, rows, later = list[KeyValue](), list[KeyValue](), self._keys.later
-        claimed, has_delayed = 0, False
+        jobs = list[KeyValue]()
+        rows = list[KeyValue]()
+        later = self._keys.later
+        claimed = 0
+        has_delayed = False
         while len(jobs) <= wanted and not scan.ended and not has_delayed:
             for row in await scan.page():
                 if has_delayed := row.key >= later:
@@ -113,7 +116,8 @@ class FloorHead(Head):
         while True:
             if not self._is_short:
                 await self._read_counter()
-            horizon, self._horizon = self._assigned, b""
+            horizon = self._assigned
+            self._horizon = b""
             jobs, scan = await self._read_from(self._keys.jobs, self._keys.end, wanted)
             assert scan.position is not None
             if not jobs:

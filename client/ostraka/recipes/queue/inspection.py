@@ -99,7 +99,8 @@ class _Found(NamedTuple):
 
 async def names(client: Store) -> list[bytes]:
     """Return the names of all queues, with one read for each."""
-    start, found = QUEUES, []
+    start = QUEUES
+    found = []
     while rows := await client.range(start, prefix_end(QUEUES), page_size=1, keys_only=True).page():
         escaped, slash, _ = rows[0].key.removeprefix(QUEUES).partition(b"/")
         if escaped and slash:
@@ -119,7 +120,9 @@ class Inspector:
 
     async def stats(self) -> QueueStats:
         """Count the jobs in each state."""
-        core, counts, oldest = core_of(self._client), Counter[State](), dict[State, int]()
+        core = core_of(self._client)
+        counts = Counter[State]()
+        oldest = dict[State, int]()
         async for page in self._pages(None, keys_only=True):
             for state, row, _ in page:
                 counts[state] += 1
@@ -176,7 +179,8 @@ class Inspector:
         """Delete the jobs that are in a state now, and return their number."""
         if state not in ("ready", "delayed", "failed"):
             raise ValueError(f"state must be 'ready', 'delayed' or 'failed'; got {state!r:.100}")
-        count, combiner = 0, Combiner(self._client)
+        count = 0
+        combiner = Combiner(self._client)
         async for page in self._pages(state, keys_only=True, size=CHANGED_TOGETHER):
             count += sum(await all_of(self._delete(combiner, each.state, each.row) for each in page))
         return count
@@ -195,12 +199,14 @@ class Inspector:
             rows += read
             # The last job of a page waits for the next page, which may begin with its claim.
             cut = len(rows) - (not scan.ended and not rows[-1].key.endswith(CLAIM))
-            page, rows = self._with_states(rows[:cut]), rows[cut:]
+            page = self._with_states(rows[:cut])
+            rows = rows[cut:]
             yield (page := [each for each in page if state in (None, each.state)])
             self._progress(len(page))
 
     def _with_states(self, rows: list[KeyValue]) -> list[_Found]:
-        keys, jobs = self._keys, list[_Found]()
+        keys = self._keys
+        jobs = list[_Found]()
         for row in rows:
             if not row.key.endswith(CLAIM):
                 state: State = "failed" if row.key < keys.jobs else "ready" if row.key < keys.later else "delayed"
@@ -211,7 +217,9 @@ class Inspector:
 
     async def _find(self, job_id: int) -> _Found | None:
         """Look a job up in one snapshot, so that it cannot move past the search."""
-        client, keys, padded = self._client, self._keys, Entry(job_id).encode()
+        client = self._client
+        keys = self._keys
+        padded = Entry(job_id).encode()
         if job_id < 1 or len(padded) > ID_DIGITS:
             return None
         await (first := client.range(keys.failed, keys.end, page_size=1, keys_only=True)).page()
@@ -255,7 +263,8 @@ class Inspector:
         entry = self._keys.entry(job.key)._replace(time_ms=estimate_ms(core_of(self._client)))
         if state == "delayed":
             return await self._mover.make_ready(job, entry)
-        entry, call = entry._replace(attempts=0, interruptions=0, deaths=0), Call(self._client, None)
+        entry = entry._replace(attempts=0, interruptions=0, deaths=0)
+        call = Call(self._client, None)
         if entry.key:
             holder, guards = await call.holder(self._keys, entry.key)
             if holder is None and await self._mover.make_ready(job, entry, guards):
@@ -263,7 +272,8 @@ class Inspector:
         return await self._mover.make_ready(job, entry._replace(key=b""))  # A newer job keeps the deduplication key.
 
     async def _delete(self, combiner: Combiner, state: State, job: KeyValue) -> bool:
-        keys, entry = self._keys, self._keys.entry(job.key)
+        keys = self._keys
+        entry = self._keys.entry(job.key)
         operations = [Delete(job.key)] if state == "ready" else [Delete(job.key), Delete(keys.error(entry.id))]
         if entry.key and state != "failed":  # The key of a failed job may belong to a newer one.
             operations.append(Delete(keys.marker(entry.key)))

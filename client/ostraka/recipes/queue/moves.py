@@ -148,7 +148,9 @@ class Mover:
 
     async def put_back(self, job: KeyValue, ending: Ending, conditions: Sequence[Compare] = ()) -> bool:
         """Move a job whose latest delivery has ended, and delete its claim. The row's version includes that claim."""
-        core, keys, limit = core_of(self.client), self.keys, self.policy.max_deliveries or math.inf
+        core = core_of(self.client)
+        keys = self.keys
+        limit = self.policy.max_deliveries or math.inf
         entry = keys.entry(job.key).delivered(job.version - 1)
         is_excused = ending.kind == "interrupted" and entry.interruptions < INTERRUPTIONS_MAX
         if is_excused or ending.kind == "unused":
@@ -178,12 +180,14 @@ class Mover:
 
     async def promote(self, limit: int) -> Promotion:
         """Make up to `limit` delayed jobs ready if they are due."""
-        keys, core = self.keys, core_of(self.client)
+        keys = self.keys
+        core = core_of(self.client)
         rows = await self.client.range(keys.later, keys.end, page_size=limit + 1, keys_only=True).page()
         if not rows:
             return Promotion()
         now_ms = await read_ms(core, min(TIME_TIMEOUT_S, core.timeout))
-        read_at, entries = core.clock.now(), [keys.entry(row.key) for row in rows]
+        read_at = core.clock.now()
+        entries = [keys.entry(row.key) for row in rows]
         due = [entry.id for entry in entries[:limit] if entry.time_ms <= now_ms]
         for batch in _limited(await self.client.get_many([row.key for row in rows[: len(due)]])):
             await _repeatable(self.make_ready(job, keys.entry(job.key)) for job in batch)
@@ -193,7 +197,8 @@ class Mover:
         return Promotion(due, rows[len(due)].key, wait_s)
 
     async def _move(self, job: KeyValue, target: bytes, conditions: Sequence[Compare], *more: Operation[Any]) -> bool:
-        keys, operations = self.keys, [Delete(job.key), Put(target, job.value), *more]
+        keys = self.keys
+        operations = [Delete(job.key), Put(target, job.value), *more]
         if job.key.startswith(keys.jobs):
             operations.append(Delete(job.key + CLAIM))
         if key := keys.entry(target).key:
@@ -207,7 +212,8 @@ class Mover:
 
 def _limited(jobs: Iterable[KeyValue | None]) -> list[list[KeyValue]]:
     """Divide the jobs that still exist into batches whose values can be sent together."""
-    batches, size = list[list[KeyValue]](), math.inf
+    batches = list[list[KeyValue]]()
+    size = math.inf
     for job in filter(None, jobs):
         if (size := size + len(job.value)) > VALUES_TOGETHER_MAX:
             batches.append([])

@@ -64,7 +64,8 @@ class Call:
 
     async def place(self, keys: Keys, job: Enqueue, job_id: int) -> bytes:
         """Return the key of a new job."""
-        key, delay = job.key or b"", delay_of(job.delay or 0)
+        key = job.key or b""
+        delay = delay_of(job.delay or 0)
         if not delay and job.at is None:
             return keys.ready(Entry(job_id, estimate_ms(self.core), key=key))
         due_ms = await after_ms(self.core, delay, self.left())  # With `at`, this rejects a cluster that has no time.
@@ -79,7 +80,8 @@ class Call:
         marker = keys.marker(key)
         if (found := await self.client.get(marker, timeout=self.left())) is None:
             return None, [absent(marker)]
-        guard, job = value(marker) == found.value, found.value
+        guard = value(marker) == found.value
+        job = found.value
         if await self.client.txn([exists(job)], timeout=self.left()):
             return keys.entry(job).id, [guard, exists(job)]
         return None, [guard, absent(job)]
@@ -174,12 +176,14 @@ async def _execute(
     reservation: int | None = None,
 ) -> tuple[TxnResult, _Plan]:
     """Execute a transaction that adds jobs, and return its result with the attempt that has succeeded."""
-    client, jobs = call.client, list(enqueued([txn]))
+    client = call.client
+    jobs = list(enqueued([txn]))
     fence = reusable_fence(fence)
     while True:
         plan = _Plan(call, freed)
         await plan.read(jobs)
-        resolved, guards = await plan.resolve(txn), plan.guards
+        resolved = await plan.resolve(txn)
+        guards = plan.guards
         is_nested = bool(guards and (txn.compares or txn.otherwise))
         sent = Txn(guards, then=[resolved] if is_nested else resolved.then) if guards else resolved
         compares = CommitCompares(sent.compares, reservation)
@@ -240,12 +244,15 @@ class _Plan:
         return Txn(txn.compares, then=await self._branch(txn, True), otherwise=await self._branch(txn, False))
 
     async def _branch(self, txn: Txn, succeeded: bool) -> list[Operation[Any]]:
-        operations, holders, results = list[Operation[Any]](), dict(self._holders), list[tuple[int, int]]()
+        operations = list[Operation[Any]]()
+        holders = dict(self._holders)
+        results = list[tuple[int, int]]()
         for each in txn.then if succeeded else txn.otherwise:
             if not isinstance(each, Enqueue):
                 operations.append(await self.resolve(each) if isinstance(each, Txn) and each.enqueues else each)
                 continue
-            keys, puts = self._keys[each.queue], []
+            keys = self._keys[each.queue]
+            puts = []
             marker = keys.marker(each.key) if each.key else None
             if marker is None or (job_id := holders[marker]) is None:
                 place = await self._call.place(keys, each, job_id := next(self._ids[each.queue]))
@@ -260,8 +267,10 @@ class _Plan:
 
     def result(self, txn: Txn, done: TxnResult, revision: int) -> TxnResult:
         """Convert the result of the resolved transaction to that of the original one."""
-        branch, jobs = txn.then if done else txn.otherwise, iter(self._results[txn, done.succeeded])
-        results, resolved = list[Any](), list[Any](reversed(done.results))
+        branch = txn.then if done else txn.otherwise
+        jobs = iter(self._results[txn, done.succeeded])
+        results = list[Any]()
+        resolved = list[Any](reversed(done.results))
         for each in branch:
             if isinstance(each, Enqueue):
                 job_id, puts = next(jobs)

@@ -53,7 +53,8 @@ class AccountService:
 
     async def enable(self, request: etcd.Empty, rpc: Rpc) -> etcd.HeaderResponse:
         """Set the mode `on`. Until then, only admins can log in, so `etcd.root_is_admin` lets anyone do it."""
-        guard, caller = self._guard, _caller()
+        guard = self._guard
+        caller = _caller()
         if not (caller.is_admin or guard.etcd_root_is_admin):
             if guard.source.policy.mode == ACCESS_ON:
                 return etcd.HeaderResponse(header=self._members.header())
@@ -117,7 +118,8 @@ class AccountService:
     async def grant_permission(self, request: etcd.AuthRoleGrantPermissionRequest, rpc: Rpc) -> etcd.HeaderResponse:
         if not request.HasField("perm"):
             raise Known.PERMISSION_NOT_GIVEN.error()
-        perm, (reads, writes) = request.perm, _KINDS.get(request.perm.permType, (False, False))
+        perm = request.perm
+        (reads, writes) = _KINDS.get(request.perm.permType, (False, False))
         grant = EtcdGrant(key=perm.key, range_end=perm.range_end, reads=reads, writes=writes)
         return await self._change(Change(action=Change.GRANT_PERMISSION, role=request.name, grant=grant), rpc)
 
@@ -153,7 +155,9 @@ class AccountService:
 
     async def _change(self, change: Change, rpc: Rpc) -> etcd.HeaderResponse:
         """Make a change, and wait until it is enforced, also by this node. It is not idempotent."""
-        keyspace, source, caller = self._keyspace, self._guard.source, _caller()
+        keyspace = self._keyspace
+        source = self._guard.source
+        caller = _caller()
         change.prefix, deadline = keyspace.prefix, keyspace.deadline(rpc)
         self._guard.audit.admin(caller.name, caller.peer, "ChangePolicy", of_etcd_change(change))
         result = await keyspace.retry(partial(self._send, change), rpc, idempotent=False)

@@ -102,7 +102,8 @@ class AlarmService:
 
     async def _store(self, request: SetAlarmRequest, rpc: Rpc) -> None:
         """Store a change, and wait until this node and, for a limited time, all other running nodes have applied it."""
-        clock, deadline = self._keyspace.clock, self._keyspace.deadline(rpc)
+        clock = self._keyspace.clock
+        deadline = self._keyspace.deadline(rpc)
         slot = (await self._keyspace.retry(partial(self._send, request), rpc, idempotent=True)).slot
         system = self._status.groups[SYSTEM_GROUP]
         if not await until(
@@ -132,12 +133,14 @@ class AlarmService:
             if version != self._read_at:
                 members = NO_MEMBER, *(member_id(node.name) for node in self._members.nodes)
                 if (raised := serving.control.alarms.stored(members)) is not None:
-                    self._raised, self._read_at = raised, version
+                    self._raised = raised
+                    self._read_at = version
         return self._raised
 
     def _observed(self) -> list[etcd.AlarmMember]:
         """Return the alarms that follow from the notices of the running nodes that have a replica of the shard."""
-        replicas, found = self._members.replicas(), []
+        replicas = self._members.replicas()
+        found = []
         for node in self._members.nodes:
             if node.name in replicas and (notices := self._board.of_node(node.id)) is not None:
                 if not notices.free_bytes:

@@ -42,10 +42,12 @@ class AuthService:
 
         There is no session, so the result works on every node until the password or the token is no longer valid.
         """
-        source, client = self._guard.source, client_caller()
+        source = self._guard.source
+        client = client_caller()
         if client is None:
             raise Known.AUTHENTICATION_OFF.error()
-        token, caller = request.password, client.with_token(request.password)
+        token = request.password
+        caller = client.with_token(request.password)
         if not (source.policy.mode or source.rejection or caller.is_admin):  # An admin logs in to call AuthEnable.
             raise Known.AUTHENTICATION_OFF.error()
         if caller.user is None and (login_token := await self._log_in(request, client)) is not None:

@@ -63,7 +63,8 @@ class ChangeReader:
         return (await self._retry(Command(changes=request), self._caller)).changes
 
     async def _retry(self, command: Command, caller: Caller) -> Reply:
-        keyspace, failing_since = self._keyspace, inf
+        keyspace = self._keyspace
+        failing_since = inf
         is_new_watch = command.HasField("changes") and not command.changes.continuing
         while (reply := await self._send(command, caller)).HasField("error"):
             failing_since = min(failing_since, now := keyspace.clock.now())

@@ -59,7 +59,9 @@ class ElectionService:
 
     async def observe(self, request: etcd.LeaderRequest, rpc: Rpc) -> AsyncGenerator[etcd.LeaderResponse]:
         """Yield the current leader, each value that it proclaims, and then its successors in the same way."""
-        queue, caller, last = queue_of(request.name), current_caller(), etcd.KeyValue()
+        queue = queue_of(request.name)
+        caller = current_caller()
+        last = etcd.KeyValue()
         key, range_end = self._keyspace.range(queue.key, queue.range_end)
         while True:
             try:
@@ -78,7 +80,8 @@ class ElectionService:
 
     async def _follow_leader(self, queue: etcd.RangeRequest, rpc: Rpc) -> AsyncGenerator[etcd.LeaderResponse]:
         """Wait for a leader, and yield its values until its key is deleted."""
-        keyspace, reader = self._keyspace, ChangeReader(self._keyspace, rpc)
+        keyspace = self._keyspace
+        reader = ChangeReader(self._keyspace, rpc)
         current = whole(await self._waiters.retry(lambda each: self._kv.range(queue, each), rpc))
         request = ChangesRequest(after=current.header.revision, continuing=True)
         request.key, request.range_end = keyspace.range(queue.key, queue.range_end)
@@ -98,7 +101,8 @@ class ElectionService:
                 response.header.revision = event.kv.mod_revision
                 keyspace.fill_kv(response.kv, event.kv)
                 yield response
-            request.after, request.from_key = changes.through, changes.next_key
+            request.after = changes.through
+            request.from_key = changes.next_key
 
 
 def _leader_in(request: etcd.ProclaimRequest | etcd.ResignRequest) -> etcd.LeaderKey:

@@ -77,7 +77,8 @@ class Known(Enum):
     LEADER_FAILED = Status.UNAVAILABLE, "request timed out, possibly due to previous leader failure"
 
     def __init__(self, code: Status, text: str) -> None:
-        self.code, self.message = code, f"etcdserver: {text}"
+        self.code = code
+        self.message = f"etcdserver: {text}"
 
     def error(self, reply: Reply | None = None) -> EtcdError:
         """Return the exception to raise. `reply` is the native error that caused it."""
@@ -126,7 +127,8 @@ _BY_REASON = {
 
 def from_reply(reply: Reply) -> EtcdError:
     """Translate a native error reply. An unknown outcome always has the code UNAVAILABLE."""
-    error, reason = reply.error, reply.error.detail.reason
+    error = reply.error
+    reason = reply.error.detail.reason
     if not error.detail.surely_not_done:
         return (Known.TIMED_OUT if reason == Reason.DEADLINE else Known.LEADER_FAILED).error(reply)
     if is_overloaded(reply) and error.detail.retry_after_ms == Condition.DISK_LOW.retry_after_ms:

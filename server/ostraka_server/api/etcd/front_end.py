@@ -58,7 +58,8 @@ class EtcdApi:
         self.alarms = AlarmService(keyspace, self.members, status, board, admin)
         self.snapshots = SnapshotService(keyspace, status, admin, config.data_dir, self.version)
         maintenance = MaintenanceService(keyspace, self.members, self.alarms, status, admin, self.version)
-        auth, accounts = AuthService(guard, self.members), AccountService(keyspace, self.members, guard, admin)
+        auth = AuthService(guard, self.members)
+        accounts = AccountService(keyspace, self.members, guard, admin)
         self.methods = [
             replace(method, run=self.alarms.needing_space(method.run)) if method.path in _STORE_DATA else method
             for method in method_table(

@@ -98,7 +98,8 @@ def services_of(api: EtcdApi) -> list[grpc.GenericRpcHandler]:
 
 
 def _handler(api: EtcdApi, method: Method) -> Handler:
-    clock, run = api.keyspace.clock, method.run
+    clock = api.keyspace.clock
+    run = method.run
 
     def begin(context: Context) -> Rpc:
         metadata = context.invocation_metadata() or ()

@@ -247,7 +247,8 @@ class Keyspace:
 
     async def _wait_for_retry(self, reply: Reply, deadline: float, *, idempotent: bool) -> None:
         """Return when a failed request should be sent again, or raise its error."""
-        detail, caller = reply.error.detail, current_caller()
+        detail = reply.error.detail
+        caller = current_caller()
         if not (detail.surely_not_done or idempotent):
             raise from_reply(reply)
         if is_overloaded(reply):

@@ -58,7 +58,8 @@ class KvService:
         return response
 
     async def _get_serializable(self, get: kv.GetRequest, rpc: Rpc, min_revision: int) -> kv.GetResponse:
-        get.strength, get.min_revision = SERIALIZABLE, min_revision
+        get.strength = SERIALIZABLE
+        get.min_revision = min_revision
         return (await self._keyspace.execute(Command(get=get), rpc)).get
 
     async def _first_page(self, command: Command, rpc: Rpc, min_revision: int = 0) -> kv.RangeResponse:
@@ -67,7 +68,9 @@ class KvService:
 
     async def _read_range(self, request: etcd.RangeRequest, rpc: Rpc) -> _Response[etcd.RangeResponse] | None:
         """Read a range. Return None if a compaction has discarded the revision that was chosen for its pages."""
-        keyspace, command, response = self._keyspace, Command(), etcd.RangeResponse()
+        keyspace = self._keyspace
+        command = Command()
+        response = etcd.RangeResponse()
         translation.fill_range(native := command.range, request, keyspace)
         first: kv.RangeResponse | None
         if request.serializable:
@@ -85,7 +88,8 @@ class KvService:
         if request.serializable:  # The next page may come from a replica that is further behind.
             native.min_revision = first.read_revision
         unused = [first] if keyspace.memory.has_capacity else []  # A read that waits for memory holds no rows.
-        large, first = LargeResponse(keyspace, rpc), None
+        large = LargeResponse(keyspace, rpc)
+        first = None
 
         async def fill() -> Parted[etcd.RangeResponse]:
             parted = Parted(response, "kvs")
@@ -101,7 +105,8 @@ class KvService:
 
     async def put(self, request: etcd.PutRequest, rpc: Rpc) -> etcd.PutResponse:
         """Set a key. The response's header has the revision that this put has created."""
-        keyspace, command = self._keyspace, Command()
+        keyspace = self._keyspace
+        command = Command()
         translation.fill_put(command, request, keyspace)
         self._check_size(len(request.key) + len(request.value))
         result: kv.PutResponse | kv.UpdateResponse
@@ -130,7 +135,9 @@ class KvService:
 
     async def delete_range(self, request: etcd.DeleteRangeRequest, rpc: Rpc) -> _Response[etcd.DeleteRangeResponse]:
         """Delete the keys of a range in one revision."""
-        keyspace, command, response = self._keyspace, Command(), etcd.DeleteRangeResponse()
+        keyspace = self._keyspace
+        command = Command()
+        response = etcd.DeleteRangeResponse()
         translation.fill_delete(command.delete, request, keyspace)
         try:
             result = (await keyspace.execute(command, rpc)).delete

@@ -49,7 +49,8 @@ class LeaseService:
         A generated id belongs to nobody else, so it gets the native grant, which can be repeated after an unknown
         outcome. An id that the client has chosen must be new.
         """
-        keyspace, ttl_s = self._keyspace, max(request.TTL, TTL_S_MIN)
+        keyspace = self._keyspace
+        ttl_s = max(request.TTL, TTL_S_MIN)
         if ttl_s > ETCD_TTL_S_MAX:
             raise Known.LEASE_TTL_TOO_LARGE.error()
         if ttl_s * 1000 > TTL_MS_MAX:
@@ -106,7 +107,8 @@ class LeaseService:
 
     async def _renew(self, leases: Sequence[int], rpc: Rpc) -> tuple[etcd.ResponseHeader, Sequence[int | None]]:
         """Return the remaining milliseconds of each lease, or None if its outcome is pending."""
-        keyspace, began = self._keyspace, self._keyspace.clock.now()
+        keyspace = self._keyspace
+        began = self._keyspace.clock.now()
         renew = RenewRequest(key=keyspace.routing_key, leases=map(unsigned, leases), allows_pending=True)
         try:
             result = (await keyspace.execute(Command(renew=renew), rpc, idempotent=True)).renew
@@ -162,7 +164,8 @@ class LeaseService:
     async def leases(self, request: etcd.Empty, rpc: Rpc) -> etcd.LeaseLeasesResponse:
         """List the leases, starting with the one that expires first."""
         keyspace = self._keyspace
-        command, runs = Command(leases=LeasesRequest(key=keyspace.routing_key)), list[list[tuple[int, int]]]()
+        command = Command(leases=LeasesRequest(key=keyspace.routing_key))
+        runs = list[list[tuple[int, int]]]()
         root = await self._access.admit_root(rpc)
         while True:
             page = (await keyspace.execute(command, rpc, caller=None if root is None else unchecked())).leases
@@ -173,7 +176,8 @@ class LeaseService:
             if not page.more:
                 break
             command.leases.after = page.leases[-1].lease
-        response, runs = etcd.LeaseLeasesResponse(header=keyspace.header(page.header)), await merged(runs)
+        response = etcd.LeaseLeasesResponse(header=keyspace.header(page.header))
+        runs = await merged(runs)
         async for part in in_parts(chain.from_iterable(runs)):
             for _, lease in part:
                 response.leases.add(ID=lease)
@@ -191,7 +195,8 @@ class _KeepAliveReader:
     def __init__(self, requests: AsyncIterator[etcd.LeaseId]) -> None:
         self._leases: list[int] = []
         self._rejection: Reply | None = None
-        self._changed, self._taken = asyncio.Event(), asyncio.Event()
+        self._changed = asyncio.Event()
+        self._taken = asyncio.Event()
         self._reader = asyncio.create_task(self._read(requests))
         self._reader.add_done_callback(lambda _: self._changed.set())
         self._reader.add_done_callback(forget_cancellation)

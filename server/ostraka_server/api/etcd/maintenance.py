@@ -61,12 +61,15 @@ class MaintenanceService:
 
     async def status(self, request: etcd.Empty, rpc: Rpc) -> etcd.StatusResponse:
         """Describe this node's replica of the shard, or else the most advanced one. This needs no leader."""
-        header, shard = await self._header(rpc), self._keyspace.shard
-        serving, replicas = self._status.serving(), self._members.replicas()
+        header = await self._header(rpc)
+        shard = self._keyspace.shard
+        serving = self._status.serving()
+        replicas = self._members.replicas()
         leader = None if serving is None else serving.replicas.local.table.leader_of(shard)
 
         if serving is not None and (hosted := serving.replicas.hosted.get(shard)) and hosted.group.serves_reads:
-            decided, applied = hosted.group.replica.decided_through, hosted.group.machine.applied_slot
+            decided = hosted.group.replica.decided_through
+            applied = hosted.group.machine.applied_slot
             replica = Notice(decided_through=decided, applied_slot=applied, store_bytes=hosted.store_bytes)
             quota = quota_bytes(replica.store_bytes, serving.replicas.reserve)
         elif replicas:
@@ -93,7 +96,8 @@ class MaintenanceService:
 
     async def _header(self, rpc: Rpc) -> etcd.ResponseHeader:
         """Return a header with the revision of any replica, or with the last known one if no replica responds."""
-        keyspace, needed = self._keyspace, self._keyspace.reported_revision
+        keyspace = self._keyspace
+        needed = self._keyspace.reported_revision
         rpc = replace(rpc, deadline=min(rpc.deadline, keyspace.clock.now() + REVISION_TIMEOUT_S))
         try:
             with acting_as(NODE):
@@ -126,13 +130,15 @@ class MaintenanceService:
 
     async def _hash_at(self, revision: int, rpc: Rpc) -> tuple[int, int]:
         """Return the low 32 bits of the shard's row hash, and the revision at which it was computed."""
-        request, total = HashRangeRequest(shard=self._keyspace.shard, revision=revision, linearizable=True), 0
+        request = HashRangeRequest(shard=self._keyspace.shard, revision=revision, linearizable=True)
+        total = 0
         while True:
             page = await self._keyspace.retry(partial(self._hash_page, request), rpc, idempotent=True)
             total += int.from_bytes(page.hash)
             if not page.more:
                 return total % (1 << 32), page.revision
-            request.start, request.revision = page.end, page.revision
+            request.start = page.end
+            request.revision = page.revision
 
     async def _hash_page(self, request: HashRangeRequest, timeout_s: float) -> HashRangeResponse | Reply:
         return await as_reply(self._admin.call(HASH_RANGE.path, request, timeout_s))

@@ -40,7 +40,8 @@ class Members:
 
     @own.setter
     def own(self, addresses: EtcdAddresses) -> None:
-        self._own, roster = addresses, self._status.roster
+        self._own = addresses
+        roster = self._status.roster
         roster.locate_etcd(roster.own.name, *addresses)
 
     def add_to(self, hello: Hello) -> None:
@@ -94,7 +95,8 @@ class Members:
     async def member_list(self, request: etcd.MemberListRequest, rpc: Rpc) -> etcd.MemberListResponse:
         """List the nodes that serve the protocol of this RPC, whether or not they are running. Each has one URL."""
         known = await self._keyspace.current_header(rpc) if request.linearizable else None
-        response, roster = etcd.MemberListResponse(header=self.header(known)), self._status.roster
+        response = etcd.MemberListResponse(header=self.header(known))
+        roster = self._status.roster
         serving = self._status.serving()
         addresses = roster.etcd_addresses if serving is None else serving.control.etcd_addresses.current()
         for node in self.nodes:

@@ -69,10 +69,12 @@ def method_table(
     accounts: AccountService,
 ) -> list[Method]:
     """Return all methods of etcd 3.4 to 3.7. The services that need only the key space are constructed here."""
-    kv, leases = KvService(keyspace), LeaseService(keyspace)
+    kv = KvService(keyspace)
+    leases = LeaseService(keyspace)
     watch = WatchService(keyspace, settings.progress_notify_ms / 1000)
     waiters = Waiters(keyspace, kv, leases)
-    locks, elections = LockService(kv, waiters), ElectionService(keyspace, kv, waiters)
+    locks = LockService(kv, waiters)
+    elections = ElectionService(keyspace, kv, waiters)
     leader_check = LeaderCheck(keyspace, Revisions(keyspace).probe)
     methods = [
         _row("KV/Range", "kv/range", etcd.RangeRequest, kv.range),

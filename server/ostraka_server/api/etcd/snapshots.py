@@ -74,7 +74,8 @@ class SnapshotService:
 
     async def snapshot(self, request: etcd.Empty, rpc: Rpc) -> AsyncGenerator[etcd.SnapshotResponse]:
         """Stream a backup of the whole cluster, and then its SHA-256 hash."""
-        caller, output = current_caller(), _Output()
+        caller = current_caller()
+        output = _Output()
         saving = self._background.start(self._save(output))
         try:
             while isinstance(item := await output.get(), tuple):
@@ -104,7 +105,8 @@ class SnapshotService:
 
     async def _run_process(self, output: _Output, free_bytes_min: int) -> EtcdError | None:
         """Run the child process. Even after a cancellation, this returns only when it and its files are gone."""
-        clock, (process, connection) = self._keyspace.clock, self._start_process(free_bytes_min)
+        clock = self._keyspace.clock
+        (process, connection) = self._start_process(free_bytes_min)
         relaying = asyncio.create_task(relay.serve(connection, partial(self._execute, output)))
         ended = asyncio.get_running_loop().run_in_executor(None, self._clean_up_after, process)
         try:
@@ -127,8 +129,10 @@ class SnapshotService:
 
     def _start_process(self, free_bytes_min: int) -> tuple[Popen[bytes], socket]:
         """Return the child process and its socket. Unlike uvloop, Popen does not copy the node's page tables."""
-        directory, (ours, theirs) = str(self._directory), socketpair()
-        command, variables = (*COMMAND, directory, str(free_bytes_min)), os.environ | {"SQLITE_TMPDIR": directory}
+        directory = str(self._directory)
+        (ours, theirs) = socketpair()
+        command = (*COMMAND, directory, str(free_bytes_min))
+        variables = os.environ | {"SQLITE_TMPDIR": directory}
         with ours, theirs:
             return Popen(command, stdin=theirs.fileno(), stdout=DEVNULL, stderr=PIPE, env=variables), ours.dup()
 

@@ -76,8 +76,10 @@ def fill_range(to: kv.RangeRequest, request: etcd.RangeRequest, keyspace: Keyspa
     A negative limit, revision or minimum has no effect, and a negative maximum excludes every key.
     """
     to.key, to.range_end = keyspace.range(request.key, request.range_end)
-    to.limit, to.revision = max(0, request.limit), max(0, request.revision)
-    to.keys_only, to.count_only = request.keys_only, request.count_only
+    to.limit = max(0, request.limit)
+    to.revision = max(0, request.revision)
+    to.keys_only = request.keys_only
+    to.count_only = request.count_only
     to.sort_order, to.sort_target = _ORDERS[request.sort_order], _SORT_TARGETS[request.sort_target]
     if to.sort_order == kv.DESCENDING and to.sort_target != kv.BY_KEY:
         to.sort_order = kv.DESCENDING_TIES_ASCENDING
@@ -99,16 +101,21 @@ def fill_get_response(to: etcd.RangeResponse, response: kv.GetResponse, keyspace
 def fill_range_response(to: etcd.RangeResponse, response: kv.RangeResponse, keyspace: Keyspace) -> None:
     """Translate the response to a range, except for its header."""
     add_kvs(to.kvs, response.kvs, keyspace)
-    to.more, to.count = response.more, response.count
+    to.more = response.more
+    to.count = response.count
 
 
 def add_kvs(to: Any, kvs: Iterable[common_pb2.KeyValue], keyspace: Keyspace) -> None:
     """Append native keys to a repeated field. `Keyspace.fill_kv` is inlined, because there may be thousands."""
-    add, skipped = to.add, len(keyspace.prefix)
+    add = to.add
+    skipped = len(keyspace.prefix)
     for each in kvs:
         added = add()
-        added.key, added.value, added.version = each.key[skipped:], each.value, each.version
-        added.create_revision, added.mod_revision = each.create_revision, each.mod_revision
+        added.key = each.key[skipped:]
+        added.value = each.value
+        added.version = each.version
+        added.create_revision = each.create_revision
+        added.mod_revision = each.mod_revision
         if lease := each.lease:
             added.lease = signed(lease)
 
@@ -124,10 +131,13 @@ def fill_put(to: Command | kv.Operation, request: etcd.PutRequest, keyspace: Key
     if request.ignore_value or request.ignore_lease:
         return _fill_update(to.update, key, request)
     if request.lease:
-        to.leased_put.lease, put = unsigned(request.lease), to.leased_put.put
+        to.leased_put.lease = unsigned(request.lease)
+        put = to.leased_put.put
     else:
         put = to.put
-    put.key, put.value, put.prev_kv = key, request.value, request.prev_kv
+    put.key = key
+    put.value = request.value
+    put.prev_kv = request.prev_kv
 
 
 def _fill_update(to: kv.UpdateRequest, key: bytes, request: etcd.PutRequest) -> None:
@@ -135,7 +145,9 @@ def _fill_update(to: kv.UpdateRequest, key: bytes, request: etcd.PutRequest) -> 
         raise Known.VALUE_PROVIDED.error()
     if request.ignore_lease and request.lease:
         raise Known.LEASE_PROVIDED.error()
-    to.key, to.must_exist, to.prev_kv = key, True, request.prev_kv
+    to.key = key
+    to.must_exist = True
+    to.prev_kv = request.prev_kv
     if not request.ignore_value:
         to.value = request.value
     if request.lease:
@@ -178,7 +190,9 @@ def translate_txn(request: etcd.TxnRequest, keyspace: Keyspace) -> kv.TxnRequest
 
 def _fill_txn(to: kv.TxnRequest, request: etcd.TxnRequest, keyspace: Keyspace, operations_max: int) -> bool:
     """Translate one level of a transaction. Return whether some branch has several operations."""
-    compares, success, failure = request.compare[:], request.success[:], request.failure[:]
+    compares = request.compare[:]
+    success = request.success[:]
+    failure = request.failure[:]
     operations = max(len(success), len(failure))
     if (operations_left := operations_max - max(len(compares), operations)) < 0:
         raise Known.TOO_MANY_OPERATIONS.error()
@@ -199,7 +213,8 @@ def _fill_operation(to: kv.Operation, operation: etcd.RequestOp, keyspace: Keysp
     elif kind == "request_range":
         check_range(request := operation.request_range)
         if is_get(request):
-            to.get.key, to.get.revision = keyspace.key(request.key), max(0, request.revision)
+            to.get.key = keyspace.key(request.key)
+            to.get.revision = max(0, request.revision)
         else:
             fill_range(to.range, request, keyspace)
     elif kind == "request_delete_range":
@@ -219,10 +234,12 @@ def _fill_compare(to: kv.Compare, compare: etcd.Compare, keyspace: Keyspace) -> 
     if not compare.key:
         raise Known.EMPTY_KEY.error()
     to.key, to.range_end = keyspace.range(compare.key, compare.range_end)
-    target, operator = compare.target, _OPERATORS.get(compare.result)
+    target = compare.target
+    operator = _OPERATORS.get(compare.result)
     if operator is None:
         if target == etcd.Compare.VALUE:  # A comparison of the value of a missing key is always false.
-            to.operator, to.version = kv.Compare.GREATER, 0
+            to.operator = kv.Compare.GREATER
+            to.version = 0
         else:
             _fill_constant(to, holds=True)
     elif (field := _COUNTERS.get(target)) is not None:
@@ -232,18 +249,21 @@ def _fill_compare(to: kv.Compare, compare: etcd.Compare, keyspace: Keyspace) -> 
             to.operator = operator
             setattr(to, field, operand)
     elif target == etcd.Compare.VALUE:
-        to.operator, to.value = operator, compare.value
+        to.operator = operator
+        to.value = compare.value
     elif target != etcd.Compare.LEASE:
         _fill_constant(to, holds=operator == kv.Compare.EQUAL)
     elif operator in (kv.Compare.EQUAL, kv.Compare.NOT_EQUAL):
         to.operator, to.lease = operator, unsigned(compare.lease)
     else:
-        to.operator, to.signed_lease = operator, compare.lease
+        to.operator = operator
+        to.signed_lease = compare.lease
 
 
 def _fill_constant(to: kv.Compare, *, holds: bool) -> None:
     """Make a compare always true or always false. It keeps its keys, so the caller's permissions are still checked."""
-    to.operator, to.version = kv.Compare.LESS, ABOVE_ALL if holds else 0
+    to.operator = kv.Compare.LESS
+    to.version = ABOVE_ALL if holds else 0
 
 
 def fill_txn_response(to: etcd.TxnResponse, response: kv.TxnResponse, keyspace: Keyspace) -> None:
@@ -253,14 +273,16 @@ def fill_txn_response(to: etcd.TxnResponse, response: kv.TxnResponse, keyspace: 
     """
     to.succeeded = response.succeeded
     for each in response.responses[:]:
-        kind, added = each.WhichOneof("response"), to.responses.add()
+        kind = each.WhichOneof("response")
+        added = to.responses.add()
         if kind == "txn":
             added.response_txn.header.SetInParent()
             fill_txn_response(added.response_txn, each.txn, keyspace)
         else:
             assert kind is not None, "every operation has a response"
             field, fill = _RESPONSES[kind]
-            result, translated = getattr(each, kind), getattr(added, field)
+            result = getattr(each, kind)
+            translated = getattr(added, field)
             translated.header.revision = result.header.revision
             fill(translated, result, keyspace)
 

@@ -108,7 +108,8 @@ class Waiters:
     async def _join(self, name: bytes, put: etcd.PutRequest, rpc: Rpc) -> _Entry:
         """Write a waiter's key. An existing key keeps its place, and its new revision protects it from `_leave`."""
         reads = [etcd.RequestOp(request_range=each) for each in (etcd.RangeRequest(key=put.key), queue_of(name))]
-        request, attempts = etcd.TxnRequest(success=[etcd.RequestOp(request_put=put), *reads]), 0
+        request = etcd.TxnRequest(success=[etcd.RequestOp(request_put=put), *reads])
+        attempts = 0
 
         async def attempt(each: Rpc) -> etcd.TxnResponse:
             nonlocal attempts
@@ -123,14 +124,16 @@ class Waiters:
     async def _wait(self, name: bytes, own: etcd.KeyValue, rpc: Rpc) -> etcd.ResponseHeader:
         """Wait until one transaction finds that the waiter's key exists and that it has no predecessor."""
         before = queue_of(name)
-        before.sort_order, before.keys_only = before.DESCEND, True
+        before.sort_order = before.DESCEND
+        before.keys_only = True
         before.max_create_revision = own.create_revision - 1
         request = if_created_at(own.key, own.create_revision, etcd.RequestOp(request_range=before))
         reader = ChangeReader(self._keyspace, rpc)
         while (response := whole(await self.retry(lambda each: self._kv.txn(request, each), rpc))).succeeded:
             if not (predecessors := response.responses[0].response_range.kvs):
                 return response.header
-            keys, after = (predecessors[0].key, own.key), response.header.revision
+            keys = (predecessors[0].key, own.key)
+            after = response.header.revision
             polls = [self._background.start(self._wait_for_delete(reader, key, after)) for key in keys]
             try:
                 await asyncio.wait(polls, return_when=asyncio.FIRST_COMPLETED)

@@ -192,7 +192,8 @@ class _Outbox:
         self._is_discarded = False
         self._size_bytes = 0
         self._failures: list[BaseException] = []
-        self._filled, self._drained = asyncio.Event(), asyncio.Event()
+        self._filled = asyncio.Event()
+        self._drained = asyncio.Event()
 
     @property
     def is_full(self) -> bool:
@@ -401,7 +402,8 @@ class _WatchStream:
         if start > revision and isinstance(
             subscription := self._subscribe(watch, _Live(self, watch)), FeedSubscription
         ):
-            watch.must_read, request.continuing = False, True
+            watch.must_read = False
+            request.continuing = True
             if subscription.since == watch.through:
                 self._feed = subscription.feed
                 return None
@@ -453,7 +455,8 @@ class _WatchStream:
         if not self._watches:  # Those that have ended may have passed `_progress_min`.
             revision = self._revisions.header.revision
         else:
-            feed, revision = self._feed, self._progress_min
+            feed = self._feed
+            revision = self._progress_min
             assert feed is not None, "a live watch has a feed"
             feed.hurry(revision)
             # A client resumes each watch after the reported revision, which must therefore not precede a watch's start.
@@ -474,7 +477,8 @@ class _WatchStream:
             return
         for watch in list(self._watches.values()):
             await self._intake.enter()
-            is_idle, watch.had_events = not watch.had_events, False
+            is_idle = not watch.had_events
+            watch.had_events = False
             if is_idle and watch.options.progress_notify and watch.subscription and watch not in self._lagging:
                 through = watch.subscription.through
                 if through >= watch.start - 1 and not self._is_closed:
@@ -485,7 +489,9 @@ class _WatchStream:
     def _subscribe(self, watch: _Watch, subscriber: Subscriber) -> FeedSubscription | Reply:
         """Subscribe a watch to the changes after its position. Return the subscription, or the error."""
         request = watch.request
-        request.after, request.until, request.from_key = watch.through, 0, b""
+        request.after = watch.through
+        request.until = 0
+        request.from_key = b""
         subscription = FeedSubscription(request, self._caller, subscriber)
         if (
             rejection := self._keyspace.gateway.feeds.attach(subscription, self._revisions.header.revision)
@@ -498,7 +504,8 @@ class _WatchStream:
         """Queue the events that the feed has for a watch, or return False if there is no space."""
         if self._is_closed or self._outbox.is_full:
             return False
-        options, page = watch.options, changes.response
+        options = watch.options
+        page = changes.response
         key = (
             options.fragment,
             options.NODELETE in options.filters,
@@ -517,7 +524,8 @@ class _WatchStream:
 
     def on_detached(self, watch: _Watch) -> None:
         if (subscription := watch.subscription) is not None and not self._is_closed:
-            watch.through, watch.must_read = subscription.through, subscription.has_failed
+            watch.through = subscription.through
+            watch.must_read = subscription.has_failed
             self._fall_behind(watch)
 
     # Catching up
@@ -572,7 +580,8 @@ class _WatchStream:
 
     async def _approach_feed(self, watch: _Watch) -> None:
         """Subscribe, and read the next changes that precede the subscription. An inbox holds the later ones."""
-        keyspace, inbox = self._keyspace, Inbox(self._outbox.backlog, self._intake)
+        keyspace = self._keyspace
+        inbox = Inbox(self._outbox.backlog, self._intake)
         if isinstance(subscription := self._subscribe(watch, inbox), Reply):
             if not is_overloaded(rejection := subscription):
                 raise from_reply(rejection)
@@ -593,7 +602,8 @@ class _WatchStream:
         if not has_reached or subscription.feed is None:
             return watch.unsubscribe()
 
-        subscription.subscriber, watch.task = _Live(self, watch), None
+        subscription.subscriber = _Live(self, watch)
+        watch.task = None
         self._lagging.discard(watch)
         self._progress_min = max(self._progress_min, watch.through)
         self._feed = subscription.feed
@@ -614,7 +624,9 @@ class _WatchStream:
 
     async def _read(self, watch: _Watch, after: int, until: int, from_key: bytes = b"") -> ChangesResponse:
         request = watch.request
-        request.after, request.until, request.from_key = after, until, from_key
+        request.after = after
+        request.until = until
+        request.from_key = from_key
         response = await self._reader.changes(request)
         self._revisions.observe(response.header)
         return response
@@ -688,7 +700,8 @@ class _WatchStream:
                 if size > FRAGMENT_BYTES_MAX and len(last.events) > 1:
                     responses.append(etcd.WatchResponse(events=[added]))
                     del last.events[-1]
-                    last, size = responses[-1], responses[-1].events[0].ByteSize()
+                    last = responses[-1]
+                    size = responses[-1].events[0].ByteSize()
         return responses if last.events else []
 
     def _add_event(self, to: etcd.WatchResponse, watch: _Watch, event: Event) -> etcd.Event | None:
@@ -696,7 +709,8 @@ class _WatchStream:
 
         This also filters deletes, because a native request cannot exclude both kinds.
         """
-        is_delete, options = event.kind == Event.DELETE, watch.options
+        is_delete = event.kind == Event.DELETE
+        options = watch.options
         if event.kv.mod_revision < watch.start or (is_delete and options.NODELETE in options.filters):
             return None
         added = to.events.add(type=etcd.Event.DELETE if is_delete else etcd.Event.PUT)

@@ -90,7 +90,8 @@ def _options(limits: Limits, policy: Policy, connections_max: int) -> dict[str, 
 
 def _credentials(certificates: Certificates) -> grpc.ServerCredentials:
     """Return the TLS credentials for a gRPC port. Changed certificate files are reloaded for later connections."""
-    own, authorities = certificates.as_client, certificates.client_authorities
+    own = certificates.as_client
+    authorities = certificates.client_authorities
 
     def read() -> Pem:
         return own.read()._replace(ca=b"\n".join(Tls(authority).read().ca for authority in authorities))
@@ -144,7 +145,8 @@ def _most_connections() -> int:
 
 
 def _connections_of(server: int) -> int:
-    count, request = 0, GetServerSocketsRequest(server_id=server)
+    count = 0
+    request = GetServerSocketsRequest(server_id=server)
     while (page := ChannelzServicer.GetServerSockets(request, _IGNORES_ERRORS)) is not None and page.socket_ref:
         count += len(page.socket_ref)
         request.start_socket_id = page.socket_ref[-1].socket_id + 1

@@ -54,7 +54,8 @@ class Health:
         def update(group: int) -> None:
             if (descriptor := table.descriptor(group)) is None:
                 return
-            name, has_leader = f"shard-{descriptor.shard.shard}", descriptor.leader is not None
+            name = f"shard-{descriptor.shard.shard}"
+            has_leader = descriptor.leader is not None
             if self._shards.get(name) != has_leader:
                 self._shards[name] = has_leader
                 self._wake_watchers()

@@ -261,7 +261,9 @@ class _Rpc:
     """The status with which the handler has ended."""
 
     def __init__(self, interceptor: Interceptor, stats: MethodStats, context: Context) -> None:
-        self._interceptor, self._stats, self._context = interceptor, stats, context
+        self._interceptor = interceptor
+        self._stats = stats
+        self._context = context
         self._started_at = interceptor.clock.now()
         self._is_admitted = False
         self.caller: ClientCaller | None = None
@@ -343,7 +345,8 @@ class _LongRpc(_Rpc):
         self._entered: tuple[str, str] | None = None
 
     def _count(self, method: str) -> Error | None:
-        interceptor, peer = self._interceptor, self._context.peer()
+        interceptor = self._interceptor
+        peer = self._context.peer()
         if (exceeded := interceptor.long_rpcs.enter(method, peer)) is None:
             self._entered = method, peer
             return None

@@ -50,7 +50,8 @@ class Trailers:
         """
         report = self._load.report()
         if self._load.number != self._number:
-            self._number, self._sent = self._load.number, 0
+            self._number = self._load.number
+            self._sent = 0
         if self._sent < TRAILERS_MAX:
             self._sent += 1
             context.set_trailing_metadata(((TRAILER, report),))

@@ -74,7 +74,8 @@ def new_server(
     `guest` serves the requests that are not gRPC, and needs the built-in engine.
     `unsent` is the memory for unread responses, if the server shares it with others.
     """
-    stats, clock = RpcStats() if stats is None else stats, BootClock()
+    stats = RpcStats() if stats is None else stats
+    clock = BootClock()
     check_client: Check | None = None if certificates is None else certificates.check_client
     if certificates is not None and certificates.client_authorities and (engine or DEFAULT_ENGINE) == "grpcio":
         check_client = certificates.check_each_rpc
@@ -83,7 +84,8 @@ def new_server(
         limits.requests_allowed, clock, stats, load, guard, conventions, check_client, LongRpcs(limits), unsent
     )
     interceptor.register(add)
-    engine, policy = engine or DEFAULT_ENGINE, policy or native_policy(limits)
+    engine = engine or DEFAULT_ENGINE
+    policy = policy or native_policy(limits)
     if guest is None:
         return ENGINES[engine](interceptor, limits, policy, clock, files)
     assert engine == "builtin", "grpcio cannot share its port"

@@ -71,7 +71,8 @@ class HttpError(Exception):
 
     def __init__(self, status: HTTPStatus, message: str) -> None:
         super().__init__(message)
-        self.status, self.message = status, message
+        self.status = status
+        self.message = message
 
 
 class InvalidHttp(HttpError):
@@ -136,7 +137,9 @@ class HttpServer:
     ) -> None:
         """Create the server. It shares `files`, a quota of connections, and `unsent` with other ports for clients."""
         self.unsent = unsent or UnsentResponses(limits.unsent_bytes_max, clock)
-        self.application, self.limits, self.clock = application, limits, clock
+        self.application = application
+        self.limits = limits
+        self.clock = clock
         self.connections: set[Connection] = set()
         self.quota = ConnectionQuota(limits.http_connections_allowed, files)
         self.intake = IterationBudget(ITERATION_STEPS_MAX)
@@ -153,7 +156,8 @@ class HttpServer:
         """Describe the client of a connection, given its transport's `get_extra_info`."""
         host, port, *_ = extra_info("peername") or ("", 0)
         host = host.removeprefix("::ffff:")  # This is how an IPv4 client of a wildcard address appears.
-        names, session = sorted(names_in(extra_info("peercert") or {})), extra_info("ssl_object")
+        names = sorted(names_in(extra_info("peercert") or {}))
+        session = extra_info("ssl_object")
         rejection = "" if self.check_client is None else self.check_client(chain_in(session))
         return Peer(str(Address(host, port)), names, session is not None or is_loopback(host), rejection)
 
@@ -211,7 +215,8 @@ class Connection(asyncio.Protocol):
         self._is_discarding = self._is_busy = False
         self._method = b""
         """The method of the request that is being served."""
-        self._readable, self._writable = asyncio.Event(), asyncio.Event()
+        self._readable = asyncio.Event()
+        self._writable = asyncio.Event()
         self._writable.set()
         self._task: asyncio.Task[None] | None = None
 
@@ -348,18 +353,21 @@ class Connection(asyncio.Protocol):
             self.abort()
 
     async def _serve_one(self, peer: Peer) -> None:
-        application, exchange = self._server.application, None
+        application = self._server.application
+        exchange = None
         self._is_busy = True
         try:
             await self._server.intake.enter()
             request = await self._receive_head()
-            exchange, self._method = _Http1Exchange(self, request, peer), request.method
+            exchange = _Http1Exchange(self, request, peer)
+            self._method = request.method
             await self._server.serve(exchange)
         except HttpError as error:
             self.is_reusable = False
             await (exchange or self).respond(application.describe(error))
         finally:
-            self._is_busy, self._method = False, b""
+            self._is_busy = False
+            self._method = b""
 
     async def _receive_head(self) -> h11.Request:
         try:
@@ -403,7 +411,8 @@ class Connection(asyncio.Protocol):
             self._transport.pause_reading()
 
     def _discard_input(self) -> None:
-        self._is_discarding, self.is_reusable = True, False
+        self._is_discarding = True
+        self.is_reusable = False
         self._unread.clear()
         self._transport.resume_reading()
 

@@ -116,11 +116,14 @@ class _Http2Exchange(Exchange):
             server.unsent, peer.address, "", end=lambda _: self._reset(), progressed_at=progressed_at
         )
         super().__init__(peer, backlog, named.get(b":method", b""), named.get(b":path", b""), headers)
-        self._server, self._host, self._stream = server, host, stream
+        self._server = server
+        self._host = host
+        self._stream = stream
         self._window_bytes = stream.window
         self._unread = bytearray()
         self._received_bytes = 0
-        self._readable, self._writable = asyncio.Event(), asyncio.Event()
+        self._readable = asyncio.Event()
+        self._writable = asyncio.Event()
         self._expects_continue = "100-continue" in self.header("expect")
         self._has_started = self._has_responded = self._has_response_ended = self._is_closed = False
         self.task: asyncio.Task[None] | None = asyncio.create_task(self._run())
@@ -138,7 +141,9 @@ class _Http2Exchange(Exchange):
         self._writable.set()
 
     def on_closed(self) -> None:
-        task, self.task, self._is_closed = self.task, None, True
+        task = self.task
+        self.task = None
+        self._is_closed = True
         self._readable.set()
         self.backlog.close()
         self._host.on_stream_closed()
@@ -179,7 +184,8 @@ class _Http2Exchange(Exchange):
         self._check_open()
         if stream.has_request_ended and any(int(n) != self._received_bytes for n in self.header("content-length")):
             raise HttpError(HTTPStatus.BAD_REQUEST, "the size of the body differs from Content-Length")
-        data, self._unread = bytes(self._unread), bytearray()
+        data = bytes(self._unread)
+        self._unread = bytearray()
         return data
 
     async def respond(self, page: Page, headers: Headers = ()) -> None:
@@ -207,7 +213,8 @@ class _Http2Exchange(Exchange):
     async def end_chunks(self) -> None:
         await self.send_chunk(b"")
         self._check_open()
-        self.task, self._has_response_ended = None, True
+        self.task = None
+        self._has_response_ended = True
         self._host.http.end_body(self._stream)
         self._host.flush_soon()
         self._close_if_complete()

@@ -68,7 +68,8 @@ class Decoder:
     def __init__(self) -> None:
         self._table: Headers = list(HeaderTable.STATIC_TABLE)
         """The static entries, and then the dynamic ones from the newest to the oldest. Index 1 is the first."""
-        self._capacity, self._used = TABLE_BYTES_MAX, 0
+        self._capacity = TABLE_BYTES_MAX
+        self._used = 0
 
     def decode(self, block: bytes) -> Headers:
         """Return the headers of a block. They share their strings, so their size may exceed their memory.
@@ -76,7 +77,9 @@ class Decoder:
         Raises Violation, after which the decoder must not be used.
         """
         headers: Headers = []
-        table, position, end = self._table, 0, len(block)
+        table = self._table
+        position = 0
+        end = len(block)
         try:
             while position < end:
                 if 0x80 < (first := block[position]) < 0xFF:

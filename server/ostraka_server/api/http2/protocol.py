@@ -144,7 +144,8 @@ class Http2:
         self._moved_bytes = 0
         self._settings = settings
         self._accept: Callable[[Stream, Headers], Receiver | None] | None = accept
-        self._input, self._position = b"", 0
+        self._input = b""
+        self._position = 0
         self._has_preface = self._is_draining = False
         self._output: list[bytes | memoryview] = []
         self._sending: dict[Stream, None] = {}
@@ -154,7 +155,8 @@ class Http2:
         self._block_stream = self._block_flags = 0
         """The stream and the flags of a HEADERS frame whose block is incomplete."""
         self._block_prefix = _NO_DYNAMIC_TABLE
-        self._last_id, self._accepted_id_max = 0, NUMBER_MAX
+        self._last_id = 0
+        self._accepted_id_max = NUMBER_MAX
         self._window = self._initial_window = frames.DEFAULT_WINDOW_BYTES
         self._frame_bytes_max = frames.DEFAULT_FRAME_BYTES
         self._unacknowledged = 0
@@ -167,7 +169,9 @@ class Http2:
         """The highest `_extra_bytes` so far, on which data that is still in flight may rely."""
         self._borrowed_bytes = 0
         """The sum of the negative windows of the streams."""
-        self._now, self._pinged_at, self._strikes = 0.0, -inf, 0
+        self._now = 0.0
+        self._pinged_at = -inf
+        self._strikes = 0
         self._cost = 0
         announced = (
             (frames.MAX_CONCURRENT_STREAMS, settings.streams_max),
@@ -205,34 +209,44 @@ class Http2:
     def feed(self, data: bytes) -> None:
         """Add bytes from the client. `process` handles them."""
         if not self.is_closed:
-            self._input, self._position = self._input[self._position :] + data, 0
+            self._input = self._input[self._position :] + data
+            self._position = 0
 
     def process(self, budget: int, now: float) -> int:
         """Handle frames until none is complete or their cost has reached `budget`. Return that cost."""
-        self._cost, self._now = 0, now
+        self._cost = 0
+        self._now = now
         try:
             if self._has_preface or self._read_preface():
                 self._read_frames(budget)
         except Violation as violation:
             self.close(violation.code, str(violation))
         if self.is_closed or self._position == len(self._input):
-            self._input, self._position = b"", 0
+            self._input = b""
+            self._position = 0
         return self._cost
 
     def take_output(self, now: float = 0.0) -> bytes:
         """Return the next bytes for the client. `now` is recorded as the time of any progress."""
         if self._sending:
             self._move_unsent(now)
-        data, self._output, self.output_bytes = b"".join(self._output), [], 0
+        data = b"".join(self._output)
+        self._output = []
+        self.output_bytes = 0
         return data
 
     def send_headers(self, stream: Stream, block: bytes, flags: int = 0) -> None:
         """Send the encoded headers of a response on an open stream."""
-        self._pinged_at, self._strikes = -inf, 0
-        block, self._block_prefix, kind = self._block_prefix + block, b"", HEADERS
+        self._pinged_at = -inf
+        self._strikes = 0
+        block = self._block_prefix + block
+        self._block_prefix = b""
+        kind = HEADERS
         while len(block) > self._frame_bytes_max:
             self._emit(frame(kind, flags, stream.id, block[: self._frame_bytes_max]))
-            block, kind, flags = block[self._frame_bytes_max :], frames.CONTINUATION, 0
+            block = block[self._frame_bytes_max :]
+            kind = frames.CONTINUATION
+            flags = 0
         self._output += HEAD.pack(len(block) << 8 | kind, flags | END_HEADERS, stream.id), block
         self.output_bytes += _HEAD_BYTES + len(block)
 
@@ -249,7 +263,8 @@ class Http2:
 
     def respond(self, stream: Stream, headers: bytes, data: bytes, trailers: bytes) -> None:
         """Send a whole response on an open stream. This is a faster way to call the three other methods."""
-        size, number = len(data), stream.id
+        size = len(data)
+        number = stream.id
         total = len(headers) + size + len(trailers)
         fits = size <= self._window and size <= self._initial_window + stream.credit and total <= self._frame_bytes_max
         if fits and stream.has_request_ended and self.output_bytes < OUTPUT_BYTES and not self._block_prefix:
@@ -263,7 +278,8 @@ class Http2:
             )
             self.output_bytes += 3 * _HEAD_BYTES + total
             self._window -= size
-            self._pinged_at, self._strikes = -inf, 0
+            self._pinged_at = -inf
+            self._strikes = 0
             self._remove(stream)
         else:
             self.send_headers(stream, headers)
@@ -344,7 +360,8 @@ class Http2:
     def refuse_streams(self) -> None:
         """Announce the last accepted stream to the client, and accept no later one. This completes `drain`."""
         if self._accepted_id_max == NUMBER_MAX and not self.is_closed:
-            self._is_draining, self._accepted_id_max = True, min(self._last_id, NUMBER_MAX - 1)
+            self._is_draining = True
+            self._accepted_id_max = min(self._last_id, NUMBER_MAX - 1)
             self._go_away(self._last_id, ErrorCode.NO_ERROR)
             self.is_closed = not self.streams
 
@@ -388,7 +405,8 @@ class Http2:
         self.output_bytes += _HEAD_BYTES + size
         self._window -= size
         stream.credit -= size
-        self._pinged_at, self._strikes = -inf, 0
+        self._pinged_at = -inf
+        self._strikes = 0
 
     def _go_away(self, last_id: int, code: ErrorCode, why: str = "") -> None:
         self._emit(frame(frames.GOAWAY, 0, 0, last_id.to_bytes(4) + code.to_bytes(4) + why.encode()))
@@ -397,7 +415,8 @@ class Http2:
         sending = self._sending
         while sending and self._window > 0 and self.output_bytes < OUTPUT_BYTES:
             del sending[stream := next(iter(sending))]
-            first, window = stream.unsent[0], min(self._window, self._initial_window + stream.credit)
+            first = stream.unsent[0]
+            window = min(self._window, self._initial_window + stream.credit)
             if (size := min(len(first), window, self._frame_bytes_max)) <= 0:
                 continue
             self._emit_data(stream, first[:size])
@@ -437,11 +456,14 @@ class Http2:
         if not frames.PREFACE.startswith(self._input[: len(frames.PREFACE)]):
             raise Violation("this port speaks HTTP/2")
         if len(self._input) >= len(frames.PREFACE):
-            self._has_preface, self._position = True, len(frames.PREFACE)
+            self._has_preface = True
+            self._position = len(frames.PREFACE)
         return self._has_preface
 
     def _read_frames(self, budget: int) -> None:
-        data, available, end = self._input, len(self._input), self._position
+        data = self._input
+        available = len(self._input)
+        end = self._position
         while (start := end + _HEAD_BYTES) <= available and self._cost < budget:
             if self.is_closed or self.output_bytes >= OUTPUT_BYTES_MAX:
                 return
@@ -450,7 +472,8 @@ class Http2:
                 raise Violation("a frame is larger than SETTINGS_MAX_FRAME_SIZE", ErrorCode.FRAME_SIZE_ERROR)
             if (end := start + size) > available:
                 return
-            self._position, kind = end, size_and_kind & 0xFF
+            self._position = end
+            kind = size_and_kind & 0xFF
             self._cost += 1
             if self._block_stream and kind != frames.CONTINUATION:
                 raise Violation("a block of headers was interrupted")
@@ -467,7 +490,8 @@ class Http2:
         return stream
 
     def _on_data(self, flags: int, number: int, payload: bytes) -> None:
-        stream, data = self._find(number), frames.unpadded(payload) if flags & PADDED else payload
+        stream = self._find(number)
+        data = frames.unpadded(payload) if flags & PADDED else payload
         if not self._unacknowledged:
             self._acknowledge_at = self._now + ACKNOWLEDGE_S
         self._unacknowledged += len(payload)
@@ -501,7 +525,8 @@ class Http2:
             self._on_block(flags, number, headers, size_of(headers))
         else:
             self._block = DividedBlock(self._decoder, self._settings.header_bytes_max)
-            self._block_stream, self._block_flags = number, flags
+            self._block_stream = number
+            self._block_flags = flags
             self._on_continuation(0, number, payload)
 
     def _on_continuation(self, flags: int, number: int, payload: bytes) -> None:
@@ -514,7 +539,8 @@ class Http2:
         self._cost += block.add(payload) // _BLOCK_BYTES_PER_COST + len(block.headers) // _HEADERS_PER_COST
         if flags & END_HEADERS:
             block.check_complete()
-            self._block, self._block_stream = None, 0
+            self._block = None
+            self._block_stream = 0
             self._on_block(self._block_flags, number, block.headers, block.size)
 
     def _on_block(self, flags: int, number: int, headers: Headers, size: int) -> None:
@@ -536,7 +562,8 @@ class Http2:
         if accept is None or (receiver := accept(stream, headers)) is None:
             self._emit_number(frames.RST_STREAM, number, ErrorCode.REFUSED_STREAM)
             return None
-        stream.receiver, self.streams[number] = receiver, stream
+        stream.receiver = receiver
+        self.streams[number] = stream
         return stream
 
     def _on_priority(self, flags: int, number: int, payload: bytes) -> None:

@@ -174,7 +174,8 @@ class LockService(_LeasingService, LockServicer):
         found = await self.Describe(lock.LocksRequest(name=request.name), context)
         response = lock.VerifyResponse(header=found.header)
         for each in found.locks:
-            response.token, response.remaining_ms = each.holder.token, each.holder.remaining_ms
+            response.token = each.holder.token
+            response.remaining_ms = each.holder.remaining_ms
         response.held = bool(request.token) and response.token == request.token
         return response
 

@@ -117,7 +117,8 @@ class ExchangeService:
 
     async def exchange(self, _: Any, context: Context) -> None:
         """Serve one stream until it breaks, or until the client has half-closed it and received all replies."""
-        limits, clock = self._limits, self._clock
+        limits = self._limits
+        clock = self._clock
         limit = limits.exchange_streams_allowed
         if self.streams >= limit:
             self.streams_rejected += 1
@@ -277,7 +278,8 @@ class _ExchangeStream:
 
         Return the number of calls from the first one that found the client over its rate limit or unauthenticated.
         """
-        calls, rejected = iter(frame.calls), 0
+        calls = iter(frame.calls)
+        rejected = 0
         for call in calls:
             is_admitted = self._submit(call)
             if is_admitted:
@@ -295,7 +297,8 @@ class _ExchangeStream:
 
     def _reject_rest(self, calls: Iterable[frames.Call], rejection: Reply) -> None:
         """Reject the remaining calls of a frame cheaply, except those to which the rejection may not apply."""
-        body, count = Reply(error=rejection.error).SerializeToString(), 0
+        body = Reply(error=rejection.error).SerializeToString()
+        count = 0
         for call in calls:
             if self._caller.may_be_exempt(call.command):
                 self._submit(call)
@@ -456,7 +459,10 @@ class _ExchangeStream:
             return False
 
         # The callback gets copies of the fields, because `call` would keep its whole frame in memory.
-        command, timeout_ms, forwarded, elsewhere = call.command, call.timeout_ms, call.forwarded, call.elsewhere
+        command = call.command
+        timeout_ms = call.timeout_ms
+        forwarded = call.forwarded
+        elsewhere = call.elsewhere
         submitted = self._gateway.submit(
             command,
             timeout_ms,
@@ -562,7 +568,8 @@ class _ExchangeStream:
                 break
             size += len(reply)
             count += 1
-        frame, self._replies = self._replies[:count], self._replies[count:]
+        frame = self._replies[:count]
+        self._replies = self._replies[count:]
         self._withhold_denied_polls(frame)
         return frame, size
 

@@ -54,7 +54,8 @@ class WatchService(WatchServicer):
             feed = Feed(request, source, Background(), self._clock)
         except ValueError as problem:
             await abort(context, errors.invalid(str(problem)).error)
-        caller, watched = current_caller(), ChangesRequest(key=request.key, range_end=request.range_end)
+        caller = current_caller()
+        watched = ChangesRequest(key=request.key, range_end=request.range_end)
 
         async def check() -> None:
             """End the stream if it is not allowed now. The feed may hold events from before a revocation."""
@@ -224,7 +225,8 @@ class _GatewaySource:
 
             # A long poll cannot distinguish an idle shard from an unavailable one, but a request for no revisions can.
             probe = Command(changes=command.changes)
-            probe.changes.until, probe.changes.from_key = probe.changes.after, b""
+            probe.changes.until = probe.changes.after
+            probe.changes.from_key = b""
             await self._retry(probe, is_temporary)
 
     async def _retry(self, command: Command, is_retryable: Callable[[Reply], bool]) -> Reply:
@@ -259,14 +261,16 @@ async def _responses(batch: Batch | InitialPage, cursor: Cursor, bytes_max: int)
         return
 
     # Only the last fragment has a position, because a position must never pass an undelivered event.
-    response, size = WatchResponse(), 0
+    response = WatchResponse()
+    size = 0
     for count, event in enumerate(batch.events, 1):
         event_bytes = event.ByteSize()
         size += event_bytes
         if size > bytes_max and response.events:
             response.fragment = True
             yield response
-            response, size = WatchResponse(), event_bytes
+            response = WatchResponse()
+            size = event_bytes
         response.events.append(event)
         if count % EVENTS_PER_ITERATION == 0:
             await next_turn()

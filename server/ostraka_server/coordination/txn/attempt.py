@@ -276,7 +276,8 @@ class AttemptRun(Run):
         return after_error(reply)
 
     def _commit_request(self) -> CommitRequest:
-        key, part = self.attempt.anchor, self._plan.parts[ANCHOR]
+        key = self.attempt.anchor
+        part = self._plan.parts[ANCHOR]
         bounds = bounds_of(of_part(part))
         # The range always includes the anchor key, even if only the other branch uses that key.
         if bounds is None:
@@ -300,7 +301,9 @@ class AttemptRun(Run):
 
     async def _reply(self, commit: CommitResponse) -> Reply:
         """Build the client's reply to a cross-shard transaction that this or an earlier attempt has committed."""
-        command, others, plan = self._call.parsed, commit.others, self._plan
+        command = self._call.parsed
+        others = commit.others
+        plan = self._plan
         if commit.attempt != self.attempt:  # That attempt may have had other guesses and other shards.
             slices = [Slice(part.start, part.end) for part in others.parts]
             plan = TxnPlan(as_transaction(command), others.guesses, slices)

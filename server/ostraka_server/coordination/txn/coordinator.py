@@ -293,5 +293,6 @@ class Coordinator:
     def _next_attempt(self, group: Group, anchor_key: bytes) -> Attempt:
         """Return a new attempt. It names the leader's ballot, so a change of leader aborts it without any record."""
         self._attempts_started += 1
-        ballot, number = group.replica.ballot, self._attempts_started
+        ballot = group.replica.ballot
+        number = self._attempts_started
         return Attempt(group=group.id, round=ballot.round, replica=ballot.replica, number=number, anchor=anchor_key)

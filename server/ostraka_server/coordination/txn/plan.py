@@ -26,7 +26,8 @@ ANCHOR: Final = 0
 """The index, among a transaction's shards, of the shard that has its lowest key and decides its outcome (the anchor).
 """
 
-_ALL_HOLD, _SOME_FAIL = Part.Check.ALL_HOLD, Part.Check.SOME_FAIL
+_ALL_HOLD = Part.Check.ALL_HOLD
+_SOME_FAIL = Part.Check.SOME_FAIL
 
 
 def as_transaction(command: Command) -> TxnRequest:

@@ -84,11 +84,13 @@ class TxnResolver:
             self._scan()
 
     def _scan(self) -> None:
-        now, first_seen = self._clock.now(), {}
+        now = self._clock.now()
+        first_seen = {}
         for group in self._led_groups():
             if not group.replica.serving:
                 continue
-            staging, key_range = group.machine.staging, group.machine.key_range
+            staging = group.machine.staging
+            key_range = group.machine.key_range
             if key_range.split_slot == group.machine.applied_slot:
                 # The first entry after a split drops the other shard's transaction records.
                 group.proposer.propose_empty()
@@ -108,18 +110,21 @@ class TxnResolver:
 
     def _has_lost_a_leader(self, stage: Stage, group: Group) -> bool:
         """Return whether a part was staged under an earlier leader of `group`, or its coordinator no longer leads."""
-        leadership, coordinator = group.replica.leadership, group.names.get(stage.attempt.replica)
+        leadership = group.replica.leadership
+        coordinator = group.names.get(stage.attempt.replica)
         is_inherited = leadership is not None and stage.slot < leadership.barrier
         return is_inherited or self._shards.table.leader_of(stage.attempt.group) != coordinator
 
     def unfinished(self) -> list[UnfinishedTransaction]:
         """List the unfinished cross-shard transactions in the shards that this node leads, oldest first."""
-        now, found = self._clock.now(), []
+        now = self._clock.now()
+        found = []
         for group in self._led_groups():
             for name, stage in group.machine.staging.stages.items():
                 found.append(UnfinishedTransaction(stage.attempt, group.shard, now - self._first_seen.get(name, now)))
             for name, commit in group.machine.staging.commits.items():
-                age_s, shards = now - self._first_seen.get(name, now), sorted({each.group for each in commit.staged})
+                age_s = now - self._first_seen.get(name, now)
+                shards = sorted({each.group for each in commit.staged})
                 found.append(
                     UnfinishedTransaction(commit.attempt, group.shard, age_s, is_committed=True, shards=shards)
                 )
@@ -171,7 +176,8 @@ class TxnResolver:
 
         Return whether all of those shards have done so.
         """
-        layout, deadline = self._shards.table.layout, self._clock.now() + TIMEOUT_S
+        layout = self._shards.table.layout
+        deadline = self._clock.now() + TIMEOUT_S
         # A shard may have been split since it staged its part, so each range is divided by the current layout.
         requests = (
             ResolveRequest(attempt=attempt, start=keys.start, end=keys.end, staged=committed)

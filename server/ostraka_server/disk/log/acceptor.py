@@ -403,7 +403,8 @@ class AcceptorLog:
         identity = SegmentIdentity(first.segment, self._config.segment_bytes, self._owner)
         segment = create_segment(self._directory, identity, first, self._config.blank_ahead_bytes)
         self._segment.file.close()
-        self._segment, self._last = segment, first
+        self._segment = segment
+        self._last = first
 
     def _state(self, group: int) -> LoggedState:
         state = self._states.get(group)

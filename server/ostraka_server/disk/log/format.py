@@ -128,7 +128,8 @@ def unpack_identity(data: bytes) -> SegmentIdentity:
     Raises LogRefused if it has an unsupported format version, and Unreadable if it is damaged.
     """
     body_at = _FORMAT.size + _CRC.size
-    version, body = data[: _FORMAT.size], data[body_at : body_at + _IDENTITY.size]
+    version = data[: _FORMAT.size]
+    body = data[body_at : body_at + _IDENTITY.size]
     _check_identity(version, data[_FORMAT.size : body_at])
     magic, number = _FORMAT.unpack(version)
     if magic != _SEGMENT_MAGIC:
@@ -344,5 +345,6 @@ def unpack_manifest(data: bytes | memoryview, at: int) -> Manifest:
     body = bytes(data[at + _BODY_AT : at + length])
     if zlib.crc32(body) != crc:
         raise Unreadable(at, length)
-    states, headers = body[: groups * STATE_BYTES], body[groups * STATE_BYTES :]
+    states = body[: groups * STATE_BYTES]
+    headers = body[groups * STATE_BYTES :]
     return Manifest(segment, oldest, sequence, durable, start, end, previous, chain, states, headers)

@@ -89,8 +89,10 @@ class SlotIndex:
         chunk = self._chunks.get(chunk_number)
         if chunk is None or not chunk[2 * place]:
             return None
-        where, what = chunk[2 * place], chunk[2 * place + 1]
-        segment, at = where >> _OFFSET_BITS, where & ((1 << _OFFSET_BITS) - 1)
+        where = chunk[2 * place]
+        what = chunk[2 * place + 1]
+        segment = where >> _OFFSET_BITS
+        at = where & ((1 << _OFFSET_BITS) - 1)
         return RecordLocation(self._ballots[what >> _LENGTH_BITS], segment, at, what & _LENGTH_MASK)
 
     def above(self, slot: int) -> Iterator[tuple[int, RecordLocation]]:

@@ -76,7 +76,8 @@ class LogReader:
         The payloads total at most `max_bytes`, except that the first entry is returned regardless of its size. Raises
         EntryDamaged if an entry cannot be read back.
         """
-        index, faulty = self._indexes.get(group, _NOTHING), self._faulty.get(group, {})
+        index = self._indexes.get(group, _NOTHING)
+        faulty = self._faulty.get(group, {})
         entries: list[Entry] = []
         size = 0
         for slot in range(first, through + 1):
@@ -98,7 +99,8 @@ class LogReader:
 
     def last_missing_slot(self, group: int, first: int, through: int) -> int:
         """Return the highest slot in [first, through] that has no readable entry, or first - 1 if all have one."""
-        index, faulty = self._indexes.get(group, _NOTHING), self._faulty.get(group, {})
+        index = self._indexes.get(group, _NOTHING)
+        faulty = self._faulty.get(group, {})
         for slot in range(through, first - 1, -1):
             if index.find(slot) is None or slot in faulty:
                 return slot

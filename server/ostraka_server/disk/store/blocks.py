@@ -82,7 +82,8 @@ def _filling_bytes(cell_bytes: int, page_bytes: int) -> int:
 
     SQLite keeps up to 25 % of a page in the B-tree and the rest in whole overflow pages
     (sqlite.org/fileformat2.html, section 1.6)."""
-    local_bytes, overflow_bytes = (page_bytes - 12) * 64 // 255 - 23, page_bytes - 4
+    local_bytes = (page_bytes - 12) * 64 // 255 - 23
+    overflow_bytes = page_bytes - 4
     return min(cell_bytes, cell_bytes // overflow_bytes * overflow_bytes + local_bytes)
 
 
@@ -109,8 +110,10 @@ class Block:
         head = _head(rows)
         numbers = head.unpack_from(block)
         self._block: bytes = block
-        self._created, self._modified = numbers[:rows], numbers[rows : 2 * rows]
-        self._version, self._ended = numbers[2 * rows : 3 * rows], numbers[3 * rows : 4 * rows]
+        self._created = numbers[:rows]
+        self._modified = numbers[rows : 2 * rows]
+        self._version = numbers[2 * rows : 3 * rows]
+        self._ended = numbers[3 * rows : 4 * rows]
         self._ends = list(accumulate(numbers[4 * rows :], initial=head.size))  # Offsets of keys and values.
         self._places = range(rows)
         self._leases = _lease_column(rows).unpack_from(block, self._ends[-1]) if len(block) > self._ends[-1] else None
@@ -121,7 +124,9 @@ class Block:
 
     def row(self, place: int) -> PastFields:
         """Decode and return the old row version at index `place` of this block."""
-        block, ends, value = self._block, self._ends, len(self._places) + place
+        block = self._block
+        ends = self._ends
+        value = len(self._places) + place
         return (
             block[ends[place] : ends[place + 1]],
             block[ends[value] : ends[value + 1]],

@@ -59,7 +59,8 @@ def move_first(connection: sqlite3.Connection, ledger: Ledger, rows_max: int, by
 
 
 def _move(connection: sqlite3.Connection, ledger: Ledger, which: str, bounds: Sequence[Any], name: str) -> None:
-    first, sizes = ledger.next_id, sizes_with_tail(connection)
+    first = ledger.next_id
+    sizes = sizes_with_tail(connection)
     kept = f"{sizes.start} - length(key)"
     has_tail = f"length(key) + length(value) BETWEEN {sizes[0]} AND {sizes[-1]} AND {kept} > 0"
     value = f"iif({has_tail}, substr(value, 1, {kept}), value)"

@@ -311,7 +311,8 @@ class FileFactory:
         return image
 
     def set_aside(self, suffix: str = "damaged") -> None:
-        kept, self._file = self._beside(suffix), None
+        kept = self._beside(suffix)
+        self._file = None
         # The database goes last, because an orphaned WAL would be replayed into the next store.
         for part in ("-shm", "-wal", ""):
             Path(f"{kept}{part}").unlink(missing_ok=True)

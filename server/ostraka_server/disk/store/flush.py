@@ -24,7 +24,8 @@ def write_rows(connection: sqlite3.Connection, changes: Mapping[bytes, Row | Non
     Rows are written in key order, so that adjacent keys are written to their page together.
     """
     keys = sorted(changes)
-    replaced, written = _total_of(connection, "kv", keys, name), Total()
+    replaced = _total_of(connection, "kv", keys, name)
+    written = Total()
     for part in parts([row for key in keys if (row := changes[key]) is not None]):
         cells = sealed(part)
         written = written.plus(_sum_of(cells))
@@ -68,7 +69,8 @@ def write_records(
 
     Raises DamagedStore.
     """
-    total, unsorted = before, iter(records)
+    total = before
+    unsorted = iter(records)
     while names := sorted(islice(unsorted, SORTED_RECORDS_MAX)):
         total = _write_records(connection, names, records, total, name)
     return total
@@ -81,7 +83,8 @@ def _write_records(
     before: Total,
     name: str,
 ) -> Total:
-    replaced, written = _total_of(connection, "record", names, name), Total()
+    replaced = _total_of(connection, "record", names, name)
+    written = Total()
     for part in parts([(each, value) for each in names if (value := records[each]) is not None]):
         cells = [(each, value, record_crc(each, value)) for each, value in part]
         written = written.plus(_sum_of(cells))

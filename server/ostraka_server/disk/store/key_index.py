@@ -180,7 +180,8 @@ def summarize(
 
     Raises DamagedStore, sqlite3.Error.
     """
-    recent, settled = f"{schema}.recent", f"{schema}.settled"
+    recent = f"{schema}.recent"
+    settled = f"{schema}.settled"
     hidden = f"(SELECT key FROM {recent}) CROSS JOIN {settled} USING (key)"
     total = Summary()
     for tier, source, sign in ((recent, recent, 1), (settled, settled, 1), (recent, hidden, -1)):
@@ -223,7 +224,8 @@ def _invalid_rows(start: bytes, name: str) -> DamagedStore:
 
 def _sum_of_words(words: bytes) -> int:
     """Return `key_sum` for padded keys. Adding halves is several times faster than a division."""
-    number, count = int.from_bytes(words, "little"), -(-len(words) // KEY_WORD_BYTES)
+    number = int.from_bytes(words, "little")
+    count = -(-len(words) // KEY_WORD_BYTES)
     while count > 2:
         count = (count + 1) // 2
         bits = 8 * KEY_WORD_BYTES * count

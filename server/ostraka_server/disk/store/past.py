@@ -159,10 +159,13 @@ def alive(
     if last is not None and (not isinstance(last, bytes) or (end is not None and last >= end)):
         raise DamagedStore(name, f"old versions are out of order near the key {last!r:.80}")
     edge = last if last is not None and last > start else None
-    part, versions, size = PastPart(run, (), edge or start, 0), list[PastFields](), 0
+    part = PastPart(run, (), edge or start, 0)
+    versions = list[PastFields]()
+    size = 0
     while part.edge is not None:
         part = _first_alive(connection, run, part.edge, end, revision, name)
-        versions, size = [*versions, *part.versions], size + part.size
+        versions = [*versions, *part.versions]
+        size = size + part.size
     return PastPart(run, versions, edge, size)
 
 
@@ -173,7 +176,8 @@ def _first_alive(
     cells = connection.execute(_NEXT_BLOCK_OF_RUN, (run, start, revision)).fetchone()
     if cells is None:
         return PastPart(run, (), None, 0)
-    block, (key, end_revision) = Block(cells, name), cells[1:3]
+    block = Block(cells, name)
+    (key, end_revision) = cells[1:3]
     if (key, end_revision) <= (start, revision):
         raise DamagedStore(name, f"old versions are out of order near the key {key!r:.80}")
     edge = key if end_revision <= revision else key + b"\0"
@@ -202,7 +206,8 @@ def changed(
     with closing(connection.execute(_NEXT_BLOCKS, (*cursor, ended_by, CHANGED_BLOCKS_MAX))) as rows:
         following: PastCursor | None = None
         for cells in rows:
-            block, (run, key, end_revision) = Block(cells, name), cells[:3]
+            block = Block(cells, name)
+            (run, key, end_revision) = cells[:3]
             if key < start:  # This is the first block of another run.
                 return found, (run, start, after)
             found += block.changed(start, end, after, through)
@@ -275,9 +280,11 @@ def reclaim(connection: sqlite3.Connection, compact_revision: int, blocks_max: i
             ORDER BY run, key, end_revision LIMIT 1 OFFSET ?""",
             (compact_revision, blocks_max),
         ).fetchone()
-        removed, bounds = "run <= ?", (compact_revision,)
+        removed = "run <= ?"
+        bounds = (compact_revision,)
         if next_one is not None:
-            removed, bounds = "(run, key, end_revision) < (?, ?, ?)", next_one
+            removed = "(run, key, end_revision) < (?, ?, ?)"
+            bounds = next_one
         remove(connection, "past", "coalesce(sum(rows), 0)", removed, bounds, name)
     return next_one is not None
 

@@ -38,7 +38,8 @@ class PinnedImage:
 
     def __init__(self, file: SharedFile, reader: sqlite3.Connection) -> None:
         """Pin the file with `reader`, which this object then owns. The WAL must be empty. Raises sqlite3.Error."""
-        self._file, self._reader = file, reader
+        self._file = file
+        self._reader = reader
         try:
             reader.execute("BEGIN")
             reader.execute("SELECT count(*) FROM sqlite_master").fetchall()

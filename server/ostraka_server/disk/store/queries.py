@@ -30,10 +30,14 @@ _WITH_HIDING: Final = "LEFT JOIN (SELECT key AS hiding FROM recent) ON hiding = 
 def _select(table: str, where: str, *, values: bool, marks_hidden: bool) -> str:
     if table == "kv":
         return f"SELECT {COLUMNS if values else KEY_COLUMNS} FROM kv WHERE {where}"
-    source, number, value, crc = table, f"{table}.id", "x''", "crc"
+    source = table
+    number = f"{table}.id"
+    value = "x''"
+    crc = "crc"
     if table == "settled" and marks_hidden:
         source += f" {_WITH_HIDING}"
-        number, crc = f"iif(hiding IS NULL, {number}, NULL)", f"iif(hiding IS NULL, crc, {HIDDEN})"
+        number = f"iif(hiding IS NULL, {number}, NULL)"
+        crc = f"iif(hiding IS NULL, crc, {HIDDEN})"
     if values:
         source += f" LEFT JOIN (SELECT id AS found, value FROM version) AS version ON found = {number} {WITH_TAIL}"
         value = VALUE

@@ -241,7 +241,8 @@ def checked_state(row: Sequence[Any], name: str) -> tuple[MachineState, Totals]:
 
     Raises DamagedStore.
     """
-    state, totals = MachineState(*row[:3]), Totals(Total(*row[3:5]), Total(*row[5:7]), Total(*row[7:9]))
+    state = MachineState(*row[:3])
+    totals = Totals(Total(*row[3:5]), Total(*row[5:7]), Total(*row[7:9]))
     try:
         if row[9] == _state_crc(state, totals):
             return state, totals

@@ -187,7 +187,8 @@ class Store:
         self._writer.interrupt()
 
     def _prepare_measuring(self) -> None:
-        state, ledger = read_state(self._writer, self._name)[0], self._ledger
+        state = read_state(self._writer, self._name)[0]
+        ledger = self._ledger
         has_history = self.past_rows > 0 or (ledger is not None and ledger.versions > ledger.keys)
         revision = 0 if state is None else state.revision
         self.history = HistorySizes(revision, has_history=has_history, is_indexed=ledger is not None)
@@ -322,7 +323,8 @@ class Store:
         """
         where, bounds = _between(start, end)
         if through is not None:
-            where, bounds["through"] = f"{where} AND mod_revision <= :through", through
+            where = f"{where} AND mod_revision <= :through"
+            bounds["through"] = through
         with (
             translating_errors(self._name),
             self._current(where, bounds, leases, values=values, descending=descending) as batches,
@@ -647,7 +649,8 @@ class Store:
             assert ledger is not None
             if begins:
                 sweeping.begin(self._writer, ledger, compact_revision)
-            keys, thresholds = (start, end), self._factory.thresholds
+            keys = (start, end)
+            thresholds = self._factory.thresholds
             sweeping.step(self._writer, ledger, compact_revision, keys, rows_max, thresholds, self._name)
         return True
 
@@ -739,8 +742,10 @@ class Store:
             self._refresh()
 
     def _refresh(self) -> None:
-        totals, ledger = read_state(self._writer, self._name)[1], self._ledger
-        self.unconverted_rows, self.past_rows = totals.kv.rows, totals.past.rows
+        totals = read_state(self._writer, self._name)[1]
+        ledger = self._ledger
+        self.unconverted_rows = totals.kv.rows
+        self.past_rows = totals.past.rows
         self.rows = totals.kv.rows + (ledger.keys if ledger else 0)
         self.record_rows = totals.record.rows
         self.key_bytes = key_index.key_bytes(self._writer, ledger, totals.kv.rows)
@@ -825,14 +830,19 @@ def _reads_values(values: Values) -> bool:
 
 def _batches(cursor: sqlite3.Cursor) -> Iterator[list[Any]]:
     """Yield a cursor's visible rows in batches that double in size up to BATCH_ROWS, so short reads fetch little."""
-    batch, rows_max, size, hidden = [], 1, 0, queries.HIDDEN
+    batch = []
+    rows_max = 1
+    size = 0
+    hidden = queries.HIDDEN
     for row in cursor:
         if row[6] != hidden:
             batch.append(row)
             size += len(row[1]) if type(row[1]) is bytes else 0  # The row has not been verified yet.
             if len(batch) == rows_max or size >= BATCH_BYTES:
                 yield batch
-                batch, rows_max, size = [], min(2 * rows_max, BATCH_ROWS), 0
+                batch = []
+                rows_max = min(2 * rows_max, BATCH_ROWS)
+                size = 0
     if batch:
         yield batch
 

@@ -45,7 +45,8 @@ def garbage_bytes(connection: sqlite3.Connection, compacted: int) -> float:
 def begin(connection: sqlite3.Connection, ledger: Ledger, compacted: int) -> None:
     """Begin a sweep for compacted values, which `step` continues even after a restart. Raises sqlite3.Error."""
     connection.execute("DELETE FROM stale WHERE bucket <= ?", (compacted >> BUCKET_BITS,))
-    ledger.sweep_from, ledger.sweeps_compacted = 0, True
+    ledger.sweep_from = 0
+    ledger.sweeps_compacted = True
 
 
 def step(
@@ -61,7 +62,8 @@ def step(
     window = "(SELECT id, length(value) AS size FROM version WHERE id >= ? ORDER BY id LIMIT ?)"
     ids, sizes = select_columns(connection, (), ("id", "size"), window, (ledger.sweep_from, rows_max), name)
     if not ids:
-        ledger.sweep_from, ledger.sweeps_compacted = None, False
+        ledger.sweep_from = None
+        ledger.sweeps_compacted = False
         return
     rows = first_within(sizes, thresholds.step_bytes)
     bounds: dict[str, Any] = {"first": ids[0], "last": ids[rows - 1], "start": keys[0], "end": keys[1]}

@@ -123,7 +123,8 @@ def _index_totals(connection: sqlite3.Connection, ledger: Ledger, name: str) -> 
 
 
 def _current(connection: sqlite3.Connection, name: str) -> Total:
-    total, order = Total(), _Order(name)
+    total = Total()
+    order = _Order(name)
     for columns in _batches(connection, f"SELECT {COLUMNS} FROM kv ORDER BY key"):
         total = total.plus(check_all(columns, name))
         order.follow(columns[0])
@@ -131,7 +132,8 @@ def _current(connection: sqlite3.Connection, name: str) -> Total:
 
 
 def _past(connection: sqlite3.Connection, name: str) -> Total:
-    total, order = Total(), _Order(name)
+    total = Total()
+    order = _Order(name)
     query = f"SELECT {blocks.COLUMNS} FROM past ORDER BY run, key, end_revision"
     with closing(connection.execute(query)) as cursor:
         for cells in cursor:
@@ -142,7 +144,8 @@ def _past(connection: sqlite3.Connection, name: str) -> Total:
 
 
 def _records(connection: sqlite3.Connection, name: str) -> Total:
-    total, order = Total(), _Order(name)
+    total = Total()
+    order = _Order(name)
     for names, values, crcs in _batches(connection, f"SELECT {RECORD} FROM record ORDER BY name"):
         for record in zip(names, values, crcs, strict=True):
             checked_record(record, name)

@@ -238,7 +238,8 @@ def logged(
     query = f"""SELECT id, lease, key, {VALUE}, mod_revision - age, mod_revision, version, value_crc, crc
     FROM version {WITH_TAIL}
     WHERE id >= :first AND id < :end_id AND {where} AND mod_revision <= :through ORDER BY id"""
-    rows, size = [], 0
+    rows = []
+    size = 0
     with closing(connection.execute(query, {**bounds, "first": first[0], "end_id": end})) as found:
         for number, lease, *cells in found:
             row = checked(cells, name)

@@ -28,7 +28,9 @@ def find(
 
     Raises DamagedStore, sqlite3.Error.
     """
-    edge, keys, size = None, 0, 0
+    edge = None
+    keys = 0
+    size = 0
     for table in reversed(tables):  # The larger tables come first, and shorten the search in the recent tier.
         (start, end), limit = bounds, keys_max
         query = _query(table, has_end=end is not None, values=values, descending=descending)
@@ -37,7 +39,8 @@ def find(
             if total <= bytes_max or rows == 1:
                 break
             limit = max(1, min(rows // 2, int(rows * bytes_max / total)))
-        keys, size = keys + rows, size + int(total)
+        keys = keys + rows
+        size = size + int(total)
         if rows == limit and cut is not None:
             if not isinstance(cut, bytes) or (end is not None and cut >= end if descending else cut <= start):
                 raise DamagedStore(name, f"rows are out of order near the key {cut!r:.80}")

@@ -146,22 +146,28 @@ class Lease:
 
         keys = self._keys
         if not isinstance(keys, dict):
-            self._keys, self.size, self.units = b"", 0, 0
+            self._keys = b""
+            self.size = 0
+            self.units = 0
             return
 
         self.size -= keys.pop(key)
         self.units -= key_units(key)
         if len(keys) == 1:
-            self._keys, self._sorted = next(iter(keys)), None
+            self._keys = next(iter(keys))
+            self._sorted = None
         elif self._sorted is not None:
             self._sorted.remove(key)
 
     def copy(self) -> Lease:
         """Return an equal lease that shares nothing mutable with this one."""
         other = Lease(self.id, self.ttl_ms, self.deadline_ms, self.lock, of_key=self.of_key, owner=self.owner)
-        other.also, other.confirmed, other.due_ms = self.also, self.confirmed, self.due_ms
+        other.also = self.also
+        other.confirmed = self.confirmed
+        other.due_ms = self.due_ms
         other._keys, other._sorted = copy(self._keys), copy(self._sorted)
-        other.size, other.units = self.size, self.units
+        other.size = self.size
+        other.units = self.units
         other.holder_keys = self.holder_keys
         return other
 
@@ -227,7 +233,8 @@ class Leases:
     def load(self, records: Mapping[bytes, bytes]) -> None:
         """Load the leases and the time by which they expire from the records of a checkpoint."""
         time = decoded(GroupTime, records.get(TIME, b""))
-        self.time_ms, self.generation = time.time_ms, time.generation
+        self.time_ms = time.time_ms
+        self.generation = time.generation
         loaded = []
         for name, data in named(records, PREFIX):
             record = decoded(Record, data)
@@ -267,13 +274,18 @@ class Leases:
         if self._ticked:
             changed[TIME] = GroupTime(time_ms=self.time_ms, generation=self.generation).SerializeToString()
         # One message is reused, because tens of thousands of leases may be renewed per second.
-        record, get = Record(), self._table.get
+        record = Record()
+        get = self._table.get
         shards: tuple[tuple[int, ...], tuple[int, ...]] = (), ()
         for each in self._touched:
-            lease, data = get(each), None
+            lease = get(each)
+            data = None
             if lease is not None:
-                record.ttl_ms, record.deadline_ms = lease.ttl_ms, lease.deadline_ms
-                record.lock, record.of_key, record.owner = lease.lock, lease.of_key, lease.owner
+                record.ttl_ms = lease.ttl_ms
+                record.deadline_ms = lease.deadline_ms
+                record.lock = lease.lock
+                record.of_key = lease.of_key
+                record.owner = lease.owner
                 if shards != (lease.also, lease.confirmed):  # These are slow to assign, and nearly always empty.
                     shards = lease.also, lease.confirmed
                     record.also[:] = lease.also
@@ -313,7 +325,8 @@ class Leases:
 
     def due(self) -> Lease | None:
         """Return the next expired lease, or None."""
-        order, time_ms = self._order, self.time_ms
+        order = self._order
+        time_ms = self.time_ms
         while order and order[0][0] <= time_ms:
             due_ms, lease_id = order[0]
             if self._is_valid(order[0]):
@@ -400,7 +413,8 @@ class Leases:
         if add:
             lease.deadline_ms = min(lease.deadline_ms + ttl_ms, self.time_ms + TTL_MS_MAX)
         elif ttl_ms:
-            lease.ttl_ms, lease.deadline_ms = ttl_ms, self.time_ms + ttl_ms
+            lease.ttl_ms = ttl_ms
+            lease.deadline_ms = self.time_ms + ttl_ms
         else:
             lease.deadline_ms = max(lease.deadline_ms, self.time_ms + lease.ttl_ms)
         self._reschedule(lease)
@@ -534,10 +548,14 @@ class Leases:
     def take_over(self, half: Leases) -> None:
         """Replace the leases with those of a half. The records stay unchanged until `finish_division`."""
         assert self._shared is None, "the leases can be divided only once for each split"
-        self._table, self._ids, self._ids_by_owner = half._table, half._ids, half._ids_by_owner
-        self._order, self._swept = half._order, half._swept
+        self._table = half._table
+        self._ids = half._ids
+        self._ids_by_owner = half._ids_by_owner
+        self._order = half._order
+        self._swept = half._swept
         self._holders = half._holders
-        self._shared, self._left_out = half._shared, half._left_out
+        self._shared = half._shared
+        self._left_out = half._left_out
         self.attached.clear()  # The rows get their lease ids from this very dictionary.
         self.attached.update(half.attached)
         self._drop_stale()
@@ -547,7 +565,9 @@ class Leases:
         if (shared := self._shared) is None:
             return None
         self._left_out.update(self._encoded)
-        self._encoded, self._left_out, self._shared = self._left_out, {}, None
+        self._encoded = self._left_out
+        self._left_out = {}
+        self._shared = None
         return [self._table[lease] for lease in shared]
 
     # Internals
@@ -577,12 +597,14 @@ class Leases:
     def _drop_stale(self) -> None:
         """Remove some items of ended or shortened leases, from the top of the expiry heap and from `_swept`."""
         if not self._table:
-            self._order, self._swept = [], []
+            self._order = []
+            self._swept = []
             return
         if not self._swept and len(self._order) > 2 * len(self._table) + STALE_MAX:
             self._order, self._swept = [], self._order
 
-        order, swept = self._order, self._swept
+        order = self._order
+        swept = self._swept
         if swept:
             for item in filter(self._is_valid, swept[-SWEPT_MAX:]):
                 heappush(order, item)

@@ -138,7 +138,9 @@ class Lessor:
         An explicitly granted lease stays in both shards, and each records the other, because keys may still be attached
         to it in either.
         """
-        leases, locks, key_range = self.leases, self.locks, self._key_range
+        leases = self.leases
+        locks = self.locks
+        key_range = self._key_range
         moved: list[bytes] = []
         moved_locks: list[bytes] = []
         shared: dict[int, None] = {}
@@ -232,18 +234,21 @@ class Lessor:
 
     def _end_expired(self, expired: Iterator[Lease], count: int, revision: int, digest: StateDigest) -> Steps[int]:
         """End up to `count` of the leases that have expired, and return the new revision."""
-        leases, expiry = self.leases, self._expiry
+        leases = self.leases
+        expiry = self._expiry
         last = expiry.examined + min(count, ENDED_MAX)
         for lease in expired:
             if expiry.examined >= last:
                 break
 
-            size, units = expiry.size + lease.size, expiry.units + lease.units
+            size = expiry.size + lease.size
+            units = expiry.units + lease.units
             exceeds_one_delete = units > DELETE_KEYS_MAX if self.deleter.allows_large else size > DELETE_BYTES_MAX
             # The first lease is exempt, because puts that were staged concurrently may have filled it beyond the limit.
             if exceeds_one_delete and expiry.examined:
                 break
-            expiry.size, expiry.units = size, units
+            expiry.size = size
+            expiry.units = units
             expiry.examined += 1
 
             # A staged transaction relies on the lease, its lock or its keys, and may already be committed.
@@ -363,7 +368,8 @@ class Lessor:
             replaced = leases.of(key)
             if replaced is None or not replaced.of_key or len(replaced.keys) > 1:
                 return _too_many_leases(self.leases_max)
-        seed, lease = _ID_SEED.pack(self._key_range.group, revision, leases.time_ms) + key, 0
+        seed = _ID_SEED.pack(self._key_range.group, revision, leases.time_ms) + key
+        lease = 0
         while not lease or lease in taken or not leases.is_free(lease):
             seed = blake2b(seed, digest_size=8).digest()
             lease = int.from_bytes(seed) >> 1
@@ -436,10 +442,13 @@ class Lessor:
 
         A forced release of a lock finds those shards with a renewal that changes nothing, which an admin may send.
         """
-        leases, actor, user = self.leases, self.actor, self._user
+        leases = self.leases
+        actor = self.actor
+        user = self._user
         changes_nothing = request.add and not (request.ttl_ms or request.shards)
         is_allowed = may_manage if changes_nothing else may_use
-        left, elsewhere = list[int](), set[int]()
+        left = list[int]()
+        elsewhere = set[int]()
         for each in request.leases:
             lease = leases.get(each)
             if lease is None or not is_allowed(actor, lease.owner):
@@ -501,13 +510,16 @@ class Lessor:
             return NumbersResult(revision, (0, 0)), revision
         if not lease.owner and is_restricted(self.actor):
             return has_no_owner(self._user, lease.id), revision
-        keys, elsewhere = len(lease.keys), sorted(set(lease.also))
+        keys = len(lease.keys)
+        elsewhere = sorted(set(lease.also))
         revision = yield from self._end(lease, revision, digest, lost=True)
         return NumbersResult(revision, (1, keys, *elsewhere)), revision
 
     def acquire(self, request: AcquireRequest, revision: int, digest: StateDigest) -> Applied:
         """Acquire a lock or join its queue. The result is (token, remaining ms, queue position, owner)."""
-        name, owner, locks = request.name, request.owner, self.locks
+        name = request.name
+        owner = request.owner
+        locks = self.locks
         lock = locks.get(name)
         if not may_use(self.actor, self._user_of(lock, owner)):
             return not_the_owner(self._user, owner), revision
@@ -565,7 +577,8 @@ class Lessor:
 
     def release(self, request: ReleaseRequest, revision: int, digest: StateDigest) -> Steps[Applied]:
         """Release a lock or leave its queue. The result says whether it was released, and with how many keys."""
-        lock, owner = self.locks.get(request.name), request.owner
+        lock = self.locks.get(request.name)
+        owner = request.owner
         if lock is None:
             return _not_released(revision)
 
@@ -592,7 +605,8 @@ class Lessor:
         return NumbersResult(revision, (1, keys) if keys else (1,)), revision
 
     def proclaim(self, request: ProclaimRequest, revision: int, digest: StateDigest) -> Applied:
-        lock, token = self.locks.get(request.name), self.locks.token(request.name)
+        lock = self.locks.get(request.name)
+        token = self.locks.token(request.name)
         if lock is None or lock.holder is None or not token or token != request.token:
             why = f"lock {request.name!r} is not held with token {request.token}: acquire it again first"
             return Rejected(common_pb2.FENCED, why, token=token), revision
@@ -637,7 +651,8 @@ class LockStatus(NamedTuple):
 
 def lock_status(lessor: Lessor, name: bytes, owner: int) -> LockStatus:
     """Return whether the client with the id `owner` holds the lock `name` or waits for it."""
-    lock, lease = lessor.locks.get(name), lessor.leases.get(owner)
+    lock = lessor.locks.get(name)
+    lease = lessor.leases.get(owner)
     if lock is None:
         return LockStatus(0, 0, 0)
     if lease is not None and lock.holder is not None and lock.holder.owner == owner:

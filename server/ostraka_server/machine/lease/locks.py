@@ -139,7 +139,8 @@ class Locks:
         """Load the locks from the records of a checkpoint. The leases must be loaded first."""
         self.token_base = self._stored_token_base = decoded(TokenBase, records.get(TOKEN_BASE, b"")).base
         for name, data in named(records, PREFIX):
-            record, lock = decoded(Record, data), Lock(name)
+            record = decoded(Record, data)
+            lock = Lock(name)
             lock.revision = record.revision
             lock.holder = _contender(record.holder) if record.HasField("holder") else None
             lock.queue = {each.owner: _contender(each) for each in record.queue}
@@ -245,7 +246,8 @@ class Locks:
 
     def proclaim(self, lock: Lock, holder: Contender, value: bytes, revision: int) -> None:
         """Replace the value that a lock's holder publishes to other clients, like Proclaim in etcd's elections."""
-        holder.value, lock.revision = value, revision
+        holder.value = value
+        lock.revision = revision
         self._note(lock, LockChangeKind.PROCLAIMED, holder)
 
     def pass_on(self, name: bytes, revision: int, *, lost: bool) -> None:
@@ -253,8 +255,10 @@ class Locks:
         lock = self._table[name]
         holder = lock.holder
         assert holder is not None, "a lock whose lease has ended must have a holder"
-        holder.ended_ms, holder.lost = self._leases.time_ms, lost
-        lock.holder, lock.revision = None, revision
+        holder.ended_ms = self._leases.time_ms
+        holder.lost = lost
+        lock.holder = None
+        lock.revision = revision
         lock.past = [holder, *lock.past[: PAST_MAX - 1]]
         self.held -= 1
         self._note(lock, LockChangeKind.LOST if lost else LockChangeKind.RELEASED, holder)
@@ -301,7 +305,8 @@ class Locks:
     def _hold(self, lock: Lock, contender: Contender, revision: int) -> None:
         contender.held_ms = self._leases.time_ms
         contender.token = self.token_at(revision)
-        lock.holder, lock.revision = contender, revision
+        lock.holder = contender
+        lock.revision = revision
         self.held += 1
         # The lease starts only with the grant, so the time in the queue does not count against it.
         self._leases.grant(contender.owner, contender.ttl_ms, lock.name, owner=contender.user)
@@ -340,8 +345,10 @@ def token_base_at(wall_ms: int) -> int:
 
 def _contender(record: LockClaim) -> Contender:
     contender = Contender(record.owner, record.ttl_ms, record.by, record.value, record.since_ms, record.user)
-    contender.held_ms, contender.token = record.held_ms, record.token
-    contender.ended_ms, contender.lost = record.ended_ms, record.lost
+    contender.held_ms = record.held_ms
+    contender.token = record.token
+    contender.ended_ms = record.ended_ms
+    contender.lost = record.lost
     return contender
 
 
@@ -359,11 +366,13 @@ def _encoded(lock: Lock | None) -> bytes | None:
 
 
 def _fill(record: LockClaim, contender: Contender) -> None:
-    record.owner, record.ttl_ms, record.by, record.value = (
-        contender.owner,
-        contender.ttl_ms,
-        contender.by,
-        contender.value,
-    )
-    record.since_ms, record.held_ms, record.token = contender.since_ms, contender.held_ms, contender.token
-    record.ended_ms, record.lost, record.user = contender.ended_ms, contender.lost, contender.user
+    record.owner = contender.owner
+    record.ttl_ms = contender.ttl_ms
+    record.by = contender.by
+    record.value = contender.value
+    record.since_ms = contender.since_ms
+    record.held_ms = contender.held_ms
+    record.token = contender.token
+    record.ended_ms = contender.ended_ms
+    record.lost = contender.lost
+    record.user = contender.user

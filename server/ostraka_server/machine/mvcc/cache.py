@@ -62,8 +62,10 @@ class Cache:
 
     def age(self) -> None:
         """Evict the rows that were not used since the previous call."""
-        self._old, self._old_bytes = self._young, self._young_bytes
-        self._young, self._young_bytes = {}, 0
+        self._old = self._young
+        self._old_bytes = self._young_bytes
+        self._young = {}
+        self._young_bytes = 0
 
     def _make_room(self, size: int) -> bool:
         if size > self._half:

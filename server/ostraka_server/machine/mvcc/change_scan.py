@@ -175,7 +175,8 @@ class ChangeScan:
 
     def _scan_by_revision(self) -> Generator[None, None, bool]:
         """Scan intervals of revisions that double in length, until the page is full. Return False if the log fails."""
-        after, from_key = self._query.after, self._query.from_key
+        after = self._query.after
+        from_key = self._query.from_key
         # Each interval reads the same runs again, so the first should just fill the page if every revision counts.
         expected_bytes = CHANGE_OVERHEAD_BYTES + self._content_bytes * 7 // 8 // max(1, self._count)
         length = 1 if from_key else self._bytes_max // expected_bytes + 2
@@ -193,7 +194,8 @@ class ChangeScan:
             # The span is read last, so that it covers each flush whose overlay the scan has not seen.
             yield from self._scan_old_versions(after, last, self._layers.base.log_span(after))
             self._truncate_if_full()
-            after, length = last, max(2 * length, self._bytes_max // CHANGE_OVERHEAD_BYTES)
+            after = last
+            length = max(2 * length, self._bytes_max // CHANGE_OVERHEAD_BYTES)
             yield
         return True
 
@@ -213,7 +215,8 @@ class ChangeScan:
         return start, end, after, through
 
     def _filter_overlay(self, overlay: Overlay, after: int, last: int) -> Iterator[None]:
-        rows, ended = list(overlay.rows.values()), overlay.past(after)
+        rows = list(overlay.rows.values())
+        ended = overlay.past(after)
         for first in range(0, max(len(rows), len(ended)), OVERLAY_ROWS_PER_STEP):
             start, end, _, through = self._selection(after, last)
             part = slice(first, first + OVERLAY_ROWS_PER_STEP)
@@ -276,7 +279,8 @@ class ChangeScan:
 
     def _read_current_rows(self, start: bytes, end: bytes | None) -> bytes | None:
         """Read changed rows until the budget is spent. Return the key at which to continue, or None at the end."""
-        layers, budget = self._layers, self._budget
+        layers = self._layers
+        budget = self._budget
         with layers.base.scan_written(start, end, self._query.after, self._through) as batches:
             for batch in batches:
                 self._add_created(list(map(layers.leased, batch)))
@@ -286,7 +290,8 @@ class ChangeScan:
 
     def _scan_old_versions(self, after: int, last: int, span: int | None) -> Iterator[None]:
         """Add the old versions. With a `span`, the change log has provided those that lived longer."""
-        cursor, values_after = None, 0 if self._query.prev else self._query.after
+        cursor = None
+        values_after = 0 if self._query.prev else self._query.after
         while True:
             start, end, _, through = self._selection(after, last)
             ended_by = None if span is None else through + span
@@ -301,11 +306,17 @@ class ChangeScan:
 
     def _add_old(self, versions: Sequence[PastFields]) -> None:
         """Add old versions. Each may belong to two changes: the one that wrote it and the one that ended it."""
-        first, cutoff, prev = self._query.first, min(self._cutoff, self._interval_end), self._query.prev
-        created, ended, size, read_bytes = self._created, self._ended, 0, 0
+        first = self._query.first
+        cutoff = min(self._cutoff, self._interval_end)
+        prev = self._query.prev
+        created = self._created
+        ended = self._ended
+        size = 0
+        read_bytes = 0
         for past in versions:
             key, value, create_revision, mod_revision, version, lease, end = past
-            is_created, is_ended = first <= (mod_revision, key) < cutoff, first <= (end, key) < cutoff
+            is_created = first <= (mod_revision, key) < cutoff
+            is_ended = first <= (end, key) < cutoff
             # A large delete leaves the values in the store. One is read only if the page returns it.
             if value is STORED and (is_created or (is_ended and prev)):
                 value = self._layers.value_of(past)
@@ -325,7 +336,8 @@ class ChangeScan:
         self._grow(size)
 
     def _add_created(self, rows: Sequence[Row]) -> None:
-        first, cutoff = self._query.first, self._cutoff
+        first = self._query.first
+        cutoff = self._cutoff
         size = 0
         read_bytes = 0
         for row in rows:
@@ -343,7 +355,8 @@ class ChangeScan:
     def _grow(self, size: int) -> None:
         """Count the versions that were added, and drop the changes beyond the first page once there are many."""
         if size:
-            self._content_bytes, self._sorted = self._content_bytes + size, None
+            self._content_bytes = self._content_bytes + size
+            self._sorted = None
             if self._size > 2 * self._bytes_max:
                 self._truncate()
 

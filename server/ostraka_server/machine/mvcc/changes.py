@@ -92,7 +92,10 @@ def page_of(
     exceeds `bytes_max`, so that paging makes progress.
     """
     page: list[KeyChange] = []
-    size, puts, deletes, prev = 0, query.puts, query.deletes, query.prev
+    size = 0
+    puts = query.puts
+    deletes = query.deletes
+    prev = query.prev
     for change in changes:
         if puts if change[2] else deletes:
             size += change_bytes(change, prev=prev)

@@ -165,7 +165,8 @@ class Deleter:
         self, rows: Rows, start: bytes, end: bytes | None
     ) -> Steps[tuple[Sequence[Row], bytes | None]]:
         """Read as much of a range as fits in the first step. Also return the key at which to continue, if any."""
-        part, left = list[Row](), self._first_step_left
+        part = list[Row]()
+        left = self._first_step_left
         if left <= 0:
             return part, start
         while (window := rows.window(start, end, STEP_KEYS + 1, left, values=True, descending=False)) is None:
@@ -265,7 +266,8 @@ def _find_with_values(rows: Rows, request: DeleteRequest, allowance: Allowance) 
             return _NOTHING
         allowance.bytes -= deleted_bytes(row.key, row.value)
         return Found((row,)) if allowance.bytes >= 0 else _TOO_MANY
-    several, response_size = [], 0
+    several = []
+    response_size = 0
     with rows.scan(*key_bounds(request.key, request.range_end), values=True) as each:
         for row in each:
             allowance.bytes -= deleted_bytes(row.key, row.value)

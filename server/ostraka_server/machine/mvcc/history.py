@@ -28,7 +28,8 @@ class History:
         stored = records.get(_NAME)
         if stored is not None:
             record = decoded(Compacted, stored)
-            self.compact_revision, self.changes_after = record.revision, record.revision - record.keeps_changes
+            self.compact_revision = record.revision
+            self.changes_after = record.revision - record.keeps_changes
             self.gaps = [(gap.kept, gap.resumed) for gap in record.lost]
 
     def changed(self) -> Mapping[bytes, bytes | None]:
@@ -80,12 +81,15 @@ class History:
             return _future(revision, current)
         if revision <= self.compact_revision:
             return self._compacted(f"the history before revision {revision} has already been compacted")
-        self.compact_revision, self.changes_after, self._changed = revision, revision - keep_changes, True
+        self.compact_revision = revision
+        self.changes_after = revision - keep_changes
+        self._changed = True
         return None
 
     def discard_changes(self) -> None:
         """Discard the rows that the compaction revision itself replaced or deleted."""
-        self.changes_after, self._changed = self.compact_revision, True
+        self.changes_after = self.compact_revision
+        self._changed = True
 
     def _compacted(self, what: str) -> Rejected:
         oldest = self.compact_revision

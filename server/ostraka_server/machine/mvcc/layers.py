@@ -198,7 +198,8 @@ class Layers:
 
     def delete_unread(self, rows: Sequence[Row], revision: int) -> None:
         """Delete existing keys, whose current `rows` may lack their values. This needs feature level 11."""
-        active, flushing = self._active, self._flushing.rows if self._flushing else {}
+        active = self._active
+        flushing = self._flushing.rows if self._flushing else {}
         size_before = active.size_bytes
         for row in rows:
             key = row[0]
@@ -302,7 +303,8 @@ class Layers:
         Later changes go to a new layer.
         """
         assert self._flushing is None, "a flush is in progress"
-        self._flushing, self._flushing_slot = self._active, slot
+        self._flushing = self._active
+        self._flushing_slot = slot
         self._active = Overlay(keeps_leases=self._active.keeps_leases)
         return self._flushing
 

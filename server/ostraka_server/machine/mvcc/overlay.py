@@ -84,7 +84,8 @@ class Overlay:
         `below` looks up a key that this layer does not know. Nearly all writes take this path, so `row_put` and `set`
         are inlined.
         """
-        known, put = self.rows, []
+        known = self.rows
+        put = []
         rows_bytes = past_bytes = 0
         for key, value in zip(keys, values, strict=True):
             revision += 1
@@ -117,7 +118,8 @@ class Overlay:
 
     def versions(self, key: bytes, after: int, through: int) -> tuple[Row | None, Sequence[PastFields]]:
         """Return the row and the old versions of `key` that were written or ended in `(after, through]`."""
-        row, ended = self.rows[key], self._ended(key)
+        row = self.rows[key]
+        ended = self._ended(key)
         first = bisect_right(ended, after, key=lambda past: past[END])
         last = bisect_right(ended, through, key=lambda past: past[MOD])
         return row if row is not None and after < row.mod_revision <= through else None, ended[first:last]

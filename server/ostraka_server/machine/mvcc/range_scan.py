@@ -147,7 +147,9 @@ class RangeScan:
 
     def _add(self, found: Sequence[Row]) -> None:
         """Add scanned rows to the response. If it becomes full, begin to count the rest of the range."""
-        wanted, add, limit = _filter(self._request), self._page.add, self._limit
+        wanted = _filter(self._request)
+        add = self._page.add
+        limit = self._limit
         for place, row in enumerate(found):
             if (wanted is None or wanted(row)) and not add(row):
                 start, end = self._bounds
@@ -201,7 +203,8 @@ class _FirstRows:
 
     def __init__(self, limit: int, bytes_max: int) -> None:
         self.more = False
-        self._limit, self._bytes_left = limit, bytes_max
+        self._limit = limit
+        self._bytes_left = bytes_max
         self._rows: list[Row] = []
 
     def add(self, row: Row) -> bool:
@@ -220,7 +223,10 @@ class _TopRows:
     """Collects one page of a range read that is not sorted by key, by keeping the top rows of the whole range."""
 
     def __init__(self, order: Order, limit: int, bytes_max: int, *, descending: bool) -> None:
-        self._order, self._limit, self._bytes_max, self._descending = order, limit, bytes_max, descending
+        self._order = order
+        self._limit = limit
+        self._bytes_max = bytes_max
+        self._descending = descending
         self._rows = SortedKeyList(key=order)
         self._size = 0
         self._cut: Any = None
@@ -230,7 +236,9 @@ class _TopRows:
         return self._cut is not None
 
     def add(self, row: Row) -> bool:
-        rank, cut, rows = self._order(row), self._cut, self._rows
+        rank = self._order(row)
+        cut = self._cut
+        rows = self._rows
         if cut is not None and (rank < cut if self._descending else rank > cut):
             return True  # Skip the row even if it would fit, because a page must have no gaps.
         rows.add(row)

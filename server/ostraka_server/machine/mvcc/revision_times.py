@@ -43,10 +43,12 @@ class RevisionTimes:
 
     def load(self, records: Mapping[bytes, bytes]) -> None:
         for number, data in sorted((int.from_bytes(name), data) for name, data in named(records, _PREFIX)):
-            stored, run = decoded(StoredMoments, data), number * _RECORD_MS // _RUN
+            stored = decoded(StoredMoments, data)
+            run = number * _RECORD_MS // _RUN
             self._places += (run * _RUN + unix_ms for unix_ms in stored.unix_ms)
             self._revisions += stored.revision
-        places, revisions = self._places, self._revisions
+        places = self._places
+        revisions = self._revisions
         if len(places) != len(revisions) or not _ascends(places) or revisions != sorted(revisions):
             raise MalformedRecord("the revision times in the checkpoint are not in ascending order")
 
@@ -57,7 +59,9 @@ class RevisionTimes:
 
     def note(self, unix_ms: int, revision: int, *, may_go_back: bool = False) -> int:
         """Record that the shard had reached `revision` at a time. Return the time that was recorded (rule 2)."""
-        places, revisions, place = self._places, self._revisions, unix_ms
+        places = self._places
+        revisions = self._revisions
+        place = unix_ms
         if places:
             last = places[-1]
             run, last_ms = divmod(last, _RUN)
@@ -96,7 +100,8 @@ class RevisionTimes:
         end = len(places)
         while end:
             run = places[end - 1] // _RUN * _RUN
-            end, after = bisect_left(places, run), bisect_right(places, run + unix_ms)
+            end = bisect_left(places, run)
+            after = bisect_right(places, run + unix_ms)
             if after > end:
                 return self._revisions[after - 1]
         return 1

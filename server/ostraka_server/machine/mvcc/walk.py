@@ -135,7 +135,8 @@ class Walk:
 
     def expect(self, keys: int) -> None:
         """Read at most `keys` keys next, because the caller needs only a few more rows. Later windows grow again."""
-        self._window_keys, self._past_keys = min(self._window_keys, keys), min(self._past_keys, keys)
+        self._window_keys = min(self._window_keys, keys)
+        self._past_keys = min(self._past_keys, keys)
 
     def to_end(self) -> Iterator[ScanBudget]:
         """Yield an unlimited budget for each remaining step."""
@@ -165,7 +166,10 @@ class Walk:
     def _read_window(self, rows: Rows, rest: Bounds) -> tuple[list[Row], Bounds | None]:
         """Return the first rows of `rest`, except those in the checkpoint's history, and the remaining keys."""
         window, beyond = self._next_window(rows, rest, counts=False)
-        found, size, values, descending = list[Row](), 0, self._values, self._descending
+        found = list[Row]()
+        size = 0
+        values = self._values
+        descending = self._descending
         if window is None:
             return found, beyond
         scan: AbstractContextManager[Iterator[Row]]
@@ -192,11 +196,14 @@ class Walk:
         assert self.rest is not None
         if self._search is None or rows.layers is not self._layers:  # A snapshot may have replaced the machine.
             # With a strong reference, an abandoned search and its rows would wait for the cyclic garbage collector.
-            self._search, self._layers, self._examined = search(proxy(self), rows, self.rest), rows.layers, 0
+            self._search = search(proxy(self), rows, self.rest)
+            self._layers = rows.layers
+            self._examined = 0
         try:
             return next(self._search)
         except StopIteration as end:
-            self._search, self._past_keys = None, min(2 * self._past_keys, PAST_KEYS_MAX)
+            self._search = None
+            self._past_keys = min(2 * self._past_keys, PAST_KEYS_MAX)
             self.rest = self._divide(self.rest, self._searched[0 if self._descending else 1])[1]
             return end.value
 
@@ -206,7 +213,9 @@ class Walk:
 
     def _read_past(self, rows: RowsAt, whole: Bounds) -> Generator[None, None, list[Row]]:
         """Return the first rows of `whole`."""
-        found, rows_max, size = dict[bytes, Row](), min(self._past_keys, WINDOW_ROWS_MAX), 0
+        found = dict[bytes, Row]()
+        rows_max = min(self._past_keys, WINDOW_ROWS_MAX)
+        size = 0
         rest: Bounds | None = whole
         while rest is not None and self._examined < rows_max and size < PAST_BYTES_MAX:
             batch, rest = self._read_window(rows, rest)
@@ -227,7 +236,8 @@ class Walk:
 
     def _shorten(self, found: dict[bytes, Row], rows_max: int) -> tuple[dict[bytes, Row], int]:
         """Return the first of the rows and their size, and end the search after them."""
-        kept, size = {}, 0
+        kept = {}
+        size = 0
         for key in sorted(found, reverse=self._descending):
             kept[key] = row = found[key]
             size += len(key) + len(row[1])
@@ -251,7 +261,9 @@ class Walk:
                     part = RowSum(count)
                 if stored not in (None, revision):  # After a flush, other versions are missing from the count.
                     break
-                total, stored, rest = total.plus(part), revision, beyond
+                total = total.plus(part)
+                stored = revision
+                rest = beyond
             yield
 
         assert stored is not None
@@ -264,7 +276,9 @@ class Walk:
 
     def _old_versions(self, rows: RowsAt, ended_by: float) -> Iterator[list[PastFields]]:
         """Yield the stored old versions that `_searched` and `ended_by` select, block by block and each only once."""
-        revision, values, descending = rows.revision, self._values, self._descending
+        revision = rows.revision
+        values = self._values
+        descending = self._descending
         done = run = revision
         edge: bytes | None = None
         merged: list[tuple[int, bytes]] = []  # The runs that a flush has merged, and how far each had been read.
@@ -280,10 +294,12 @@ class Walk:
                     merged.append((run, edge))
                     edge = None
                     continue
-                run, edge = part.run, part.edge
+                run = part.run
+                edge = part.edge
                 versions = [past for past in part.versions if done < past[END] <= ended_by]
                 for last, key in merged:
                     versions = [past for past in versions if past[END] > last or (past[0] < key) == descending]
                 yield versions
             if rest is None or edge is None:
-                done, edge = run, None
+                done = run
+                edge = None

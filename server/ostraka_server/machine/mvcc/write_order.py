@@ -59,7 +59,8 @@ def find_orders(layers: Layers, revisions: Sequence[int]) -> Iterator[dict[int, 
     overlays = (overlay.orders for overlay in layers.overlays())
     unflushed = {each: orders[each] for orders in overlays for each in revisions if each in orders}
     yield unflushed
-    pending, cursor = deque(each for each in revisions if each not in unflushed), None
+    pending = deque(each for each in revisions if each not in unflushed)
+    cursor = None
     while pending:
         found, cursor = layers.base.past_changed(ORDER_KEY, b"\0", pending[0] - 1, pending[-1], cursor, pending[-1])
         stored = {past[END]: past[1] for past in found}

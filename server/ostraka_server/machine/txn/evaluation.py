@@ -97,7 +97,8 @@ class PartDone(NamedTuple):
 
 def execute_part(part: Part, workspace: Workspace, view: TxnView, lessor: Lessor) -> Steps[PartDone | Rejected]:
     """Execute one shard's part of a cross-shard transaction. See `execute`."""
-    reader, held = TxnReader(view, lessor, ScanLimit(TXN_ROWS_MAX)), []
+    reader = TxnReader(view, lessor, ScanLimit(TXN_ROWS_MAX))
+    held = []
     try:
         for check in part.checks:
             holds = yield from reader.all_hold(check.compares)
@@ -156,7 +157,8 @@ def apply_staged(writes: Iterable[Operation], workspace: Workspace, lessor: Less
         elif kind == "put":
             workspace.put(write.put.key, write.put.value)
         else:
-            put, lease = write.leased_put.put, lessor.leases.get(write.leased_put.lease)
+            put = write.leased_put.put
+            lease = lessor.leases.get(write.leased_put.lease)
             if lease is not None:
                 workspace.leased.append((put, lease))
                 workspace.put(put.key, put.value, lease.id)
@@ -254,7 +256,8 @@ class _Execution:
         return self._put(request.put, lease.id)
 
     def _update(self, request: UpdateRequest) -> UpdateResult:
-        workspace, key = self._workspace, request.key
+        workspace = self._workspace
+        key = request.key
         outcome = evaluate(request, workspace.get(key), self._lessor, workspace.revision, workspace.leased)
         if outcome is None:
             return UpdateResult(workspace.revision, prev=None, existed=False, number=0, lease=0)
@@ -305,7 +308,8 @@ class _Execution:
             raise _too_large()
 
 
-_ALL_HOLD, _SOME_FAIL = Part.Check.ALL_HOLD, Part.Check.SOME_FAIL
+_ALL_HOLD = Part.Check.ALL_HOLD
+_SOME_FAIL = Part.Check.SOME_FAIL
 
 _ANY_SIZE = 1 << 62
 

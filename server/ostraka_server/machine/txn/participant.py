@@ -78,7 +78,8 @@ class Participant:
         self._lessor = lessor
         self._staging = staging
         self._rows_at = rows_at
-        self._step_slot, self._step = 0, new_step()
+        self._step_slot = 0
+        self._step = new_step()
         self.slot = 0
         """The slot of the entry that is being applied."""
         self.level: int = Level.FIRST
@@ -196,7 +197,9 @@ class Participant:
 
         The part is executed, but its writes are only stored. Its claims keep the results valid until `resolve`.
         """
-        part, attempt, claims = request.part, request.attempt, self._staging.claims
+        part = request.part
+        attempt = request.attempt
+        claims = self._staging.claims
         if self._is_batch(part):
             return (yield from self._stage_batch(request, revision, digest))
         if (rejected := check_part(part)) is not None:
@@ -337,7 +340,8 @@ class Participant:
 
     def _commit_batch(self, request: CommitRequest, revision: int, digest: StateDigest) -> Steps[Applied]:
         """Execute the anchor's share of each member of a batch, which commits the member if that share succeeds."""
-        attempt, shares = request.attempt, dict(shares_of(request.part))
+        attempt = request.attempt
+        shares = dict(shares_of(request.part))
         digest.stage(b"commits", name_of(attempt))
         outcomes, revision = yield from self._transact_all(shares.values(), keys_if_share, revision, digest)
         results = {member: each for member, each in zip(shares, outcomes, strict=True) if type(each) is TxnResult}

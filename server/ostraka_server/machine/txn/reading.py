@@ -162,7 +162,8 @@ class TxnReader:
 
     def _count_passing(self, compare: Compare, test: Callable[[Row], bool], *, values: bool) -> Steps[int | None]:
         """Return the number of rows in a compare's range, or None as soon as one of them fails the test."""
-        walk, count = Walk(key_bounds(compare.key, compare.range_end), values=values, keys=_FIRST_KEYS), 0
+        walk = Walk(key_bounds(compare.key, compare.range_end), values=values, keys=_FIRST_KEYS)
+        count = 0
         while walk.rest is not None:
             yield from self._pause_if_due()
             for row in self._limit.within(walk.read(self._rows(0), self._view.step)):

@@ -20,7 +20,9 @@ from ostraka_server.machine.records import decoded, named
 from ostraka_server.wire.record_pb2 import Commit as CommitRecord
 from ostraka_server.wire.record_pb2 import HighestBallot, StagedPart
 
-STAGE, COMMIT, BALLOT = b"stage/", b"commit/", b"ballot"
+STAGE = b"stage/"
+COMMIT = b"commit/"
+BALLOT = b"ballot"
 _ATTEMPT = Struct(">IQQQ")
 _ENTRY = Struct(">IQ")
 
@@ -105,7 +107,8 @@ class Staging:
         for _, data in named(records, STAGE):
             record = decoded(StagedPart, data)
             claimed = [Claim(each.start, each.end, each.writes) for each in record.claims]
-            writes, members = list(record.writes), list(record.members)
+            writes = list(record.writes)
+            members = list(record.members)
             stages.append(Stage(record.attempt, record.group, record.slot, claimed, writes, members))
         for stage in sorted(stages, key=lambda each: (each.slot, each.name)):
             self._keep(stage)

@@ -82,7 +82,8 @@ class AddressBook:
                 listener()
 
     def _addresses_of(self, name: str) -> Sequence[Address]:
-        record, configured = self._roster.directory.named(name), self._configured.get(name)
+        record = self._roster.directory.named(name)
+        configured = self._configured.get(name)
         found = [
             configured,
             self.advertised.get(name),

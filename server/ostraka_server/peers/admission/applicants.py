@@ -48,7 +48,8 @@ class Applicants:
 
         `rejection` is a reason that the caller has already found.
         """
-        hello, record = greeting.hello, greeting.sender
+        hello = greeting.hello
+        record = greeting.sender
         free_bytes = hello.free_bytes if hello.HasField("free_bytes") else None
         entry = _Entry(record, self._clock.now(), rejection or self._rejection(greeting), free_bytes)
         if (earlier := self._entries.pop(record.id, None)) is not None and earlier.record == record:
@@ -75,15 +76,18 @@ class Applicants:
 
     def refresh(self) -> None:
         """Forget the applicants that are silent or were admitted, and publish the others in the roster."""
-        oldest, directory = self._clock.now() - EXPIRY_S, self._roster.directory
+        oldest = self._clock.now() - EXPIRY_S
+        directory = self._roster.directory
         self._entries = {n: e for n, e in self._entries.items() if e.heard_at >= oldest and directory.node(n) is None}
         self._roster.applicants.clear()
         for entry in sorted(self._entries.values(), key=lambda each: not each.rejection):  # The last of a name wins.
             self._roster.applicants[entry.record.name] = Applicant(entry.record, self._problem(entry), entry.free_bytes)
 
     def _rejection(self, greeting: Greeting) -> str:
-        record, contact = greeting.sender, greeting.sender.contact
-        level, needed = greeting.hello.feature_level or Level.FIRST, max(Level.MEMBERSHIP, self._levels.cluster)
+        record = greeting.sender
+        contact = greeting.sender.contact
+        level = greeting.hello.feature_level or Level.FIRST
+        needed = max(Level.MEMBERSHIP, self._levels.cluster)
         if level < needed:
             return (
                 f"the release of node {record.name} is too old: it runs {release_of_level(level)}, but joining needs "
@@ -101,7 +105,8 @@ class Applicants:
         return printable(greeting.hello.problem)
 
     def _problem(self, entry: _Entry) -> str:
-        name, address = entry.record.name, entry.record.contact.replica_address
+        name = entry.record.name
+        address = entry.record.contact.replica_address
         if entry.rejection:
             return entry.rejection
         if name == self._roster.own.name or self._hears(name):

@@ -130,7 +130,8 @@ class Handshake:
 
     def serve(self, log: AcceptorLog, groups: Iterable[Group], deliver: Deliver) -> None:
         """Start passing replica messages to `deliver`, and check this node's log against its peers' observations."""
-        self._log, self._deliver = log, deliver
+        self._log = log
+        self._deliver = deliver
         for group in groups:
             self.levels.notice(group.machine.level)
         with suppress(PeerRejected):
@@ -160,7 +161,9 @@ class Handshake:
 
     def hello(self) -> wire.Hello:
         """Return this node's current handshake message."""
-        contact, directory, application = self.roster.own.contact, self.roster.directory, self.standing.application
+        contact = self.roster.own.contact
+        directory = self.roster.directory
+        application = self.standing.application
         hello = wire.Hello(
             cluster_name=self._config.cluster,
             client_address=contact.client_address,
@@ -265,7 +268,8 @@ class Handshake:
                 f"{self._config.cluster!r}: check the cluster setting and the addresses on both nodes"
             )
         standing = self.standing
-        announcement, application = standing.announcement, standing.application
+        announcement = standing.announcement
+        application = standing.application
         is_invited = application is not None and announcement.identity in greeting.announcement.members
         if is_invited or greeting.sender.name in standing.missing:
             self.levels.note(greeting.sender.name, greeting.hello)  # This Hello may complete the formation.
@@ -311,7 +315,8 @@ class Handshake:
         return f"node {sender.name} is being replaced by a newer node with the same name: stop the older one"
 
     def _list_applicant(self, greeting: hellos.Greeting, rejection: str = "") -> str:
-        sender, before = greeting.sender, self.roster.applicants.get(greeting.sender.name)
+        sender = greeting.sender
+        before = self.roster.applicants.get(greeting.sender.name)
         problem = self.applicants.hear(greeting, rejection)
         if not rejection and (before is None or before.record != sender):
             if self._log_limiter.is_due(sender.name):

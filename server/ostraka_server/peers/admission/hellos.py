@@ -123,7 +123,8 @@ def _announcement(hello: wire.Hello) -> Announcement:
             f"the peer reports a cluster formation stage ({hello.stage}) that this release does not support: "
             "form the cluster with the same release on all nodes"
         ) from error
-    identity, founders = _identity(hello.self), tuple(map(_identity, hello.members))
+    identity = _identity(hello.self)
+    founders = tuple(map(_identity, hello.members))
     if bool(founders) == (stage is Stage.FORMATTED) or (stage is Stage.RECORDED and identity not in founders):
         raise _malformed("lists founders that contradict its stage")
     names = [each.node for each in founders]

@@ -46,16 +46,19 @@ class Application:
 
     def found(self, greeting: Greeting) -> None:
         """Record the Hello of a node that belongs to a running cluster."""
-        clusters, directory = self._current(), greeting.directory
+        clusters = self._current()
+        directory = greeting.directory
         if greeting.cluster not in clusters and len(clusters) >= CLUSTERS_MAX:
             return
-        cluster, sender = clusters.setdefault(greeting.cluster, _Cluster()), greeting.sender
+        cluster = clusters.setdefault(greeting.cluster, _Cluster())
+        sender = greeting.sender
         cluster.heard_at = self._clock.now()
         cluster.level = max(cluster.level, greeting.hello.cluster_level, Level.MEMBERSHIP if directory else 0)
         if directory is None and not cluster.version:
             cluster.names = frozenset(each.node for each in greeting.announcement.members)
         elif directory is not None and directory.version > cluster.version:
-            cluster.version, cluster.names = directory.version, frozenset(node.name for node in directory.admitted)
+            cluster.version = directory.version
+            cluster.names = frozenset(node.name for node in directory.admitted)
         listed = (sender, *(directory.admitted if directory else ()))
         told = [*((node.name, dialable(node.contact.replica_address)) for node in listed), *greeting.addresses.items()]
         addresses = {name: address for name, address in told if address and name in cluster.names}
@@ -101,7 +104,8 @@ class Application:
         """The reason why this node is still pending, with the remedy."""
         if problem := self.problem:
             return problem
-        node, cluster = self._node, next(iter(self._current().values()), None)
+        node = self._node
+        cluster = next(iter(self._current().values()), None)
         if cluster is None:
             failures = sorted(self._failures.items())[:FAILURES_SHOWN]
             causes = "; ".join(f"{address}: {why}" for address, why in failures) or "no node has responded yet"

@@ -44,7 +44,8 @@ class MemberLevels:
     def ask(self, level: int, without: Iterable[str] = ()) -> None:
         """Record an operator's request for a feature level. Nodes are excluded only from the request for that level."""
         if level > self.asked:
-            self.asked, self.asked_without = level, frozenset()
+            self.asked = level
+            self.asked_without = frozenset()
         if level == self.asked:
             self.asked_without |= frozenset(without)
 

@@ -108,7 +108,8 @@ class Standing:
         formation = Formation(own, frozenset(each.identity.node for each in (own, *others)))
         for each in others:
             formation.receive(each)
-        self._formation, self.application = formation, None
+        self._formation = formation
+        self.application = None
 
     def advance(self) -> None:
         """Record the progress of the cluster's formation. Raises OSError and LogError."""
@@ -136,7 +137,8 @@ class Standing:
 
     def _choose_path(self, greeting: Greeting) -> None:
         """Switch between forming and joining if the Hello shows that the configuration chose the wrong one."""
-        own, theirs = self.announcement, greeting.announcement
+        own = self.announcement
+        theirs = greeting.announcement
         if own.identity in theirs.members:
             # The sender has run `init`, or this directory began to form the cluster before `join` was set.
             if self.application is not None and not self.application.cluster:
@@ -148,7 +150,9 @@ class Standing:
             self._formation, self.application = None, Application(self._config.node, self._clock)
 
     def _hear_as_applicant(self, greeting: Greeting, application: Application) -> None:
-        own, theirs, directory = self.announcement.identity, greeting.announcement, greeting.directory
+        own = self.announcement.identity
+        theirs = greeting.announcement
+        directory = greeting.directory
         if theirs.stage is not Stage.STARTED:
             return
         application.found(greeting)
@@ -158,7 +162,8 @@ class Standing:
             self._list_founders()
 
     def _hear_as_founder(self, greeting: Greeting, formation: Formation) -> None:
-        own, theirs = self.announcement, greeting.announcement
+        own = self.announcement
+        theirs = greeting.announcement
         if theirs.stage is Stage.STARTED and theirs.members == own.members:
             formation.complete()  # The sender need not be a founder.
         elif greeting.hello.joins and not theirs.members and theirs.identity not in own.members:
@@ -171,7 +176,9 @@ class Standing:
         self.advance()
 
     def _hear_as_member(self, greeting: Greeting) -> None:
-        own, theirs, directory = self.announcement, greeting.announcement, greeting.directory
+        own = self.announcement
+        theirs = greeting.announcement
+        directory = greeting.directory
         if theirs.members and theirs.members != own.members:
             raise PeerRejected(
                 f"the data directory of node {greeting.sender.name} belongs to another cluster with the same name "

@@ -41,7 +41,8 @@ class RevisionAges:
 
     def _recall(self, machine: Machine, now: float) -> None:
         """Start with the current revision, and with the history that the machine has recorded (rules 2 and 3)."""
-        seen, interval_max_s = self._seen, INTERVAL_SHARE_MAX * self._age_s
+        seen = self._seen
+        interval_max_s = INTERVAL_SHARE_MAX * self._age_s
         seen.append((now, machine.revision))
         existed_at = now + interval_max_s
         for (later_ms, _), (unix_ms, revision) in pairwise(reversed(machine.revision_times())):

@@ -82,7 +82,8 @@ def due(machine: Machine, by_age: int, limits: HistoryLimits, held: int | None =
     """
     revision = machine.revision
     by_number = revision - limits.revisions if limits.revisions else 1
-    oldest, wanted = max(1, machine.compact_revision), min(max(by_age, by_number), held or revision)
+    oldest = max(1, machine.compact_revision)
+    wanted = min(max(by_age, by_number), held or revision)
     return wanted if wanted > oldest and (wanted - oldest) * MIN_SHARE_DIVISOR >= revision - oldest else None
 
 
@@ -167,7 +168,9 @@ class Compactor:
 
     def _mark_time_if_due(self) -> None:
         """Record the current time in a shard whose last write has a time that is evidently wrong."""
-        group, now, now_ms = self._group, self._clock.now(), self._wall.unix_ms()
+        group = self._group
+        now = self._clock.now()
+        now_ms = self._wall.unix_ms()
         is_able = group.replica.serving and group.machine.level >= Level.HEALING_TIMES
         if not is_able or group.machine.knows_revision_at(now_ms, now_ms):
             self._time_unknown_since = inf

@@ -50,7 +50,8 @@ class Holds:
                 f"the shard already has the maximum of {HOLDS_MAX} compaction holds: run fewer backups and dumps "
                 "at the same time"
             )
-        now, revision = self._clock.now(), min(request.revision or current, current)
+        now = self._clock.now()
+        revision = min(request.revision or current, current)
         old = self._holds.get(request.hold)
         since = old.since if old is not None and old.revision == revision < current else now
         self._holds[request.hold] = _Hold(revision, since, now)

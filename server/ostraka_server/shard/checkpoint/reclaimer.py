@@ -236,7 +236,8 @@ class Reclaimer:
     async def _reclaim(self, store: Checkpoint) -> bool:
         """Delete some compacted row versions and keys left over from a split. Return False if none were left."""
         machine = self._applier.machine
-        revision, (start, end) = machine.reclaimable_revision, machine.flushed_range
+        revision = machine.reclaimable_revision
+        (start, end) = machine.flushed_range
         done = (store, revision, (start, end), self._is_disk_low)
         if (revision == 0 and not (start or end)) or self._reclaimed == done:
             return False
@@ -256,7 +257,8 @@ class Reclaimer:
     async def _sweep(self, store: Checkpoint) -> bool:
         """Remove some values that nothing needs any more. Return False if no sweep is due."""
         machine = self._applier.machine
-        revision, (start, end) = machine.reclaimable_revision, machine.flushed_range
+        revision = machine.reclaimable_revision
+        (start, end) = machine.flushed_range
         if (revision == 0 and not (start or end)) or self._is_swept:
             return False
 
@@ -265,7 +267,8 @@ class Reclaimer:
 
         if await self._timed("sweep", step, is_urgent=self._is_disk_low):
             return True
-        self._is_swept, self._swept_range = True, (start, end)
+        self._is_swept = True
+        self._swept_range = (start, end)
         return False
 
     async def _convert(self, store: Checkpoint) -> None:
@@ -304,7 +307,8 @@ class Reclaimer:
 
         The last step of a job resets the size, because its duration says nothing about the next job.
         """
-        began, blocks = self._clock.now(), self._blocks.pop(kind, BATCH_BLOCKS_MIN)
+        began = self._clock.now()
+        blocks = self._blocks.pop(kind, BATCH_BLOCKS_MIN)
         if is_urgent and not self._has_failed:
             blocks = max(blocks, URGENT_BLOCKS_MIN)
 

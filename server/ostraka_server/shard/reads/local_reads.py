@@ -121,7 +121,8 @@ class RangeRead:
 
         range_request = request if isinstance(request, RangeRequest) else RangeRequest(key=request.key)
         self._scan = self._replies.scan(range_request)
-        self._revision, self.as_of = machine.revision, as_of
+        self._revision = machine.revision
+        self.as_of = as_of
         self._read_revision, rows = state_of(request, machine)
         return rows
 
@@ -142,7 +143,8 @@ class TransactionRead:
     def step(self, machine: Machine, budget: ScanBudget, *, as_of: float, ballot_round: int) -> Reply | None:
         if self._steps is None:
             self._steps = self._begin(machine)
-            self._began, self.as_of = (machine, machine.compact_revision), as_of
+            self._began = (machine, machine.compact_revision)
+            self.as_of = as_of
         elif self._began != (machine, machine.compact_revision):
             # A snapshot or a compaction may have removed the revision that the earlier steps have read.
             self.reset()
@@ -292,7 +294,8 @@ class LocalReads:
         return self._advance(scan, machine, budget)
 
     def _advance(self, scan: SteppedRead, machine: Machine, budget: ScanBudget) -> bool:
-        as_of, ballot_round = self._pending.as_of(machine.applied_slot), self._replica.ballot.round
+        as_of = self._pending.as_of(machine.applied_slot)
+        ballot_round = self._replica.ballot.round
         call = scan.call
         before = budget.left
         reply = scan.step(machine, budget, as_of=as_of, ballot_round=ballot_round)

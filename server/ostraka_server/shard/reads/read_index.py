@@ -379,7 +379,9 @@ class ReadIndex:
 
         Those are all queued reads if no leader is known, or if the replica is a learner or its state is `lost`.
         """
-        replica, leader, pending = self._replica, self._replica.leader, self.pending
+        replica = self._replica
+        leader = self._replica.leader
+        pending = self.pending
 
         # A nonce is never used twice, so the reads of an abandoned request join the next one.
         for abandoned in self._outgoing.abandon(leader, now):

@@ -57,7 +57,8 @@ class CopyQueue:
 
     async def throttle(self, copy: Copy, received_bytes: int) -> None:
         """Record that a copy has received a chunk, and wait until it may request the next one."""
-        now, duration_s = self._clock.now(), received_bytes / self._bytes_per_s
+        now = self._clock.now()
+        duration_s = received_bytes / self._bytes_per_s
         self._busy_until = max(self._busy_until + duration_s, now)  # The time that the chunk took to arrive counts.
         if copy in self._progressed_at:
             self._progressed_at[copy] = self._busy_until

@@ -401,7 +401,8 @@ class SnapshotSink:
 
     async def _complete(self, transfer: _Transfer) -> bool:
         """Verify the received file and prepare it for this replica. Return whether it can be installed."""
-        image, digest = transfer.image, transfer.offer.digest
+        image = transfer.image
+        digest = transfer.offer.digest
         try:
             if await self._runners.copying(transfer.offer.size).run(lambda: complete(image, digest, self._owner)):
                 return True

@@ -46,7 +46,8 @@ class LeaseClock:
 
     def start(self, ballot: Ballot, time_ms: int, now: float) -> None:
         """Start the lease clock on a new leader at `time_ms`, the last lease time that the shard has applied."""
-        self.ballot, self._started_ms = ballot, time_ms
+        self.ballot = ballot
+        self._started_ms = time_ms
         self._started_at = self._stamped_at = now
         self._paused_at = inf
 

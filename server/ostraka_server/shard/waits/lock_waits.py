@@ -68,7 +68,8 @@ class LockWaits:
 
     def start(self, locks: Locks, now: float) -> None:
         """Start the eviction timeout of every lock waiter, because this replica has just become the leader."""
-        self._absent, self._granted = dict.fromkeys(locks.queues(), now), {}
+        self._absent = dict.fromkeys(locks.queues(), now)
+        self._granted = {}
 
     def take(self, call: Call, locks: Locks) -> bool:
         """Hold a long poll until its lock is granted or changes. Return False if that has happened already."""

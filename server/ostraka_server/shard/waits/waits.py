@@ -149,7 +149,8 @@ class Waits:
 
     def _has_expiry_work(self) -> bool:
         """Return whether the lease clock must start, resume or stop, or whether it has leases or locks to watch."""
-        clock, machine = self._lease_clock, self._applier.machine
+        clock = self._lease_clock
+        machine = self._applier.machine
         if not self._replica.leads:
             return clock.is_running  # It must stop.
         if not clock.is_running:
@@ -192,7 +193,8 @@ class Waits:
 
         A leader calls this in `Group.step` while `expiry` is announced, unless it has decided entries left to apply.
         """
-        replica, machine = self._replica, self._applier.machine
+        replica = self._replica
+        machine = self._applier.machine
         self._lease_clock.resume(now)
         if self._early_renewals.next_at < inf:
             self._early_renewals.reset()
@@ -277,7 +279,8 @@ class Waits:
         """Return the current status of the leases or locks that a call reads."""
         if self._applier.lost:  # A long poll timed out before the next step could reroute it.
             return errors.deadline(surely_not_done=True)
-        now, ballot_round = self._clock.now(), self._replica.ballot.round
+        now = self._clock.now()
+        ballot_round = self._replica.ballot.round
         return self._replies.to_lease_read(call, self._applier.machine, ballot_round, self._lease_clock.ms(now), now)
 
     def _reroute_all(self, calls: Iterable[Call]) -> None:

@@ -59,7 +59,8 @@ class ChangeBuffer:
             return
         if not self._segments or self._segments[-1].size_bytes >= self._segment_bytes:
             self._segments.append(_BufferSegment())
-        segment, size = self._segments[-1], _memory_of(changes)
+        segment = self._segments[-1]
+        size = _memory_of(changes)
         segment.changes += changes
         segment.through = through
         segment.size_bytes += size
@@ -93,7 +94,9 @@ class ChangeBuffer:
 
     def select(self, query: ChangeQuery) -> Iterator[KeyChange]:
         """Yield the changes within a query's keys and revisions. The buffer must not change meanwhile."""
-        segments, start, end = self._segments, query.start, query.end
+        segments = self._segments
+        start = query.start
+        end = query.end
         first_segment = bisect_left(segments, query.after + 1, key=attrgetter("through"))
         for segment in segments[first_segment:]:
             # After a failover, thousands of idle watchers search the whole buffer, so they must skip most of it.

@@ -65,7 +65,9 @@ class RangeIndex(Generic[T]):
     def match(self, changes: Iterable[Change]) -> list[tuple[list[T], list[Change]]]:
         """Return the items and the changes of each range that contains some of the changed keys."""
         matched: dict[Range, list[Change]] = {}
-        singles, by_prefix, lengths = self._singles, self._by_prefix, self._lengths
+        singles = self._singles
+        by_prefix = self._by_prefix
+        lengths = self._lengths
         for change in changes:
             key = change[1]
             if key in singles:

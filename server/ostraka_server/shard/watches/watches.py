@@ -81,7 +81,9 @@ class Watches:
 
     def serve(self, call: Call) -> bool:
         """Reply to a request or hold it. Return False if its changes have to be replayed from the history."""
-        request, machine, buffer = call.parsed.changes, self._applier.machine, self._activate()
+        request = call.parsed.changes
+        machine = self._applier.machine
+        buffer = self._activate()
         if self._last_reply is not None:
             last_command, last_reply = self._last_reply
             if call.command == last_command:
@@ -176,11 +178,14 @@ class Watches:
 
     def _activate(self) -> ChangeBuffer:
         """Record that a request has arrived, and start buffering changes and confirming the state if necessary."""
-        now, machine = self._clock.now(), self._applier.machine
+        now = self._clock.now()
+        machine = self._applier.machine
         if self._buffer is None:
-            self._buffer, self._compact_revision = self._buffers.open(machine.revision), machine.compact_revision
+            self._buffer = self._buffers.open(machine.revision)
+            self._compact_revision = machine.compact_revision
 
-        was_idle, self._requested_at = not self._is_watched(now), now
+        was_idle = not self._is_watched(now)
+        self._requested_at = now
         if was_idle:
             self._confirm()
         if not self._has_timer:
@@ -190,7 +195,8 @@ class Watches:
 
     def _tick(self) -> None:
         """Confirm that the replica is current while it is watched, and deactivate it once it is not."""
-        now, self._last_reply = self._clock.now(), None
+        now = self._clock.now()
+        self._last_reply = None
         if self._applier.lost or now >= self._requested_at + UNWATCHED_S:
             self.reset()
         elif self._is_watched(now):

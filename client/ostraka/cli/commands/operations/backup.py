@@ -448,7 +448,8 @@ def _observer(advance: Callable[[int], None], before_verifying: Callable[[], obj
     """Return an observer that shows progress, and reports each outage and replacement once on standard error."""
     from ostraka.backup.job import Observer
 
-    outages, reported = OutageReport(), set[str]()
+    outages = OutageReport()
+    reported = set[str]()
 
     def retrying(error: Exception) -> None:
         if isinstance(error, OstrakaError):

@@ -71,10 +71,13 @@ def balance(session: Session, balancer: str, rate: int, seconds: float | None, z
         await client.get(KEY)  # Fail early, with the cause, if the cluster is unreachable.
         keys = [shard.start or KEY for shard in (await client.shards()).shards]
         reading = asyncio.create_task(_send_reads(client, keys or [KEY], rate))
-        clock, began, initial_picks = BootClock(), BootClock().now(), _picks(client)
+        clock = BootClock()
+        began = BootClock().now()
+        initial_picks = _picks(client)
         try:
             while (remaining := began + duration - clock.now()) > 0:
-                before, since = _picks(client), clock.now()
+                before = _picks(client)
+                since = clock.now()
                 await clock.sleep(min(remaining, REFRESH_S if is_live else remaining))
                 if is_live:
                     click.clear()
@@ -96,7 +99,8 @@ def balance(session: Session, balancer: str, rate: int, seconds: float | None, z
 
 async def _send_reads(client: Client, keys: Sequence[bytes], rate: int) -> None:
     """Start `rate` reads of `keys` per second, regardless of whether earlier reads have finished or failed."""
-    clock, reads = BootClock(), set[asyncio.Task[None]]()
+    clock = BootClock()
+    reads = set[asyncio.Task[None]]()
     in_turn = itertools.cycle(keys)
 
     async def read() -> None:

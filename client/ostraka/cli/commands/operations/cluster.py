@@ -91,7 +91,8 @@ def shards(session: Session) -> None:
     (response, statuses), report = session.run(
         lambda client: with_states(client, request_with_shards(client, required=False))
     )
-    statistics, moves = _statistics(statuses), {move.shard: move for move in reversed(report.moves)}
+    statistics = _statistics(statuses)
+    moves = {move.shard: move for move in reversed(report.moves)}
     found = [(shard, statistics.get(shard.shard, {}), moves.get(shard.shard)) for shard in response.shards]
     listed = [as_json(shard) | counts | {"move": move_json(move) if move else None} for shard, counts, move in found]
     hidden = ("REPLICAS", "MOVE") if has_only_voters(report) else () if moves else ("MOVE",)

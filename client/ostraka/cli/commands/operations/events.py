@@ -63,7 +63,9 @@ class Selection:
     def history(self, events: Iterable[ClusterEvent]) -> tuple[list[ClusterEvent], Counter[str]]:
         """Return the events to list in the order of their times, and the number of omitted ones by kind."""
         is_unlimited = self.everything or (self.after is not None and self.limit is None)
-        shown, seen, omitted = [], Counter[str](), Counter[str]()
+        shown = []
+        seen = Counter[str]()
+        omitted = Counter[str]()
         for each in sorted(self.matching(events), key=lambda each: each.time_ms)[::-1]:
             seen[each.kind] += 1
             if is_unlimited or seen[each.kind] <= (PER_KIND if self.limit is None else self.limit):
@@ -151,7 +153,9 @@ def events(session: Session, follow: bool, **options: Any) -> None:
 
 
 async def _follow(session: Session, client: Client, selection: Selection) -> NoReturn:
-    core, last_id, is_failing = core_of(client), selection.after or 0, False
+    core = core_of(client)
+    last_id = selection.after or 0
+    is_failing = False
     response = await read_events(core, last_id)
     _warn_if_stale(response)
     shown = sorted(selection.history(response.events)[0], key=lambda each: each.id)
@@ -163,11 +167,13 @@ async def _follow(session: Session, client: Client, selection: Selection) -> NoR
         check_reader()
         await core.clock.sleep(POLL_S)
         try:
-            response, is_failing = await read_events(core, last_id), False
+            response = await read_events(core, last_id)
+            is_failing = False
         except Retryable as error:
             if not is_failing:
                 warn(f"{error}; still trying")
-            response, is_failing = EventsResponse(), True
+            response = EventsResponse()
+            is_failing = True
         shown = selection.matching(response.events)
 
 

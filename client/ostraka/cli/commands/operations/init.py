@@ -26,7 +26,8 @@ def init(session: Session) -> None:
       ostraka init --endpoints db1:7401 --timeout 60
     """
     response = session.run(lambda client: client.init_cluster(), reports_outages=True)
-    cluster, founders = f"{response.header.cluster:016x}", list(response.founders)
+    cluster = f"{response.header.cluster:016x}"
+    founders = list(response.founders)
     done = f"formed cluster {cluster} of the nodes {', '.join(founders)}"
     unchanged = f"node {response.header.node} already belongs to cluster {cluster}, so nothing was changed"
     session.print(

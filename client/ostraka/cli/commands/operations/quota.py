@@ -105,7 +105,8 @@ def _quoted(prefix: bytes) -> str:
 
 
 def _row(each: Quota) -> tuple[str, ...]:
-    used, limit = each.used_bytes, each.limit_bytes
+    used = each.used_bytes
+    limit = each.limit_bytes
     return (
         printable(each.prefix) or '""',
         exact_size(limit),

@@ -176,7 +176,8 @@ async def check(
 
     `waiting` is called before a pause if the summary has changed. Errors that a retry cannot fix are raised.
     """
-    deadline, reported = clock.now() + wait, ""
+    deadline = clock.now() + wait
+    reported = ""
     known: MembersResponse | None = None
     verdict: Verdict
 
@@ -190,7 +191,8 @@ async def check(
             if not wait and "" in found.leaders().values():  # A leader transfer leaves a gap of milliseconds.
                 await clock.sleep(POLL_S)
                 found = await survey(client, request_timeout, found.members)
-            verdict, known = found.verdict(), found.members
+            verdict = found.verdict()
+            known = found.members
         except Retryable as error:
             problem = f"{error.what.capitalize()}: {error.why}."
             verdict = Verdict(Health.UNAVAILABLE, "no node reported the state of the cluster", [problem])
@@ -211,7 +213,8 @@ def _node_json(node: str, address: str, response: StatusResponse | OstrakaError)
 
 
 def _node_rows(found: Survey) -> Iterator[tuple[object, ...]]:
-    states, leaders = found.states(), found.leaders()
+    states = found.states()
+    leaders = found.leaders()
     diverged = {node for _, node, outvoted in found.mismatches() if outvoted}
     counts = {name: node.replicas for name, node in by_name(found.report).items()}
     for node, address, response in found.nodes:
@@ -226,7 +229,8 @@ def _node_rows(found: Survey) -> Iterator[tuple[object, ...]]:
 
 
 def _replica_rows(found: Survey) -> Iterator[tuple[object, ...]]:
-    states, mismatches = found.states(), found.mismatches()
+    states = found.states()
+    mismatches = found.mismatches()
     for node, address, response in found.nodes:
         if isinstance(response, OstrakaError) or not response.replicas:
             version = "" if isinstance(response, OstrakaError) else release_of(response)

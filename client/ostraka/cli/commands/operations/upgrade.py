@@ -69,7 +69,8 @@ def upgrade(session: Session, finish: bool, without: tuple[str, ...]) -> None:
         session.print({"feature_level": level}, text)
         return
     statuses = session.run(request_all)
-    nodes, groups = [_node(*status) for status in statuses], _groups(responses(statuses))
+    nodes = [_node(*status) for status in statuses]
+    groups = _groups(responses(statuses))
     node_rows = [[node[field] or "" for field in NODE_COLUMNS.values()] for node in nodes]
     group_rows = [(group["group"], group["feature_level"], "; ".join(group["waits_for"])) for group in groups]
     conversions = _conversions(responses(statuses))

@@ -112,7 +112,8 @@ class _Run:
     def __init__(self, session: Session, options: Options) -> None:
         self.summary: Summary | None = None
         self.signals = Signals(has_supervisor=False)
-        self._session, self._options = session, options
+        self._session = session
+        self._options = options
         self._history: BinaryIO | None = None
         self._violating: list[Round] = []
         self._interrupted_s: float | None = None
@@ -121,7 +122,8 @@ class _Run:
         """Run the verifier, set `summary`, write the files, and return the exit code."""
         with ExitStack() as stack:
             html, self._history = (stack.enter_context(opened(file)) if file else None for file in (report, history))
-            session, cluster = self._session, None
+            session = self._session
+            cluster = None
             if dev:
                 cluster = stack.enter_context(_dev_cluster(os.fsdecode(self._options.prefix)))
                 endpoints = cluster.endpoints.split(",")
@@ -139,7 +141,8 @@ class _Run:
         from ostraka._verify.verifier import Verifier
         from ostraka.clock import SystemWallClock
 
-        verifier, started_ms = Verifier(client, self._options, Random(), self._save), SystemWallClock().unix_ms()
+        verifier = Verifier(client, self._options, Random(), self._save)
+        started_ms = SystemWallClock().unix_ms()
         self.signals.receiver = lambda received: self._interrupt(verifier, received)
         faults = cluster and Faults(cluster, client, verifier)
         with status_display(core_of(client).clock) as show, ExitStack() as undo:
@@ -165,7 +168,8 @@ class _Run:
             verifier.stop(self._session.timeout)
 
     def _notes(self, verifier: Verifier) -> Iterator[str]:
-        used, total = verifier.findings.circumstances.shards, verifier.shards
+        used = verifier.findings.circumstances.shards
+        total = verifier.shards
         if self._interrupted_s is not None:
             yield f"The run was interrupted after {self._interrupted_s:.0f} s."
         if self._options.stale_reads:

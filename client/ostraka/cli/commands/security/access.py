@@ -201,7 +201,8 @@ def whoami(session: Session) -> Exit:
       ostraka --token-file checkout.token access whoami
     """
     found = request(session, lambda access: access.whoami())
-    is_known, mode = found.HasField("user"), output.mode_of(found.mode)
+    is_known = found.HasField("user")
+    mode = output.mode_of(found.mode)
     user = output.user_json(found.user) if is_known else None
     unknown = "user: none; pass a valid token with --token-file, or a certificate with --cert and --key"
     lines = output.user_lines(found.user, found.grants) if is_known else [unknown]
@@ -237,7 +238,8 @@ def explain(
     """
     asked = _request_for(operation, keys_of(key, range_end, prefix))
     found = request(session, lambda access: access.explain(asked, user=user))
-    needs, lines = [], [f"{'allowed' if found.allowed else 'denied'}: {output.shown(found.summary)}"]
+    needs = []
+    lines = [f"{'allowed' if found.allowed else 'denied'}: {output.shown(found.summary)}"]
     for each in found.requirements:
         needs.append(output.grant_json(each.needed) | {"granted": each.granted, "roles": list(each.roles)})
         roles = output.listed(each.roles)
@@ -253,7 +255,8 @@ def explain(
 
 def _request_for(operation: str, keys: Keys) -> Command | str:
     """Return the command or the path of the RPC that an operation sends. Raises UsageError."""
-    key, has_range = keys["key"], keys["end"] is not None or keys["prefix"] is not None
+    key = keys["key"]
+    has_range = keys["end"] is not None or keys["prefix"] is not None
     if operation in _ON_RANGES:
         if not (key or has_range):
             raise click.UsageError(f"{operation} needs KEY, KEY with --range-end, or --prefix")

@@ -163,7 +163,8 @@ def create_certificates(
         for name, hosts in subjects:
             if name in ("ca", "client-ca"):
                 raise ValueError(f"the name {name} is reserved for a CA; choose another name")
-            crt, key = directory / f"{name}.crt", directory / f"{name}.key"
+            crt = directory / f"{name}.crt"
+            key = directory / f"{name}.key"
             authority.check_issued(crt, key)
             local = (NODE_NAME, *LOOPBACK) if subjects is nodes else ()
             created.append((crt, name, authority.sign(crt, key, name, (*hosts, *local), days)))

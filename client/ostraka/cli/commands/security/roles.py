@@ -89,12 +89,14 @@ def revoke(
       ostraka role revoke dashboards monitor
     """
     keys = keys_of(key, range_end, prefix)
-    cuts, before = _requested(name, permissions, keys), _grants_of(session, name)
+    cuts = _requested(name, permissions, keys)
+    before = _grants_of(session, name)
     divided = [each for each in before for cut in cuts if overlaps(each, cut) and any(remainder([each], cut))]
     if (mistake := likely_mistake(keys, divided)) is not None and divided:
         raise click.UsageError(f"nothing was revoked, because {mistake}")
     change = request(session, lambda access: access.revoke(name, permissions, **keys))
-    what, subject = "; ".join(grant_lines(cuts)), f"role '{shown(name)}'"
+    what = "; ".join(grant_lines(cuts))
+    subject = f"role '{shown(name)}'"
     left = [each for cut in cuts for each in remainder(before, cut)]
     rest = "".join(f"\n{subject} still has {line}" for line in grant_lines(left))
     for cut in cuts:

@@ -80,7 +80,8 @@ class Splitter:
             if (found := _TOKEN.search(buffer, self._scanned)) is None:
                 self._scanned = len(buffer)
                 break
-            token, self._scanned = found[0], found.end()
+            token = found[0]
+            self._scanned = found.end()
             self._tokens += 1
             self._is_in_string = token == b'"'
             self._depth += (token in b"{[") - (token in b"}]")

@@ -24,7 +24,8 @@ def encode(message: Message | Parted[Any]) -> Iterator[bytes]:
     for part in _parts(message):
         if size >= PIECE_BYTES:
             yield b"".join(parts)
-            parts, size = [], 0
+            parts = []
+            size = 0
         parts.append(part)
         size += len(part)
     yield b"".join(parts)
@@ -32,7 +33,8 @@ def encode(message: Message | Parted[Any]) -> Iterator[bytes]:
 
 def _fields(message: Parted[Any]) -> list[tuple[Any, Any]]:
     """Return the fields that are set, as `ListFields` does. The elements of the parted one are decoded lazily."""
-    fields, elements = message.head.ListFields(), message.elements()
+    fields = message.head.ListFields()
+    elements = message.elements()
     if (first := next(elements, None)) is not None:
         field = message.head.DESCRIPTOR.fields_by_name[message.name]
         fields.append((field, chain((first,), elements) if field.is_repeated else first))
@@ -42,7 +44,8 @@ def _fields(message: Parted[Any]) -> list[tuple[Any, Any]]:
 def _parts(message: Message | Parted[Any]) -> Iterator[bytes]:
     before = b"{"
     for field, value in _fields(message) if isinstance(message, Parted) else message.ListFields():
-        name, before = b'%b"%b":' % (before, field.name.encode()), b","
+        name = b'%b"%b":' % (before, field.name.encode())
+        before = b","
         scalar = _SCALARS.get(field.type)
         if field.is_repeated:
             for index, each in enumerate(value):

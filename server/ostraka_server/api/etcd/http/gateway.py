@@ -89,8 +89,13 @@ class JsonGateway:
 
         Its calls are counted in `stats`, under the names of their gRPC methods. `metrics` returns Prometheus text.
         """
-        self.setting, self._metrics = setting, metrics
-        self._api, self._guard, self._limits, self._clock, self._stats = api, guard, limits, clock, stats
+        self.setting = setting
+        self._metrics = metrics
+        self._api = api
+        self._guard = guard
+        self._limits = limits
+        self._clock = clock
+        self._stats = stats
         self._routes = {
             prefix + path: method for method in api.methods for path in method.json_paths for prefix in PREFIXES
         }
@@ -107,7 +112,8 @@ class JsonGateway:
         return _error_page(error.status, _translate(error))
 
     async def serve(self, exchange: Exchange) -> None:
-        method, page = self._routes.get(exchange.path), self._pages.get(exchange.path)
+        method = self._routes.get(exchange.path)
+        page = self._pages.get(exchange.path)
         allowed = ("POST",) if page is None else ("GET", "HEAD")
         if method is None and page is None:
             error = EtcdError(Status.NOT_FOUND, "no such path: this port serves etcd's v3 API, such as /v3/kv/range")
@@ -131,7 +137,8 @@ class JsonGateway:
         if (stats := self._stats.get(method.path)) is None:
             stats = self._stats[method.path] = MethodStats(_KINDS[method.streams_requests, method.streams_responses])
         stats.started += 1
-        caller, started_at = client_caller(), self._clock.now()
+        caller = client_caller()
+        started_at = self._clock.now()
         assert caller is not None, "the server runs each request as the caller that `identify` returns"
         code: int = Status.CANCELLED
         messages = list[object]()
@@ -275,7 +282,10 @@ async def _send_response(exchange: Exchange, response: Message | Parted[Any]) ->
 
 async def _send_result(exchange: Exchange, result: Message | Parted[Any]) -> None:
     """Send one response of a stream as one chunk. A large one is encoded twice, because its size is sent first."""
-    before, after, size, parts = b'{"result":', b"}\n", 0, list[bytes]()
+    before = b'{"result":'
+    after = b"}\n"
+    size = 0
+    parts = list[bytes]()
     for piece in encode(result):
         if (size := size + len(piece)) <= JOINED_BYTES_MAX:
             parts.append(piece)

@@ -34,7 +34,9 @@ class Probes:
     """Reports whether this node can serve etcd's clients. `pages` has the handler of each path."""
 
     def __init__(self, api: EtcdApi, guard: Guard) -> None:
-        self._keyspace, self._alarms, self._guard = api.keyspace, api.alarms, guard
+        self._keyspace = api.keyspace
+        self._alarms = api.alarms
+        self._guard = guard
         self._reads: dict[bool, asyncio.Task[EtcdError | None]] = {}
         """The latest read, by whether it is serializable."""
         self.pages: dict[str, Handler] = {"/version": partial(_version, api.version), "/health": self._health}

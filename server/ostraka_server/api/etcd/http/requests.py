@@ -25,7 +25,10 @@ class Requests:
     """The messages in a request body. Reading raises EtcdError for invalid JSON, and HttpError for invalid HTTP."""
 
     def __init__(self, exchange: Exchange, kind: type[Message], bytes_max: int, clock: Clock) -> None:
-        self._exchange, self._kind, self._bytes_max, self._clock = exchange, kind, bytes_max, clock
+        self._exchange = exchange
+        self._kind = kind
+        self._bytes_max = bytes_max
+        self._clock = clock
         self._splitter = Splitter(bytes_max)
         self._deadline = clock.now() + BODY_TIMEOUT_MS / 1000
         self._received_bytes = 0
@@ -54,7 +57,8 @@ class Requests:
             if (document := await self._next_document()) is None:
                 raise StopAsyncIteration
             request = decode(document, self._kind)
-        self._deadline, self._received_bytes = inf, 0
+        self._deadline = inf
+        self._received_bytes = 0
         return request
 
     async def _next_document(self) -> bytes | None:

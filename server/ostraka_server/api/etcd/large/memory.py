@@ -126,7 +126,8 @@ class Reservation:
         A stream holds one large response at a time, and for as long as its client likes. It therefore takes nothing
         from the ordinary pool, and an ordinary response counts toward its backlog.
         """
-        ordinary, huge = self._memory.ordinary, self._memory.huge
+        ordinary = self._memory.ordinary
+        huge = self._memory.huge
         try:
             await self._take(_Pool(ordinary.capacity) if is_stream else ordinary, ordinary.share, deadline)
             while True:
@@ -151,7 +152,8 @@ class Reservation:
 
     def expect(self, size: int, memory: int) -> None:
         """Make room for rows of this size, which take `memory` until they are added. Raises EtcdError."""
-        limit, huge = self._memory.response_bytes_max, self._memory.huge
+        limit = self._memory.response_bytes_max
+        huge = self._memory.huge
         if self.size + size > limit:
             raise self._error(f"would exceed etcd.response_bytes_max ({limit} bytes)")
         self._needed = needed = max((self.size + size) * self._copies, self.size + memory)
@@ -162,16 +164,20 @@ class Reservation:
                 f"needs more than the {huge.capacity} bytes of memory that this node has for large responses, which "
                 "follow from limits.memory_bytes"
             )
-        wanted, is_huge = max(needed, huge.share), self._pool is huge
+        wanted = max(needed, huge.share)
+        is_huge = self._pool is huge
         if wanted > huge.free + is_huge * self._reserved or (huge.waiting and not is_huge):
             raise _Outgrown
         huge.free -= wanted
         self._shrink_to(0)
-        self._pool, self._reserved = huge, wanted
+        self._pool = huge
+        self._reserved = wanted
 
     def release(self) -> None:
         """Return the memory. This may be called more than once."""
-        parts, self._parts, self.size = sorted(self._parts, key=id), [], 0
+        parts = sorted(self._parts, key=id)
+        self._parts = []
+        self.size = 0
         _free_in_steps(parts)
         if self._pool is not None:
             self._pool.finished.pop(self, None)
@@ -200,7 +206,8 @@ class Reservation:
         try:
             async with nullcontext() if deadline == inf else time_limit(clock, deadline - clock.now()):
                 await pool.take(size, self._backlog)
-                self._pool, self._reserved = pool, size
+                self._pool = pool
+                self._reserved = size
         except TimeoutError:
             raise Known.TOO_MANY_REQUESTS.error() from None
 

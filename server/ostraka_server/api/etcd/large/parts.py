@@ -46,7 +46,9 @@ class Parted(Generic[_M]):
 
     def take_encoded(self) -> deque[bytes]:
         """Return the encoded message in parts. This object gives them up, so that the caller can free them."""
-        encoded, parts, self.parts = deque([self.head.SerializeToString()]), self.parts, []
+        encoded = deque([self.head.SerializeToString()])
+        parts = self.parts
+        self.parts = []
         tag = _varint(self.head.DESCRIPTOR.fields_by_name[self.name].number << 3 | _LENGTH_DELIMITED)
         for part in parts:
             if isinstance(part, Parted):

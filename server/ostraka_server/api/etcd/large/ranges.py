@@ -61,7 +61,8 @@ class LargeResponse:
 
     async def build(self, fill: Callable[[], Awaitable[_T]]) -> _T:
         """Call `fill`, which calls `read`, when there is memory. It is called again if it has had to wait for more."""
-        keyspace, rpc = self._keyspace, self._rpc
+        keyspace = self._keyspace
+        rpc = self._rpc
         deadline = (
             keyspace.clock.now() + keyspace.gateway.timeout_ms_max / 1000 if rpc.deadline == inf else rpc.deadline
         )
@@ -86,7 +87,9 @@ class LargeResponse:
                 first = first or await self._read_page(request)
             if first is None or not is_whole(request, first):
                 return await self._read_sorted(to, sections)
-        count, rows, more = 0, 0, False
+        count = 0
+        rows = 0
+        more = False
         for section in reversed(sections) if request.sort_order == kv.DESCENDING else sections:
             is_full = 0 < request.limit == rows
             rest = changed(section, limit=request.limit and max(1, request.limit - rows))
@@ -95,7 +98,8 @@ class LargeResponse:
                 if is_full:
                     more |= bool(page.kvs)
                     continue
-                rows, more = rows + len(page.kvs), page.more
+                rows = rows + len(page.kvs)
+                more = page.more
                 async for part in in_parts(page.kvs):
                     to.parts.append(self._room.add(self._encode(to, part)))
         return count, more
@@ -111,14 +115,19 @@ class LargeResponse:
 
     async def _read_sorted(self, to: Parted[Any], sections: Sequence[kv.RangeRequest]) -> tuple[int, bool]:
         """Scan a range in key order and sort it here, because a native page in another order cannot be continued."""
-        request, bytes_max = sections[0], self._keyspace.limits.response_bytes_max
-        keys_only, limit = request.keys_only and request.sort_target != kv.BY_VALUE, request.limit
-        sorter, count, rows = Sorter(reverse=request.sort_order == kv.DESCENDING_TIES_ASCENDING), 0, 0
+        request = sections[0]
+        bytes_max = self._keyspace.limits.response_bytes_max
+        keys_only = request.keys_only and request.sort_target != kv.BY_VALUE
+        limit = request.limit
+        sorter = Sorter(reverse=request.sort_order == kv.DESCENDING_TIES_ASCENDING)
+        count = 0
+        rows = 0
         try:
             for section in sections:
                 scan = changed(section, limit=0, sort_target=kv.BY_KEY, sort_order=kv.ASCENDING, keys_only=keys_only)
                 async for page in self._pages(scan):
-                    count, rows = count + page.count, rows + len(page.kvs)
+                    count = count + page.count
+                    rows = rows + len(page.kvs)
                     async for part in in_parts(page.kvs):
                         sorter.add(self._ranked(part, request))
                     if 0 < limit < sorter.rows and (
@@ -134,7 +143,8 @@ class LargeResponse:
         return count, 0 < limit < rows
 
     def _ranked(self, kvs: list[KeyValue], request: kv.RangeRequest) -> list[Ranked]:
-        rank_of, ranked = _RANKS[request.sort_target], list[Ranked]()
+        rank_of = _RANKS[request.sort_target]
+        ranked = list[Ranked]()
         for each in kvs:
             self._keyspace.fill_kv(row := (response := etcd.RangeResponse()).kvs.add(), each)
             if request.keys_only:

@@ -57,13 +57,19 @@ class Sorter:
 
     async def _take(self, count: int, group_bytes: int) -> AsyncIterator[list[Ranked]]:
         """Remove all rows, and yield the first `count` in groups. Each row is freed when its group is."""
-        taken, self._runs, self.rows, self.size, self.memory = self._runs, [], 0, 0, 0
-        group, size = list[Ranked](), 0
+        taken = self._runs
+        self._runs = []
+        self.rows = 0
+        self.size = 0
+        self.memory = 0
+        group = list[Ranked]()
+        size = 0
         try:
             for each in islice(heapq.merge(*map(_popping, taken), key=_RANK, reverse=self._reverse), count):
                 if group and (size + _size_of(each) > group_bytes or len(group) == runs.ROWS_PER_ITERATION):
                     yield group
-                    group, size = [], 0
+                    group = []
+                    size = 0
                     await next_turn()
                 group.append(each)
                 size += _size_of(each)

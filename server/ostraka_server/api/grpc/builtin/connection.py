@@ -61,7 +61,8 @@ class Connection(asyncio.Protocol):
 
     def __init__(self, server: BuiltinServer, peer: str, context: ssl.SSLContext | None) -> None:
         """Create the connection. `peer` is the client's address in gRPC's notation."""
-        self.server, self.peer = server, peer
+        self.server = server
+        self.peer = peer
         self.http = Http2(server.settings, self._accept)
         self._tls = None if context is None else TlsSession(context, None)
         self._encrypted = b""
@@ -123,7 +124,8 @@ class Connection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)  # uvloop's transports do not inherit from it.
-        self._is_writing_paused, self._is_made = False, True
+        self._is_writing_paused = False
+        self._is_made = True
         self._on_timer()
 
     def connection_lost(self, error: Exception | None) -> None:
@@ -300,7 +302,8 @@ class Connection(asyncio.Protocol):
 
     def _hand_over(self, protocol: asyncio.Protocol, received: bytes) -> None:
         """Leave the socket to another protocol, which takes this connection's place in the quota."""
-        socket, is_writing_paused = self._transport, self._is_writing_paused
+        socket = self._transport
+        is_writing_paused = self._is_writing_paused
         self._resume_reading()
         self.connection_lost(None)
         tls = None if self._tls is None else TlsTransport(socket, self._tls, protocol, self.extra_info)
@@ -311,7 +314,8 @@ class Connection(asyncio.Protocol):
         protocol.data_received(received)
 
     def _accept(self, stream: Stream, headers: Headers) -> Receiver | None:
-        named, guest = dict(headers), self.server.guest
+        named = dict(headers)
+        guest = self.server.guest
         if guest is not None and not named.get(b"content-type", b"").startswith(CONTENT_TYPE):
             return guest.accept_stream(self, stream, headers)
         if (
@@ -338,7 +342,9 @@ class Connection(asyncio.Protocol):
 
     def _decrypt(self, tls: TlsSession) -> int:
         """Pass the input through TLS, and return the cost of that."""
-        data, self._encrypted, cost = self._encrypted, b"", 0 if tls.is_established else HANDSHAKE_COST
+        data = self._encrypted
+        self._encrypted = b""
+        cost = 0 if tls.is_established else HANDSHAKE_COST
         try:
             self.http.feed(plain := tls.decrypt(data))
         except ssl.SSLError as error:
@@ -365,7 +371,10 @@ class Connection(asyncio.Protocol):
             self._backlog = None
 
     def _flush(self) -> None:
-        http, tls, self._is_flush_due, self._flushed_at = self.http, self._tls, False, self._heard_at
+        http = self.http
+        tls = self._tls
+        self._is_flush_due = False
+        self._flushed_at = self._heard_at
         is_early = self._offered_to is not None or (tls is not None and not tls.is_established)
         if not (self._is_writing_paused or self._is_closing or is_early):
             data = http.take_output(self.server.clock.now())
@@ -419,7 +428,8 @@ class Connection(asyncio.Protocol):
         self._timer_at, self._timer = when, None if when == inf else self.server.clock.call_at(when, self._on_timer)
 
     def _on_timer(self) -> None:
-        policy, now = self.server.policy, self.server.clock.now()
+        policy = self.server.policy
+        now = self.server.clock.now()
         handshake_by = inf if self.http.is_ready else self._opened_at + policy.handshake_timeout_ms / 1000
         has_pinged = self._pinged_at > self._heard_at
         if self._is_closing or now >= handshake_by:
@@ -430,14 +440,16 @@ class Connection(asyncio.Protocol):
         if now >= self._close_at:
             return self.terminate("the connection has reached its maximum age")
         if not has_pinged and now >= self._heard_at + policy.ping_after_ms / 1000:
-            self._pinged_at, has_pinged = now, True
+            self._pinged_at = now
+            has_pinged = True
             self._bytes_before_ping = self._written_bytes
             self.http.ping()
         idle_by = (now if self.http.streams else self._idle_since) + self.server.limits.connection_idle_ms / 1000
         if now >= self._drain_at:
             self._close_at = now + policy.age_grace_ms / 1000
         if now >= min(idle_by, self._drain_at):
-            self._idle_since, idle_by = now, inf
+            self._idle_since = now
+            idle_by = inf
             self.drain()
         if now >= self._refuse_at:
             self._refuse_at = inf

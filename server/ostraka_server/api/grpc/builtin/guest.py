@@ -39,7 +39,9 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         self, socket: asyncio.Transport, tls: TlsSession, protocol: asyncio.Protocol, extra_info: Mapping[str, Any]
     ) -> None:
         super().__init__(extra_info)
-        self._socket, self._tls, self._protocol = socket, tls, protocol
+        self._socket = socket
+        self._tls = tls
+        self._protocol = protocol
 
     # The socket's protocol
 

@@ -25,7 +25,8 @@ class Inflater:
     def __init__(self, data: bytes, window_bits: int) -> None:
         self.output = bytearray()
         self.is_done = False
-        self._rest, self._zlib = memoryview(data), zlib.decompressobj(window_bits)
+        self._rest = memoryview(data)
+        self._zlib = zlib.decompressobj(window_bits)
 
     @property
     def next_cost(self) -> int:

@@ -96,7 +96,10 @@ class Rpc(Metered):
 
         Its task first runs in the next iteration, by when a small request has usually arrived.
         """
-        self._connection, self._http, self._stream, self._headers = connection, connection.http, stream, headers
+        self._connection = connection
+        self._http = connection.http
+        self._stream = stream
+        self._headers = headers
         self._buffer: bytes | bytearray = b""
         self._readable: asyncio.Future[None] | None = None
         self._writable: asyncio.Future[None] | None = None
@@ -179,7 +182,9 @@ class Rpc(Metered):
             callback(not self._stream.has_lost_data)
 
     async def abort(self, code: StatusCode, details: str = "", trailing_metadata: Metadata = ()) -> NoReturn:
-        self._code, self._details, self._trailing = code, details or self._details, trailing_metadata or self._trailing
+        self._code = code
+        self._details = details or self._details
+        self._trailing = trailing_metadata or self._trailing
         self._end()
         raise grpc.aio.AbortError("the RPC was aborted")
 
@@ -229,7 +234,10 @@ class Rpc(Metered):
         if not self._is_over:
             self._is_over = True
             self._cancel()
-        self._buffer, self._wants_data, self._task, self._parts = b"", False, None, None
+        self._buffer = b""
+        self._wants_data = False
+        self._task = None
+        self._parts = None
         if self._read_ahead is not None:
             self._read_ahead.close()
         if self._backlog is not None:
@@ -253,7 +261,9 @@ class Rpc(Metered):
             self._connection.flush_soon()
         elif not self._is_over:
             self._cancel()
-            self._code, self._details, self._trailing = code, details, ()
+            self._code = code
+            self._details = details
+            self._trailing = ()
             self._end()
 
     def _end_unread(self, error: Error) -> None:
@@ -302,7 +312,9 @@ class Rpc(Metered):
         except grpc.aio.AbortError:
             pass
         except RpcFailure as failure:
-            self._code, self._details, http_status = failure.code, failure.details, failure.http_status
+            self._code = failure.code
+            self._details = failure.details
+            http_status = failure.http_status
         except asyncio.CancelledError:
             if not self._is_over:
                 self._code = StatusCode.CANCELLED
@@ -433,7 +445,8 @@ class Rpc(Metered):
         if (window_bits := wire.WINDOW_BITS.get(self._encoding or b"")) is None:
             code = StatusCode.INTERNAL if self._encoding in (None, b"identity") else StatusCode.UNIMPLEMENTED
             raise RpcFailure(code, "the request is compressed, so grpc-encoding must be gzip or deflate")
-        server, inflater = self._connection.server, Inflater(data, window_bits)
+        server = self._connection.server
+        inflater = Inflater(data, window_bits)
         self._connection.count_incomplete(1)
         try:
             async with self._connection.inflating:
@@ -459,7 +472,9 @@ class Rpc(Metered):
         if (size := len(data := message if serialize is None else serialize(message))) > SMALL_BYTES:
             self._send(data)
         else:
-            trailers, self._is_over, self._wants_data = self._trailers(), True, False
+            trailers = self._trailers()
+            self._is_over = True
+            self._wants_data = False
             self._http.respond(self._stream, wire.RESPONSE_HEADERS, PREFIX.pack(0, size) + data, trailers)
             if self._stream.unsent:
                 self.backlog().begin(size)
@@ -485,7 +500,8 @@ class Rpc(Metered):
                 self._http.send_data(self._stream, part)
 
     def _send(self, data: bytes) -> None:
-        http, stream = self._http, self._stream
+        http = self._http
+        stream = self._stream
         self._send_headers()
         if len(data) <= SMALL_BYTES:
             http.send_data(stream, PREFIX.pack(0, len(data)) + data)
@@ -499,7 +515,8 @@ class Rpc(Metered):
         """Send the status, unless the RPC has ended already."""
         if self._is_over:
             return
-        self._is_over, self._wants_data = True, False
+        self._is_over = True
+        self._wants_data = False
         block = self._trailers()
         self._http.end(self._stream, block if self._has_responded else wire.response_headers(http_status) + block)
         self._connection.flush_soon()

@@ -75,7 +75,10 @@ class BuiltinServer:
         files: ConnectionQuota | None = None,
         guest: Guest | None = None,
     ) -> None:
-        self.limits, self.policy, self.clock, self.guest = limits, policy, clock, guest
+        self.limits = limits
+        self.policy = policy
+        self.clock = clock
+        self.guest = guest
         self.settings = Settings(
             limits.streams_per_connection_max or REQUESTS_PER_CONNECTION,
             AHEAD_BYTES_MAX,

@@ -43,12 +43,15 @@ class RpcFailure(Exception):
 
     def __init__(self, code: StatusCode, details: str, http_status: int = 200) -> None:
         super().__init__(details)
-        self.code, self.details, self.http_status = code, details, http_status
+        self.code = code
+        self.details = details
+        self.http_status = http_status
 
 
 def timeout_s(text: bytes) -> float | None:
     """Parse the value of `grpc-timeout`. Return None if it is invalid."""
-    digits, unit_s = text[:-1], _UNITS_S.get(text[-1:])
+    digits = text[:-1]
+    unit_s = _UNITS_S.get(text[-1:])
     return int(digits) * unit_s if unit_s and digits.isdigit() and len(digits) <= 18 else None
 
 
