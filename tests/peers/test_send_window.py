@@ -210,4 +210,4 @@ async def test_delayed_acknowledgements_do_not_look_like_a_faster_link(clock):
     await clock.sleep(0.01)
 
     assert window.fits(250_000)
-    assert not window.fits(500_000)
+    assert not window.fits(600_000)

@@ -24,6 +24,9 @@ from ostraka_server.wire.replica_pb2 import Frame
 ROUND_TRIPS = 2
 """One round trip would only sustain the current rate. The second lets it grow, and covers a lost packet."""
 
+START_ROUND_TRIPS = 20
+"""For this long after a pause, the window covers one more round trip. Otherwise it would hardly grow on a lossy link."""
+
 QUEUE_S = 0.05
 """Keeps the link busy during an iteration of either node's event loop."""
 
@@ -78,6 +81,7 @@ class SendWindow:
         self._marks = deque[_Mark]()
         self._round_trip_s = WindowedExtreme(min)
         self._measured_bytes = WindowedExtreme(max)
+        self._starts_until = 0.0
         self._on_room: Callable[[], None] | None = None
         self._probe(clock.now())
 
@@ -164,7 +168,10 @@ class SendWindow:
 
         if mark.in_flight_bytes:
             round_trip_s = self._round_trip_s.value or 0.0
-            target_s = ROUND_TRIPS * round_trip_s + QUEUE_S
+            if self._measured_bytes.value is None:
+                self._starts_until = now + START_ROUND_TRIPS * round_trip_s
+            round_trips = ROUND_TRIPS + 1 if now < self._starts_until else ROUND_TRIPS
+            target_s = round_trips * round_trip_s + QUEUE_S
 
             # A steady stream occupies the link during the whole round trip. A burst does not, and shows a higher rate.
             transmission_s = min(duration_s, now - mark.first_sent_at - round_trip_s)
