@@ -94,8 +94,10 @@ class LinksTier:
         )
         plan = replace(plan, distance=replace(plan.distance, proxy_bytes=random.choice((0, PROXY_BYTES))))
 
-        # The windows start at 1 MiB. A run must be long enough that their growth does not dominate B5.
-        return replace(plan, duration_s=max(plan.duration_s, PUTS_IN_SEQUENCE_MIN * plan.latency_s))
+        # A run must be long enough that the growth of the pacer's window and of the send window does not dominate B5.
+        link_latency_s = replace(plan, is_writer_remote=False).latency_s
+        shortest_s = PUTS_IN_SEQUENCE_MIN * (plan.latency_s + link_latency_s)
+        return replace(plan, duration_s=max(plan.duration_s, shortest_s))
 
     def run(self, plan: LinksPlan, recorder: Recorder | None = None) -> Outcome:
         run = Run(plan, recorder)
