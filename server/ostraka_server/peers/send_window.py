@@ -25,7 +25,7 @@ ROUND_TRIPS = 2
 """One round trip would only sustain the current rate. The second lets it grow, and covers a lost packet."""
 
 START_ROUND_TRIPS = 20
-"""For this long after a pause, the window covers one more round trip. Otherwise it would hardly grow on a lossy link."""
+"""For this long after a pause, the window covers one more round trip. Otherwise it hardly grows on a lossy link."""
 
 QUEUE_S = 0.05
 """Keeps the link busy during an iteration of either node's event loop."""

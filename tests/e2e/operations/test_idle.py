@@ -11,7 +11,7 @@ BUSY_LOOP_SHARE = 0.25
 """This share of a core indicates a busy loop on any machine.
 
 The CPU time of a wake-up varies severalfold between machines, so the 5 % target is checked by `make soak`.
-`tests/simulation/stack/tests/cluster/test_idle_work.py` limits the number of wake-ups.
+`tests/node/test_idle_work.py` limits the number of wake-ups.
 """
 
 

@@ -3,8 +3,8 @@
 import pytest
 
 from ostraka.errors import LockError
+from tests.recipes.recipe_steps import keys, started
 from tests.simulation.stack.simulator.cluster import run
-from tests.simulation.stack.tests.coordination.recipe_steps import keys, started
 
 pytestmark = pytest.mark.simulation
 

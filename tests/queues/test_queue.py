@@ -10,9 +10,9 @@ import pytest
 from ostraka.errors import ClientClosed, Fenced, JobLost, NotACounter, OutcomeUnknown, QueueEmpty, Retryable
 from ostraka.txn import Increment, Put
 from ostraka.values import TxnResult
+from tests.recipes.recipe_steps import claimed_by as claimed_by
+from tests.recipes.recipe_steps import counting_requests, drain, expire, losing_one_response
 from tests.simulation.stack.simulator.cluster import run
-from tests.simulation.stack.tests.coordination.recipe_steps import claimed_by as claimed_by
-from tests.simulation.stack.tests.coordination.recipe_steps import counting_requests, drain, expire, losing_one_response
 
 pytestmark = pytest.mark.simulation
 

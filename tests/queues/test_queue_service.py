@@ -33,11 +33,11 @@ from ostraka_server.levels import Level
 from ostraka_server.queues import hosted, messages
 from ostraka_server.queues.census import INTERVAL_S, QueueCount
 from ostraka_server.queues.queues import Queues
+from tests.recipes.recipe_steps import counting_requests, drain, expire
 from tests.simulation.stack.helpers.lease_owners import copies, secure, users
 from tests.simulation.stack.helpers.rpcs import Rpc
 from tests.simulation.stack.simulator.cluster import LIMITS, run
 from tests.simulation.stack.simulator.streams import Credentials
-from tests.simulation.stack.tests.coordination.recipe_steps import counting_requests, drain, expire
 
 pytestmark = pytest.mark.simulation
 

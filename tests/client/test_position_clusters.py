@@ -11,7 +11,7 @@ from ostraka.txn import Count, Get, Put, Txn
 from ostraka.v1.common_pb2 import COMPACTED
 from ostraka.v1.kv_pb2 import RangeRequest, RangeResponse
 from tests.simulation.stack.simulator.cluster import Cluster, run
-from tests.simulation.stack.tests.coordination.watch_streams import ALL, Stream
+from tests.watches.watch_streams import ALL, Stream
 
 pytestmark = pytest.mark.simulation
 

@@ -10,10 +10,10 @@ from ostraka._calls import batcher
 from ostraka._calls.writer import Writer
 from ostraka.errors import DeadlineExceeded, OutcomeUnknown, QuotaExceeded
 from ostraka.txn import Get, Increment, Put, version
+from tests.coordination.txn.withheld_cases import CASES
 from tests.simulation.stack.helpers.transactions import nothing_is_left, three_shards
 from tests.simulation.stack.injectors.messages import CLEANUP_S, Withholder
 from tests.simulation.stack.simulator.cluster import run
-from tests.simulation.stack.tests.shards.withheld_cases import CASES
 from tests.simulation.stack.workloads.cross_shard_transactions import KINDS
 from tests.simulation.subject import Subject
 

@@ -6,8 +6,8 @@ from datetime import timedelta
 import pytest
 
 from ostraka.errors import ClientClosed, Fenced, LockError, LockNotOwnedError, OutcomeUnknown, WaitCancelled
+from tests.recipes.recipe_steps import keys, started
 from tests.simulation.stack.simulator.cluster import run
-from tests.simulation.stack.tests.coordination.recipe_steps import keys, started
 
 pytestmark = pytest.mark.simulation
 

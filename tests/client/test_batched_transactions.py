@@ -10,9 +10,9 @@ from ostraka.errors import InvalidRequest, OstrakaError, OutcomeUnknown, TooLarg
 from ostraka.txn import Delete, Get, Put, absent, held
 from ostraka_server.machine import sessions
 from ostraka_server.machine.txn import participant
+from tests.gateway.failing_shards import ELECTIONS_S, failing, three_shards
 from tests.simulation.stack.injectors.leaderless import without_a_leader
 from tests.simulation.stack.simulator.cluster import LIMITS, run
-from tests.simulation.stack.tests.shards.failing_shards import ELECTIONS_S, failing, three_shards
 
 pytestmark = pytest.mark.simulation
 

@@ -12,8 +12,8 @@ from ostraka.recipes.queue import worker
 from ostraka.recipes.queue.moves import Ending
 from ostraka.recipes.queue.remote import RemoteTake
 from ostraka.txn import Enqueue, Increment
+from tests.recipes.recipe_steps import counting_requests, losing_one_response
 from tests.simulation.stack.simulator.cluster import run
-from tests.simulation.stack.tests.coordination.recipe_steps import counting_requests, losing_one_response
 
 pytestmark = pytest.mark.simulation
 

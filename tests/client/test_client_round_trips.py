@@ -17,6 +17,8 @@ from tests.simulation.stack.helpers.handshakes import new_client
 from tests.simulation.stack.simulator.cluster import Cluster, Scenario, run
 from tests.simulation.stack.simulator.sites import Distance
 
+pytestmark = pytest.mark.simulation
+
 REGIONS_S = 0.12
 LOCAL_WORK = 0.45
 """The part of a round trip that disks, timers and the network within a site may add to a whole number."""

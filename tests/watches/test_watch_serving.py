@@ -20,7 +20,7 @@ from tests.simulation.stack.helpers.upgrades import from_older_releases
 from tests.simulation.stack.helpers.upgrades import replace as install_release
 from tests.simulation.stack.simulator.cluster import LIMITS, Cluster, run
 from tests.simulation.stack.simulator.host import Host
-from tests.simulation.stack.tests.coordination.watch_streams import ALL, Code, Stream
+from tests.watches.watch_streams import ALL, Code, Stream
 
 pytestmark = pytest.mark.simulation
 

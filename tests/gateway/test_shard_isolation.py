@@ -6,9 +6,9 @@ import pytest
 
 from ostraka.errors import OstrakaError
 from ostraka.txn import Put
+from tests.gateway.failing_shards import ELECTIONS_S, failing, three_shards
 from tests.simulation.stack.injectors.leaderless import without_a_leader
 from tests.simulation.stack.simulator.cluster import run
-from tests.simulation.stack.tests.shards.failing_shards import ELECTIONS_S, failing, three_shards
 
 pytestmark = pytest.mark.simulation
 

@@ -7,9 +7,9 @@ import pytest
 from prometheus_client import CollectorRegistry
 
 from ostraka import ClientClosed, OutcomeUnknown, PermissionDenied, Retryable, TooLarge, prometheus
+from tests.recipes.recipe_steps import counting_requests, losing_one_response
 from tests.simulation.stack.helpers.lease_owners import secure
 from tests.simulation.stack.simulator.cluster import run
-from tests.simulation.stack.tests.coordination.recipe_steps import counting_requests, losing_one_response
 
 pytestmark = pytest.mark.simulation
 

@@ -17,7 +17,7 @@ from tests.simulation.stack.simulator.sites import MBIT, PROXY_BYTES, Distance
 from tests.simulation.stack.tiers.links import SETTINGS, LinksPlan, LinksTier, repeated_entries
 from tests.simulation.stack.tiers.regions import RegionsTier
 
-pytestmark = pytest.mark.deep
+pytestmark = [pytest.mark.simulation, pytest.mark.deep]
 
 PLANS = {
     "100 Mbit/s and 120 ms": LinksPlan(distance=Distance(0.12, 100 * MBIT), value_bytes=50_000, duration_s=1.5),

@@ -12,15 +12,15 @@ from ostraka import QueueStats
 from ostraka.errors import OstrakaError, QueueEmpty, WaitCancelled
 from ostraka.recipes.queue.moves import ERROR_CHARACTERS_MAX, INTERRUPTIONS_MAX, Policy, describe
 from ostraka.txn import Enqueue, Increment
-from tests.simulation.stack.helpers.lease_owners import secure
-from tests.simulation.stack.simulator.cluster import run
-from tests.simulation.stack.tests.coordination.recipe_steps import (
+from tests.recipes.recipe_steps import (
     claimed_by,  # noqa: F401
     counting_requests,
     drain,
     expire,
     losing_one_response,
 )
+from tests.simulation.stack.helpers.lease_owners import secure
+from tests.simulation.stack.simulator.cluster import run
 
 pytestmark = pytest.mark.simulation
 

@@ -9,8 +9,8 @@ import pytest
 from ostraka.errors import JobLost, OutcomeUnknown
 from ostraka.recipes.queue.puts import Call
 from ostraka.txn import Enqueue, Get, Put, Txn, absent, exists
+from tests.recipes.recipe_steps import drain, expire, losing_one_response
 from tests.simulation.stack.simulator.cluster import run
-from tests.simulation.stack.tests.coordination.recipe_steps import drain, expire, losing_one_response
 
 pytestmark = pytest.mark.simulation
 

@@ -6,8 +6,8 @@ from dataclasses import replace
 import pytest
 
 from ostraka.errors import Fenced, OutcomeUnknown, QueueEmpty, TooLarge
+from tests.recipes.recipe_steps import counting_requests, drain, expire, losing_one_response
 from tests.simulation.stack.simulator.cluster import LIMITS, run
-from tests.simulation.stack.tests.coordination.recipe_steps import counting_requests, drain, expire, losing_one_response
 
 pytestmark = pytest.mark.simulation
 

@@ -8,12 +8,12 @@ import pytest
 
 from ostraka.errors import DeadlineExceeded, OutcomeUnknown
 from ostraka.txn import Get, Put
+from tests.coordination.txn.withheld_cases import CASES
 from tests.simulation.faults import Fault
 from tests.simulation.mutants.registry import MUTANTS
 from tests.simulation.stack.helpers.transactions import nothing_is_left, three_shards
 from tests.simulation.stack.injectors.messages import CLEANUP_S, Withholder
 from tests.simulation.stack.simulator.cluster import Cluster, run
-from tests.simulation.stack.tests.shards.withheld_cases import CASES
 from tests.simulation.subject import Subject
 
 pytestmark = [pytest.mark.simulation, pytest.mark.deep]
