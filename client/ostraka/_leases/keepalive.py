@@ -8,14 +8,15 @@
 4. A lease with keys in several shards is renewed in each of them. It is lost if any copy is lost.
 5. Leases that are renewed together may have been separated by a split. A response that does not know a lease counts
    only if it comes from that lease's own shard. A response that renews a lease counts only once the shard layout
-   contains all shards that the response names.
+   contains all shards that the response names, so it waits for that layout. The parent of an unknown shard is renewed
+   in the meantime, because a split never moves the start of a shard.
 6. After a series of splits, each copy names only the next one, and following that chain would take longer than the TTL.
    All descendants of a newly named shard are therefore presumed to have copies, and are renewed immediately. A wrong
    guess never loses a lease.
-7. A response does not say for which of its leases it names a shard. If it covers several leases, the shard is a guess
-   for each of them, and they stay due. They are renewed in ever smaller groups until the guess is confirmed or a lease
-   is alone. The first smaller groups wait for `RETRY_PAUSE_S`, so that the guess is usually confirmed before they have
-   to be divided again.
+7. A response says for which of its leases it names a shard only if that copy is confirmed. If it covers several leases,
+   the shard is a guess for each of the others, and they stay due. They are renewed in ever smaller groups until the
+   guess is confirmed or a lease is alone. The first smaller groups wait for `RETRY_PAUSE_S`, so that the guess is
+   usually confirmed before they have to be divided again.
 8. A lease whose renewal access control rejects is reported lost immediately, which gives its holder time to stop.
 9. A lease that a response reports as pending stays due. It does not delay the leases that are renewed with it.
 """
@@ -32,7 +33,7 @@ from heapq import heapify, heappop, heappush
 from math import ceil, inf
 from typing import Final
 
-from ostraka._calls.caller import Caller
+from ostraka._calls.caller import REFRESH_POLL_S, Caller
 from ostraka._codec import SMALLEST_KEY
 from ostraka._leases.protocol import Copying
 from ostraka._leases.validity import RENEW_AFTER_SHARE, HeldLease, Name
@@ -195,8 +196,7 @@ class LeaseKeeper:
 
         If not, refresh the list of shards.
         """
-        named = (response.header.shard, *response.shards) if response.shards else ()
-        return all(self._caller.key_in(shard) is not None for shard in named)
+        return all(self._caller.key_in(shard) is not None for shard in _named_shards(response))
 
     def extend(self, held: HeldLease, keys: Iterable[bytes]) -> None:
         """Record that the lease `held` may also exist in the shards of `keys`, so that it is renewed there too."""
@@ -239,14 +239,16 @@ class LeaseKeeper:
     def _presume(self, held: HeldLease, keys: Iterable[bytes]) -> None:
         """Renew a lease in the shards of `keys` as a guess. Following a chain of splits could outlast its TTL."""
         primary = held.primary or held
-        if not self._is_kept(primary):
-            return
-
         for key in keys:
-            if self._router.shard_of(key) not in self._shards_of(primary) and (primary.id, key) not in self._held:
-                presumed = self._secondary(held, key)
-                primary.presumed_copies[presumed] = None
-                self.keep(presumed)
+            if self._router.shard_of(key) not in self._shards_of(primary):
+                self._presume_at(held, key)
+
+    def _presume_at(self, held: HeldLease, key: bytes) -> None:
+        primary = held.primary or held
+        if self._is_kept(primary) and (primary.id, key) not in self._held:
+            presumed = self._secondary(held, key)
+            primary.presumed_copies[presumed] = None
+            self.keep(presumed)
 
     def _secondary(self, held: HeldLease, key: bytes) -> HeldLease:
         """Create the record that tracks the lease `held` in another shard.
@@ -360,17 +362,18 @@ class LeaseKeeper:
     def _groups(self, due: Iterable[HeldLease]) -> Iterable[list[HeldLease]]:
         """Group the per-shard copies of leases into renewal commands.
 
-        A group's copies are in one shard, and their leases exist on the same set of shards.
+        A group's copies are in one shard, and their leases exist on the same set of shards. Presumed copies have
+        their own groups, because an outdated layout does not distinguish a parent shard from its child.
         """
-        groups: defaultdict[tuple[int, frozenset[int], int], list[HeldLease]] = defaultdict(list)
+        groups: defaultdict[tuple[int, frozenset[int], bool, int], list[HeldLease]] = defaultdict(list)
         for held in due:
             size = held.group_size or RENEWED_TOGETHER_MAX
             shard = self._router.shard_of(held.key)
             all_shards = self._shards_of(held.primary or held)
-            groups[shard, all_shards, size].append(held)
+            groups[shard, all_shards, held.is_presumed, size].append(held)
 
         commands: list[list[HeldLease]] = []
-        for (_, _, size), copies in groups.items():
+        for (*_, size), copies in groups.items():
             commands += [copies[at : at + size] for at in range(0, len(copies), size)]
         return commands
 
@@ -403,7 +406,9 @@ class LeaseKeeper:
 
         # A lease may have a copy in a shard that the client does not know yet, and which would expire unnoticed.
         if not self.knows_shards(reply.renew):
-            return False
+            self._presume_in_parent(due, key, reply.renew)
+            if not await self._wait_for_shards(reply.renew, now + timeout):
+                return False
 
         shard = self._router.shard_of(key)
         others = list(reply.renew.shards)
@@ -411,14 +416,17 @@ class LeaseKeeper:
         alive = len(remaining_ms) - remaining_ms.count(0)
         awaits_confirmation = False
         pending = frozenset(reply.renew.pending_indexes)
+        confirmed = frozenset(zip(reply.renew.confirmed_indexes, reply.renew.confirmed_shards, strict=False))
         for index, (held, left_ms) in enumerate(zip(due, remaining_ms, strict=False)):
             if index in pending:
                 continue
-            if left_ms and self._router.shard_of(held.key) == shard:
+            # The two shards differ if the layout already has a split that followed the renewal.
+            if left_ms and self._router.shard_of(held.key) in (shard, reply.renew.header.shard):
                 held.is_confirmed = True
                 if held.is_presumed:
                     self._add(held, held.key)
-                if self._follow(held, others, is_alone=alive == 1):
+                own = [other for other in others if alive == 1 or (index, other) in confirmed]
+                if self._follow(held, others, own):
                     held.group_size = 0
                     held.renewed(sent_at, left_ms / 1000)
                 else:
@@ -426,19 +434,39 @@ class LeaseKeeper:
                     if not held.group_size:
                         awaits_confirmation = True
                     held.group_size = ceil(len(due) / SPLIT_FACTOR)
+            elif left_ms:  # A split has sent the renewal to another copy. Both are renewed next, concurrently.
+                self._follow(held, _named_shards(reply.renew), own=[])
             elif self._is_answered_for(held, key, reply.renew) and self._is_kept(held):  # A released lease is not lost.
                 self._end(held)
         return bool(remaining_ms) and not (awaits_confirmation or pending)
 
-    def _follow(self, held: HeldLease, shards: Sequence[int], *, is_alone: bool) -> bool:
+    def _presume_in_parent(self, due: Iterable[HeldLease], key: bytes, response: RenewResponse) -> None:
+        """If a split has moved `key` to an unknown shard, renew the leases in the shard that had it (rule 5)."""
+        parent = self._router.shard_of(key)
+        if self._router.key_in(response.header.shard) is None and parent in response.shards:
+            start = self._router.key_in(parent) or SMALLEST_KEY
+            for held in due:
+                self._presume_at(held, start)
+
+    async def _wait_for_shards(self, response: RenewResponse, deadline: float) -> bool:
+        """Wait until the client knows all shards that a response lists. Return False if the deadline comes first."""
+        while not self.knows_shards(response):
+            left_s = deadline - self._clock.now()
+            if left_s <= REFRESH_POLL_S:
+                return False
+            await self._clock.sleep(REFRESH_POLL_S)
+        return True
+
+    def _follow(self, held: HeldLease, shards: Sequence[int], own: Sequence[int]) -> bool:
         """Track known or presumed copies of a lease in the shards that a renewal response names.
 
-        Return whether all shards of this lease are now known.
+        `own` has those that it certainly names for this lease. Return whether all shards of the lease are now known.
         """
-        if is_alone:
-            for new in self.name_shards(held, shards):
-                self._presume(held, self._router.descendants(new))
+        for new in self.name_shards(held, own):
+            self._presume(held, self._router.descendants(new))
+        if own == shards:
             return True
+
         unknown = [shard for shard in shards if shard not in self._shards_of(held.primary or held)]
         for new in unknown:
             self._presume(held, [self._caller.key_in(new) or SMALLEST_KEY, *self._router.descendants(new)])
@@ -480,3 +508,8 @@ class LeaseKeeper:
         if not primary.is_lost:
             primary.is_lost = True
             primary.on_lost()
+
+
+def _named_shards(response: RenewResponse) -> list[int]:
+    """Return the shards of all copies in a response, or none if its leases exist only in the responding shard."""
+    return [response.header.shard, *response.shards] if response.shards else []

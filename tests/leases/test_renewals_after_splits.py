@@ -1,0 +1,89 @@
+"""A holder finds the copies that a split has made in so few round trips that slow responses do not lose its leases."""
+
+import asyncio
+
+import pytest
+
+from ostraka.v1.exchange_pb2 import Command
+from tests.simulation.stack.simulator.cluster import run
+
+pytestmark = [pytest.mark.simulation, pytest.mark.deep]
+
+TTL_S = 3
+"""A renewal is due after 1 s, which leaves almost 2 s to reach every copy."""
+
+
+async def holder_of(cluster, keys):
+    """Return a client that knows the layout, and its leases near `keys`, which it renews together."""
+    holder = cluster.client()
+    await holder.put("ready", "")
+    await cluster.sleep(1)
+    leases = [holder.lease(TTL_S, near=key) for key in keys]
+    await asyncio.gather(*(lease.grant() for lease in leases))
+    return holder, leases
+
+
+def delay_renewals(holder, wait):
+    """Make the response to each renewal wait for `wait(shard)`."""
+    caller = holder._core.leasing.caller
+    call = caller.call
+
+    async def delayed(command, key, **options):
+        reply = await call(command, key, **options)
+        if Command.FromString(command).HasField("renew"):
+            await wait(reply.renew.header.shard)
+        return reply
+
+    caller.call = delayed
+
+
+def delay_layouts(cluster, holder, seconds):
+    discovery = holder._core.leasing.caller._discovery
+    ask = discovery._ask_for_layout
+
+    async def delayed():
+        await cluster.sleep(seconds)
+        return await ask()
+
+    discovery._ask_for_layout = delayed
+
+
+async def assert_kept(cluster, leases):
+    end = cluster.now + 2 * TTL_S
+    while cluster.now < end:
+        await cluster.sleep(0.05)
+        assert not any(lease.lost for lease in leases)
+
+
+@pytest.mark.parametrize(
+    ("keys", "parent_s", "child_s", "layout_s"),
+    [
+        pytest.param("a", 0.8, 0.8, 0.1, id="the response waits for the layout"),
+        pytest.param("ab", 1.2, 0, 0, id="the response confirms the copy of each lease"),
+        pytest.param("z", 0.8, 0.8, 1.6, id="the parent is renewed without the layout"),
+        pytest.param("az", 0.8, 0.8, 0.9, id="the split separates the leases"),
+    ],
+)
+def test_leases_survive_a_split_with_slow_responses(keys, parent_s, child_s, layout_s):
+    async def scenario(cluster):
+        holder, leases = await holder_of(cluster, keys)
+        delay_renewals(holder, lambda shard: cluster.sleep(parent_s if shard == 1 else child_s))
+        delay_layouts(cluster, holder, layout_s)
+        await cluster.client().split("m")
+        await assert_kept(cluster, leases)
+
+    run(scenario, size=1)
+
+
+def test_a_renewal_counts_if_the_layout_of_a_later_split_overtakes_its_response():
+    async def scenario(cluster):
+        holder, leases = await holder_of(cluster, "az")
+
+        async def split(_):
+            await cluster.client().split("m")
+            await holder._core.leasing.caller.refresh(cluster.now + 1)
+
+        delay_renewals(holder, split)
+        await assert_kept(cluster, leases)
+
+    run(scenario, size=1)
