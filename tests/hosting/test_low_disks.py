@@ -9,7 +9,7 @@ from ostraka.errors import Compacted, OstrakaError, Overloaded
 from ostraka_server.config import History, KiB, Store
 from ostraka_server.hosting import history_budget
 from ostraka_server.hosting.space_recovery import SHORTEN_LOG_AFTER_S
-from ostraka_server.hosting.waiting_copies import SETTLE_S
+from ostraka_server.hosting.waiting_copies import DISCARD_DELAY_S
 from ostraka_server.shard.checkpoint.compaction import CHECK_INTERVAL_S, RECENT_S
 from ostraka_server.shard.checkpoint.holds import NEW_LEADER_GRACE_S
 from ostraka_server.wire.membership_pb2 import Discard, Notices
@@ -269,7 +269,7 @@ SMALL = {
 }
 """The reserve has 640 KiB, so a disk with 320 KiB of room is not low."""
 
-WAIT_S = RECENT_S + SETTLE_S
+WAIT_S = RECENT_S + DISCARD_DELAY_S
 
 
 def leave_room(cluster, host, room_bytes):
@@ -357,7 +357,7 @@ async def splits(cluster):
         await cluster.client(timeout=2.0).split("m")
     except OstrakaError as error:
         assert "are history" in str(error)  # noqa: PT017
-        await cluster.sleep(2 * SETTLE_S)
+        await cluster.sleep(2 * DISCARD_DELAY_S)
         return False
     await cluster.until(lambda: [group.has_own_store for group in cluster.groups(2)] == [True] * 3, 2)
     return True
