@@ -94,5 +94,6 @@ def start_order(item: pytest.Item) -> tuple[bool, int]:
     path = item.path.as_posix()
     is_first = item.get_closest_marker("first") is not None
     ranks = (rank for rank, folder in enumerate(SLOW_FOLDERS) if f"/tests/{folder}/" in path)
-    is_simulated = any(marker.name == "simulation" for marker in item.getparent(pytest.Module).own_markers)
+    module = item.getparent(pytest.Module)
+    is_simulated = module is not None and module.get_closest_marker("simulation") is not None
     return not is_first, next(ranks, SLOW_FOLDERS.index("simulation") if is_simulated else len(SLOW_FOLDERS))
