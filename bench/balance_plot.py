@@ -42,7 +42,9 @@ async def shares(cluster: clusters.Cluster, balancer: Name) -> Mapping[str, list
     found: dict[str, list[float]] = {}
     async with Client(cluster.endpoints, balancer=balancer) as client:
         reading = asyncio.create_task(_read(client))
-        began, seen, throttle = clock.now(), dict[str, int](), ExitStack()
+        began = clock.now()
+        seen = dict[str, int]()
+        throttle = ExitStack()
         for step in range(1, int(END_S / STEP_S) + 1):
             now = step * STEP_S
             if now == SLOW_S:

@@ -49,7 +49,8 @@ def _callers(value_bytes: int) -> int:
 async def _grow_ostraka(cluster: Cluster, options: argparse.Namespace) -> tuple[int, float]:
     """Put the keys of one round. Return their number, and the seconds that they took."""
     keys_max, seconds_max = (options.keys / options.rounds, math.inf) if options.keys else (math.inf, options.seconds)
-    keys, value = 0, bytes(options.value_bytes)
+    keys = 0
+    value = bytes(options.value_bytes)
 
     async def call() -> None:
         nonlocal keys

@@ -204,7 +204,8 @@ def put_expiry(
 ) -> None:
     """Encode a new expiry into `update`, unless `ttl` is None. Raises ValueError or TypeError."""
     if ttl is not None:
-        update.expiry, update.ttl_ms = expiry, ms_of(ttl_of(ttl))
+        update.expiry = expiry
+        update.ttl_ms = ms_of(ttl_of(ttl))
 
 
 # -- durations

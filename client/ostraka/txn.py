@@ -306,11 +306,15 @@ class Put(Operation[PutResult]):
     def put_into(self, operation: kv_pb2.Operation) -> None:
         if self.ttl is not None or self.keep_ttl:
             update = operation.update
-            update.key, update.value, update.prev_kv = as_bytes(self.key), as_bytes(self.value), self.prev
+            update.key = as_bytes(self.key)
+            update.value = as_bytes(self.value)
+            update.prev_kv = self.prev
             put_expiry(update, _Update.SET, self.ttl)
             return
         request = operation.put if self.lease is None else operation.leased_put.put
-        request.key, request.value, request.prev_kv = as_bytes(self.key), as_bytes(self.value), self.prev
+        request.key = as_bytes(self.key)
+        request.value = as_bytes(self.value)
+        request.prev_kv = self.prev
         if self.lease is not None:
             operation.leased_put.lease = lease_id(self.lease)
 
@@ -612,7 +616,8 @@ class Txn(Operation[TxnResult]):
                     )
                 self.enqueues |= operation.enqueues
                 if isinstance(operation, Txn):
-                    self._depth, self._size = max(self._depth, 1 + operation._depth), self._size + operation._size
+                    self._depth = max(self._depth, 1 + operation._depth)
+                    self._size = self._size + operation._size
             self.writes |= operation.writes
 
     def __repr__(self) -> str:

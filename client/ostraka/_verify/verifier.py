@@ -93,7 +93,8 @@ class Verifier:
         self._rng = rng
         self._save = save
         self._clock = core_of(client).clock
-        self.findings, self.timeline = Findings(), Timeline(self._clock)
+        self.findings = Findings()
+        self.timeline = Timeline(self._clock)
         self.shards = 0
         """The number of shards that the cluster had at the start."""
         self.cluster_id = 0

@@ -107,7 +107,8 @@ class Workloads:
         """Read all accounts, move money between two shards unless a balance has changed, and read the result."""
         pairs = list(permutations(round.accounts, 2))
         apart = [(one, other) for one, other in pairs if round.accounts[one] != round.accounts[other]]
-        (source, target), amount = self._rng.choice(apart or pairs), self._rng.randint(1, 9)
+        (source, target) = self._rng.choice(apart or pairs)
+        amount = self._rng.randint(1, 9)
         with self._timeline.request("transactions"):
             if await self._book(round, process, {source: -amount, target: amount}):
                 began, key = self._stamp(), max(source, target)  # The shard of the higher key applies its part last.

@@ -239,7 +239,10 @@ class Connection:
         frame = ExchangeRequest()
         call_id = next(self._ids)
         call = frame.calls.add()
-        call.id, call.timeout_ms, call.command, call.elsewhere = call_id, _node_timeout_ms(timeout), command, elsewhere
+        call.id = call_id
+        call.timeout_ms = _node_timeout_ms(timeout)
+        call.command = command
+        call.elsewhere = elsewhere
         return call_id, frame.SerializeToString()
 
     def record(self, frame: ExchangeResponse) -> None:

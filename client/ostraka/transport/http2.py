@@ -365,7 +365,8 @@ class Http2:
     def _receive_goaway(self, payload: bytes) -> None:
         if len(payload) < 8:
             raise ProtocolError
-        self.is_draining, last_accepted = True, int.from_bytes(payload[:4]) & STREAM_ID_MAX
+        self.is_draining = True
+        last_accepted = int.from_bytes(payload[:4]) & STREAM_ID_MAX
 
         # The server finishes the streams up to that id, and guarantees that it has not processed the later ones.
         for rpc in [each for each in self.rpcs.values() if each.id > last_accepted]:

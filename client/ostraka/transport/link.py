@@ -91,7 +91,8 @@ class Link(asyncio.BufferedProtocol):
             self.drain()
             return None
         if self._timer is None:
-            self._silent_s, self._timer = 0.0, self._clock.call_at(self._clock.now() + TICK_S, self._tick)
+            self._silent_s = 0.0
+            self._timer = self._clock.call_at(self._clock.now() + TICK_S, self._tick)
         self._reads_at_start = self._http2.reads
         rpc = self._http2.start(method, timeout, token)
         self._flush()

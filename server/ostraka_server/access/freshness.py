@@ -117,7 +117,9 @@ class Freshness:
 
     def enforce(self, stamp: Stamp, *, has_admin: bool = False) -> None:
         """Record the version that the node enforces from now on, and whether it has an admin with credentials."""
-        self.enforced, self.newest, self._has_admin = stamp, max(stamp, self.newest), has_admin
+        self.enforced = stamp
+        self.newest = max(stamp, self.newest)
+        self._has_admin = has_admin
         while self._awaited and self._awaited[0][0] <= stamp.version:
             self._awaited.popleft()
 

@@ -116,7 +116,8 @@ class Usage:
         self._limits = limits
         operations = limits.operations_per_s
         size = limits.bytes_per_s
-        self.has_rates, self.counts_bytes = bool(operations or size), bool(size)
+        self.has_rates = bool(operations or size)
+        self.counts_bytes = bool(size)
         self.bulk.operations.set(operations, now)
         self.bulk.bytes.set(size, now)
         self.upkeep.operations.set(operations and max(operations, UPKEEP_OPERATIONS_MIN), now)

@@ -75,7 +75,8 @@ class Repairer:
         await until(self._clock, lambda: group.is_closed or not group.lost, poll_s=POLL_S)
         if group.is_closed:
             return False
-        check.repairs, check.repaired_at_ms = check.repairs + 1, self._wall.unix_ms()
+        check.repairs = check.repairs + 1
+        check.repaired_at_ms = self._wall.unix_ms()
         log.info("rebuilt a replica that had diverged", extra=fields(group=group.id))
         return True
 

@@ -117,7 +117,8 @@ async def merge_leases(scatter: Scatter) -> Reply:
     for copy in merge(*(page.leases for page in pages), key=attrgetter("lease")):
         if complete_through is None or copy.lease <= complete_through:
             lease = leases.setdefault(copy.lease, LeaseInfo(lease=copy.lease))
-            lease.ttl_ms, lease.lock = copy.ttl_ms, lease.lock or copy.lock
+            lease.ttl_ms = copy.ttl_ms
+            lease.lock = lease.lock or copy.lock
             lease.remaining_ms = min(copy.remaining_ms, lease.remaining_ms or copy.remaining_ms)
             lease.owner = lease.owner or copy.owner
             lease.key_count += copy.key_count

@@ -260,7 +260,9 @@ class Recorder:
     def _observe(self) -> None:
         if self._outbox.has_stopped or self._status.is_removed:
             return
-        (_, head), now, status = self._log.head(), self._clock.now(), self._status
+        (_, head) = self._log.head()
+        now = self._clock.now()
+        status = self._status
         self._outbox.acknowledge(head)
         known = self._outbox.states(head)
         found = status.conditions()

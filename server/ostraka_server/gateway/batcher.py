@@ -186,7 +186,8 @@ class _UnaryQueue:
     def _set_timer(self, send_by: float) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        self._send_by, self._timer = send_by, None if send_by == inf else self._clock.call_at(send_by, self._flush)
+        self._send_by = send_by
+        self._timer = None if send_by == inf else self._clock.call_at(send_by, self._flush)
 
     def _flush_when_drained(self, batch: list[_BatchMember], size: int, quiet_iterations: int = 0) -> None:
         """Send a batch as soon as the gRPC server has no more requests ready. `size` is the batch's previous size."""
@@ -226,7 +227,8 @@ class _UnaryQueue:
         timeout = timeout_ms(deadline - self._clock.now())
         call = self._gateway.submit(command, timeout, partial(self._on_reply, callers), shared=True, caller=clients)
         if call is not None and not call.is_done:
-            self._latest, on_cancel = call, partial(self._withdraw_if_unwanted, call, callers)
+            self._latest = call
+            on_cancel = partial(self._withdraw_if_unwanted, call, callers)
             for each in callers:
                 each.on_cancel = on_cancel
 

@@ -482,7 +482,8 @@ def _log_changes(group: Group) -> None:
     def changed() -> None:
         nonlocal logged, logged_epoch
         if group.replica.configuration.epoch != logged_epoch:
-            logged_epoch, voters = group.replica.configuration.epoch, ", ".join(sorted(group.voters.values()))
+            logged_epoch = group.replica.configuration.epoch
+            voters = ", ".join(sorted(group.voters.values()))
             log.info("voters", extra=fields(group=group.id, epoch=logged_epoch, nodes=voters))
         if group.leader_node != logged:
             logged = group.leader_node

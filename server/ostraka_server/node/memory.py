@@ -29,7 +29,8 @@ def _group_limits(root: Path) -> Iterator[int]:
         return
     for _, controller, name in (line.split(":", 2) for line in memberships):
         if controller in _LIMIT_FILES:
-            (directory, file), group = _LIMIT_FILES[controller], PurePosixPath(name.lstrip("/"))
+            (directory, file) = _LIMIT_FILES[controller]
+            group = PurePosixPath(name.lstrip("/"))
             for each in (group, *group.parents):
                 with suppress(OSError, ValueError):  # A container sees only its own group, and "max" means no limit.
                     yield int((root / "sys/fs/cgroup" / directory / each / file).read_text())

@@ -65,7 +65,8 @@ class Epoch:
     def skip_to(self, number: int) -> None:
         """Enter a later epoch without knowing its voters."""
         assert number > self.number
-        self.number, self.highest_round = number, round_before(number)
+        self.number = number
+        self.highest_round = round_before(number)
         self._assign_roles()
 
     def admit(self, replicas: Iterable[ReplicaId]) -> None:

@@ -187,7 +187,8 @@ class _Dialed(_Connection):
         """The error that ended the connection, if any."""
 
     def connection_lost(self, error: Exception | None) -> None:
-        self._transport, self.error = None, self.error or error
+        self._transport = None
+        self.error = self.error or error
         self.ended.set()
 
     def _reject(self, why: str) -> None:

@@ -99,7 +99,8 @@ class Dialer:
                 self._peer_is_up.clear()
                 pause_s = RECONNECT_BACKOFF.pause_s(failures := failures + 1)
                 if await self._try_all(is_persistent=pause_s == RECONNECT_BACKOFF.max_s):
-                    failures, self._suspicion = 0, clock.call_at(clock.now() + SILENCE_S, self._report)
+                    failures = 0
+                    self._suspicion = clock.call_at(clock.now() + SILENCE_S, self._report)
                     continue
                 if (failed_at := clock.now()) >= self._ended_at + GRACE_S:
                     self._report()

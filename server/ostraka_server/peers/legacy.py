@@ -150,7 +150,9 @@ class LegacyAdapter:
         """
         announcement = self._handshake.announcement
         ids = {member.node: dict(member.replicas)[SYSTEM_GROUP] for member in announcement.members}
-        message.group, message.sender, message.receiver = SYSTEM_GROUP, ids[announcement.identity.node], ids[node]
+        message.group = SYSTEM_GROUP
+        message.sender = ids[announcement.identity.node]
+        message.receiver = ids[node]
         self._peers.send(node, [message.SerializeToString()])
 
 

@@ -217,7 +217,8 @@ def _without_copy(inventory: Inventory, shard: KnownShard, end: bytes, copies: C
         planned.revision = parent.revision
         planned.written_at_ms = parent.written_at_ms
     else:
-        planned.source, planned.node = GroupRecovery.EMPTY, inventory.survivors[0].name
+        planned.source = GroupRecovery.EMPTY
+        planned.node = inventory.survivors[0].name
         planned.start, planned.end = shard.start, end
     return planned
 

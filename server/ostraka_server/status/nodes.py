@@ -87,15 +87,15 @@ def _describe_admitted(view: View, moves: Sequence[PlannedMove], reachable: set[
         groups = held[record.id].values()
         node.reachable = record.id in reachable
         node.dead = record.id in view.dead
-        node.votes, node.replicas, node.leaders = votes[record.id], replicas[record.id], leaders[record.id]
+        node.votes = votes[record.id]
+        node.replicas = replicas[record.id]
+        node.leaders = leaders[record.id]
         node.leads_system_group = system is not None and system.leader == record.id
         node.copies = sum(group.is_current(record.id) for group in groups)
         node.copied_bytes, node.total_bytes = add_progress(group.progress(record.id) for group in groups)
         node.free_bytes = view.live[record.id].free_bytes if record.id in view.live else 0
-        node.drained, node.drain_left_ms = (
-            record.is_drained,
-            min(record.drain_ms, view.drain_left_ms.get(record.id, record.drain_ms)),
-        )
+        node.drained = record.is_drained
+        node.drain_left_ms = min(record.drain_ms, view.drain_left_ms.get(record.id, record.drain_ms))
         described.append(node)
     return described
 

@@ -158,7 +158,8 @@ class AccountService:
         keyspace = self._keyspace
         source = self._guard.source
         caller = _caller()
-        change.prefix, deadline = keyspace.prefix, keyspace.deadline(rpc)
+        change.prefix = keyspace.prefix
+        deadline = keyspace.deadline(rpc)
         self._guard.audit.admin(caller.name, caller.peer, "ChangePolicy", of_etcd_change(change))
         result = await keyspace.retry(partial(self._send, change), rpc, idempotent=False)
         if result.problem:

@@ -133,7 +133,8 @@ class LeaseService:
         etcd's Go client stops renewing the leases that require a leader after "no leader", so an election must not
         cause that error. The stream ends nevertheless, because another node may reach the leader in time.
         """
-        (first, last), now = self._outage, self._keyspace.clock.now()
+        (first, last) = self._outage
+        now = self._keyspace.clock.now()
         first = first if began <= last + LEADERLESS_S else began
         self._outage = first, now
         return outage_error(self._keyspace) if now >= first + LEADERLESS_S else leader_unreachable()
@@ -157,7 +158,8 @@ class LeaseService:
             if not (request.keys and page.more):
                 response.header.CopyFrom(keyspace.header(page.header))
                 # The lease clock has a resolution of 1 ms, and some time has always passed since the last renewal.
-                response.TTL, response.grantedTTL = max(0, lease.remaining_ms - 1) // 1000, _seconds(lease.ttl_ms)
+                response.TTL = max(0, lease.remaining_ms - 1) // 1000
+                response.grantedTTL = _seconds(lease.ttl_ms)
                 return response
             command.lease_keys.after = lease.keys[-1]
 

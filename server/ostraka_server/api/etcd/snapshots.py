@@ -81,7 +81,8 @@ class SnapshotService:
             while isinstance(item := await output.get(), tuple):
                 if (rejection := caller.recheck(HOLD, HoldRequest())) is not None:  # Only admins may place holds.
                     raise from_reply(rejection)
-                (body, sent), start = item, relay.REMAINING_BYTES
+                (body, sent) = item
+                start = relay.REMAINING_BYTES
                 self._keyspace.gateway.observer.count(caller, b"", len(body))
                 yield etcd.SnapshotResponse(
                     remaining_bytes=int.from_bytes(body[:start]), blob=body[start:], version=self._storage_version

@@ -80,7 +80,8 @@ def fill_range(to: kv.RangeRequest, request: etcd.RangeRequest, keyspace: Keyspa
     to.revision = max(0, request.revision)
     to.keys_only = request.keys_only
     to.count_only = request.count_only
-    to.sort_order, to.sort_target = _ORDERS[request.sort_order], _SORT_TARGETS[request.sort_target]
+    to.sort_order = _ORDERS[request.sort_order]
+    to.sort_target = _SORT_TARGETS[request.sort_target]
     if to.sort_order == kv.DESCENDING and to.sort_target != kv.BY_KEY:
         to.sort_order = kv.DESCENDING_TIES_ASCENDING
     if request.max_mod_revision < 0 or request.max_create_revision < 0:
@@ -151,7 +152,8 @@ def _fill_update(to: kv.UpdateRequest, key: bytes, request: etcd.PutRequest) -> 
     if not request.ignore_value:
         to.value = request.value
     if request.lease:
-        to.expiry, to.lease = kv.UpdateRequest.ATTACH, unsigned(request.lease)
+        to.expiry = kv.UpdateRequest.ATTACH
+        to.lease = unsigned(request.lease)
     elif not request.ignore_lease:
         to.expiry = kv.UpdateRequest.REMOVE
 
@@ -254,7 +256,8 @@ def _fill_compare(to: kv.Compare, compare: etcd.Compare, keyspace: Keyspace) -> 
     elif target != etcd.Compare.LEASE:
         _fill_constant(to, holds=operator == kv.Compare.EQUAL)
     elif operator in (kv.Compare.EQUAL, kv.Compare.NOT_EQUAL):
-        to.operator, to.lease = operator, unsigned(compare.lease)
+        to.operator = operator
+        to.lease = unsigned(compare.lease)
     else:
         to.operator = operator
         to.signed_lease = compare.lease

@@ -123,7 +123,8 @@ class LeaseService(_LeasingService, LeaseServicer):
 
     async def Grant(self, request: lease.GrantRequest, context: Context) -> lease.GrantResponse:
         if not request.lease:  # No shard has a lease with a new id, so none has to be searched.
-            request.lease, request.key = _new_id(self._random), request.key or FIRST_KEY
+            request.lease = _new_id(self._random)
+            request.key = request.key or FIRST_KEY
         return (await self._execute(context, Command(grant=request))).grant
 
     async def Renew(self, request: lease.RenewRequest, context: Context) -> lease.RenewResponse:

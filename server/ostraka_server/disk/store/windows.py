@@ -32,7 +32,8 @@ def find(
     keys = 0
     size = 0
     for table in reversed(tables):  # The larger tables come first, and shorten the search in the recent tier.
-        (start, end), limit = bounds, keys_max
+        (start, end) = bounds
+        limit = keys_max
         query = _query(table, has_end=end is not None, values=values, descending=descending)
         while True:
             rows, total, cut = connection.execute(query, {"start": start, "end": end, "keys": limit}).fetchone()

@@ -124,7 +124,9 @@ class Lease:
         keys = self._keys
         if not isinstance(keys, dict):
             if not keys or keys == key:
-                self._keys, self.size, self.units = key, size, key_units(key)
+                self._keys = key
+                self.size = size
+                self.units = key_units(key)
                 self.holder_keys = int(marks_holder(key, self.id))
                 return
             keys = self._keys = {keys: self.size}
@@ -165,7 +167,8 @@ class Lease:
         other.also = self.also
         other.confirmed = self.confirmed
         other.due_ms = self.due_ms
-        other._keys, other._sorted = copy(self._keys), copy(self._sorted)
+        other._keys = copy(self._keys)
+        other._sorted = copy(self._sorted)
         other.size = self.size
         other.units = self.units
         other.holder_keys = self.holder_keys
@@ -246,7 +249,8 @@ class Leases:
                 of_key=record.of_key,
                 owner=record.owner,
             )
-            lease.also, lease.confirmed = tuple(record.also), tuple(record.confirmed)
+            lease.also = tuple(record.also)
+            lease.confirmed = tuple(record.confirmed)
             loaded.append(self._add(lease).id)
         self._ids.update(loaded)
         for key, data in named(records, KEY_PREFIX):

@@ -53,7 +53,8 @@ class Overdue:
         for lease in self.prune():
             if self._sizes.get(lease.id) != lease.size:
                 self._unclaim(lease.id)
-                self._claimed[lease.id], self._sizes[lease.id] = list(self._claims_of(lease)), lease.size
+                self._claimed[lease.id] = list(self._claims_of(lease))
+                self._sizes[lease.id] = lease.size
                 self._claims.add(lease.id.to_bytes(8), self._claimed[lease.id])
         return self._claims.conflict_with(wanted)
 

@@ -154,7 +154,8 @@ class RangeScan:
             if (wanted is None or wanted(row)) and not add(row):
                 start, end = self._bounds
                 rest = (start, row.key + b"\0") if self._is_backwards else (row.key, end)
-                self._is_complete, self._walk = True, Walk(None if self._request.without_count else rest)
+                self._is_complete = True
+                self._walk = Walk(None if self._request.without_count else rest)
                 self._seen += place
                 return
             if limit is not None:

@@ -100,7 +100,8 @@ class Participant:
     def _view(self, workspace: Workspace) -> TxnView:
         # The transactions of an entry share one budget, so that many small ones also pause.
         if self._step_slot != self.slot:
-            self._step_slot, self._step = self.slot, new_step()
+            self._step_slot = self.slot
+            self._step = new_step()
         return TxnView(lambda: workspace, self._rows_at, self._step)
 
     def transact(

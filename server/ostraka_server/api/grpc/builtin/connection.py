@@ -425,7 +425,8 @@ class Connection(asyncio.Protocol):
     def _set_timer(self, when: float) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        self._timer_at, self._timer = when, None if when == inf else self.server.clock.call_at(when, self._on_timer)
+        self._timer_at = when
+        self._timer = None if when == inf else self.server.clock.call_at(when, self._on_timer)
 
     def _on_timer(self) -> None:
         policy = self.server.policy

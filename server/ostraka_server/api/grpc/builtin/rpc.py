@@ -274,7 +274,9 @@ class Rpc(Metered):
             self._cancel()
 
         self._http.discard_unsent(self._stream)
-        self._code, self._details, self._trailing = status_code(error.code), error.message, trailers_of(error)
+        self._code = status_code(error.code)
+        self._details = error.message
+        self._trailing = trailers_of(error)
         self._is_over = True
         self._http.end(self._stream, self._trailers())
         self._connection.flush_soon()
@@ -320,7 +322,8 @@ class Rpc(Metered):
                 self._code = StatusCode.CANCELLED
         except Exception as error:
             log.exception("an RPC failed unexpectedly", extra=fields(method=named[b":path"].decode()))
-            self._code, self._details = self._code or StatusCode.UNKNOWN, f"Unexpected {type(error)}: {error}"
+            self._code = self._code or StatusCode.UNKNOWN
+            self._details = f"Unexpected {type(error)}: {error}"
         self._end(http_status)
 
     def _check(self, named: Mapping[bytes, bytes]) -> Any:
