@@ -300,7 +300,10 @@ class MemoryImage:
         return connection
 
     def close(self, connection: sqlite3.Connection) -> None:
-        self._data = bytearray(connection.serialize())
+        # An interrupted copy can leave an empty database, which SQLite cannot serialize.
+        connection.set_progress_handler(None, 0)
+        (pages,) = connection.execute("PRAGMA page_count").fetchone()
+        self._data = bytearray(connection.serialize() if pages else b"")
         connection.close()
 
     def applied_slot(self) -> int:
