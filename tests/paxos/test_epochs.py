@@ -216,3 +216,18 @@ def test_a_pause_can_be_ended_and_does_not_outlive_the_leadership() -> None:
         assert leader.has_room != is_paused
     play_on(script, "seal 1 -> 1 2 4", "deliver", "elapse 0 delivering")
     assert leader.has_room
+
+
+def test_a_leader_with_a_backlog_serves_the_fetch_of_a_voter_that_has_missed_the_seal() -> None:
+    replica = start(SECOND, Durable(OPENING, 5))
+    replica.tick(10.0)
+    ballot = sent(replica)[0].message.ballot
+    for voter in (2, 4):
+        replica.step(voter, PrePromise(ballot, True, OPENING, 5), 10.0)
+    for voter in (1, 4):
+        replica.step(voter, Promise(replica.ballot, (), 5), 10.0)
+    replica.tick(10.2)
+    replica.leadership.overtake(2)
+
+    replica.step(2, Fetch(OLD, 3), 10.2)
+    assert [(each.to, each.first, each.through) for each in replica.ready().serve] == [(2, 3, 5)]

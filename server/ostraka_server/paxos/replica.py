@@ -569,7 +569,11 @@ class Replica:
         if not 1 <= message.first <= self.decided_through:
             return self._ignore("fetch of what is not known decided")
         lead = self.leadership
-        through = self.decided_through if lead is None else lead.fetch_through(sender, message.first)
+        through: int | None = self.decided_through
+
+        # A replica in an earlier epoch ignores proposals and heartbeats, so they must not count as in flight to it.
+        if lead is not None and message.ballot.epoch >= self.epoch:
+            through = lead.fetch_through(sender, message.first)
         if through is None:
             return self._ignore("fetch of entries in flight")
         self._ready.serve.append(ServeDecided(sender, message.ballot, message.first, through, message.is_pipelined))
