@@ -3,6 +3,7 @@
 The sender puts *marks* between its frames. A mark has the number of bytes so far, and the peer returns it immediately.
 
 Rule 1. The window is what the link delivers in `ROUND_TRIPS` round trips and `QUEUE_S`, plus `GROWTH_BYTES`.
+It covers one more round trip until a queue has formed.
 Rule 2. The rate is the highest of the last `RATE_KEPT_S`. An unused window therefore shrinks, as that of TCP does.
 Rule 3. Every mark can lower the estimate of the round trip, but only a *probe* can raise it. That is a mark with no
 data ahead of it or of its acknowledgement. Otherwise the window would mistake its own queue for distance, and grow.
@@ -23,9 +24,6 @@ from ostraka_server.wire.replica_pb2 import Frame
 
 ROUND_TRIPS = 2
 """One round trip would only sustain the current rate. The second lets it grow, and covers a lost packet."""
-
-START_ROUND_TRIPS = 20
-"""For this long after a pause, the window covers one more round trip. Otherwise it hardly grows on a lossy link."""
 
 QUEUE_S = 0.05
 """Keeps the link busy during an iteration of either node's event loop."""
@@ -81,7 +79,6 @@ class SendWindow:
         self._marks = deque[_Mark]()
         self._round_trip_s = WindowedExtreme(min)
         self._measured_bytes = WindowedExtreme(max)
-        self._starts_until = 0.0
         self._on_room: Callable[[], None] | None = None
         self._probe(clock.now())
 
@@ -168,9 +165,10 @@ class SendWindow:
 
         if mark.in_flight_bytes:
             round_trip_s = self._round_trip_s.value or 0.0
-            if self._measured_bytes.value is None:
-                self._starts_until = now + START_ROUND_TRIPS * round_trip_s
-            round_trips = ROUND_TRIPS + 1 if now < self._starts_until else ROUND_TRIPS
+
+            # A retransmission uses up the round trip for growth. A mark that has met hardly any queue earns another.
+            has_met_queue = duration_s >= ROUND_TRIPS * round_trip_s + QUEUE_S / 2
+            round_trips = ROUND_TRIPS if has_met_queue else ROUND_TRIPS + 1
             target_s = round_trips * round_trip_s + QUEUE_S
 
             # A steady stream occupies the link during the whole round trip. A burst does not, and shows a higher rate.
