@@ -88,7 +88,7 @@ def decoders(directory: Path) -> list[Decoder]:
         ),
         Decoder(
             "log identity", ("disk.log.format:unpack_identity",), unpack_identity,
-            [SegmentIdentity(1, 1 << 20, b"c/n1", version).pack() for version in (2, 3)], (Unreadable, LogRefused),
+            [SegmentIdentity(1, 1 << 20, b"c/n1").pack()], (Unreadable, LogRefused),
         ),
         Decoder(
             "record of compaction", ("machine.records:decoded",), lambda data: History().load({b"compacted": data}),
