@@ -19,6 +19,8 @@ from ostraka_server import machine
 class EmptyBase:
     """A checkpoint that holds nothing. Nothing is flushed, so the machine keeps all of its state in memory."""
 
+    is_cold = False
+
     def records(self):
         return {}
 
