@@ -49,8 +49,12 @@ async def merge_reserve(scatter: Scatter) -> Reply:
                 raise PartFailed(result)
             await held.add(keys, is_granted=result.reserve.granted or request.no_wait)
             _add(reply.reserve, result.reserve, scatter.bytes_max)
-    except (PartFailed, asyncio.CancelledError):
+    except PartFailed:
         await held.release()
+        raise
+    except asyncio.CancelledError:
+        # Cancelling the part frees its keys only if it is waiting for them at that moment.
+        await held.add(keys, is_granted=False)
         raise
     finally:
         held.stop_renewing()
