@@ -158,7 +158,7 @@ class Applier:
 
     @property
     def lags(self) -> bool:
-        """Whether decided entries are waiting to be applied. A leader then proposes nothing."""
+        """Whether decided entries wait to be applied. A leader then proposes no client's write except renewals."""
         return bool(self._backlog) if self.lost else self._backlog.is_behind(self.decided_through)
 
     @property
