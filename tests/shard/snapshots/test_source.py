@@ -267,3 +267,20 @@ async def test_a_file_whose_pin_was_released_during_its_verification_is_not_repo
     assert await source.responses_to() == []
     assert not source.applier.lost
     await source.end()
+
+
+@virtual_time
+async def test_no_snapshot_is_taken_until_the_file_of_a_failed_one_is_removed(clock, verifier):
+    """Both have the same path, and different threads create and remove it."""
+    source = Source(clock, InlineRunner(), verifier=verifier)
+    verifier.failures = [OSError("too many open files")]
+    await request_all_chunks(source)
+    remover = source.source._runners.shared = InlineRunner()
+    remover.gate.clear()
+    await finish_verification(verifier)
+    assert await source.responses_to(WANT) == []
+
+    remover.gate.set()
+    await turns()
+    assert len(await source.responses_to(WANT)) == 1
+    await source.end()

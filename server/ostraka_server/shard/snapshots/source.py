@@ -219,15 +219,18 @@ class SnapshotSource:
         except (StoreError, OSError) as error:
             failure = error
 
-        self._creating_since = None
-        if self._snapshot is not snapshot:
-            return  # The result means nothing, because a file that is no longer pinned may have changed.
-        if failure is not None:
+        # The result for a removed snapshot means nothing, because a file that is no longer pinned may have changed.
+        if failure is not None and self._snapshot is snapshot:
             if isinstance(failure, DamagedStore):
                 self._applier.report_damage(failure)
             else:
                 self._log_failure(str(failure))
-            return await self._remove()
+            await self._remove()
+
+        # This allows the next snapshot, which has the same path. It must therefore follow the removal.
+        self._creating_since = None
+        if self._snapshot is not snapshot:
+            return
 
         self._is_verified = True
         self._mark_used()  # This starts the timer that removes the snapshot even if it is never offered.
