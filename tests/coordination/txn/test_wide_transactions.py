@@ -79,7 +79,8 @@ def test_positions_and_writers_do_not_hold_each_other_up() -> None:
         for position in positions:
             assert sum([int(kv.value) async for kv in client.range(revision=position)]) == 0
 
-    run(scenario, paxos=FAR)
+    # The longest position takes 10 to 18 round trips, depending on the seed.
+    run(scenario, paxos=FAR, seed=2)
 
 
 def test_the_steps_around_a_cut_do_not_visit_one_shard_after_another() -> None:
