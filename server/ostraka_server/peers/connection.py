@@ -97,6 +97,9 @@ class Owner(Protocol):
     bytes_sent: int
     bytes_received: int
 
+    def hears(self, node: str) -> bool:
+        """Return whether there is a connection from `node` whose handshake was accepted."""
+
     def on_incoming(self, node: str) -> None:
         """Handle a new connection from `node` whose Hello was accepted."""
 

@@ -102,7 +102,10 @@ class Dialer:
                     failures = 0
                     self._suspicion = clock.call_at(clock.now() + SILENCE_S, self._report)
                     continue
-                if (failed_at := clock.now()) >= self._ended_at + GRACE_S:
+
+                # The connection from a dead peer ends only after the data in flight, so the suspicion outlasts it.
+                failed_at = clock.now()
+                if failed_at >= self._ended_at + GRACE_S and not self._owner.hears(self._node):
                     self._report()
                 await clock.sleep(RECONNECT_BACKOFF.first_s)
                 if failures > 1:
