@@ -1,6 +1,7 @@
 """The workload of a queue with a backoff and a limit on deliveries. Q1 to Q4 of `queues.py` apply to it too.
 
 Q5  No job is delivered before its delay or its backoff has passed, unless the plan distorts clocks.
+    A call of `retry` that overlaps a backoff ends it.
 Q6  A job has at most `max_deliveries` attempts between retries, and is failed only after that many, with an error.
 Q7  A put returns the id of the unfinished job with its deduplication key, and never that of a finished one.
 Q8  A job that a transaction or an acknowledgement enqueues exists if and only if its other writes do, and only once.
@@ -54,6 +55,7 @@ class _Observed:
     not_before: dict[int, float] = field(default_factory=dict)
     """The earliest time of the deliveries that follow each failed one."""
     retries: int = 0
+    retries_in_flight: int = 0
     finished_at: float = math.inf
 
 
@@ -136,15 +138,21 @@ class FailingJobs:
     async def _retry(self, client: SimulatedClient) -> None:
         if self._random.random() < 0.15:
             for job in await self._queue(client).jobs("failed", limit=1):
-                self._jobs[job.id].retries += 1
-                self._scene.count("job retried", await self._queue(client).retry(job.id))
+                observed = self._jobs[job.id]
+                observed.retries += 1
+                observed.retries_in_flight += 1
+                observed.not_before.clear()  # Another client may have retried the job since it was listed.
+                try:
+                    self._scene.count("job retried", await self._queue(client).retry(job.id))
+                finally:
+                    observed.retries_in_flight -= 1
 
     async def _work(self, client: SimulatedClient) -> None:
         job = await self._queue(client).take(0.5)
         value, observed = self._delivered(job)
         if not value.is_poison and (self._scene.is_stopped or self._random.random() < 0.7):
             return await self._ack(client, job, value)
-        if job.attempts < MAX_DELIVERIES and not job.lost:
+        if job.attempts < MAX_DELIVERIES and not job.lost and not observed.retries_in_flight:
             observed.not_before[job.deliveries] = self._scene.cluster.now + BACKOFF_S[0]
         if self._random.random() < 0.4:  # To the cluster, this looks like a worker that has died.
             self._scene.count("job abandoned")
