@@ -161,3 +161,19 @@ def test_a_request_or_response_that_exceeds_a_frame_fails_immediately(monkeypatc
 
     monkeypatch.setattr(rpc, "PAYLOAD_BYTES_MAX", 100)
     check()
+
+
+@virtual_time
+async def test_a_renewal_overtakes_the_requests_that_wait_for_the_link(clock: VirtualClock) -> None:
+    connection = Connection(clock)
+    for _ in range(3):
+        connection.send(put(value=bytes(rpc.BATCH_BYTES_MAX)))
+    await turns()
+    replies, _ = connection.send(Command(renew={}))
+    for _ in range(3):
+        await connection.exchange()
+    assert [call.spec.name for call in connection.served] == ["put", "renew", "put", "put"]
+
+    connection.served[1].respond(Reply(renew={}))
+    await connection.exchange()
+    assert replies == [Reply(renew={})]

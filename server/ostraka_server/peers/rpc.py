@@ -6,7 +6,8 @@ Rule 2. A request is written once. It is reported as definitely not applied only
 Rule 3. Nothing is dropped silently. A request waits in a queue, and a response is sent, replaced by an error, or lost
 together with the connection.
 Rule 4. Requests share the connection with the groups, as one lane of `send_queue.py`, which holds one frame of them at
-a time. Responses travel in the opposite direction, where those to writes overtake a backlog of rows.
+a time. Urgent requests overtake those that are not in a frame yet. Responses travel in the opposite direction, where
+those to writes overtake a backlog of rows.
 Rule 5. Everything that is queued during one iteration of the event loop shares a frame, up to `BATCH_BYTES_MAX`.
 
 A request is a command for a shard, or a unary RPC (`unary.py`). The rules apply to both.
@@ -16,11 +17,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine
+from dataclasses import dataclass
 from functools import partial
+from itertools import chain
 from typing import Any, NamedTuple, Protocol
 
 from google.protobuf.message import DecodeError
 
+from ostraka._shared.priorities import Priority
 from ostraka.clock import Clock
 from ostraka.errors import Status, to_wire
 from ostraka.transport import TransportError
@@ -56,6 +60,18 @@ ServeUnary = Callable[[Unary, float], Coroutine[Any, Any, bytes]]
 class _UnaryCall(NamedTuple):
     unary: Unary
     deadline: float
+    on_result: Callable[[bytes], None]
+
+
+@dataclass(slots=True, eq=False)
+class _PendingRequest:
+    """A request that waits for the link or for its response."""
+
+    call: Call | _UnaryCall
+    on_reply: OnReply
+    relay: bool = False
+    id: int = 0
+    """Assigned when the request is written, because a peer ignores an ID that is lower than the previous one."""
 
 
 class RequestStream(Protocol):
@@ -88,23 +104,26 @@ class RpcClient:
         self._stream = stream
         self._clock = clock
         self._last_id = 0
-        self._pending: dict[int, OnReply] = {}
-        self._unsent: dict[int, tuple[Call | _UnaryCall, bool]] = {}
-        self._unary: dict[int, asyncio.Future[bytes | Reply]] = {}
-        """The results of the unary RPCs among the pending requests."""
+        self._pending: dict[_PendingRequest, None] = {}
+        """All requests without a result. Each is also in one of the next three, unless it is too large."""
+        self._unsent: dict[_PendingRequest, None] = {}
+        self._unsent_urgent: dict[_PendingRequest, None] = {}
+        self._sent: dict[int, _PendingRequest] = {}
         self._cancellations: list[int] = []
         self._is_flush_scheduled = False
 
     def send(self, call: Call, on_reply: OnReply, *, relay: bool) -> Cancel:
         """Queue a request. See `gateway.shard_client.Remote`."""
-        self._last_id += 1
-        self._pending[self._last_id] = on_reply
+        request = _PendingRequest(call, on_reply, relay)
+        self._pending[request] = None
         if len(call.command) > PAYLOAD_BYTES_MAX:
-            asyncio.get_running_loop().call_soon(self._deliver, self._last_id, _too_large("request"))
+            asyncio.get_running_loop().call_soon(self._deliver, request, _too_large("request"))
         else:
-            self._unsent[self._last_id] = call, relay
+            is_urgent = Priority.URGENT in call.spec.priority(call.request)
+            queue = self._unsent_urgent if is_urgent else self._unsent
+            queue[request] = None
             self.flush_soon()
-        return partial(self._cancel, self._last_id)
+        return partial(self._cancel, request)
 
     async def call(self, unary: Unary, deadline: float) -> bytes:
         """Send a unary RPC, and return its serialized response. Raises TransportError.
@@ -113,16 +132,20 @@ class RpcClient:
         """
         if len(unary.request) > PAYLOAD_BYTES_MAX:
             raise TransportError(_too_large("request").error)
-        id_ = self._last_id = self._last_id + 1
-        future = self._unary[id_] = asyncio.get_running_loop().create_future()
-        self._pending[id_] = partial(self._finish_unary, id_)
-        self._unsent[id_] = _UnaryCall(unary, deadline), False
+        future: asyncio.Future[bytes | Reply] = asyncio.get_running_loop().create_future()
+
+        def finish(result: bytes | Reply) -> None:
+            if not future.cancelled():
+                future.set_result(result)
+
+        request = _PendingRequest(_UnaryCall(unary, deadline, finish), finish)
+        self._pending[request] = None
+        self._unsent[request] = None
         self.flush_soon()
         try:
-            result: bytes | Reply = await future
+            result = await future
         finally:
-            self._unary.pop(id_, None)
-            self._cancel(id_)
+            self._cancel(request)
         if isinstance(result, Reply):
             raise TransportError(result.error)
         return result
@@ -130,40 +153,55 @@ class RpcClient:
     def receive(self, frame: Frame) -> None:
         """Deliver the responses in a frame. Raises MalformedFrame."""
         for response in frame.responses:
-            if response.id in self._unary and response.HasField("result"):
-                self._finish_unary(response.id, response.result)
+            request = self._sent.get(response.id)
+            if request is not None and isinstance(request.call, _UnaryCall) and response.HasField("result"):
+                self._forget(request)
+                request.call.on_result(response.result)
                 continue
+
             try:
-                self._deliver(response.id, Reply.FromString(response.reply))
+                reply = Reply.FromString(response.reply)
             except DecodeError as error:
                 raise MalformedFrame("a response is malformed: check that the peer is an Ostraka node") from error
+            if request is not None:
+                self._deliver(request, reply)
 
     def close(self) -> None:
         """Fail all requests, because the connection has ended."""
-        for id_ in list(self._unary):
-            is_unsent = id_ in self._unsent
-            outcome = "the request had no effect" if is_unsent else "whether the request took effect is unknown"
-            why = f"the connection to node {self._node} was lost; {outcome}"
-            self._deliver(id_, Condition.CONNECTION_LOST.reply(why, surely_not_done=is_unsent))
-        for id_ in list(self._pending):
-            self._deliver(id_, errors.connection_lost(self._node, surely_not_done=id_ in self._unsent))
+        for request in list(self._pending):
+            is_unsent = not request.id
+            if isinstance(request.call, _UnaryCall):
+                outcome = "the request had no effect" if is_unsent else "whether the request took effect is unknown"
+                why = f"the connection to node {self._node} was lost; {outcome}"
+                self._deliver(request, Condition.CONNECTION_LOST.reply(why, surely_not_done=is_unsent))
+            else:
+                self._deliver(request, errors.connection_lost(self._node, surely_not_done=is_unsent))
 
-    def _deliver(self, id_: int, reply: Reply) -> None:
-        self._unsent.pop(id_, None)
-        if (on_reply := self._pending.pop(id_, None)) is not None:
-            on_reply(reply)
+    def _deliver(self, request: _PendingRequest, reply: Reply) -> None:
+        if request in self._pending:
+            self._forget(request)
+            request.on_reply(reply)
 
-    def _finish_unary(self, id_: int, result: bytes | Reply) -> None:
-        self._pending.pop(id_, None)
-        if not (future := self._unary.pop(id_)).cancelled():
-            future.set_result(result)
-
-    def _cancel(self, id_: int) -> bool:
-        was_sent = self._unsent.pop(id_, None) is None
-        if self._pending.pop(id_, None) is not None and was_sent:
-            self._cancellations.append(id_)
-            self.flush_soon()
+    def _cancel(self, request: _PendingRequest) -> bool:
+        """Withdraw a request, and return whether it has been written."""
+        was_sent = request.id != 0
+        if request in self._pending:
+            self._forget(request)
+            if was_sent:
+                self._cancellations.append(request.id)
+                self.flush_soon()
         return was_sent
+
+    def _forget(self, request: _PendingRequest) -> None:
+        del self._pending[request]
+        if request.id:
+            del self._sent[request.id]
+        else:
+            self._dequeue(request)
+
+    def _dequeue(self, request: _PendingRequest) -> None:
+        self._unsent.pop(request, None)
+        self._unsent_urgent.pop(request, None)
 
     def flush_soon(self) -> None:
         """Send the queued requests in the next iteration, as far as the link has room."""
@@ -172,7 +210,7 @@ class RpcClient:
             asyncio.get_running_loop().call_soon(self._flush)
 
     def _flush(self) -> None:
-        while (self._unsent or self._cancellations) and not self._stream.has_queued_requests:
+        while (self._unsent or self._unsent_urgent or self._cancellations) and not self._stream.has_queued_requests:
             self._send_frame()
         self._is_flush_scheduled = False
 
@@ -181,19 +219,30 @@ class RpcClient:
         size = 0
         now = self._clock.now()
         self._cancellations.clear()
-        for id_, (call, relay) in self._unsent.items():
+        for request in chain(self._unsent_urgent, self._unsent):
+            self._last_id += 1
+            request.id = self._last_id
+            self._sent[request.id] = request
+
+            call = request.call
             timeout_ms = min(max(1, int((call.deadline - now) * 1000 * NODE_TIMEOUT_SHARE)), TIMEOUT_MS_MAX)
             if isinstance(call, _UnaryCall):
-                frame.requests.add(id=id_, unary=call.unary, timeout_ms=timeout_ms)
+                frame.requests.add(id=request.id, unary=call.unary, timeout_ms=timeout_ms)
                 size += len(call.unary.request)
             else:
-                internal = call.spec.internal
-                frame.requests.add(id=id_, command=call.command, timeout_ms=timeout_ms, internal=internal, relay=relay)
+                frame.requests.add(
+                    id=request.id,
+                    command=call.command,
+                    timeout_ms=timeout_ms,
+                    internal=call.spec.internal,
+                    relay=request.relay,
+                )
                 size += len(call.command)
             if size >= BATCH_BYTES_MAX:
                 break
-        for request in frame.requests:
-            del self._unsent[request.id]
+
+        for written in frame.requests:
+            self._dequeue(self._sent[written.id])
         self._stream.send_requests(frame, size)
 
 
