@@ -87,7 +87,7 @@ async def test_a_small_call_overtakes_the_large_ones_of_many_connections(clock: 
 
 @pytest.mark.parametrize("round_trip_s", [0.0, 0.12])
 @virtual_time
-async def test_the_window_settles_at_the_work_of_two_round_trips(clock: VirtualClock, round_trip_s: float) -> None:
+async def test_the_window_settles_at_the_work_of_three_round_trips(clock: VirtualClock, round_trip_s: float) -> None:
     node = Node(clock, round_trip_s)
     node.submit("a", count=100)
     for _ in range(150):
@@ -95,7 +95,7 @@ async def test_the_window_settles_at_the_work_of_two_round_trips(clock: VirtualC
         await node.complete()
         node.submit("a")
 
-    assert len(node.running) == pytest.approx(WINDOW_CALLS + 2 * round_trip_s / 0.01, abs=1)
+    assert len(node.running) == pytest.approx(WINDOW_CALLS + 3 * round_trip_s / 0.01, abs=1)
     assert node.pacer.fullness == pytest.approx(1, abs=0.1)
     assert not node.errors
 

@@ -1,7 +1,7 @@
 """Decides when an admitted call starts. Calls beyond the node's capacity wait here, where others can overtake them.
 
 Rule 1. The running calls of a pipeline fit its window. That is a minimum, plus the work that the pipeline completes in
-two round trips and `wait_ms_max`. The queues behind the gateway therefore stay short, and the links stay busy.
+three round trips and `wait_ms_max`. The queues behind the gateway therefore stay short, and the links stay busy.
 Rule 2. Connections take turns by the cost of their calls (fair queueing). The calls of one connection keep their order.
 Rule 3. A connection's backlog leaves space for the calls of other connections. Beyond that, its calls are rejected.
 Rule 4. A waiting call has had no effect. It is rejected once it has too little time left to complete.
@@ -39,14 +39,17 @@ fall together.
 RUNNING_CALLS_MIN = 2
 """This many calls of a pipeline run however large they are, so that one is replicated while another is synced."""
 
-ROUND_TRIPS = 2
-"""One round trip would only sustain the current rate. The second lets it grow, and covers lost packets."""
+ROUND_TRIPS = 3
+"""One round trip would only sustain the current rate. The second covers lost packets, and the third lets it grow."""
 
 AVERAGE_S = 0.25
 """The time constant of the moving average of a completion rate, and the time for which a round trip is cached."""
 
 RESERVED_SHARE = 0.25
 """The share of its timeout that a call keeps for running. If it started later, its outcome would often be unknown."""
+
+RESERVED_ROUND_TRIPS = 2
+"""A call keeps at least this many round trips for running, however short its timeout is."""
 
 RETRY_AFTER_MS_MAX = 2000
 
@@ -205,7 +208,7 @@ class Pacer:
         pipeline.backlogs[peer] = backlog
         pipeline.queue.add(peer, call, _cost_of(call))
 
-        reserved_s = max(RESERVED_SHARE * (call.deadline - call.received_at), ROUND_TRIPS * pipeline.round_trip_s)
+        reserved_s = max(RESERVED_SHARE * (call.deadline - call.received_at), RESERVED_ROUND_TRIPS * pipeline.round_trip_s)
         self._waiting.add(call, (pipeline, backlog), call.deadline - reserved_s)
 
     def _reject_excess(self, call: Call, backlog: _Backlog, limit: str) -> None:
