@@ -187,8 +187,7 @@ def test_a_split_continues_after_the_verification_without_a_snapshot(moment: str
         hosted = node.up.replicas.hosted[child]
         assert hosted.group.applier.get(b"row 7").value == b"old"
         assert not node.up.replicas.hosted[FIRST_GROUP].sink.installed
-        # A child that other nodes already run also requests a snapshot, which races with its local copy.
-        assert moment == "during the scan" or not hosted.sink.installed
+        assert not hosted.sink.installed
 
     run(scenario, store=PROMPT, size=3 if moment == "during the scan" else 1)
 
