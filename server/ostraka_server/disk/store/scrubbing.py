@@ -8,7 +8,7 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
-from ostraka_server.disk.store.errors import DamagedStore, StoreError, VerificationInterrupted
+from ostraka_server.disk.store.errors import DamagedStore, VerificationInterrupted
 from ostraka_server.disk.store.verification import Checks, Progress
 
 SOUND, FAILED, DAMAGED = 0, 1, 2
@@ -27,7 +27,7 @@ def in_subprocess(path: Path, checks: Checks, *, waits: bool = False, ignores_wa
     """Run `verify_in_steps` in a subprocess, which does not compete with the event loop for the GIL.
 
     Each step only polls that process, unless it `waits`. Closing the generator kills the process. If the node dies,
-    the process ends at its next report. Raises DamagedStore, VerificationInterrupted, StoreError.
+    the process ends at its next report. Raises DamagedStore, VerificationInterrupted.
     """
     options = ["--progress", f"--checks={checks.value}", *["--ignore-wal"] * ignores_wal]
     command = (sys.executable, "-P", "-m", "ostraka_server.store", *options, str(path))
@@ -56,13 +56,11 @@ def in_subprocess(path: Path, checks: Checks, *, waits: bool = False, ignores_wa
         finally:
             process.kill()
 
-    # Python and argparse use the same exit codes, so those describe the store only after the first report.
-    if share is None or status not in (SOUND, FAILED, DAMAGED):
+    # An uncaught exception also exits with FAILED. A usage error exits with DAMAGED, but before the first report.
+    if share is None or status not in (SOUND, DAMAGED):
         raise VerificationInterrupted(str(path), f"its process ended with status {status} {message}".strip())
     if status == DAMAGED:
         raise DamagedStore(str(path), message)
-    if status == FAILED:
-        raise StoreError(f"{path} could not be verified: {message}")
 
 
 class Scrub:
