@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from itertools import cycle
+
 import pytest
 
 from ostraka._client import check as client_check
 from ostraka.backup import cuts
+from ostraka.v1.check_pb2 import ScrubReplicaResponse
 from ostraka_server.calls import errors
 from ostraka_server.consistency import comparison, hashing, scrubs
 from ostraka_server.levels import Level
@@ -91,14 +94,21 @@ def test_damage_is_found_and_is_not_mistaken_for_divergence(changes, read_values
     run(scenario)
 
 
-@pytest.mark.parametrize("obstacle", ["older release", "no progress"])
+@pytest.mark.parametrize("obstacle", ["older release", "no progress", "endless restarts"])
 def test_the_values_are_read_if_a_replica_is_not_scrubbed(monkeypatch, obstacle):
+    shares = cycle([0.1, 0.3, 0.5, 0.7, 0.9])
+
+    async def restart(*_):
+        return ScrubReplicaResponse(state=ScrubReplicaResponse.RUNNING, progress=next(shares))
+
     async def reject(*_):
         raise errors.RequestFailed(errors.needs_upgrade("a scrub", Level.ROW_SUMS))
 
     async def scenario(cluster: Cluster) -> None:
         if obstacle == "older release":
             monkeypatch.setattr(scrubs.Scrubber, "scrub", reject)
+        elif obstacle == "endless restarts":
+            monkeypatch.setattr(scrubs.Scrubber, "scrub", restart)
         else:
             cluster.followers[0].up.replicas.hosted[1].store.scrub = lambda: True
 

@@ -183,7 +183,7 @@ def replace_program(monkeypatch, program):
 
 
 @pytest.mark.deep
-@pytest.mark.parametrize("cause", ["long WAL", "flush on a low disk", "checkpoint on a low disk", "trim", "pin"])
+@pytest.mark.parametrize("cause", ["flush on a low disk", "checkpoint on a low disk", "trim", "pin"])
 def test_a_scrub_releases_the_wal_when_that_is_needed_and_starts_again(tmp_path, monkeypatch, cause):
     factory = FileFactory(tmp_path / "store")
     store, history = scrubbing(factory)
@@ -196,8 +196,6 @@ def test_a_scrub_releases_the_wal_when_that_is_needed_and_starts_again(tmp_path,
 
         factory.is_short_of_space = "low disk" in cause
         factory.slack_allowed = 0
-        if cause == "long WAL":
-            monkeypatch.setattr("ostraka_server.disk.store.store.SCRUB_WAL_BYTES", factory.wal_size)
         if cause == "trim":
             store.trim(1)
         elif cause == "pin":
@@ -215,6 +213,15 @@ def test_a_scrub_releases_the_wal_when_that_is_needed_and_starts_again(tmp_path,
         finish(store)
 
 
+def test_no_amount_of_writes_interrupts_a_scrub_while_the_disk_has_room():
+    factory = MemoryFactory()
+    store, history = scrubbing(factory)
+    while store.scrub():
+        factory.wal_size += 1 << 40
+        flush(store, history.delta())
+    assert factory.wal_size > 0
+
+
 def test_closing_a_store_ends_its_scrub(tmp_path, monkeypatch):
     factory = FileFactory(tmp_path / "store")
     store, _ = scrubbing(factory)
@@ -225,7 +232,16 @@ def test_closing_a_store_ends_its_scrub(tmp_path, monkeypatch):
     assert factory.wal_size == 0
 
 
-@pytest.mark.parametrize("program", ["", "raise SystemExit(2)", ENDLESS_READER.replace("pause()", "raise_signal(9)")])
+@pytest.mark.parametrize(
+    "program",
+    [
+        "",
+        "raise SystemExit(2)",
+        ENDLESS_READER.replace("pause()", "raise_signal(9)"),
+        ENDLESS_READER.replace("signal.pause()", "raise MemoryError"),
+    ],
+    ids=["no report", "usage error", "killed", "exception"],
+)
 def test_a_process_that_fails_by_itself_says_nothing_about_the_store(tmp_path, monkeypatch, program):
     store, _ = scrubbing(FileFactory(tmp_path / "store"))
     replace_program(monkeypatch, program)

@@ -221,12 +221,14 @@ async def test_an_interrupted_scrub_gives_up_its_turn_and_is_repeated_with_backo
     first.base.failure = VerificationInterrupted("it", "it was killed")
     await clock.sleep(8.0)
     assert not second.base.is_scrubbing
+    assert first.reclaimer.is_postponed
 
     first.base.failure = None
     await clock.sleep(6.0)
     assert first.base.scrub_steps == 3
     await clock.sleep(2.0)
     assert not first.base.is_scrubbing and not first.group.lost
+    assert not first.reclaimer.is_postponed
     await first.stop()
     await second.stop()
 

@@ -85,9 +85,6 @@ BATCH_BYTES = 256 << 10
 CACHE_KIB_MIN, CACHE_KIB_MAX = 2000, 32_000
 """The limits on the reader's page cache. Between them, it has one byte for each key."""
 
-SCRUB_WAL_BYTES = 256 << 20
-"""The size to which a scrub may let the WAL grow. For a larger store, the limit is the size of the store."""
-
 _SIZES = "page_count", "freelist_count", "page_size"
 
 _FOUND_TOGETHER = 64
@@ -583,12 +580,10 @@ class Store:
         return self.is_scrubbing
 
     def _limit_scrub(self) -> None:
-        """Interrupt the scrub if its read transaction keeps too much in the WAL (S9)."""
+        """Interrupt the scrub if its read transaction keeps a low disk from truncating the WAL (S9)."""
         factory = self._factory
         if factory.is_short_of_space and factory.wal_size > factory.slack_allowed:
             self._scrub.interrupt("the disk is low: free some disk space")
-        elif factory.wal_size > max(SCRUB_WAL_BYTES, _used_bytes(self._writer)):
-            self._scrub.interrupt("the writes meanwhile took too much disk space: reduce the write load")
 
     @property
     def _is_large(self) -> bool:

@@ -149,8 +149,10 @@ class Reclaimer:
 
     @property
     def is_postponed(self) -> bool:
-        """Whether some of the upkeep is waiting for disk space."""
-        return self._has_failed or (self._is_disk_full and self._flusher.store.is_converting)
+        """Whether some of the upkeep is waiting for disk space, or an interrupted scrub has not succeeded yet."""
+        store = self._flusher.store
+        is_scrub_late = store.is_scrubbing and self._scrub_interruptions > 0
+        return self._has_failed or is_scrub_late or (self._is_disk_full and store.is_converting)
 
     @property
     def conversion_waits_for(self) -> str:
