@@ -451,7 +451,7 @@ OF_HOSTED_GROUP: tuple[Metric[HostedGroup], ...] = (
     Metric(
         G,
         "ostraka_store_upkeep_postponed",
-        "1 while the store's conversion or cleanup waits for disk space.",
+        "1 while the store's conversion or cleanup waits for disk space, or its verification must be repeated.",
         lambda h: int(h.reclaimer.is_postponed),
     ),
     Metric(C, "ostraka_snapshots_taken_total", "Snapshots created for other replicas.", lambda h: h.source.taken),
