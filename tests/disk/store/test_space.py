@@ -120,7 +120,9 @@ def test_a_reader_postpones_trimming_and_the_files_do_not_grow_meanwhile(
     before = factory.size
     with store.scan(b"", None, values=True) as batches:
         first = next(batches)
-        assert all(store.trim(8) for _ in range(100))
+        trim(store, 8)
+        assert not any(store.trim(8) for _ in range(100))
+        assert store.has_slack
         assert factory.size < before + 400_000
         assert [*first, *(row for rows in batches for row in rows)] == ROWS
     trim(store)

@@ -693,13 +693,13 @@ class Store:
     def trim(self, pages_max: int) -> bool:
         """Take one step of returning unused space to the file system, moving at most `pages_max` pages.
 
-        Return whether another step should follow. On a full disk the step has no effect and False is returned, while
-        `has_slack` stays set."""
+        Return whether another step should follow. If a full disk or a reader prevents the step, False is returned,
+        while `has_slack` stays set."""
         self._scrub.interrupt("the store must return its unused space: free some disk space")
         with translating_errors(self._name), ignoring_full_disk():
-            trimming.trim(self._writer, self._factory, pages_max)
+            has_advanced = trimming.trim(self._writer, self._factory, pages_max)
             self.slack_bytes = trimming.slack_bytes(self._writer, self._factory)
-            return self.has_slack
+            return has_advanced and self.has_slack
         return False
 
     def pin(self) -> ReadableImage | None:

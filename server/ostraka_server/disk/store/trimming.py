@@ -24,18 +24,18 @@ def slack_bytes(writer: sqlite3.Connection, factory: ConnectionFactory) -> int:
     return unused_bytes if unused_bytes > factory.slack_allowed else 0
 
 
-def trim(writer: sqlite3.Connection, factory: ConnectionFactory, pages_max: int) -> None:
+def trim(writer: sqlite3.Connection, factory: ConnectionFactory, pages_max: int) -> bool:
     """Take one step of shrinking a store: release up to `pages_max` free pages, or truncate its files.
 
-    This never waits for a reader.
+    Return False, instead of waiting, if a reader prevents the step.
 
     Raises sqlite3.Error, OSError.
     """
     pages = min(_releasable_pages(writer), pages_max)
     if pages and factory.wal_size < _WAL_BYTES:
         release_pages(writer, pages)
-    else:
-        factory.shrink(writer)
+        return True
+    return factory.shrink(writer)
 
 
 def _releasable_pages(writer: sqlite3.Connection) -> int:

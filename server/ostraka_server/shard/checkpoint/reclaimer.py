@@ -59,7 +59,7 @@ A busy store reuses its free pages and its WAL file in between.
 """
 
 LOW_TRIM_INTERVAL_S = 0.5
-"""The minimum time between two trims while the disk is low."""
+"""The minimum time between two trims while the disk is low, or after a blocked one. Most readers are brief."""
 
 RETRY_S = 5.0
 """How long the upkeep is postponed after a step has failed for lack of disk space."""
@@ -95,6 +95,7 @@ class Reclaimer:
         self._blocks: dict[str, int] = {}
         """The size of the next step of each kind."""
         self._trimmed_at = clock.now() - TRIM_INTERVAL_S
+        self._is_trim_blocked = False
         self._scrub_interruptions = 0
         self._scrub_retry: Timer | None = None
         self.batch_seconds = seconds()
@@ -133,7 +134,7 @@ class Reclaimer:
 
     @property
     def _next_trim_at(self) -> float:
-        interval_s = LOW_TRIM_INTERVAL_S if self._is_disk_low else TRIM_INTERVAL_S
+        interval_s = LOW_TRIM_INTERVAL_S if self._is_disk_low or self._is_trim_blocked else TRIM_INTERVAL_S
         return self._trimmed_at + interval_s
 
     @property
@@ -285,6 +286,7 @@ class Reclaimer:
         more = await self._timed("trim", lambda blocks: store.trim(blocks * BLOCK_PAGES), is_urgent=self._is_disk_low)
         if not more:
             self._trimmed_at = self._clock.now()
+            self._is_trim_blocked = store.has_slack
         return more
 
     async def _scrub(self, store: Checkpoint) -> float:
