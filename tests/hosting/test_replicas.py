@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import sqlite3
 import threading
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 from ostraka.clock import BootClock
+from ostraka_server import file_system
 from ostraka_server.disk.directory.data_directory import cluster_id
 from ostraka_server.disk.directory.storage import FileStorage, open_log
 from ostraka_server.disk.store import MemoryFactory, Owner, Store, complete, take
@@ -50,6 +53,31 @@ def test_stores_are_verified_once_and_off_the_event_loop(tmp_path: Path, monkeyp
     asyncio.run(start())
     assert len(readers) == len(SHARDS)
     assert threading.main_thread() not in readers
+
+
+def test_a_reader_that_outlives_a_node_does_not_prevent_its_recovery(tmp_path, monkeypatch):
+    """The log lacks entries that the store has only in its WAL, and an orphaned scrub blocks the WAL's checkpoint."""
+    storage = FileStorage(tmp_path)
+    factory = storage.store(FIRST_GROUP)
+    synced = []
+
+    async def start() -> None:
+        with closing(open_log(CONFIG, cluster_id(FORMED.members), storage, must_exist=False)) as log:
+            log.truncate(FIRST_GROUP, 1)
+        store = Store.open(factory, Owner(f"{cluster_id(FORMED.members):016x}", CONFIG.node, FIRST_GROUP))
+        with closing(sqlite3.connect(factory.name)) as orphan:
+            orphan.executescript("BEGIN; SELECT * FROM state")
+            store.write(some_delta(3))
+            store.close()
+
+            monkeypatch.setattr(file_system, "sync", lambda descriptor: synced.append(os.fstat(descriptor).st_ino))
+            replicas = replicas_of(storage)
+            await replicas.open()
+            assert replicas.log.base(FIRST_GROUP) == 3
+            assert os.stat(f"{factory.name}-wal").st_ino in synced
+            await replicas.close()
+
+    asyncio.run(start())
 
 
 def test_node_reports_that_it_is_loading_its_data(tmp_path: Path) -> None:

@@ -756,8 +756,8 @@ class HostedGroup:
         base = acceptor_log.base(number)
         if applied_slot >= base and (lacks := acceptor_log.last_missing_slot(number, applied_slot)) > base:
             # An applied entry has become unreadable, so the store must be durable without it.
-            durable = self.store.checkpoint()
-            assert durable == applied_slot, "no reader can block a store's checkpoint during recovery"
+            if self.store.checkpoint() is None:  # The scrub of a killed node may still be reading.
+                self._factory.sync_wal()
             acceptor_log.truncate(number, lacks)
         covered = max(applied_slot, acceptor_log.base(number))
         decided_through = max(recovered.decided_through, covered)

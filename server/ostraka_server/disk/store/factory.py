@@ -87,6 +87,9 @@ class ConnectionFactory(Protocol):
         Return False, instead of waiting, if an open read transaction prevents this.
         """
 
+    def sync_wal(self) -> None:
+        """Make the commits durable that a reader has kept `save` from copying. Raises OSError."""
+
     def shrink(self, writer: sqlite3.Connection) -> bool:
         """Copy SQLite's WAL into the database file, and truncate both files. Raises sqlite3.Error.
 
@@ -235,6 +238,11 @@ class FileFactory:
         # A passive checkpoint copies the frames that no reader blocks, and syncs the file if it copied all frames.
         busy, frames, copied = writer.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
         return not busy and bool(frames == copied)
+
+    def sync_wal(self) -> None:
+        with open(f"{self._path}-wal", "r+b", buffering=0) as wal:
+            file_system.sync(wal.fileno())
+        self._sync_directory()
 
     def shrink(self, writer: sqlite3.Connection) -> bool:
         (patience_ms,) = writer.execute("PRAGMA busy_timeout").fetchone()
@@ -399,6 +407,9 @@ class MemoryFactory:
     def save(self, writer: sqlite3.Connection) -> bool:
         self._saved(writer.serialize())
         return True
+
+    def sync_wal(self) -> None:
+        """Do nothing, because an in-memory SQLite database has no WAL."""
 
     def shrink(self, writer: sqlite3.Connection) -> bool:
         """Return True without doing anything, because an in-memory store has no files to shrink."""
