@@ -172,15 +172,17 @@ def test_a_follower_whose_flush_at_the_split_is_slow_requests_no_snapshot():
     assert copies_used(scenario) == 3
 
 
-def test_a_snapshot_discards_the_copy():
+def test_a_snapshot_discards_the_copy_before_it_replaces_the_store():
     async def scenario(cluster):
         async with large_shard(cluster, copy_s=5.0):
             splitting = await begin_split(cluster)
             host = cluster.followers[0]
             treat_as_large(host, is_large=False)  # It would otherwise start another copy.
             hosted = host.up.replicas.hosted[FIRST_GROUP]
+            cluster.must_lead.disk.hung_until["split"] = cluster.now + 8.0
             hosted.rebuild()
-            await cluster.until(lambda: hosted.sink.installed, 3.0)
+            await cluster.until(lambda: hosted.sink.installed, 6.0)
+            assert not has_copy(host)
             assert not splitting.done()
             await splitting
 

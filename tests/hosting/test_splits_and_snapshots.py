@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 
 from ostraka_server.disk.store import DamagedStore
+from ostraka_server.values import NO_BALLOT
 from tests.hosting.progress import lose, received
 from tests.rigs.clocks import virtual_time
+from tests.rigs.node.disk import InlineRunner
 from tests.rigs.node.hosted import HostedNode
 from tests.shard.calls import get, put
 
@@ -80,4 +82,23 @@ async def test_child_whose_copy_found_damage_gets_a_store_from_a_snapshot(clock)
     await node.until(lambda: node.child.group.lost and not node.child.group.leads)
     assert await node.child._install(image, slot)
     assert node.child.has_own_store, "otherwise no snapshot of its parent could ever be installed"
+    await node.kill()
+
+
+@virtual_time
+async def test_a_store_is_not_replaced_while_it_is_being_copied_for_another_replica(clock):
+    node = await has_split(clock)
+    copying = InlineRunner()
+    copying.gate.clear()
+    node.replicas._parts.snapshot_runners.copying = lambda size: copying
+    node.child.source._send = lambda to, message: None
+    node.child.source.offer(2, NO_BALLOT)
+    await node.until(lambda: node.child.source.creating_s)
+
+    await lose(node, node.child)
+    installing = asyncio.create_task(node.child._install(*received(node.child)))
+    await clock.sleep(1.0)
+    assert not installing.done()
+    copying.gate.set()
+    assert await installing
     await node.kill()

@@ -674,8 +674,14 @@ class HostedGroup:
             node.driver.truncate_and_wait,
             node.store_runner,
             node.clock,
+            self._end_copies,
             self._kept_as,
         )
+
+    async def _end_copies(self) -> None:
+        if self.prepared_child is not None:
+            await self.prepared_child.discard("a snapshot replaces the store")
+        await self.source.await_copy()
 
     def _log_needed_from(self) -> int | None:
         slots = [self.source.needed_from, self.catching_up.needed_from]

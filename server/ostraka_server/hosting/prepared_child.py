@@ -69,6 +69,11 @@ class PreparedChild:
         """Make `run` return soon. A result of `finish` must no longer be in use."""
         self._copy.abandon(why)
 
+    async def discard(self, why: str) -> None:
+        """Abandon the copy, and wait until it has been closed."""
+        self.abandon(why)
+        await self._closed.wait()
+
     def enforce_limits(self, *, is_disk_low: bool) -> None:
         """Abandon the copy if it takes too much disk space. Call this periodically."""
         if is_disk_low:

@@ -33,9 +33,15 @@ class Installer:
         truncate_log: Callable[[int, int], Awaitable[None]],
         runner: Runner,
         clock: Clock,
+        end_copies: Callable[[], Awaitable[None]],
         kept_as: Callable[[], str] = lambda: "",
     ) -> None:
-        """Create the installer. `kept_as` returns the suffix under which the replaced store is kept, or ""."""
+        """Create the installer.
+
+        `end_copies` returns once no copy is reading the store. `kept_as` returns the suffix under which the replaced
+        store is kept, or "".
+        """
+        self._end_copies = end_copies
         self._kept_as = kept_as
         self._group = group
         self._flusher = flusher
@@ -57,6 +63,9 @@ class Installer:
                 return False
             suffix = self._kept_as()
             self._group.applier.lose()
+
+            # Only the last connection to close copies the WAL into the file. A lost replica starts no further copy.
+            await self._end_copies()
             self._store.close_reader()
             await self._runner.run(lambda: self._replace(image, suffix))
             await self._truncate_log(self._group.id, slot)

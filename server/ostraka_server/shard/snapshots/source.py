@@ -81,6 +81,7 @@ class SnapshotSource:
         self._space = space
         self._requests: asyncio.Queue[tuple[ReplicaId, Request] | None] = asyncio.Queue(REQUESTS_MAX)
         self._snapshot: Snapshot | None = None
+        self._copying = asyncio.Lock()
         self._is_pinned = False
         self._creating_since: float | None = None
         """When the creation of a snapshot began, or None once its verification has ended."""
@@ -144,6 +145,11 @@ class SnapshotSource:
                 else:
                     await self._send_chunk(sender, request)
 
+    async def await_copy(self) -> None:
+        """Wait until the copy of the store that is being made, if any, has ended."""
+        async with self._copying:
+            pass
+
     async def close(self) -> None:
         """Remove the snapshot. `run` must have ended."""
         while not self._requests.empty():
@@ -163,9 +169,10 @@ class SnapshotSource:
 
             # The other replicas may already have truncated the entries that this one has yet to flush.
             await self._flusher.flush_through(self._applier.machine.applied_slot)
+            await self._remove()
             if not self._applier.has_own_store:
                 return
-            await self._renew()
+            await self._create()
             if self._snapshot is not None:
                 tasks.create_task(self._verify(self._snapshot))
         snapshot = self._snapshot
@@ -176,8 +183,7 @@ class SnapshotSource:
     def _send_empty_offer(self, to: ReplicaId, want: WantSnapshot) -> None:
         self._send(to, OfferSnapshot(want.ballot, want.slot, size=0, digest=b""))
 
-    async def _renew(self) -> None:
-        await self._remove()
+    async def _create(self) -> None:
         self._creating_since = self._clock.now()
         try:
             if self._space.has_room(size := self._store.size):
@@ -196,7 +202,8 @@ class SnapshotSource:
     async def _take(self, size: int, pinned: ReadableImage | None) -> None:
         """Create the snapshot from a copy of the store, or from its pinned file if there is no room for a copy."""
         try:
-            self._snapshot = await self._runners.copying(size).run(lambda: take(self._store, pinned))
+            async with self._copying:
+                self._snapshot = await self._runners.copying(size).run(lambda: take(self._store, pinned))
         except DamagedStore:
             raise
         except StoreError as error:
