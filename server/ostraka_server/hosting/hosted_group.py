@@ -108,7 +108,6 @@ class NodeParts:
     log: AcceptorLog
     driver: Driver
     store_runner: Runner
-    snapshot_runner: Runner
     snapshot_runners: SnapshotRunners
     verifier: Verifier
     round_trip_to: Callable[[str], float | None]
@@ -227,7 +226,7 @@ class HostedGroup:
         owner = _owner(descriptor, node)
         exists = factory.size > 0
         if descriptor.defers_verification:
-            opened = await open_unverified(factory, owner, node.log, node.snapshot_runner)
+            opened = await open_unverified(factory, owner, node.log, node.snapshot_runners.shared)
             if opened is not None:
                 hosted = cls(descriptor, factory, node, *opened)
                 hosted.unverified_bytes = hosted.store.used_bytes
@@ -236,7 +235,7 @@ class HostedGroup:
 
         damaged = False
         if exists:
-            damaged = await node.snapshot_runner.run(lambda: set_aside_if_damaged(factory, owner))
+            damaged = await node.snapshot_runners.shared.run(lambda: set_aside_if_damaged(factory, owner))
 
         store = Store.open(factory, owner, verified=True)
         hosted = cls(descriptor, factory, node, store, await _load_machine(descriptor.group, node, store))
@@ -489,7 +488,7 @@ class HostedGroup:
         return None
 
     async def _child_bytes(self, start: bytes) -> int:
-        return await self._node.snapshot_runner.run(lambda: child_bytes(self._factory, start))
+        return await self._node.snapshot_runners.shared.run(lambda: child_bytes(self._factory, start))
 
     # Starting as a child shard
 
@@ -560,7 +559,7 @@ class HostedGroup:
             complete(image, hashlib.sha256(data).digest(), self._owner)
             return image
 
-        await self._install(await self._node.snapshot_runner.run(write), slot)
+        await self._install(await self._node.snapshot_runners.shared.run(write), slot)
 
     async def _install(self, image: Image, slot: int) -> bool:
         """Install a snapshot once all child shards that it names have their own stores.
@@ -570,7 +569,7 @@ class HostedGroup:
         was_frozen = self.group.replica.is_frozen
         await self._await_first_notices()
         try:
-            records = await self._node.snapshot_runner.run(lambda: records_in(image, KEY_RANGE_RECORD))
+            records = await self._node.snapshot_runners.shared.run(lambda: records_in(image, KEY_RANGE_RECORD))
         except StoreError as error:
             log.warning(
                 "snapshot not received: check this node's disk", extra=fields(group=self.group.id, why=str(error))

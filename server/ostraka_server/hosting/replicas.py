@@ -151,7 +151,6 @@ class Replicas:
 
     def _share(self, config: Config, wall: WallClock, random: Random) -> NodeParts:
         """Create the threads, caches and budgets that all replicas share."""
-        snapshot_runner = self._storage.runner("snapshot")
         return NodeParts(
             config=config,
             cluster=self.cluster,
@@ -161,8 +160,7 @@ class Replicas:
             log=self.log,
             driver=self.driver,
             store_runner=self._store_runner,
-            snapshot_runner=snapshot_runner,
-            snapshot_runners=SnapshotRunners(snapshot_runner, self._storage.runner),
+            snapshot_runners=SnapshotRunners(self._storage.runner("snapshot"), self._storage.runner),
             verifier=Verifier(self._storage, self._clock),
             round_trip_to=self._round_trip_to,
             caches=Caches(config.store.cache_bytes),
@@ -468,7 +466,7 @@ class Replicas:
             group.applier.lose()  # A status request that arrives later must not read the closed stores.
         await self._log_runner.run(self.log.close)
         parts = self._parts
-        for runner in (self._log_runner, parts.store_runner, parts.snapshot_runner, parts.snapshot_runners):
+        for runner in (self._log_runner, parts.store_runner, parts.snapshot_runners):
             runner.close()
         for hosted in self.hosted.values():
             hosted.store.close()

@@ -40,8 +40,8 @@ class SnapshotRunners:
             await runner.run(lambda: None)
 
     def close(self) -> None:
-        """Stop all threads except the shared one, which belongs to the caller."""
-        for runner in (*self._copying.values(), *self._verifying.values()):
+        """Stop all threads."""
+        for runner in (self.shared, *self._copying.values(), *self._verifying.values()):
             runner.close()
 
     def _runner(self, by_class: dict[int, Runner], name: str, size: int) -> Runner:
