@@ -153,7 +153,7 @@ def _entry(payload: bytes) -> None:
     for machine in (first, second):
         apply(machine, entry(put(b"a", b"1"), put(b"b", b"2"), put(b"key 1", b"3")))
     flush(first, base)
-    base.is_cold = True
+    base.cold_batches = 1
     assert apply(first, payload) == apply(second, payload)
     assert (first.revision, first.digest) == (second.revision, second.digest)
 

@@ -38,7 +38,7 @@ class DictBase:
         self.all_records: dict[bytes, bytes] = {}
         self.state: MachineState = EMPTY_STATE
         self.gets: list[bytes] = []
-        self.is_cold = False
+        self.cold_batches = 0
         self.prefetched: list[bytes] = []
         self.scans_open = self.rows_read = 0
 

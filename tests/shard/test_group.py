@@ -203,7 +203,7 @@ def test_read_is_served_once_a_quorum_confirms_its_read_index() -> None:
 @pytest.mark.parametrize("is_cold", [False, True])
 def test_a_cold_store_prefetches_the_keys_of_a_batch_that_are_not_in_memory(is_cold: bool) -> None:
     base = DictBase()
-    base.is_cold = is_cold
+    base.cold_batches = int(is_cold)
     script = Script(new_group(base=base))
     script.lead()
 
@@ -220,7 +220,7 @@ def test_a_cold_store_prefetches_the_keys_of_a_batch_that_are_not_in_memory(is_c
 
 def test_a_follower_with_a_cold_store_prefetches_the_keys_of_an_entry() -> None:
     base = DictBase()
-    base.is_cold = True
+    base.cold_batches = 1
     Script(new_group(base=base)).led_by_2(entry_of(put(b"a"), put(b"b")))
     assert base.prefetched == [b"a", b"b"]
 

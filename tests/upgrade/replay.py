@@ -19,7 +19,7 @@ from ostraka_server import machine
 class EmptyBase:
     """A checkpoint that holds nothing. Nothing is flushed, so the machine keeps all of its state in memory."""
 
-    is_cold = False
+    cold_batches = 0
 
     def records(self):
         return {}

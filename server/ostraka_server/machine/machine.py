@@ -347,7 +347,7 @@ class Machine:
                 entry.group_ms, self._revision, digest, has_commands=bool(entry.commands)
             )
 
-        if self._layers.base.is_cold:
+        if self._layers.base.cold_batches:
             self.prefetch(entry.commands)
         results: list[Result] = []
         for data in entry.commands:
@@ -697,7 +697,7 @@ class Machine:
     @property
     def is_cold(self) -> bool:
         """Whether recent lookups have waited for the disk, so that `prefetch` is worth its cost."""
-        return self._layers.base.is_cold
+        return self._layers.base.cold_batches > 0
 
     def prefetch(self, commands: Iterable[bytes]) -> None:
         """Prepare for the lookups of the single keys that serialized commands name. This changes no result."""

@@ -17,13 +17,13 @@ KEYS = [b"%03d" % number for number in range(100)]
 def is_cold_after_lookups(store):
     for key in KEYS[:LOOKUPS_PER_SAMPLE]:
         store.get(key)
-    return store.is_cold
+    return store.cold_batches > 0
 
 
 def is_cold_after_batches(store):
     for _ in range(COLD_BATCHES):
         store.prefetch(KEYS[:8])
-    return store.is_cold
+    return store.cold_batches > 0
 
 
 def test_a_store_is_cold_for_as_long_as_it_reads_from_the_disk(tmp_path, monkeypatch):

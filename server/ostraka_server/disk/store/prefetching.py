@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import resource
 import sqlite3
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, suppress
 from functools import partial
 
 from ostraka_server.disk.store.errors import UNDERLYING
@@ -38,44 +38,36 @@ def blocks_read() -> int:
 
 
 class Prefetcher:
-    """Notices that one store is cold, and loads its pages. No thread or connection outlasts a call."""
+    """Loads the pages of one store. No thread or connection outlasts a call."""
 
     def __init__(self, connect: Callable[[], sqlite3.Connection]) -> None:
-        """Create the prefetcher of a warm store. `connect` opens a read-only connection for the calling thread."""
+        """Create the prefetcher. `connect` opens a read-only connection for the calling thread."""
         self._connect = connect
-        self._cold_batches = 0
 
-    @property
-    def is_cold(self) -> bool:
-        """Whether a recent lookup has read from the disk."""
-        return self._cold_batches > 0
+    def load(self, query: str, keys: Sequence[bytes]) -> bool:
+        """Run a query with each key as its parameter `:key`, and return whether any lookup has read from the disk.
 
-    @contextmanager
-    def observing(self) -> Iterator[None]:
-        """Count the store as cold if the lookups in the block read from the disk."""
-        blocks_before = blocks_read()
-        yield
-        if blocks_read() > blocks_before:
-            self._cold_batches = COLD_BATCHES
-
-    def load(self, query: str, keys: Sequence[bytes]) -> None:
-        """Run a query with each key as its parameter `:key`, and wait for all. A small batch is skipped."""
-        self._cold_batches -= 1
+        A small batch is skipped.
+        """
         threads = min(THREADS_MAX, len(keys) // KEYS_PER_THREAD_MIN)
         if threads < 2:
-            return
+            return False
 
         shares = [keys[first::threads] for first in range(threads)]
         # RuntimeError means that the system allows no more threads. The lookups are then only slower.
         with suppress(RuntimeError), ThreadPoolExecutor(threads, "prefetch") as pool:
-            list(pool.map(partial(self._look_up, query), shares))
+            return sum(pool.map(partial(self._look_up, query), shares)) > 0
+        return False
 
-    def _look_up(self, query: str, keys: Sequence[bytes]) -> None:
+    def _look_up(self, query: str, keys: Sequence[bytes]) -> int:
+        """Return the number of blocks that the lookups have read from the disk."""
+        blocks_before = blocks_read()
         # The real lookup follows, and reports any damage.
-        with suppress(*UNDERLYING), closing(self._connect()) as connection, self.observing():
+        with suppress(*UNDERLYING), closing(self._connect()) as connection:
             loaded_bytes = 0
             for key in keys:
                 for row in connection.execute(query, {"key": key}).fetchall():
                     loaded_bytes += sum(len(cell) for cell in row if isinstance(cell, bytes))
                 if loaded_bytes >= BYTES_PER_THREAD_MAX:
-                    return
+                    break
+        return blocks_read() - blocks_before

@@ -15,6 +15,7 @@ from ostraka_server.disk.store import (
     conversion,
     key_index,
     past,
+    prefetching,
     queries,
     sampling,
     storage_order,
@@ -36,7 +37,7 @@ from ostraka_server.disk.store.factory import ConnectionFactory, Connections
 from ostraka_server.disk.store.flush import delete_outside, write_records, write_rows
 from ostraka_server.disk.store.history_sizes import HistorySizes, parts_of_blocks
 from ostraka_server.disk.store.layout import Ledger, read_ledger, write_ledger
-from ostraka_server.disk.store.prefetching import LOOKUPS_PER_SAMPLE
+from ostraka_server.disk.store.prefetching import COLD_BATCHES, LOOKUPS_PER_SAMPLE
 from ostraka_server.disk.store.schema import (
     STATE,
     Owner,
@@ -123,8 +124,8 @@ class Store:
         """The most disk space that a flush has needed for rewriting the recent tier and merging it, as an estimate."""
         self.page_bytes = 0
         """The size of the file's pages."""
-        self.is_cold = False
-        """Whether recent lookups have waited for the disk, so that `prefetch` is worth its cost."""
+        self.cold_batches = 0
+        """For how many more batches `prefetch` is worth its cost. It is 0 unless recent lookups have read the disk."""
         self._prefetcher = factory.prefetcher()
         self._lookups = 0
         self.on_written: Callable[[int, Delta], None] | None = None
@@ -229,16 +230,17 @@ class Store:
         if self._lookups % LOOKUPS_PER_SAMPLE or self._prefetcher is None:
             row = self._one(queries.point, {"key": key})
         else:
-            with self._prefetcher.observing():
-                row = self._one(queries.point, {"key": key})
-            self.is_cold = self._prefetcher.is_cold
+            blocks_before = prefetching.blocks_read()
+            row = self._one(queries.point, {"key": key})
+            if prefetching.blocks_read() > blocks_before:
+                self.cold_batches = COLD_BATCHES
         return None if row is None else checked(row, self._name)
 
     def prefetch(self, keys: Sequence[bytes]) -> None:
         """Load the pages that `get` needs for these keys in parallel."""
         if self._prefetcher is not None:
-            self._prefetcher.load(queries.point(self._tables), keys)
-            self.is_cold = self._prefetcher.is_cold
+            has_read_disk = self._prefetcher.load(queries.point(self._tables), keys)
+            self.cold_batches = COLD_BATCHES if has_read_disk else max(0, self.cold_batches - 1)
 
     def find(self, keys: Sequence[bytes], leases: LeaseIds) -> Sequence[Row]:
         """Return the current rows of those `keys` that exist, without values and with the lease ids in `leases`."""

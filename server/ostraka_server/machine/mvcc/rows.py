@@ -82,8 +82,8 @@ class Base(Protocol):
     call sees one consistent checkpoint. An exception leaves the machine unusable and stops the node.
     """
 
-    is_cold: bool
-    """Whether recent lookups have waited for the disk, so that `prefetch` is worth its cost."""
+    cold_batches: int
+    """For how many more batches `prefetch` is worth its cost. It is 0 unless recent lookups have read the disk."""
 
     def prefetch(self, keys: Sequence[bytes]) -> None:
         """Prepare for a `get` of each key. This changes no result."""
