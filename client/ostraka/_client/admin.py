@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from typing import Final, TypeAlias
 
 from google.protobuf.message import Message
 
 from ostraka._calls.changes import ChangeWaiter
 from ostraka._calls.scatter import scatter
+from ostraka._calls.splits import is_preparing, repeat_while_preparing
 from ostraka._calls.tracing import traced, untraced
 from ostraka._client.base import BaseClient
 from ostraka._client.core import BACKOFF, newer_rpc
@@ -23,8 +25,6 @@ from ostraka.errors import (
     ChangeRejected,
     Compacted,
     DeadlineExceeded,
-    OstrakaError,
-    OutcomeUnknown,
     _EtcdChangeRejected,
 )
 from ostraka.parsing.numbers import TOKEN_FLOOR_LIMIT
@@ -236,25 +236,15 @@ class AdminMethods(BaseClient):
         if timeout is not None:
             return await self._split(request, timeout)
 
-        unknown: OutcomeUnknown | None = None
-        may_repeat = True
-        while True:
+        while not request.key:
             try:
                 return await self._split(request, None)
-            except OutcomeUnknown as error:
-                # A preparation uses up the timeout, so the proposal or the report of a busy leader can be too late.
-                if not (request.key and may_repeat):
+            except DeadlineExceeded as error:
+                if not is_preparing(error):
                     raise
-                unknown = error
-                may_repeat = False
-            except OstrakaError as error:
-                if not (isinstance(error, DeadlineExceeded) and error.detail.retry_after_ms):
-                    if unknown is None:
-                        raise
-                    raise unknown from error  # The earlier request may still take effect.
-                may_repeat = True
                 if error.detail.key:  # Otherwise the leader is still searching for the middle key.
                     request = cluster_pb2.SplitRequest(key=error.detail.key)
+        return await repeat_while_preparing(partial(self._split, request, None))
 
     async def _split(self, request: cluster_pb2.SplitRequest, timeout: Duration | None) -> cluster_pb2.SplitResponse:
         action = "splitting a shard"
@@ -274,7 +264,8 @@ class AdminMethods(BaseClient):
 
         Args:
             prefix: The prefix under which etcd's keys are stored. It may be empty if the cluster has only one shard.
-            timeout: The time limit in seconds. The default is the client's.
+            timeout: The time limit in seconds. The default is the client's, and is extended for as long as the nodes
+                are preparing a split.
 
         Returns:
             The prefix and its shard.
@@ -285,8 +276,9 @@ class AdminMethods(BaseClient):
             OutcomeUnknown: The call was interrupted. Repeat it.
         """
         request = cluster_pb2.EnableEtcdRequest(prefix=as_bytes(prefix))
+        send = partial(self._core.record, ENABLE_ETCD, request, timeout, action="etcd's API")
         try:
-            return await self._core.record(ENABLE_ETCD, request, timeout, action="etcd's API")
+            return await (repeat_while_preparing(send) if timeout is None else send())
         except ChangeRejected as error:
             raise _EtcdChangeRejected(error.why, detail=error.detail) from None
 

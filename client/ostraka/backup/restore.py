@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from ostraka._calls.splits import repeat_while_preparing
 from ostraka._client.base import core_of
 from ostraka._client.check import can_hash_by_checksums, hash_shards
 from ostraka._codec import Bytes, as_bytes, prefix_end
@@ -260,7 +262,7 @@ class _Restore:
         if starts:
             with self._progress("split", len(starts), "shards") as advance:
                 for key in starts:
-                    await self._client.split(key, timeout=self._steps.timeout_s)
+                    await repeat_while_preparing(partial(self._client.split, key, timeout=self._steps.timeout_s))
                     advance(1)
         with self._progress("restore", cut.keys, "keys") as advance:
             checksum_hash = await import_cut(self._steps, run, self._backup, cut, prefix, advance)

@@ -7,6 +7,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from ostraka._calls.pacing import pacer_for
+from ostraka._calls.splits import repeat_while_preparing
 from ostraka._client.base import core_of
 from ostraka._leases.protocol import FIRST_KEY
 from ostraka._shared.pacing import BulkPacer
@@ -74,8 +75,8 @@ class Steps:
         if settings:
             pairs = [KeyValue(key=key, value=value) for key, value in settings.items()]
             request = RestoreSettingsRequest(run=run, settings=pairs)
-            # Like a read, the request can be repeated after any failure.
-            await self._core.call(WRITE_SETTINGS, request, self.timeout_s)
+            # Like a read, the request can be repeated after any failure. It splits at the ends of etcd's prefix.
+            await repeat_while_preparing(partial(self._core.call, WRITE_SETTINGS, request, self.timeout_s))
 
     async def state(self, key: bytes, key_bytes: int = 0, value_bytes: int = 0) -> RestoreResponse:
         """Return the state of the shard of `key`. Raises TooLarge like `survey`."""

@@ -142,6 +142,11 @@ def is_transient(reply: Reply) -> bool:
     return detail.reason in _TRANSIENT or not detail.surely_not_done
 
 
+def is_preparing_split(reply: Reply) -> bool:
+    """Return whether a request has used up its timeout while a split was making progress."""
+    return reply.error.detail.reason == Reason.DEADLINE and reply.error.detail.retry_after_ms > 0
+
+
 def is_overloaded(reply: Reply) -> bool:
     """Return whether a reply is an overload error, after which the request may be retried in `retry_after_ms`."""
     return reply.error.detail.reason == Reason.OVERLOADED

@@ -21,7 +21,7 @@ from ostraka.v1.exchange_pb2 import Command, PinRequest, Reply
 from ostraka.v1.kv_pb2 import DeleteRequest, PutRequest
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import NODE
-from ostraka_server.calls.conditions import is_overloaded, is_transient
+from ostraka_server.calls.conditions import is_overloaded, is_preparing_split, is_transient
 from ostraka_server.calls.errors import RequestFailed, as_reply
 from ostraka_server.cluster.upgrade import Upgrade
 from ostraka_server.commands.bounds import after_prefix
@@ -253,6 +253,8 @@ class EtcdPin:
 
 
 def _may_pass(reply: Reply) -> bool:
+    if is_preparing_split(reply):  # The client must see this error, because only it can extend the timeout.
+        return False
     return reply.HasField("error") and (is_transient(reply) or is_overloaded(reply))
 
 

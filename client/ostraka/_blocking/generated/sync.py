@@ -1202,7 +1202,8 @@ class ClientMethods(Wrapper[aio.Client]):
 
         Args:
             prefix: The prefix under which etcd's keys are stored. It may be empty if the cluster has only one shard.
-            timeout: The time limit in seconds. The default is the client's.
+            timeout: The time limit in seconds. The default is the client's, and is extended for as long as the nodes
+                are preparing a split.
 
         Returns:
             The prefix and its shard.

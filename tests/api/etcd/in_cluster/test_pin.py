@@ -12,10 +12,11 @@ import pytest
 
 from ostraka._shared.etcd_prefix import PREFIX_KEY, VALUE_BYTES_MAX
 from ostraka.backup.create import create_backup
-from ostraka.errors import ChangeRejected, InvalidRequest, RestoreRejected, TooLarge
+from ostraka.errors import ChangeRejected, DeadlineExceeded, InvalidRequest, RestoreRejected, TooLarge
 from ostraka.v1.exchange_pb2 import Command
 from ostraka_server.config import Limits, Log, Paxos, Placement, Split
 from tests.simulation.stack.helpers.backups import KEYLESS, directly, restore_into, write_backup
+from tests.simulation.stack.helpers.prepared_splits import treat_as_large
 from tests.simulation.stack.scenarios import recovery
 from tests.simulation.stack.simulator.cluster import Cluster, SimulatedClient, run
 
@@ -238,5 +239,38 @@ def test_a_restore_into_a_prepared_cluster(
             await restore_into(cluster, path)
             assert await starts(client) == ([b"", PREFIX, END, b"m"] if saved else [b""])
             assert (await client.etcd_status()).prefix == enabled and await client.get("n00")
+
+    run(scenario, size=1)
+
+
+async def delay_splits(cluster: Cluster, seconds: float) -> None:
+    """Make the copy for a split of the first shard last this long."""
+    await cluster.sleep(2.0)
+    for host in cluster.nodes:
+        treat_as_large(host)
+        host.disk.hung_until["split"] = cluster.now + seconds
+
+
+def test_only_an_explicit_timeout_limits_the_splits_that_enable_the_api() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        client = cluster.client(timeout=2)
+        await delay_splits(cluster, 10.0)
+        with pytest.raises(DeadlineExceeded, match="still preparing"):
+            await client.enable_etcd(timeout=1)
+        assert (await client.enable_etcd()).enabled
+        assert await starts(client) == [b"", PREFIX, END]
+
+    run(scenario)
+
+
+@pytest.mark.deep
+@pytest.mark.parametrize("settings", [{}, {PREFIX_KEY: PREFIX}])
+def test_a_restore_waits_for_splits_that_outlast_its_timeout(tmp_path: Path, settings: dict[bytes, bytes]) -> None:
+    path = write_backup(tmp_path / "backup.db", settings=settings)
+
+    async def scenario(cluster: Cluster) -> None:
+        await delay_splits(cluster, 70.0)
+        await restore_into(cluster, path)
+        assert cluster.now > 70.0
 
     run(scenario, size=1)

@@ -1,0 +1,36 @@
+"""Waits for requests that split a shard, which takes as long as the copy of the new shard's keys."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
+
+from ostraka.errors import DeadlineExceeded, OstrakaError, OutcomeUnknown
+
+T = TypeVar("T")
+
+
+def is_preparing(error: OstrakaError) -> bool:
+    """Return whether a request has timed out while its split was making progress."""
+    return isinstance(error, DeadlineExceeded) and error.detail.retry_after_ms > 0
+
+
+async def repeat_while_preparing(send: Callable[[], Awaitable[T]]) -> T:
+    """Repeat an idempotent request for as long as the nodes report that they are preparing a split for it."""
+    unknown: OutcomeUnknown | None = None
+    may_repeat = True
+    while True:
+        try:
+            return await send()
+        except OutcomeUnknown as error:
+            # A preparation uses up the timeout, so the proposal or the report of a busy leader can be too late.
+            if not may_repeat:
+                raise
+            unknown = error
+            may_repeat = False
+        except OstrakaError as error:
+            if not is_preparing(error):
+                if unknown is None:
+                    raise
+                raise unknown from error  # The earlier request may still take effect.
+            may_repeat = True
