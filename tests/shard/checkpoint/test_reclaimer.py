@@ -12,6 +12,7 @@ from ostraka_server.machine import Machine
 from ostraka_server.shard.checkpoint.flusher import Flusher
 from ostraka_server.shard.checkpoint.reclaimer import (
     BATCH_S,
+    LOW_TRIM_INTERVAL_S,
     PAUSE_S,
     RETRY_S,
     TRIM_INTERVAL_S,
@@ -292,13 +293,13 @@ async def test_a_trim_that_is_postponed_happens_without_another_flush(clock: Vir
 
 
 @virtual_time
-async def test_a_trim_that_finds_the_disk_full_is_retried_after_the_interval(clock: VirtualClock) -> None:
+async def test_a_blocked_trim_is_retried_after_the_short_interval(clock: VirtualClock) -> None:
     rig = ReclaimedGroup(clock)
     rig.base.slack_steps, rig.base.is_disk_full = 1, True
-    await clock.sleep(1.5 * TRIM_INTERVAL_S)
+    await clock.sleep(1.5 * LOW_TRIM_INTERVAL_S)
     assert len(rig.base.trims) == 2
     rig.base.is_disk_full = False
-    await clock.sleep(TRIM_INTERVAL_S)
+    await clock.sleep(LOW_TRIM_INTERVAL_S)
     assert not rig.base.has_slack
     await rig.stop()
 

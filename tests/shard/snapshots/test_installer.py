@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from unittest.mock import AsyncMock
 
 from ostraka_server.disk.store import Image, MemoryFactory, Owner, Store, complete, take
 from ostraka_server.machine import Machine
@@ -32,7 +33,16 @@ class Replacing:
         runner = InlineRunner()
         self.flusher = Flusher(self.group.applier, store, runner, clock, 1.0, 100)
         self.installer = Installer(
-            self.group, self.flusher, store, self.factory, self._open, machine_over, self._truncated, runner, clock
+            self.group,
+            self.flusher,
+            store,
+            self.factory,
+            self._open,
+            machine_over,
+            self._truncated,
+            runner,
+            clock,
+            AsyncMock(),
         )
 
     def received(self, slot: int) -> Image:
