@@ -108,7 +108,6 @@ class NodeParts:
     log: AcceptorLog
     driver: Driver
     store_runner: Runner
-    snapshot_runner: Runner
     snapshot_runners: SnapshotRunners
     verifier: Verifier
     round_trip_to: Callable[[str], float | None]
@@ -227,7 +226,7 @@ class HostedGroup:
         owner = _owner(descriptor, node)
         exists = factory.size > 0
         if descriptor.defers_verification:
-            opened = await open_unverified(factory, owner, node.log, node.snapshot_runner)
+            opened = await open_unverified(factory, owner, node.log, node.snapshot_runners.shared)
             if opened is not None:
                 hosted = cls(descriptor, factory, node, *opened)
                 hosted.unverified_bytes = hosted.store.used_bytes
@@ -236,7 +235,7 @@ class HostedGroup:
 
         damaged = False
         if exists:
-            damaged = await node.snapshot_runner.run(lambda: set_aside_if_damaged(factory, owner))
+            damaged = await node.snapshot_runners.shared.run(lambda: set_aside_if_damaged(factory, owner))
 
         store = Store.open(factory, owner, verified=True)
         hosted = cls(descriptor, factory, node, store, await _load_machine(descriptor.group, node, store))
@@ -489,7 +488,7 @@ class HostedGroup:
         return None
 
     async def _child_bytes(self, start: bytes) -> int:
-        return await self._node.snapshot_runner.run(lambda: child_bytes(self._factory, start))
+        return await self._node.snapshot_runners.shared.run(lambda: child_bytes(self._factory, start))
 
     # Starting as a child shard
 
@@ -560,7 +559,7 @@ class HostedGroup:
             complete(image, hashlib.sha256(data).digest(), self._owner)
             return image
 
-        await self._install(await self._node.snapshot_runner.run(write), slot)
+        await self._install(await self._node.snapshot_runners.shared.run(write), slot)
 
     async def _install(self, image: Image, slot: int) -> bool:
         """Install a snapshot once all child shards that it names have their own stores.
@@ -570,7 +569,7 @@ class HostedGroup:
         was_frozen = self.group.replica.is_frozen
         await self._await_first_notices()
         try:
-            records = await self._node.snapshot_runner.run(lambda: records_in(image, KEY_RANGE_RECORD))
+            records = await self._node.snapshot_runners.shared.run(lambda: records_in(image, KEY_RANGE_RECORD))
         except StoreError as error:
             log.warning(
                 "snapshot not received: check this node's disk", extra=fields(group=self.group.id, why=str(error))
@@ -674,8 +673,14 @@ class HostedGroup:
             node.driver.truncate_and_wait,
             node.store_runner,
             node.clock,
+            self._end_copies,
             self._kept_as,
         )
+
+    async def _end_copies(self) -> None:
+        if self.prepared_child is not None:
+            await self.prepared_child.discard("a snapshot replaces the store")
+        await self.source.await_copy()
 
     def _log_needed_from(self) -> int | None:
         slots = [self.source.needed_from, self.catching_up.needed_from]
@@ -756,8 +761,8 @@ class HostedGroup:
         base = acceptor_log.base(number)
         if applied_slot >= base and (lacks := acceptor_log.last_missing_slot(number, applied_slot)) > base:
             # An applied entry has become unreadable, so the store must be durable without it.
-            durable = self.store.checkpoint()
-            assert durable == applied_slot, "no reader can block a store's checkpoint during recovery"
+            if self.store.checkpoint() is None:  # The scrub of a killed node may still be reading.
+                self._factory.sync_wal()
             acceptor_log.truncate(number, lacks)
         covered = max(applied_slot, acceptor_log.base(number))
         decided_through = max(recovered.decided_through, covered)

@@ -15,6 +15,7 @@ from ostraka_server.disk.store import (
     conversion,
     key_index,
     past,
+    prefetching,
     queries,
     sampling,
     storage_order,
@@ -36,7 +37,7 @@ from ostraka_server.disk.store.factory import ConnectionFactory, Connections
 from ostraka_server.disk.store.flush import delete_outside, write_records, write_rows
 from ostraka_server.disk.store.history_sizes import HistorySizes, parts_of_blocks
 from ostraka_server.disk.store.layout import Ledger, read_ledger, write_ledger
-from ostraka_server.disk.store.prefetching import LOOKUPS_PER_SAMPLE
+from ostraka_server.disk.store.prefetching import COLD_BATCHES, LOOKUPS_PER_SAMPLE
 from ostraka_server.disk.store.schema import (
     STATE,
     Owner,
@@ -85,9 +86,6 @@ BATCH_BYTES = 256 << 10
 CACHE_KIB_MIN, CACHE_KIB_MAX = 2000, 32_000
 """The limits on the reader's page cache. Between them, it has one byte for each key."""
 
-SCRUB_WAL_BYTES = 256 << 20
-"""The size to which a scrub may let the WAL grow. For a larger store, the limit is the size of the store."""
-
 _SIZES = "page_count", "freelist_count", "page_size"
 
 _FOUND_TOGETHER = 64
@@ -126,8 +124,8 @@ class Store:
         """The most disk space that a flush has needed for rewriting the recent tier and merging it, as an estimate."""
         self.page_bytes = 0
         """The size of the file's pages."""
-        self.is_cold = False
-        """Whether recent lookups have waited for the disk, so that `prefetch` is worth its cost."""
+        self.cold_batches = 0
+        """For how many more batches `prefetch` is worth its cost. It is 0 unless recent lookups have read the disk."""
         self._prefetcher = factory.prefetcher()
         self._lookups = 0
         self.on_written: Callable[[int, Delta], None] | None = None
@@ -232,16 +230,17 @@ class Store:
         if self._lookups % LOOKUPS_PER_SAMPLE or self._prefetcher is None:
             row = self._one(queries.point, {"key": key})
         else:
-            with self._prefetcher.observing():
-                row = self._one(queries.point, {"key": key})
-            self.is_cold = self._prefetcher.is_cold
+            blocks_before = prefetching.blocks_read()
+            row = self._one(queries.point, {"key": key})
+            if prefetching.blocks_read() > blocks_before:
+                self.cold_batches = COLD_BATCHES
         return None if row is None else checked(row, self._name)
 
     def prefetch(self, keys: Sequence[bytes]) -> None:
         """Load the pages that `get` needs for these keys in parallel."""
         if self._prefetcher is not None:
-            self._prefetcher.load(queries.point(self._tables), keys)
-            self.is_cold = self._prefetcher.is_cold
+            has_read_disk = self._prefetcher.load(queries.point(self._tables), keys)
+            self.cold_batches = COLD_BATCHES if has_read_disk else max(0, self.cold_batches - 1)
 
     def find(self, keys: Sequence[bytes], leases: LeaseIds) -> Sequence[Row]:
         """Return the current rows of those `keys` that exist, without values and with the lease ids in `leases`."""
@@ -583,12 +582,10 @@ class Store:
         return self.is_scrubbing
 
     def _limit_scrub(self) -> None:
-        """Interrupt the scrub if its read transaction keeps too much in the WAL (S9)."""
+        """Interrupt the scrub if its read transaction keeps a low disk from truncating the WAL (S9)."""
         factory = self._factory
         if factory.is_short_of_space and factory.wal_size > factory.slack_allowed:
             self._scrub.interrupt("the disk is low: free some disk space")
-        elif factory.wal_size > max(SCRUB_WAL_BYTES, _used_bytes(self._writer)):
-            self._scrub.interrupt("the writes meanwhile took too much disk space: reduce the write load")
 
     @property
     def _is_large(self) -> bool:
@@ -698,13 +695,13 @@ class Store:
     def trim(self, pages_max: int) -> bool:
         """Take one step of returning unused space to the file system, moving at most `pages_max` pages.
 
-        Return whether another step should follow. On a full disk the step has no effect and False is returned, while
-        `has_slack` stays set."""
+        Return whether another step should follow. If a full disk or a reader prevents the step, False is returned,
+        while `has_slack` stays set."""
         self._scrub.interrupt("the store must return its unused space: free some disk space")
         with translating_errors(self._name), ignoring_full_disk():
-            trimming.trim(self._writer, self._factory, pages_max)
+            has_advanced = trimming.trim(self._writer, self._factory, pages_max)
             self.slack_bytes = trimming.slack_bytes(self._writer, self._factory)
-            return self.has_slack
+            return has_advanced and self.has_slack
         return False
 
     def pin(self) -> ReadableImage | None:
