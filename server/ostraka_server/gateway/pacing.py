@@ -208,7 +208,9 @@ class Pacer:
         pipeline.backlogs[peer] = backlog
         pipeline.queue.add(peer, call, _cost_of(call))
 
-        reserved_s = max(RESERVED_SHARE * (call.deadline - call.received_at), RESERVED_ROUND_TRIPS * pipeline.round_trip_s)
+        reserved_s = max(
+            RESERVED_SHARE * (call.deadline - call.received_at), RESERVED_ROUND_TRIPS * pipeline.round_trip_s
+        )
         self._waiting.add(call, (pipeline, backlog), call.deadline - reserved_s)
 
     def _reject_excess(self, call: Call, backlog: _Backlog, limit: str) -> None:

@@ -71,11 +71,20 @@ async def test_any_number_of_groups_fill_the_link_with_a_short_queue(clock, grou
 
 
 @virtual_time
-async def test_a_slow_sender_nearby_gets_one_request_at_a_time(clock):
+async def test_a_slow_link_nearby_has_a_short_queue(clock):
     link = Link(clock, round_trip_s=0.001)
     await link.run(7)
 
-    assert (link.files, link.longest_queue_s) == ([link.data], 0)
+    assert link.files == [link.data]
+    assert link.longest_queue_s < 0.1
+
+
+@virtual_time
+async def test_a_busy_sender_nearby_gets_several_requests_at_a_time(clock):
+    link = Link(clock, round_trip_s=0.001, delays=lambda chunk: [0.06 if chunk.offset else 0])
+    await link.run(7)
+
+    assert link.files == [link.data]
 
 
 @virtual_time

@@ -284,3 +284,20 @@ async def test_no_snapshot_is_taken_until_the_file_of_a_failed_one_is_removed(cl
     await turns()
     assert len(await source.responses_to(WANT)) == 1
     await source.end()
+
+
+@virtual_time
+async def test_the_waiting_chunks_are_read_in_one_job(clock, monkeypatch):
+    monkeypatch.setattr(module, "CHUNK_BYTES", CHUNK_BYTES)
+    jobs = []
+    source = Source(clock, InlineRunner(lambda: jobs.append(None)))
+    (offered,) = await source.responses_to(WANT)
+    jobs.clear()
+
+    offsets = [0, CHUNK_BYTES, 2 * CHUNK_BYTES]
+    for offset in offsets:
+        source.source.receive(2, RequestChunk(NO_BALLOT, offered.digest, offset))
+    await turns()
+    assert [chunk.offset for chunk in await source.responses_to()] == offsets
+    assert len(jobs) == 1
+    await source.end()

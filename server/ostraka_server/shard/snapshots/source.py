@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections import deque
+from collections.abc import Callable, Sequence
 from typing import Protocol
 
 from ostraka.clock import Clock
@@ -33,6 +34,7 @@ from ostraka_server.shard.snapshots.messages import (
 )
 from ostraka_server.shard.snapshots.size_classes import SnapshotRunners
 from ostraka_server.shard.snapshots.space import Space
+from ostraka_server.shard.snapshots.window import CHUNKS_MAX
 from ostraka_server.values import Ballot, ReplicaId
 
 KEPT_S = 5.0
@@ -54,7 +56,7 @@ class StoreWriter(Protocol):
 
 
 class SnapshotSource:
-    """Handles the requests of other replicas one at a time, and reads the disk in a thread."""
+    """Handles the requests of other replicas in their order, and reads the disk in a thread."""
 
     def __init__(
         self,
@@ -79,7 +81,9 @@ class SnapshotSource:
         self._clock = clock
         self._send = send
         self._space = space
-        self._requests: asyncio.Queue[tuple[ReplicaId, Request] | None] = asyncio.Queue(REQUESTS_MAX)
+        self._requests = deque[tuple[ReplicaId, Request] | None]()
+        """The waiting requests. None requests the removal of an unused snapshot."""
+        self._has_requests = asyncio.Event()
         self._snapshot: Snapshot | None = None
         self._copying = asyncio.Lock()
         self._is_pinned = False
@@ -118,8 +122,9 @@ class SnapshotSource:
         """Queue a request from another replica."""
         if self._is_busy and isinstance(request, WantSnapshot):
             self._send_empty_offer(sender, request)
-        if not self._requests.full():
-            self._requests.put_nowait((sender, request))
+        if len(self._requests) < REQUESTS_MAX:
+            self._requests.append((sender, request))
+            self._has_requests.set()
 
     async def run(self) -> None:
         """Handle requests until cancelled."""
@@ -129,7 +134,10 @@ class SnapshotSource:
     async def _serve(self, tasks: asyncio.TaskGroup) -> None:
         while True:
             self._is_busy = False
-            received = await self._requests.get()
+            while not self._requests:
+                self._has_requests.clear()
+                await self._has_requests.wait()
+            received = self._requests.popleft()
             self._is_busy = True
             if received is None:
                 await self._remove_unused()
@@ -143,7 +151,7 @@ class SnapshotSource:
                 if isinstance(request, WantSnapshot):
                     await self._offer(sender, request, tasks)
                 else:
-                    await self._send_chunk(sender, request)
+                    await self._send_chunks([(sender, request), *self._take_chunk_requests()])
 
     async def await_copy(self) -> None:
         """Wait until the copy of the store that is being made, if any, has ended."""
@@ -152,8 +160,7 @@ class SnapshotSource:
 
     async def close(self) -> None:
         """Remove the snapshot. `run` must have ended."""
-        while not self._requests.empty():
-            self._requests.get_nowait()
+        self._requests.clear()
         await self._remove()
 
     async def _offer(self, to: ReplicaId, want: WantSnapshot, tasks: asyncio.TaskGroup) -> None:
@@ -251,18 +258,42 @@ class SnapshotSource:
             extra=fields(group=self._applier.group, why=why),
         )
 
-    async def _send_chunk(self, to: ReplicaId, request: RequestChunk) -> None:
+    def _take_chunk_requests(self) -> list[tuple[ReplicaId, RequestChunk]]:
+        """Remove and return the requests for chunks at the head of the queue."""
+        taken: list[tuple[ReplicaId, RequestChunk]] = []
+        while self._requests and len(taken) < CHUNKS_MAX:
+            match self._requests[0]:
+                case (sender, RequestChunk() as request):
+                    taken.append((sender, request))
+                    self._requests.popleft()
+                case _:
+                    break
+        return taken
+
+    async def _send_chunks(self, requests: Sequence[tuple[ReplicaId, RequestChunk]]) -> None:
+        """Read chunks in one job, because each job takes several iterations of an event loop that may be busy."""
         snapshot = self._snapshot
-        if snapshot is not None and snapshot.digest == request.digest and request.offset < snapshot.image.size:
-            self._mark_used()
-            if request.offset + CHUNK_BYTES >= snapshot.image.size and not self._is_verified:
-                self._withheld[to] = request
-                return
-            try:
-                data = await self._runners.shared.run(lambda: snapshot.image.read(request.offset, CHUNK_BYTES))
-            except OSError as error:
-                self._log_failure(str(error))
-                return await self._remove()
+        if snapshot is None:
+            return
+
+        image = snapshot.image
+        ready = []
+        for to, request in requests:
+            if snapshot.digest == request.digest and request.offset < image.size:
+                self._mark_used()
+                if request.offset + CHUNK_BYTES >= image.size and not self._is_verified:
+                    self._withheld[to] = request
+                else:
+                    ready.append((to, request))
+        if not ready:
+            return
+
+        try:
+            parts = await self._runners.shared.run(lambda: [image.read(each.offset, CHUNK_BYTES) for _, each in ready])
+        except OSError as error:
+            self._log_failure(str(error))
+            return await self._remove()
+        for (to, request), data in zip(ready, parts, strict=True):
             self._send(to, Chunk(request.ballot, request.digest, request.offset, data))
             self.sent_bytes += len(data)
 
@@ -271,10 +302,11 @@ class SnapshotSource:
         self._clock.call_at(self._used_at + KEPT_S, self._schedule_removal)
 
     def _schedule_removal(self) -> None:
-        if self._requests.full():
+        if len(self._requests) >= REQUESTS_MAX:
             self._clock.call_at(self._clock.now() + KEPT_S, self._schedule_removal)
         else:
-            self._requests.put_nowait(None)
+            self._requests.append(None)
+            self._has_requests.set()
 
     async def _remove_unused(self) -> None:
         if self._creating_since is None and self._clock.now() >= self._used_at + KEPT_S:

@@ -2,6 +2,9 @@
 
 The chunks share a connection with every heartbeat from that node, and a sender of 0.5 or earlier sends them in order.
 The window therefore holds only about a round trip plus 100 ms of data.
+
+A busy sender responds late even on a fast link, and one chunk at a time would then take minutes per gigabyte. The
+fastest response shows how much the link can carry in 100 ms, and the window may hold that much despite the delay.
 """
 
 from __future__ import annotations
@@ -10,13 +13,16 @@ from collections.abc import Callable
 from math import inf
 from typing import Protocol
 
-from ostraka._shared.transfer_size import TransferSize, window_target_s
+from ostraka._shared.transfer_size import QUEUE_S, TransferSize, window_target_s
 
 CHUNKS_MAX = 24
 """The largest window. It carries 50 MB/s at 120 ms, and two of them fit into the request queue of any sender."""
 
 TRANSFERS_MIN = 4
 """This many transfers can each have a chunk in flight, however small the window is, because a sender may be slow."""
+
+BUSY_TARGET_S = 0.5
+"""The longest duration of a request that is attributed to a busy sender. It bounds the queue if the link slows down."""
 
 
 class Requester(Protocol):
@@ -37,6 +43,7 @@ class ChunkWindow:
         """Create a window of one chunk. `link_round_trip` returns None if the sender is too old to be measured."""
         self._link_round_trip = link_round_trip
         self._chunks = TransferSize(1, CHUNKS_MAX)
+        self._chunks_if_busy = TransferSize(1, CHUNKS_MAX)
         self._requesters: list[Requester] = []
         self._fastest_s = inf
         self._unqueued_s = inf
@@ -71,16 +78,25 @@ class ChunkWindow:
         round_trip_s = min(self._unqueued_s, 2 * (self._fastest_s if link_s is None else link_s))
         self._chunks.record(chunks, duration_s, window_target_s(round_trip_s))
 
+        # The heartbeats of a sender that can be measured overtake its chunks, so too large a window causes no election.
+        if link_s is not None:
+            self._chunks_if_busy.record(chunks, duration_s, BUSY_TARGET_S)
+
     def fill(self) -> None:
         """Request chunks until the window is full, or until no transfer can use another one."""
         while (requester := self._request_one()) is not None:
             self._requesters.remove(requester)
             self._requesters.append(requester)
 
+    def _size(self) -> float:
+        carried_by_link = QUEUE_S // max(self._fastest_s, QUEUE_S / CHUNKS_MAX)
+        return max(self._chunks.size, min(self._chunks_if_busy.size, carried_by_link))
+
     def _request_one(self) -> Requester | None:
         in_flight = self.in_flight
+        size = self._size()
         for each in self._requesters:
-            has_room = in_flight < self._chunks.size or (in_flight < TRANSFERS_MIN and not each.in_flight)
+            has_room = in_flight < size or (in_flight < TRANSFERS_MIN and not each.in_flight)
             if has_room and each.request_next():
                 return each
         return None
