@@ -1,7 +1,11 @@
-"""Times what an operator does with one large shard on three nodes, under 1,000 puts/s and with a held lock.
+"""Times what an operator does with one large shard on three nodes.
+
+The rows `idle` and `etcd` measure the time and the CPU time of the operations that both systems have, without a load.
+All other rows run under 1,000 puts/s and with a held lock. BENCH_ETCD must name a server with `etcdutl` next to it, as
+`bench/etcd/fetch testing` provides.
 
 The keys are loaded once, in random order, and a copy of the data is kept in --directory. The rows run one after another
-on that cluster. After a split, a restart or a failure, the next row starts from the copy.
+on that cluster. After a delete, a split, a restart or a failure, the next row starts from the copy.
 
 The figures are saved after each row. If a row fails, the others still run, and repeating the command measures only the
 missing rows. Named rows are always measured. The directory is deleted once a run without names has all figures.
@@ -9,7 +13,7 @@ missing rows. Named rows are always measured. The directory is deleted once a ru
 The machine must be idle. 10,000,000 keys need about 25 GB of disk space.
 
     python -m bench.large_shard --keys=200000
-    python -m bench.large_shard --keys=1000000 restart split
+    python -m bench.large_shard --keys=10000000 replace split
 """
 
 from __future__ import annotations
@@ -24,9 +28,9 @@ from functools import partial
 from pathlib import Path
 from time import perf_counter
 
-from bench import probe
+from bench import large_etcd, probe
 from bench.clusters import Cluster
-from bench.comparison import Sample
+from bench.comparison import ETCD, OSTRAKA, Sample
 from bench.operations import (
     ROW_SECONDS_MAX,
     SECONDS,
@@ -34,12 +38,13 @@ from bench.operations import (
     Site,
     command,
     count_leaders,
+    measure_alone,
     run_rows,
     settle,
     show,
     with_progress,
 )
-from bench.steady_load import VALUE_BYTES, SteadyLoad, key
+from bench.steady_load import VALUE_BYTES, SteadyLoad, key, key_range
 from ostraka.aio import Client
 from ostraka.errors import Retryable
 from ostraka.v1.cluster_pb2 import ReplicaStatus
@@ -49,6 +54,7 @@ VOTES = "votes s"
 REPLAY = "replay s"
 SPACE_RETURNED = "space returned s"
 KEYS = "keys"
+IDLE = "idle"
 
 LARGE_GROUP = 1
 REPLAYED_CHANGES = 100_000
@@ -105,16 +111,23 @@ async def _replay(site: Site, cluster: Cluster) -> Sample:
         return {REPLAY: perf_counter() - began, KEYS: changes}
 
 
+def _deleted_range(site: Site, start: float = 0.0) -> tuple[str, str]:
+    return key_range(min(1 / 4, DELETED_KEYS / site.keys), start)
+
+
 async def _delete(site: Site, cluster: Cluster, *, atomic: bool) -> Sample:
-    """Delete a range, and keep the load running until the delete has been flushed."""
-    width = int(min(1 / 4, DELETED_KEYS / site.keys) * 2**64)
-    start = 0 if atomic else 2**63  # One range is in each half, so that the halves of the split stay equal.
+    start, end = _deleted_range(site, 0.0 if atomic else 0.5)
     async with Client(cluster.endpoints, timeout=ROW_SECONDS_MAX) as client:
         began = perf_counter()
-        result = await client.delete(f"k/{start:016x}", end=f"k/{start + width:016x}", atomic=atomic)
-        took_s = perf_counter() - began
+        result = await client.delete(start, end=end, atomic=atomic)
+        return {SECONDS: perf_counter() - began, KEYS: result.deleted}
+
+
+async def _delete_and_flush(site: Site, cluster: Cluster, *, atomic: bool) -> Sample:
+    """Delete a range, and keep the load running until the delete has been flushed."""
+    figures = await _delete(site, cluster, atomic=atomic)
     await asyncio.sleep(FLUSH_INTERVAL_S + WARM_UP_S)
-    return {SECONDS: took_s, KEYS: result.deleted}
+    return figures
 
 
 async def _replace(site: Site, cluster: Cluster) -> Sample:
@@ -205,9 +218,6 @@ async def _restart(site: Site, cluster: Cluster) -> Sample:
 
 
 async def _restore(site: Site, cluster: Cluster) -> Sample:
-    """Restore the backup. There is no load, because the cluster would reject it."""
-    if not site.backup.exists():
-        raise RuntimeError("the row `backup` must run first")
     async with Client(cluster.endpoints, timeout=ROW_SECONDS_MAX) as client:
         await client.delete(prefix="")  # The check of the cluster's readiness has put keys.
     return await command(cluster, "restore", str(site.backup))
@@ -218,21 +228,43 @@ ROWS: dict[str, Callable[[Site, Cluster], Awaitable[Sample]]] = {
     "check": _check,
     "checksums": _check_checksums,
     "backup": _backup,
-    "paged-delete": partial(_delete, atomic=False),
-    "delete": partial(_delete, atomic=True),
     "replace": _replace,
+    "paged-delete": partial(_delete_and_flush, atomic=False),
+    "delete": partial(_delete_and_flush, atomic=True),
     "rejoin": _rejoin,
     "split": _split,
     "restart": _restart,
-    "restore": _restore,
 }
-"""The rows in the order in which they run."""
+"""The rows with a load, in the order in which they run."""
 
 
-def _measure(name: str, site: Site, puts_per_s: int) -> Sample:
-    if name == "restore":
-        return asyncio.run(with_progress(name, _restore(site, site.empty_cluster())))
+def _measure(name: str, site: Site, puts_per_s: int) -> dict[str, Sample]:
+    if name == IDLE:
+        return _measure_idle(site)
+    if name == ETCD:
+        site.stop()
+        return large_etcd.measure(site, min(REPLAYED_CHANGES, site.keys), _deleted_range(site))
+    return {OSTRAKA: _measure_under_load(name, site, puts_per_s)}
 
+
+def _measure_idle(site: Site) -> dict[str, Sample]:
+    """Measure the operations of `large_etcd.measure`, in the same order."""
+    cluster = site.loaded_cluster()
+    asyncio.run(probe.until_all_serve(cluster))
+    settle(cluster)
+
+    samples = {}
+    for name in ("replay", "check", "backup", "replace"):
+        samples[name] = measure_alone(name, cluster, ROWS[name](site, cluster))
+    samples["restart"] = measure_alone("restart", cluster, probe.restart_all(cluster))
+    samples["delete"] = measure_alone("delete", cluster, _delete(site, cluster, atomic=True))
+
+    cluster = site.empty_cluster()
+    samples["restore"] = measure_alone("restore", cluster, _restore(site, cluster))
+    return samples
+
+
+def _measure_under_load(name: str, site: Site, puts_per_s: int) -> Sample:
     cluster = site.loaded_cluster()
     if name != "restart":  # The background work ends with the processes.
         asyncio.run(probe.until_all_serve(cluster))
@@ -244,13 +276,13 @@ def _measure(name: str, site: Site, puts_per_s: int) -> Sample:
             return {**await ROWS[name](site, cluster), **load.figures()}
 
     figures = asyncio.run(with_progress(name, under_load()))
-    if name in ("rejoin", "split", "restart"):
+    if name in ("delete", "rejoin", "split", "restart"):
         site.stop()
     return figures
 
 
 def main() -> None:
-    run_rows("large_shard", __doc__, 10_000_000, fill, list(ROWS), _measure)
+    run_rows("large_shard", __doc__, 1_000_000, fill, [IDLE, ETCD, *ROWS], _measure)
 
 
 if __name__ == "__main__":

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import platform
 import subprocess
+from contextlib import suppress
 from pathlib import Path
 
 
@@ -28,6 +29,24 @@ def cpu_s(pid: int) -> float:
     """Return the user and system CPU time of a process: fields 14 and 15 of its `stat` file, see proc(5)."""
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+
+
+def tree_cpu_s(root: int) -> float:
+    """Return the CPU time of a process and all its descendants, including those that have exited."""
+    children: dict[int, list[int]] = {}
+    ticks: dict[int, int] = {}
+    for process in Path("/proc").glob("[0-9]*"):
+        with suppress(FileNotFoundError, ProcessLookupError):
+            fields = (process / "stat").read_text().rpartition(")")[2].split()
+            pid = int(process.name)
+            parent = int(fields[1])
+            children.setdefault(parent, []).append(pid)
+            ticks[pid] = sum(map(int, fields[11:15]))
+
+    def total(pid: int) -> int:
+        return ticks[pid] + sum(map(total, children.get(pid, ())))
+
+    return total(root) / os.sysconf("SC_CLK_TCK")
 
 
 def memory_bytes(pid: int, field: str) -> int:

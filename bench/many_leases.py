@@ -19,7 +19,7 @@ from time import perf_counter
 
 from bench import probe
 from bench.clusters import Cluster
-from bench.comparison import Sample
+from bench.comparison import OSTRAKA, Sample
 from bench.operations import (
     ROW_SECONDS_MAX,
     SECONDS,
@@ -134,7 +134,7 @@ def _leaders_seen(cluster: Cluster) -> int:
     return max(map(count_leaders, cluster.data.glob("n[0-9]/node.log")))
 
 
-def _measure(name: str, site: Site, puts_per_s: int) -> Sample:
+def _measure(name: str, site: Site, puts_per_s: int) -> dict[str, Sample]:
     cluster = site.loaded_cluster()
     leases = asyncio.run(_lease_ids(cluster))
     settle(cluster)
@@ -150,7 +150,7 @@ def _measure(name: str, site: Site, puts_per_s: int) -> Sample:
     figures = asyncio.run(with_progress(name, under_load()))
     if name != "renewal":  # The other rows leave no shard with all keys.
         site.stop()
-    return figures
+    return {OSTRAKA: figures}
 
 
 def main() -> None:

@@ -9,18 +9,19 @@ import os
 import shutil
 import sys
 import traceback
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from time import perf_counter, sleep
 
-from bench import clusters, comparison
+from bench import clusters, comparison, machine
 from bench.backup import COMMAND
 from bench.clusters import Cluster
-from bench.comparison import OSTRAKA, Rounds, Sample
+from bench.comparison import Rounds, Sample
 from bench.options import count
 
 SECONDS = "s"
+CPU = "CPU s"
 
 ROW_SECONDS_MAX = 1800
 REQUEST_SECONDS_MAX = 120
@@ -40,6 +41,9 @@ class Site:
 
     def __init__(self, directory: Path, keys: int) -> None:
         self.keys = keys
+        self.directory = directory
+        self.versions: dict[str, str] = {}
+        """The versions of the other programs that have taken part."""
         self.backup = directory / "backup.db"
         self._loaded = directory / "loaded"
         self._current = directory / "current"
@@ -96,11 +100,29 @@ def settle(cluster: Cluster) -> None:
     """Wait until the nodes have finished their background work."""
     began = perf_counter()
     while perf_counter() < began + SETTLING_SECONDS_MAX:
-        before_s = cluster.cpu_s()
+        before_s = machine.tree_cpu_s(cluster.supervisor_pid)
         sleep(WARM_UP_S)
-        if (cores := (cluster.cpu_s() - before_s) / WARM_UP_S) < IDLE_CORES:
+        cores = (machine.tree_cpu_s(cluster.supervisor_pid) - before_s) / WARM_UP_S
+        if cores < IDLE_CORES:
             return
         show(f"waiting for the nodes' background work, which uses {cores:.1f} cores")
+
+
+def measure_alone(name: str, cluster: Cluster, work: Awaitable[object]) -> Sample:
+    """Return the duration of `work` on a cluster without load, and the CPU time of all nodes and clients.
+
+    The CPU time includes the background work that follows, until the cluster has settled.
+    """
+
+    async def timed() -> Sample:
+        began = perf_counter()
+        await work
+        return {SECONDS: perf_counter() - began}
+
+    before_s = machine.tree_cpu_s(os.getpid())
+    figures = asyncio.run(with_progress(name, timed()))
+    settle(cluster)
+    return {**figures, CPU: machine.tree_cpu_s(os.getpid()) - before_s}
 
 
 async def command(cluster: Cluster, *arguments: str, has_default_timeout: bool = False) -> Sample:
@@ -145,33 +167,37 @@ def run_rows(
     keys: int,
     fill: Fill,
     rows: Sequence[str],
-    measure: Callable[[str, Site, int], Sample],
+    measure: Callable[[str, Site, int], Mapping[str, Sample]],
 ) -> None:
     """Run the command line of the benchmark `module`, whose default size is `keys`.
 
-    `measure` gets the name of a row, the site and the rate of the steady load.
+    `measure` gets the name of a row, the site and the rate of the steady load. It returns samples by name.
     """
     options = _parse(module, description, keys, rows)
     directory = options.directory.resolve() / f"{module.replace('_', '-')}-{options.keys}"
     directory.mkdir(parents=True, exist_ok=True)
     saved = directory / f"figures-{options.puts_per_s}.json"
-    loads: dict[str, Rounds] = json.loads(saved.read_text()) if saved.exists() else {}
+    earlier = json.loads(saved.read_text()) if saved.exists() else {}
+    loads: dict[str, Rounds] = earlier.get("loads", {})
 
     site = Site(directory, options.keys)
+    site.versions.update(earlier.get("versions", {}))
     try:
         site.load(fill)
         for name in [name for name in rows if (name in options.rows if options.rows else name not in loads)]:
             loads.pop(name, None)
             try:
-                figures = measure(name, site, options.puts_per_s)
+                samples = measure(name, site, options.puts_per_s)
             except Exception:
                 show(f"{name} failed:\n{traceback.format_exc()}")
                 site.keep_logs(directory / f"{name}-logs")
                 site.stop()
             else:
-                comparison.record(loads.setdefault(name, {}), OSTRAKA, figures)
-                show(f"{name}: " + ", ".join(f"{value:,.2f} {figure}" for figure, value in figures.items()))
-            saved.write_text(json.dumps(loads))
+                for title, figures in samples.items():
+                    comparison.record(loads.setdefault(name, {}), title, figures)
+                    summary = ", ".join(f"{value:,.2f} {figure}" for figure, value in figures.items())
+                    show(f"{name}, {title}: {summary}")
+            saved.write_text(json.dumps({"loads": loads, "versions": site.versions}))
     finally:
         site.stop()
 
@@ -179,7 +205,7 @@ def run_rows(
         show(f"Not measured: {', '.join(missing)}. The data and the other figures remain in {directory}.")
     elif not options.rows:
         shutil.rmtree(directory)
-    comparison.publish(argparse.Namespace(keys=options.keys, puts_per_s=options.puts_per_s), loads)
+    comparison.publish(argparse.Namespace(keys=options.keys, puts_per_s=options.puts_per_s), loads, site.versions)
 
 
 def _parse(module: str, description: str | None, keys: int, rows: Sequence[str]) -> argparse.Namespace:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import signal
 
 import grpc
 
@@ -49,6 +51,13 @@ async def until_all_serve(cluster: Cluster) -> None:
                 await asyncio.sleep(_POLL_S)
             if cluster.system.name == "ostraka":
                 await _until_verified(endpoint)
+
+
+async def restart_all(cluster: Cluster) -> None:
+    """Kill all nodes, and wait until their supervisor has restarted them and they serve again."""
+    for pid in cluster.pids:
+        os.kill(pid, signal.SIGKILL)
+    await until_all_serve(cluster)
 
 
 async def _until_verified(endpoint: str) -> None:

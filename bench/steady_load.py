@@ -30,6 +30,11 @@ def key(number: int) -> str:
     return f"k/{number * 0x9E3779B97F4A7C15 % 2**64:016x}"
 
 
+def key_range(share: float, start: float = 0.0) -> tuple[str, str]:
+    """Return the bounds of a range that has a share of the keys, and follows the share `start`."""
+    return f"k/{int(start * 2**64):016x}", f"k/{int((start + share) * 2**64):016x}"
+
+
 class SteadyLoad:
     """Overwrites random keys of the first `keys`, and measures how long requests wait. Use it through `running`."""
 

@@ -296,6 +296,27 @@ def _backup(result: Result) -> str:
     return _by_side(f"{result.setup['keys']:,} keys", rounds, {"Time (s)": "s", "Keys/s": RATE})
 
 
+def _large_shard_costs(result: Result) -> str:
+    titles = {
+        "replace": "Replacing a dead node",
+        "restart": "After `kill -9` of all nodes, until all serve",
+        "check": "`ostraka check`, or `hashkv` on all members",
+        "backup": "Creating a backup",
+        "restore": "Restoring it, until the cluster serves",
+        "replay": f"Replaying {large_shard.REPLAYED_CHANGES:,} changes in a watch",
+        "delete": f"Deleting {large_shard.DELETED_KEYS:,} keys atomically",
+    }
+    rows = []
+    for operation, title in titles.items():
+        sides = [result.loads[side][operation] for side in (large_shard.IDLE, ETCD)]
+        times = [side[operations.SECONDS][0] for side in sides]
+        cpu_s, etcd_cpu_s = (side[operations.CPU][0] for side in sides)
+        rows.append((title, *map(number, (*times, cpu_s, etcd_cpu_s, cpu_s / etcd_cpu_s))))
+
+    headings = ("Time (s):", "etcd's time (s):", "CPU time (s):", "etcd's CPU time (s):", "CPU time relative to etcd:")
+    return table((f"{result.setup[large_shard.KEYS]:,} keys", *headings), rows)
+
+
 def _large_shard(result: Result) -> str:
     def cell(row: str, *figures: str) -> str:
         if row not in result.loads or not result.loads[row][OSTRAKA].keys() >= set(figures):
@@ -323,10 +344,9 @@ def _large_shard(result: Result) -> str:
         ("`ostraka check`", cell("check", seconds)),
         ("`ostraka check --checksums-only`", cell("checksums", seconds)),
         ("`ostraka backup create`", cell("backup", seconds)),
-        ("`ostraka restore`, without load", cell("restore", seconds)),
     )
     measured = [(title, time) for title, time in rows if time]
-    running = [rounds[OSTRAKA] for row, rounds in result.loads.items() if row not in ("restart", "restore")]
+    running = [rounds[OSTRAKA] for row, rounds in result.loads.items() if row in large_shard.ROWS.keys() - {"restart"}]
     lost = sum(figures[steady_load.LOCKS_LOST][0] for figures in running)
     return (
         f"{table((f'{result.setup[large_shard.KEYS]:,} keys', 'Time (s):'), measured)}\n\n"
@@ -355,7 +375,9 @@ def _many_leases(result: Result) -> str:
 
 def _measured_once(result: Result) -> str:
     module = result.part.replace("-", "_")
-    return f"Measured once on {result.date} with `python -m bench.{module}`, on {result.machine}."
+    peers = "".join(f" The peer is {name} {version}." for name, version in result.versions.items())
+    command = f"`python -m bench.{module}` at commit `{result.commit}`"
+    return f"Measured once on {result.date} with {command}, on {result.machine}.{peers}"
 
 
 def _headlines(python: Result, sites: Result, failover: Result) -> str:
@@ -399,6 +421,7 @@ BLOCKS = {
     "python-rates": Content(_python_rates, ("python-clients",)),
     "transfer-runs": Content(_transfer_runs, ("transfers",)),
     "site-side-effects": Content(_site_side_effects, ("site-values",)),
+    "large-shard-costs": Content(_large_shard_costs, ("large-shard",)),
     "provenance": Content(_provenance, None),
     **{plot.file: Content(partial(_picture, plot), plot.parts) for plot in PLOTS},
     **{part: Content(show, (part,)) for part, show in _TABLES.items()},

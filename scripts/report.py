@@ -1,6 +1,6 @@
 """Runs the benchmarks, and updates the tables and plots in the manual and the README.
 
-Without names, all benchmarks run except large-shard and many-leases, which take longer than the others together.
+Without names, all benchmarks run except large-shard and many-leases.
 The parts deployments, site-values, site-copies and round-trips need root.
 
 A benchmark prints its result as one line of JSON, which is stored in bench/results/ before anything is rendered. A
@@ -44,6 +44,7 @@ DETAILS = (
 """The blocks that few users need for a decision."""
 OTHER_PAGES = {
     "headlines": "README.md",
+    "large-shard-costs": "docs/operate/capacity.md",
     "large-shard": "docs/operate/capacity.md",
     "many-leases": "docs/operate/capacity.md",
     **dict.fromkeys(DETAILS, DETAILS_PAGE),
@@ -67,7 +68,7 @@ PARTS = (
     Part("balance", "bench.balance", "Compares the balancers while one follower is slow."),
     Part("many-clients", "bench.many_clients --case=sdk --case=watch", "Measures the cost of 10,000 idle clients."),
     Part("backup", "bench.backup", "Measures backups and restores."),
-    Part("large-shard", "bench.large_shard", "Times operations on a shard of 10,000,000 keys.", is_default=False),
+    Part("large-shard", "bench.large_shard", "Compares operations on 1,000,000 keys with etcd.", is_default=False),
     Part("many-leases", "bench.many_leases", "Times operations on 1,000,000 keys with a TTL.", is_default=False),
 )
 
@@ -92,7 +93,7 @@ def main() -> None:
 
 def _measure(selected: Sequence[Part]) -> list[str]:
     """Run the parts and store their results. Return the names of those that failed."""
-    if "BENCH_ETCD" not in os.environ and any(part.is_default for part in selected):
+    if "BENCH_ETCD" not in os.environ and any(part.name != "many-leases" for part in selected):
         fetch = [str(ROOT / "bench" / "etcd" / "fetch"), "testing"]
         os.environ["BENCH_ETCD"] = subprocess.check_output(fetch, text=True).strip()
     run = _commit(), datetime.datetime.now(datetime.UTC).date().isoformat(), machine.describe()

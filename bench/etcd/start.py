@@ -18,14 +18,15 @@ from pathlib import Path
 NODES = (1, 2, 3)
 
 
-def start(etcd: str, data: Path, base_port: int, node: int) -> int:
-    """Start a node, and return its process ID."""
+def start(etcd: str, data: Path, base_port: int, node: int, cluster_state: str) -> int:
+    """Start a node, and return its process ID. A node without data joins a "new" or an "existing" cluster."""
     client = f"http://127.0.0.1:{base_port + node}"
     peers = {each: f"http://127.0.0.1:{base_port + 100 + each}" for each in NODES}
     flags = {
         "name": f"n{node}",
         "data-dir": data / f"n{node}",
         "initial-cluster": ",".join(f"n{each}={url}" for each, url in peers.items()),
+        "initial-cluster-state": cluster_state,
         "logger": "zap",
         "log-level": "warn",
         "listen-client-urls": client,
@@ -42,7 +43,7 @@ def main() -> None:
     base_port = int(sys.argv[3])
     data.mkdir(parents=True, exist_ok=True)
     signal.signal(signal.SIGTERM, lambda *_: sys.exit())
-    pids = [start(etcd, data, base_port, node) for node in NODES]
+    pids = [start(etcd, data, base_port, node, "new") for node in NODES]
     try:
         while True:
             partial = data / "cluster.partial"
@@ -53,7 +54,7 @@ def main() -> None:
             if os.waitstatus_to_exitcode(status) != -signal.SIGKILL:
                 del pids[index]
                 sys.exit("an etcd node exited unexpectedly")
-            pids[index] = start(etcd, data, base_port, NODES[index])
+            pids[index] = start(etcd, data, base_port, NODES[index], "existing")
     finally:
         for pid in pids:
             os.kill(pid, signal.SIGKILL)  # The last node of an orderly stop would wait for a leadership transfer.
