@@ -198,6 +198,16 @@ class Call:
         elif self.waits_until <= now:
             self.respond(errors.no_read_index())
 
+    def before_reply(self, callback: Callable[[], None]) -> None:
+        """Run `callback` when the call ends, wherever it is waiting then, and before its caller gets the reply."""
+        deliver = self._on_reply
+
+        def on_reply(reply: Reply) -> None:
+            callback()
+            deliver(reply)
+
+        self._on_reply = on_reply
+
     def respond(self, reply: Reply) -> None:
         """Deliver the reply to the caller. Any later reply is ignored."""
         if self.is_done:

@@ -53,7 +53,7 @@ async def merge_reserve(scatter: Scatter) -> Reply:
         await held.release()
         raise
     except asyncio.CancelledError:
-        # Cancelling the part frees its keys only if it is waiting for them at that moment.
+        # Cancelling the part does not free its keys if the shard has already responded.
         await held.add(keys, is_granted=False)
         raise
     finally:

@@ -17,6 +17,7 @@ from tests.simulation.stack.helpers.access_setup import ROOT, as_user, new_user,
 from tests.simulation.stack.helpers.rpcs import Rpc, call
 from tests.simulation.stack.injectors.leaderless import without_a_leader
 from tests.simulation.stack.simulator.cluster import run
+from tests.simulation.stack.simulator.sites import Distance
 from tests.simulation.stack.simulator.streams import Credentials
 
 pytestmark = pytest.mark.simulation
@@ -255,6 +256,20 @@ def test_a_cancelled_request_releases_the_shards_that_it_has_reserved():
         await cluster.until(lambda: places(cluster) == 1, 0.2)
 
     run(scenario)
+
+
+@pytest.mark.deep
+@pytest.mark.parametrize("is_forwarded", [False, True])
+def test_a_request_that_is_cancelled_before_its_read_index_gives_up_its_place(is_forwarded):
+    async def scenario(cluster):
+        await cluster.client().put("a", "0")
+        host = cluster.followers[0] if is_forwarded else cluster.must_lead
+        waiting = Rpc(host, RESERVE, ANYBODY, 5.0).send(ReserveRequest(keys=keys_of(b"a")))
+        await cluster.until(lambda: places(cluster) == 1, 0.3)
+        waiting.cancel()
+        await cluster.until(lambda: places(cluster) == 0, 0.2)
+
+    run(scenario, distance=Distance(0.12))
 
 
 def test_a_user_who_may_only_read_a_key_retries_without_delaying_its_writers(monkeypatch):

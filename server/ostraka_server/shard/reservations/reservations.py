@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
+from functools import partial
 
 from ostraka.clock import Clock, Timer
 from ostraka.v1.exchange_pb2 import Command, Reply, TxnsRequest
@@ -193,6 +194,7 @@ class Reservations:
         self._by_client.setdefault(reservation.client, {})[reservation] = None
         reservation.size_bytes += size
         reservation.call = call
+        call.before_reply(partial(self._end_if_failed, reservation.id))
         reservation.after_slot = self._last_proposed_slot + bool(self._proposer.writes.queued)
         reservation.has_all = self.queues.request(reservation.id, items, may_wait=not request.no_wait)
         self._renew(reservation)
@@ -324,6 +326,12 @@ class Reservations:
         if (found := self._all.get(reservation)) is not None:
             self._end(found)
 
+    def _end_if_failed(self, reservation: int) -> None:
+        """End a reservation whose request has ended without its values, for example while it awaited a read index."""
+        found = self._all.get(reservation)
+        if found is not None and found.call is not None and found.call.is_done:
+            self._end(found)
+
     def _end(self, reservation: _Reservation) -> None:
         """Pass a reservation's keys on. If its own request is waiting, that now only reads."""
         del self._all[reservation.id]
@@ -362,12 +370,11 @@ class Reservations:
     def _expire(self) -> None:
         now = self._clock.now()
         while (oldest := next(iter(self._all.values()), None)) is not None and oldest.expires_at <= now:
-            call = oldest.call
-            if call is None:
+            if oldest.call is None:
                 self._expire_client_of(oldest)
-            elif self.queues.places[oldest.id].is_waiting and not call.is_done:
+            elif self.queues.places[oldest.id].is_waiting:
                 self._renew(oldest)
-            else:  # The request was cancelled, or cannot read its keys. Others must not wait for that.
+            else:  # The request cannot read its keys. Others must not wait for that.
                 self._end(oldest)
         self._timer = None if oldest is None else self._clock.call_at(oldest.expires_at, self._expire)
 
