@@ -6,19 +6,21 @@ import pytest
 
 from ostraka.v1.exchange_pb2 import Command
 from tests.simulation.stack.simulator.cluster import run
+from tests.simulation.stack.simulator.sites import Distance
 
 pytestmark = [pytest.mark.simulation, pytest.mark.deep]
 
 TTL_S = 3
 """A renewal is due after 1 s, which leaves almost 2 s to reach every copy."""
+ROUND_TRIP_S = 0.12
 
 
-async def holder_of(cluster, keys):
+async def holder_of(cluster, keys, ttl_s=TTL_S):
     """Return a client that knows the layout, and its leases near `keys`, which it renews together."""
     holder = cluster.client()
     await holder.put("ready", "")
     await cluster.sleep(1)
-    leases = [holder.lease(TTL_S, near=key) for key in keys]
+    leases = [holder.lease(ttl_s, near=key) for key in keys]
     await asyncio.gather(*(lease.grant() for lease in leases))
     return holder, leases
 
@@ -87,3 +89,25 @@ def test_a_renewal_counts_if_the_layout_of_a_later_split_overtakes_its_response(
         await assert_kept(cluster, leases)
 
     run(scenario, size=1)
+
+
+def test_a_short_lease_survives_a_split_and_then_a_leader_transfer_between_regions():
+    """The renewal waits for the child's first election, and the next one for the parent's. They have 11 round trips."""
+
+    async def scenario(cluster):
+        holder, leases = await holder_of(cluster, "z", ttl_s=2)
+        parent = cluster.must_lead.up.group
+        (held,) = holder._core.leasing.keeper.held
+
+        async def transfer_parent(shard):
+            if shard != parent.shard:
+                parent.transfer(parent.replica.others[0])
+
+        # The split is proposed just before the renewal arrives.
+        delay_renewals(holder, transfer_parent)
+        await cluster.sleep(held.due_at - holder.process.clock.now() + ROUND_TRIP_S / 4)
+        assert parent.proposer.split(2, b"m")
+        await assert_kept(cluster, leases)
+        assert not parent.leads
+
+    run(scenario, distance=Distance(ROUND_TRIP_S))

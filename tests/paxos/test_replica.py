@@ -341,3 +341,28 @@ def test_decided_entries_with_an_impossible_ballot_are_ignored(ballot: Ballot) -
     behind = learning(Entry(1, ballot, b"a"))
     assert behind.decided_through == 0 and behind.ballot == Ballot(1, 5, 3)
     assert behind.ignored["decided entries of an absurd ballot"] == 1
+
+
+def test_the_first_election_of_a_child_shard_skips_the_pre_vote_and_repeats_its_ballot() -> None:
+    candidate = replica()
+    request = Prepare(Ballot(1, 1, 1), 1)
+    for voters in ((1, 2, 3), (2, 3)):
+        candidate.campaign_now(0.0)
+        ready = candidate.ready()
+        assert not ready.before_sync
+        assert ready.after_sync == [Send(voter, request) for voter in voters]
+
+
+def test_a_child_shard_that_may_have_a_leader_needs_a_pre_vote() -> None:
+    candidate = replica(Durable(promised=Ballot(1, 1, 2)))
+    candidate.campaign_now(0.0)
+    ready = candidate.ready()
+    assert not ready.after_sync
+    assert {type(send.message) for send in ready.before_sync} == {PrePrepare}
+
+
+def test_a_child_shard_without_state_starts_no_election() -> None:
+    candidate = replica()
+    candidate.may_lead = False
+    candidate.campaign_now(0.0)
+    assert not candidate.has_output()

@@ -28,7 +28,7 @@ POLL_S = 0.1
 
 CAMPAIGN_INTERVAL_S = 0.025
 CAMPAIGNS_MAX = 40
-"""The number of elections that the parent shard's leader starts in a new child shard.
+"""The number of times that the parent shard's leader requests votes in a new child shard.
 
 It needs several, because the followers may not have applied the split yet. After this many attempts, the normal
 election timeout applies.

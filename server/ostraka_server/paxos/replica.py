@@ -299,9 +299,20 @@ class Replica:
             self.leadership.announce_decided(now, self._ready)
 
     def campaign_now(self, now: float) -> None:
-        """Start a pre-vote now if no leader is known, so that a new group need not wait for a timeout."""
-        if self._leader is None and (self._campaign is None or self._campaign.phase is CampaignPhase.PRE_VOTING):
+        """Start an election in a new group that has no known leader, or repeat the requests of that election."""
+        if self._leader is not None:
+            return
+
+        campaign = self._campaign
+        is_first_election = self._epoch.highest_round == self._epoch.opening.round
+        if is_first_election and self._may_campaign:
+            # A pre-vote would cost a round trip, and there is no leader yet for it to protect.
+            self._prepare(now)
+        elif campaign is None or campaign.phase is CampaignPhase.PRE_VOTING:
             self._start_pre_vote(now)
+        elif campaign.phase is CampaignPhase.PREPARING:
+            # A voter drops the requests that arrive before it has created its replica.
+            self._request_promises(campaign.ballot, self.others)
 
     def suspect(self, lost: ReplicaId, connected: Collection[ReplicaId], rotation: int, now: float) -> None:
         """Replace the leader early if it is `lost`, whose connections have ended. See `Epoch.succession`."""
@@ -712,9 +723,12 @@ class Replica:
         self._leader = None
         self._timer.restart(now)
 
-        # If the requests left before the sync, a restart could forget the ballot and use it again for other payloads.
         self.acceptor.promise(ballot, self._ready)
-        for voter in (self.id, *self.others):
+        self._request_promises(ballot, (self.id, *self.others))
+
+    def _request_promises(self, ballot: Ballot, voters: Iterable[ReplicaId]) -> None:
+        # If the requests left before the sync, a restart could forget the ballot and use it again for other payloads.
+        for voter in voters:
             self._after_sync(voter, Prepare(ballot, self.decided_through + 1))
 
     def _on_prepare(self, sender: ReplicaId, message: Prepare, now: float) -> None:

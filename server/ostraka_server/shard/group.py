@@ -332,7 +332,7 @@ class Group:
             self.replica.may_lead = False
 
     def campaign(self) -> None:
-        """Start an election now if no leader is known."""
+        """Start an election now, or repeat its requests, if no leader is known."""
         self.replica.campaign_now(self._clock.now())
         self._host.wake()
 
