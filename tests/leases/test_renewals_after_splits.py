@@ -111,3 +111,11 @@ def test_a_short_lease_survives_a_split_and_then_a_leader_transfer_between_regio
         assert not parent.leads
 
     run(scenario, distance=Distance(ROUND_TRIP_S))
+
+
+def test_a_holder_obtains_the_layout_in_one_round_trip():
+    async def scenario(cluster):
+        holder, _ = await holder_of(cluster, "a")
+        assert await holder._core.leasing.caller.refresh(cluster.now + 1.5 * ROUND_TRIP_S)
+
+    run(scenario, size=1, distance=Distance(ROUND_TRIP_S))

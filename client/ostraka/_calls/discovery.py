@@ -219,8 +219,12 @@ class Discovery:
             if address in survey.asked:
                 continue
             is_urgent = is_first and self.is_awaited and not survey.asked
-            ask = self._ask_or_race if is_urgent else self._ask
-            has_responded = await ask(address, survey)
+            if is_urgent:
+                has_responded = await self._ask_or_race(address, survey)
+            elif self._router.stale and not is_first:  # The renewal of a lease may be waiting for a new shard.
+                has_responded = await self._ask_in_one_round_trip(address, survey)
+            else:
+                has_responded = await self._ask(address, survey)
             if has_responded:
                 return None
 
