@@ -119,3 +119,24 @@ def test_a_holder_obtains_the_layout_in_one_round_trip():
         assert await holder._core.leasing.caller.refresh(cluster.now + 1.5 * ROUND_TRIP_S)
 
     run(scenario, size=1, distance=Distance(ROUND_TRIP_S))
+
+
+@pytest.mark.parametrize("is_new", [True, False])
+def test_a_client_takes_over_a_lease_in_a_shard_that_it_does_not_know(is_new):
+    async def scenario(cluster):
+        first = cluster.client()
+        second = cluster.client()
+        if not is_new:
+            await second.put("ready", "")
+            await cluster.sleep(1)
+        await first.split("m")
+        lease = first.lease(TTL_S, near="z")
+        await lease.grant(renew=False)
+        await first.put("z", "", lease=lease)
+
+        taken = second.lease(TTL_S, id=lease.id)
+        await taken.grant()
+        await assert_kept(cluster, [taken])
+        assert await first.get("z") is not None
+
+    run(scenario, size=1)

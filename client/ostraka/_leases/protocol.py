@@ -168,7 +168,15 @@ class LeaseProtocol:
         while starts != self._shards.starts():  # A split during the search may have made another copy.
             starts = self._shards.starts()
             found = await asyncio.gather(*(self._search(lease, start) for start in starts))
-        return {info.lock or start: info for start, info in zip(starts, found, strict=True) if info is not None}
+            copies = {info.lock or start: info for start, info in zip(starts, found, strict=True) if info is not None}
+
+            # A search also covers shards that are not in the layout yet, to which these keys do not lead.
+            reached = await asyncio.gather(
+                *(self._describe(LeasesRequest(key=key, lease=lease), key) for key in copies)
+            )
+            if any(info is None for info in reached):
+                await self._shards.refresh()
+        return copies
 
     async def renew(
         self, request: RenewRequest, on_renewed: Callable[[bytes, RenewResponse], object] = lambda *_: None
