@@ -2,7 +2,7 @@
 
 A handler holds a lock while it runs. If its thread made a blocking call meanwhile, from the handler itself or from a
 signal handler, and the loop then logged a message, each would wait for the other. The loop therefore passes its records
-to another thread.
+to another thread, or to a greenlet of the main thread if the application uses gevent (`_shared/main_hub.py`).
 
 The `logging` module also has one global lock, which the interrupted code may hold. The loop never takes it: the loggers
 are looked up in advance, and their levels are checked without the cache that this lock protects.
@@ -14,13 +14,16 @@ import _queue
 import _thread
 import contextvars
 import logging
+import sys
 import traceback
+from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 from ostraka._blocking.waiting import new_lock
+from ostraka._shared import main_hub
 from ostraka.transport import process
 
 LOGGERS: Final = "ostraka", "asyncio", "hpack.hpack", "hpack.table"
@@ -60,6 +63,9 @@ def relayed() -> Iterator[None]:
     running = new_lock()
 
     def receive(handle: Handling) -> None:
+        if _greenlet_relay.take(handle):
+            return
+
         if records.qsize() < RECORDS_MAX:
             records.put(handle)
         if running.acquire(blocking=False):
@@ -79,6 +85,61 @@ def relayed() -> Iterator[None]:
     finally:
         records.put(None)
         running.acquire(timeout=FLUSH_S_MAX)
+
+
+def flush() -> None:
+    """Wait briefly for the records that were passed to gevent's hub, which does not run after the program has ended."""
+    _greenlet_relay.flush()
+
+
+class _GreenletRelay:
+    """Handles records in their order, in a greenlet that ends with the last one so that `gevent.wait()` can return."""
+
+    def __init__(self) -> None:
+        self._records = deque[Handling]()
+        self._greenlet: Any = None
+        """The greenlet that is handling records. Only the main thread uses this attribute."""
+        process.restart_after_fork(self)
+
+    def _restart_in_child(self) -> None:
+        process.retain(self._records)
+        self._records = deque()
+        self._greenlet = None
+
+    def take(self, handle: Handling) -> bool:
+        """Accept a record on any thread. Return False if the application has no hub."""
+        if not main_hub.exists():
+            return False
+        if len(self._records) < RECORDS_MAX:
+            self._records.append(handle)
+            main_hub.spawn(self._handle_all)
+        return True
+
+    def flush(self) -> None:
+        if not main_hub.is_here():
+            return
+        gevent = sys.modules["gevent"]
+        if gevent.getcurrent() in (gevent.get_hub(), self._greenlet):  # Neither can wait for the handlers.
+            return
+
+        with gevent.Timeout(FLUSH_S_MAX, False):
+            while self._records or self._greenlet is not None:
+                handling = gevent.spawn(self._handle_all) if self._greenlet is None else self._greenlet
+                handling.join()
+
+    def _handle_all(self) -> None:
+        if self._greenlet is not None:  # It is waiting in a handler, and takes the new records afterwards.
+            return
+        self._greenlet = sys.modules["gevent"].getcurrent()
+        try:
+            while self._records:
+                handle = self._records.popleft()
+                handle()
+        finally:
+            self._greenlet = None
+
+
+_greenlet_relay: Final = _GreenletRelay()
 
 
 def _is_enabled(logger: logging.Logger, level: int) -> bool:

@@ -497,6 +497,7 @@ class LoopThread:
             for join in self._joins.copy():
                 with suppress(RuntimeError):  # A finalizer is running on a surplus thread.
                     join()
+            logs.flush()
 
     def _begin(self, call: BlockingCall[Any]) -> None:
         if not self._stop.is_set():

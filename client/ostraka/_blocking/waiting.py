@@ -17,15 +17,13 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
+from ostraka._shared import main_hub
 from ostraka.transport import process
 
 new_lock: Final[Callable[[], _thread.LockType]] = process.original(_thread, "allocate_lock")
 """Creates a lock of the operating system, which gevent does not replace."""
 thread_id: Final[Callable[[], int]] = process.original(_thread, "get_ident")
 """Returns the id of the operating system's thread, even in a greenlet."""
-
-_main_hub: Any = None
-"""The hub of the main thread, once one of its greenlets has made a call."""
 
 
 def uses_gevent() -> bool:
@@ -45,9 +43,7 @@ def current_caller() -> object:
 
 def spawn(function: Callable[[], object], name: str) -> None:
     """Run a function of the application in a new thread, or in a new greenlet if the application uses greenlets."""
-    if _main_hub is not None and _main_hub.loop is not None:
-        _main_hub.loop.run_callback_threadsafe(sys.modules["gevent"].spawn, function)
-    else:
+    if not main_hub.spawn(function):
         process.start_thread(partial(process.start_thread, function, name))
 
 
@@ -56,6 +52,7 @@ def new_signal() -> tuple[Callable[[], object], Callable[[], object]]:
     if uses_gevent():
         gevent = sys.modules["gevent"]
         hub = gevent.get_hub()
+        main_hub.remember(hub)
         if hub is not gevent.getcurrent():  # The hub itself, which runs signal handlers, can wait only by blocking.
             signal = _GreenletSignal(hub)
             return signal.wait, signal.send
@@ -69,9 +66,6 @@ class _GreenletSignal:
     """Suspends one greenlet until another thread resumes it."""
 
     def __init__(self, hub: Any) -> None:
-        global _main_hub
-        if hub.main_hub:
-            _main_hub = hub
         self._loop = hub.loop
         self._waiter = sys.modules["gevent.hub"].Waiter(hub)
 

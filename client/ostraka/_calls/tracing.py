@@ -17,6 +17,8 @@ from contextlib import contextmanager
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
+from ostraka._shared import main_hub
+
 if TYPE_CHECKING:
     from opentelemetry.trace import Span, Tracer
 
@@ -92,7 +94,9 @@ def _recorded(tracer: Tracer, operation: str) -> Iterator[Span]:
         span.set_status(_api().StatusCode.ERROR)
         raise
     finally:
-        span.end()
+        # This runs the application's exporters, whose locks gevent may have patched.
+        if main_hub.is_here() or not main_hub.spawn(span.end):
+            span.end()
 
 
 def _tracer() -> Tracer | None:

@@ -1,6 +1,5 @@
 """A web application that exports its client's metrics in prometheus-client's multiprocess mode."""
 
-import logging
 import os
 
 from prometheus_client import CollectorRegistry, make_wsgi_app
@@ -20,9 +19,6 @@ application = make_wsgi_app(registry)
 
 def work() -> None:
     """Make three puts, and lose a lock. Each worker calls this once."""
-    # Two threads would log the loss. gevent can raise LoopExit if they contend for a handler while its hub is idle.
-    logging.disable()
-
     name = f"metered/{os.getpid()}"
     for _ in range(3):
         client.put(name, "")
