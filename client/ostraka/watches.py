@@ -18,6 +18,7 @@ from types import TracebackType
 from typing import Any, Final, Literal, Self
 
 from ostraka._calls.caller import Caller
+from ostraka._calls.failover import LONG_OVERDUE_S
 from ostraka._calls.pacing import pacer_for
 from ostraka._calls.watching import RETRY_PAUSE_S, WatchSource
 from ostraka._codec import Bytes, Duration, check_revision, key_or_range, key_value, prefix_end, seconds_of
@@ -119,10 +120,15 @@ class Watching:
             loop.call_soon_threadsafe(function)
 
     def feed(
-        self, request: WatchRequest, timeout: float, name: str, on_interrupted: Callable[[], None] = lambda: None
+        self,
+        request: WatchRequest,
+        timeout: float,
+        name: str,
+        on_interrupted: Callable[[], None] = lambda: None,
+        check_s: float = LONG_OVERDUE_S,
     ) -> Feed:
         """Create the feed of a watch. Raises ValueError."""
-        source = WatchSource(self.caller, self.clock, timeout, name, on_interrupted)
+        source = WatchSource(self.caller, self.clock, timeout, name, on_interrupted, check_s)
         pacer = pacer_for(lambda: self.caller, self.clock, timeout) if request.initial else None
         return Feed(request, source, self.background, self.clock, pacer)
 
@@ -281,8 +287,16 @@ class Watch(AsyncIterator[Event]):
                 saved = watch.position
     """
 
-    def __init__(self, watching: Callable[[], Watching], request: WatchRequest, timeout: float) -> None:
+    def __init__(
+        self,
+        watching: Callable[[], Watching],
+        request: WatchRequest,
+        timeout: float,
+        *,
+        _check_s: float = LONG_OVERDUE_S,
+    ) -> None:
         """Create a watch. Applications use `Client.watch` instead."""
+        self._check_s = _check_s
         self._current_watching = watching
         self._is_initial = request.initial
         self._request = request
@@ -295,7 +309,7 @@ class Watch(AsyncIterator[Event]):
 
     def _use(self, watching: Watching) -> None:
         self._watching = watching
-        self._feed = watching.feed(self._request, self._timeout, self._name)
+        self._feed = watching.feed(self._request, self._timeout, self._name, check_s=self._check_s)
         self._startup = Startup(watching.background)
 
     def __repr__(self) -> str:

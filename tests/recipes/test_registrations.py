@@ -7,6 +7,7 @@ import pytest
 from prometheus_client import CollectorRegistry
 
 from ostraka import ClientClosed, OutcomeUnknown, PermissionDenied, Retryable, TooLarge, prometheus
+from ostraka._calls.failover import Failover
 from tests.recipes.recipe_steps import counting_requests, losing_one_response
 from tests.simulation.stack.helpers.lease_owners import secure
 from tests.simulation.stack.simulator.cluster import run
@@ -44,6 +45,19 @@ def loss_counter(client):
     registry = CollectorRegistry()
     prometheus.register(client, registry=registry)
     return lambda: registry.get_sample_value("ostraka_client_leases_lost_total", {"client": "", "kind": "registration"})
+
+
+def test_an_idle_registration_checks_the_node_of_its_watch_once_per_ttl(monkeypatch):
+    async def scenario(cluster):
+        async with cluster.client().register(KEY, "a", ttl=6):
+            queries.clear()
+            await cluster.sleep(8)
+            assert len(queries) == 1
+
+    queries = []
+    query = Failover._query
+    monkeypatch.setattr(Failover, "_query", lambda *args: queries.append(query(*args)))
+    run(scenario, size=1)
 
 
 def test_a_key_that_survives_an_outage_is_neither_lost_nor_written_again(caplog):

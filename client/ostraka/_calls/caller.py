@@ -242,14 +242,16 @@ class Caller:
         address = self.router.pick_to_read(key, began).address
         return await self._retry(send(address, timeout), address, send, began, timeout, write=False, reads=key)
 
-    async def long_poll(self, address: str, command: bytes, key: bytes, timeout: float, attempt: int) -> Reply | None:
+    async def long_poll(
+        self, address: str, command: bytes, key: bytes, timeout: float, attempt: int, check_s: float = LONG_OVERDUE_S
+    ) -> Reply | None:
         """Make one attempt of a read that waits at a replica. Return None, after a backoff, if it may be retried.
 
-        `attempt` counts the tries from 1.
+        `attempt` counts the tries from 1. `check_s` is the interval at which failover checks the replica's node.
         """
         self._check_usable()
         try:
-            return await self._poll(address, command, key, timeout, LONG_OVERDUE_S)
+            return await self._poll(address, command, key, timeout, check_s)
         except TransportError as failed:
             now = self._clock.now()
             step = self.router.after_failure(failed.error, address, None, write=False, attempt=attempt, now=now)

@@ -31,12 +31,20 @@ _logger: Final = logging.getLogger("ostraka")
 class WatchSource:
     """The `FeedSource` of one watch's feed. `name` describes the watch in log messages.
 
-    `on_interrupted` is called whenever a request for changes fails, after which the watch may be behind.
+    `on_interrupted` is called whenever a request for changes fails, after which the watch may be behind. `check_s` is
+    the interval at which failover checks the node of a request that waits for changes.
     """
 
     def __init__(
-        self, caller: Caller, clock: Clock, timeout: float, name: str, on_interrupted: Callable[[], None]
+        self,
+        caller: Caller,
+        clock: Clock,
+        timeout: float,
+        name: str,
+        on_interrupted: Callable[[], None],
+        check_s: float,
     ) -> None:
+        self._check_s = check_s
         self._on_interrupted = on_interrupted
         self._caller = caller
         self._clock = clock
@@ -121,7 +129,7 @@ class WatchSource:
         self._check_cluster()
         data = command.SerializeToString()
         address = self._addresses[key]
-        reply = await self._caller.long_poll(address, data, key, LONG_POLL_S, attempt)
+        reply = await self._caller.long_poll(address, data, key, LONG_POLL_S, attempt, self._check_s)
         if reply is None:
             self._on_interrupted()
         if reply is None or not self._caller.router.is_good_for_reads(address, key):

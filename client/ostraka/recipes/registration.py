@@ -9,6 +9,7 @@ from enum import Enum, auto
 from types import TracebackType
 from typing import Any, Final, Self
 
+from ostraka._calls.failover import LONG_OVERDUE_S
 from ostraka._client.base import HasCore, core_of
 from ostraka._codec import Bytes, Duration, as_bytes, next_key, ttl_of
 from ostraka._leases.lease import logging_failure
@@ -29,6 +30,8 @@ FIRST_PAUSE_S: Final = 0.5
 """The mean of the random pause before a key is restored. It separates the clients that have lost theirs together."""
 PAUSE_MAX_S: Final = 5.0
 """The mean to which that pause grows while the attempts fail."""
+CHECK_MAX_S: Final = 10.0
+"""The longest interval at which failover checks the node that serves the watch."""
 
 _REJECTIONS: Final = ClientClosed, PermissionDenied, QuotaExceeded, TooLarge, Unauthenticated
 """The errors that `update` raises. It leaves a value to the background task after any other error."""
@@ -374,7 +377,9 @@ class Registration:
 
         core = self._core
         request = WatchRequest(key=self._key, after_revision=self._checked_revision)
-        watch = Watch(lambda: core.watching, request, core.timeout)
+        # At the usual interval, the checks of the watch's node would cost more than the renewals.
+        check_s = min(max(LONG_OVERDUE_S, self._held.ttl), CHECK_MAX_S)
+        watch = Watch(lambda: core.watching, request, core.timeout, _check_s=check_s)
         self._watching = interruptible()
         try:
             async with self._watching:
