@@ -77,6 +77,6 @@ def test_absent_waiters_are_evicted_in_several_entries(monkeypatch):
     waits.start(Shard(*acquires(NAMES), *acquires(NAMES, 101)).machine.lessor.locks, 0.0)
     entries = []
     while waits.next_eviction_at <= ABSENT_S:
-        entries.append(waits.take_absent(ABSENT_S))
+        entries.append(waits.take_absent(ABSENT_S, list))
     assert list(map(len, entries)) == [40, 40, 20]
     assert sorted(release.name for entry in entries for release in entry) == NAMES

@@ -6,6 +6,8 @@ crashed, is partitioned or has stopped waiting. A new leader gives every waiter 
 granted the lock while it is absent also has that long to return, or the lock is released. Once that release has been
 proposed, the waiter is never notified that it holds the lock.
 Rule 3. At its deadline, a call receives the current status of the lock, not an error.
+Rule 4. A waiter is not evicted while an acquire with its owner id is proposed but not applied. That acquire would
+return the token of a lock that the eviction then releases.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ from ostraka.v1.lock_pb2 import ReleaseRequest
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
 from ostraka_server.calls.deadlines import DeadlineQueue
-from ostraka_server.commands.table import LOCKS, WAIT
+from ostraka_server.commands.table import ACQUIRE, LOCKS, WAIT, Request
 from ostraka_server.machine import LockChange, LockChangeKind, Locks
 
 ABSENT_S = 3.0
@@ -133,17 +135,24 @@ class LockWaits:
         """The time at which the next lock waiter that has stopped polling must be removed from its queue."""
         return next(iter(self._absent.values()), inf) + ABSENT_S
 
-    def take_absent(self, now: float) -> Sequence[ReleaseRequest]:
+    def take_absent(self, now: float, unapplied: Callable[[], Iterable[Request]]) -> Sequence[ReleaseRequest]:
         """Return release commands for up to `EVICTED_MAX` lock waiters that have stopped polling.
 
-        They are returned again after `ABSENT_S` unless they have been applied.
+        They are returned again after `ABSENT_S` unless they have been applied. `unapplied` returns the requests that
+        will precede them in the log, and is called only if an eviction is due.
         """
         oldest = islice(self._absent, EVICTED_MAX)
-        evicted = list(takewhile(lambda waiter: self._absent[waiter] + ABSENT_S <= now, oldest))
-        for waiter in evicted:
+        due = list(takewhile(lambda waiter: self._absent[waiter] + ABSENT_S <= now, oldest))
+        if not due:
+            return []
+        for waiter in due:
             # Inserting the waiter again keeps the dictionary in the order of time.
             del self._absent[waiter]
             self._absent[waiter] = now
+
+        returning = {(request.name, request.owner) for spec, request in unapplied() if spec is ACQUIRE}
+        evicted = [waiter for waiter in due if waiter not in returning]
+        for waiter in evicted:
             if waiter in self._granted:
                 self._granted[waiter] = _AbsentHolder.BEING_RELEASED
 

@@ -212,7 +212,8 @@ class Waits:
 
         if now >= self.deadline:
             # Expiry needs no command. The time in the entry ends the leases, even if there are no releases.
-            releases = [Command(release=release) for release in self._locks.take_absent(now)]
+            evictions = self._locks.take_absent(now, self._proposer.unapplied_requests)
+            releases = [Command(release=release) for release in evictions]
             self._own_slot = self._proposer.propose_own(now, self.stamp(now), releases)
             self._own_at = now
 
