@@ -187,7 +187,8 @@ class Mirror:
         if self._in_background and not self.is_closed:
             if self._task is None:
                 self._watching.caller.check_loop()
-                self._is_reloading, self._task = True, self._watching.background.start(self._follow())
+                self._is_reloading = True
+                self._task = self._watching.background.start(self._follow())
             return
         if self.cursor is None and not self.is_closed:
             await self._startup.run(self._start)

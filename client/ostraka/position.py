@@ -66,7 +66,8 @@ class Position:
             data = base64.urlsafe_b64decode(text.removeprefix("@").encode("ascii"))
             wire = Wire.FromString(data[:-CHECK_BYTES])
         except (ValueError, DecodeError):
-            data, wire = b"", Wire()
+            data = b""
+            wire = Wire()
         if not text.startswith("@") or not wire.parts or data[-CHECK_BYTES:] != _check(data[:-CHECK_BYTES]):
             raise ValueError(f"{text!r} is not a valid position: use the exact text of one that a read returned")
         return cls(wire)

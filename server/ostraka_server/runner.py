@@ -150,7 +150,8 @@ class Pace:
 
     def run(self, work: Callable[[], T]) -> T:
         """Call `work` at this pace in the current thread."""
-        _thread.pace, self._resumed_at_cpu_s = self, thread_cpu_seconds()
+        _thread.pace = self
+        self._resumed_at_cpu_s = thread_cpu_seconds()
         try:
             return work()
         finally:

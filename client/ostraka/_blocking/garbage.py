@@ -29,7 +29,8 @@ _due_at = 0.0
 def collect_later() -> None:
     """Run one full collection on another thread, once the calls of this function have paused."""
     global _due_at
-    _due_at, token = max(_due_at, _clock.now() + QUIET_S), object()
+    _due_at = max(_due_at, _clock.now() + QUIET_S)
+    token = object()
     if _scheduled.setdefault(os.getpid(), token) is token:
         with suppress(RuntimeError):  # The interpreter is exiting, or has too many threads.
             process.start_thread(_collect)

@@ -544,7 +544,8 @@ class _ExitLoop(LoopThread):
         self._loop.call_soon(call.begin, self._loop)
         self._calls.append(call)
         if not self.current:
-            self._id, records = thread_id(), list[logs.Handling]()
+            self._id = thread_id()
+            records = list[logs.Handling]()
             try:
                 with logs.diverted(records.append):
                     while self._calls:
@@ -586,7 +587,8 @@ def _register(link: _LoopLink, name: str) -> _LoopRegistration:
         except RuntimeError:
             if threading.current_thread() is not threading.main_thread() or threading.main_thread().is_alive():
                 raise
-            _exiting_thread, _has_threads = thread_id(), False  # Python 3.12 starts no thread in an exit handler.
+            _exiting_thread = thread_id()
+            _has_threads = False  # Python 3.12 starts no thread in an exit handler.
             thread.discard()
             continue
 

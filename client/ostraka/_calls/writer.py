@@ -281,7 +281,8 @@ class Writer:
         """
         command = Command()
         if self._caller.has_credentials and self._caller.router.feature_level >= ACCESS_LEVEL:
-            command.revoke.key, command.revoke.lease = key, session.client  # Both kinds of id are 64 random bits.
+            command.revoke.key = key
+            command.revoke.lease = session.client  # Both kinds of id are 64 random bits.
         else:
             command.txn.compares.add(key=key, operator=Compare.LESS, version=0)
             command.txn.then.add().delete.key = key
@@ -301,7 +302,10 @@ class Writer:
         """Resend a write that may or may not have been applied, until its outcome is known or `deadline` has passed."""
         self.on_resend()
         data = _without_reservations(data)
-        attempt, why, detail = 1, doubt.why, doubt.detail  # These describe the latest attempt.
+        # These describe the latest attempt.
+        attempt = 1
+        why = doubt.why
+        detail = doubt.detail
         while True:
             now = self._clock.now()
             pause_s = detail.retry_after_ms / 1000 if detail.retry_after_ms else BACKOFF.pause_s(attempt, self._rng)

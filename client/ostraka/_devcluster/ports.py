@@ -21,7 +21,8 @@ _EPHEMERAL_ELSEWHERE = range(32_768, 65_536)
 """The ephemeral ports that are assumed on a system without that file."""
 _CANDIDATES_MAX = 1000
 """The number of ports that are tried in each range."""
-_CHECKS, _CHECK_INTERVAL_S = 10, 0.1
+_CHECKS = 10
+_CHECK_INTERVAL_S = 0.1
 """How often, and at what interval, a busy port is checked. A node that was just killed frees it in this time."""
 
 _held_until_exit = ExitStack()

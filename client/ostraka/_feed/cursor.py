@@ -79,7 +79,8 @@ class Cursor(NamedTuple):
 
         is_aligned = start in self.starts and (end == self.end or end in self.starts)
         starts, revisions, own_end, cluster = self if is_aligned else self.divided((start, end))
-        first, last = bisect_left(starts, start), bisect_left(starts, end) if end else len(starts)
+        first = bisect_left(starts, start)
+        last = bisect_left(starts, end) if end else len(starts)
         raised = (max(revision, own) for own in revisions[first:last])
         return Cursor(starts, (*revisions[:first], *raised, *revisions[last:]), own_end, cluster)
 

@@ -302,7 +302,8 @@ class Feed:
         """Request a part's changes until there are events. A batch without events is replaced by the next one."""
         while part.after < part.until:
             events, through = await self._read_revisions(part)
-            part.after, self._ready[part] = through, Batch(part.start, part.end, events, through)
+            part.after = through
+            self._ready[part] = Batch(part.start, part.end, events, through)
             self._changed.set()
             if events:
                 return

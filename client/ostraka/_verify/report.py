@@ -67,7 +67,8 @@ def _violation(title: str, violation: Violation) -> Iterator[str]:
     yield f'<h2>Violation: {title}</h2><section class="violation">'
     yield from _paragraphs(violation.reasons)
     for row in violation.rows:
-        first, last = times.index(row.start), len(times) if row.end is None else times.index(row.end)
+        first = times.index(row.start)
+        last = len(times) if row.end is None else times.index(row.end)
         place = f"margin-left:{first / len(times):.1%};width:{(last - first) / len(times):.1%}"
         yield f'<div class="operation{" culprit" * row.is_culprit}"><code>{escape(row.text)}</code>'
         yield f'<div><i style="{place}"></i></div><small>{" to ".join(dict.fromkeys(times_of(row)))}</small></div>'

@@ -111,7 +111,8 @@ class Workloads:
         amount = self._rng.randint(1, 9)
         with self._timeline.request("transactions"):
             if await self._book(round, process, {source: -amount, target: amount}):
-                began, key = self._stamp(), max(source, target)  # The shard of the higher key applies its part last.
+                began = self._stamp()
+                key = max(source, target)  # The shard of the higher key applies its part last.
                 read = _read(key, await self._client.get(key))
                 round.transfers.append(Transaction(process, began, self._stamp(), Outcome.OK, (read,)))
 

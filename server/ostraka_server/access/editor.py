@@ -304,7 +304,8 @@ def _restore(rows: Mapping[bytes, bytes], draft: Draft) -> None:
         head = PolicyHead.FromString(rows[HEAD_KEY])
         pages = [PolicyPage.FromString(rows[page_key(n)]) for n, version in enumerate(head.page_versions) if version]
     except (KeyError, DecodeError):
-        pages, head = [], PolicyHead()
+        pages = []
+        head = PolicyHead()
     if not head.version or len(rows) != len(pages) + 1:
         raise ChangeError("the access policy in the backup is incomplete or malformed: use another backup")
     draft.replace(

@@ -347,14 +347,17 @@ class ClientCaller(Caller):
             self._why = credentials.flaw
         elif credentials.token_hash:
             if guard.admin_token.matches(credentials.token_hash):
-                self._is_local_admin, self._expires_ms = True, 1  # The file may change at any time.
+                self._is_local_admin = True
+                self._expires_ms = 1  # The file may change at any time.
                 return guard.identity(User(name=LOCAL_ADMIN), as_admin=True)
             if self._is_etcd and (user := policy.with_login(credentials.token_hash)) is not None:
                 return self._identity_of(user, policy)
             if (found := policy.with_token(credentials.token_hash)) is None:
                 self._why = "the token is unknown or has been revoked: create one with `ostraka token create`"
             elif 0 < found[1].expires_unix_ms <= guard.wall.unix_ms():
-                self._why, self._owner, self._expires_ms = _EXPIRED, found[0].name, 1  # The clock may be set back.
+                self._why = _EXPIRED
+                self._owner = found[0].name
+                self._expires_ms = 1  # The clock may be set back.
             else:
                 self._expires_ms = found[1].expires_unix_ms
                 return self._identity_of(found[0], policy)

@@ -320,7 +320,8 @@ class PolicySource:
         if until < self._judge_at:
             if self._timer is not None:
                 self._timer.cancel()
-            self._judge_at, self._timer = until, self._clock.call_at(until, self._on_timer)
+            self._judge_at = until
+            self._timer = self._clock.call_at(until, self._on_timer)
         if problem != self._problem:
             self._problem = problem
             has_changed = True

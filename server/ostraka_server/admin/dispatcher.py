@@ -39,7 +39,8 @@ class Dispatcher:
         is_fulfilled = group is None and isinstance(request, SplitRequest | TransferLeaderRequest)
         if caller is None or is_fulfilled or (running := self._node.running()) is None:
             return await self._execute(method, rpc, group)
-        user, began = caller.name, self._node.clock.now()  # The request may remove its own user.
+        user = caller.name  # The request may remove its own user.
+        began = self._node.clock.now()
 
         def record(response: Message | None) -> None:
             if (event := events.describe(request, response)) is not None:

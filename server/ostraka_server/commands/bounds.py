@@ -43,7 +43,8 @@ def enclosing(ranges: Iterable[tuple[bytes, bytes | None]]) -> Bounds | None:
 
 def prefix_within(prefix: bytes, start: bytes, end: bytes | None) -> Bounds | None:
     """Return the keys of `[start, end)` that have this prefix, or None if there can be none."""
-    start, end = max(start, prefix), min(filter(None, (end, after_prefix(prefix))), default=None)
+    start = max(start, prefix)
+    end = min(filter(None, (end, after_prefix(prefix))), default=None)
     return Bounds(start, end) if end is None or start < end else None
 
 

@@ -83,7 +83,8 @@ class RangeHasher:
         group = hosted.group
         machine = hosted.group.machine
         first, last = key_range = machine.key_range.range
-        start, end = max(request.start, first), min(filter(None, (request.end, last)), default=b"")
+        start = max(request.start, first)
+        end = min(filter(None, (request.end, last)), default=b"")
         if end and start >= end:
             raise RequestFailed(
                 Condition.INVALID.reply(f"the range has no keys of {shard_name(group.shard)}: see `ostraka shards`")

@@ -56,7 +56,8 @@ def split(shards: Iterable[Shard], start: bytes = b"", end: bytes = b"", cuts: S
     """Divide [start, end) at the boundaries of the shards that it overlaps, and also at the sorted keys in `cuts`."""
     slices = []
     for shard in shards:
-        first, last = max(start, shard.start), min(end or shard.end, shard.end or end)
+        first = max(start, shard.start)
+        last = min(end or shard.end, shard.end or end)
         inside = [cut for cut in cuts if first < cut and (not last or cut < last)]
         slices += [Slice(left, right, shard.revision) for left, right in pairwise((first, *inside, last))]
     return slices

@@ -45,7 +45,8 @@ class EventLog:
         if (row := self._store.get(HEAD_KEY)) is None:
             raise NoStore
         if row.mod_revision != self._revision:
-            self._revision, self._head = row.mod_revision, EventHead.FromString(row.value)
+            self._revision = row.mod_revision
+            self._head = EventHead.FromString(row.value)
         return self._revision, self._head
 
     def after(self, last_id: int, limit: int) -> list[ClusterEvent]:

@@ -273,6 +273,7 @@ class Gateway:
 
         problem = validate(call.spec, call.request, self._limits, self._etcd_prefix)
         if problem is None:
+            # This applies the permissions and the rate limits (`access/guard.py`).
             # Even a forwarded call is checked against its caller, because any client can set that flag.
             rejection = caller.admit(call)
         else:

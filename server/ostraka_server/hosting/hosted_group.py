@@ -213,7 +213,8 @@ class HostedGroup:
         )
         self.reclaimer = Reclaimer(self.group.applier, self.flusher, node.store_runner, clock, node.upkeep_queue)
         self.compactor = Compactor(self.group, config.history, clock, node.wall, lambda: self.store.history.parts)
-        self.load, self._measured = RequestRate(clock.now()), self._measured_state
+        self.load = RequestRate(clock.now())
+        self._measured = self._measured_state
         driver.add(self)
 
     @classmethod
@@ -407,7 +408,8 @@ class HostedGroup:
     def measure(self) -> None:
         """Update `load`. Call this periodically. The averages restart if the revision jumps or the shard is split."""
         if self._measured != (measured := self._measured_state):
-            self._measured, self.load = measured, RequestRate(self._node.clock.now())
+            self._measured = measured
+            self.load = RequestRate(self._node.clock.now())
         self.load.measure(self.group.machine.revision, self.group.stats.keys_read, self._node.clock.now())
 
     @property

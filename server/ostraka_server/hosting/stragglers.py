@@ -69,7 +69,8 @@ class Stragglers:
 
         missing = group.replica.lag.reported - group.machine.applied_slot
         if not group.has_own_store or sink.progress != (0, 0) or group.replica.leader is None:
-            progress.least_missing, progress.gained_at = inf, now  # The gap grows during a copy.
+            progress.least_missing = inf
+            progress.gained_at = now  # The gap grows during a copy.
         elif missing < progress.least_missing:
             progress.least_missing = missing
             progress.gained_at = now

@@ -842,7 +842,8 @@ class Machine:
         frozen = self._layers.begin_flush(self._applied_slot)
         self._flushing_slot = self._applied_slot
         self._flushing_revision = self._revision
-        self._flushing_garbage, self._flushing_range = self._history.changes_after, self.key_range.range
+        self._flushing_garbage = self._history.changes_after
+        self._flushing_range = self.key_range.range
         past = frozen.past(self._flushing_garbage)
         state = MachineState(self._applied_slot, self._revision, self._digest, self._level)
         return Delta(frozen.rows, past, self._records.changed(), state)

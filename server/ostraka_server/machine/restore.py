@@ -203,7 +203,8 @@ class Restore:
         """Return the request's rows that belong to this shard and that it does not have yet."""
         columns = columns_of(request.rows)
         (start, end) = self._key_range.range
-        first, last = bisect_left(columns[0], start), bisect_left(columns[0], end) if end else None
+        first = bisect_left(columns[0], start)
+        last = bisect_left(columns[0], end) if end else None
         rows = list(map(row_of, zip(*columns, strict=True)))[first:last]
         # Only a repeated import needs a lookup per row.
         if rows and (yield from _has_keys(lambda: self._layers, (rows[0].key, rows[-1].key + b"\0"))):

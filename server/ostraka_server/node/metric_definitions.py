@@ -310,7 +310,12 @@ OF_GROUP: tuple[Metric[Group], ...] = (
         lambda g: g.machine.repeats,
     ),
     Metric(G, "ostraka_group_queued_writes", "Writes that are waiting to be proposed.", lambda g: g.queued_writes),
-    Metric(G, "ostraka_group_pending_reads", "Reads that are waiting for their read index.", lambda g: g.pending_reads),
+    Metric(
+        G,
+        "ostraka_group_pending_reads",
+        "Reads that are waiting for their read index, a large delete or their turn to scan.",
+        lambda g: g.pending_reads,
+    ),
     Metric(G, "ostraka_group_pending_entries", "Log entries that are proposed but not decided yet.", undecided),
     Metric(C, "ostraka_group_proposals_total", "Log entries proposed.", lambda g: g.stats.proposals),
     Metric(

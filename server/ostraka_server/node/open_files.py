@@ -9,7 +9,9 @@ from ostraka_server.api.capacity import ConnectionQuota
 from ostraka_server.config import Config
 from ostraka_server.logging_setup import fields
 
-RESERVED_MIN, RESERVED_MAX, RESERVED_SHARE = 256, 2048, 8
+RESERVED_MIN = 256
+RESERVED_MAX = 2048
+RESERVED_SHARE = 8
 """An eighth of the descriptors, within these bounds, is kept for the log, the stores, other nodes and operators."""
 
 CLIENTS_EXPECTED = 10_000

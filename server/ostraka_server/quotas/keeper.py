@@ -139,7 +139,8 @@ class QuotaKeeper:
             for group in self._shards():
                 self._ledger.add_replica(group.id, group.machine)
         if (inputs := (self._recoveries, self._revision, self._ledger.changes)) != self._compared:
-            self._compared, sizes = inputs, self._ledger.sizes(self._recoveries)
+            self._compared = inputs
+            sizes = self._ledger.sizes(self._recoveries)
             self.exceeded = [
                 Exceeded(prefix, limit_bytes, used)
                 for prefix, (quota, limit_bytes) in self._limits.items()

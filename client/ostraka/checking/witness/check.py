@@ -116,7 +116,9 @@ class _Check(Generic[Request, Answer]):
 
         Each read is assigned the earliest possible state, because a later state would only restrict subsequent calls.
         """
-        floor, shown_by = 0, None  # The highest position or state observed so far, and its observer.
+        # The highest position or state observed so far, and its observer.
+        floor = 0
+        shown_by = None
         for number, is_return in self._events():
             if is_return:
                 if self._places[number] > floor:

@@ -124,7 +124,8 @@ class JsonReader:
         Each read roughly doubles the buffer, so that a long value needs only a few decoding attempts.
         """
         text = self._text[self._cursor :] if self._cursor else self._text
-        self._text, self._cursor = "", 0  # With `text` as the only reference, the string can grow in place.
+        self._text = ""  # With `text` as the only reference, the string can grow in place.
+        self._cursor = 0
         while not self._ended:
             if len(text) > VALUE_CHARACTERS_MAX:
                 raise BadFile(

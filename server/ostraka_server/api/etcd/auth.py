@@ -51,7 +51,8 @@ class AuthService:
         if not (source.policy.mode or source.rejection or caller.is_admin):  # An admin logs in to call AuthEnable.
             raise Known.AUTHENTICATION_OFF.error()
         if caller.user is None and (login_token := await self._log_in(request, client)) is not None:
-            token, caller = login_token, client.with_token(login_token)  # The password may have changed meanwhile.
+            token = login_token
+            caller = client.with_token(login_token)  # The password may have changed meanwhile.
         if source.rejection is not None and not caller.is_local_admin:
             raise from_reply(source.rejection)
         if caller.is_local_admin or (caller.user is not None and caller.name == request.name):

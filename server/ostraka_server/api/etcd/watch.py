@@ -693,7 +693,10 @@ class _WatchStream:
         if not page.events:
             return []
         events = [each for _, each in sorted(_ranked(page), key=itemgetter(0))] if page.write_indexes else page.events
-        responses, size, may_divide = [last := etcd.WatchResponse()], 0, watch.options.fragment
+        last = etcd.WatchResponse()
+        responses = [last]
+        size = 0
+        may_divide = watch.options.fragment
         for event in events:
             if (added := self._add_event(last, watch, event)) and may_divide:
                 size += added.ByteSize()

@@ -140,6 +140,7 @@ class Coordinator:
         assert bounds is not None, "a cross-shard transaction must access at least one key"
 
         # The first attempt is optimistic: it guesses that all compares are true, and aborts if it meets a claim.
+        # Only a read of many shards waits from the start, because it would nearly always meet one (rule X13).
         guesses: Sequence[bool] = ()
         waits = False
         has_priorities = True

@@ -16,7 +16,8 @@ from ostraka_server.disk.store.errors import StoreError
 from ostraka_server.disk.store.schema import read_applied_slot
 from ostraka_server.disk.store.scrubbing import verify_file
 
-_JOURNAL_MODE_AT, _NO_WAL = 18, b"\1\1"
+_JOURNAL_MODE_AT = 18
+_NO_WAL = b"\1\1"
 """The position of the journal mode in SQLite's file header, and its value in a database that has no WAL."""
 
 

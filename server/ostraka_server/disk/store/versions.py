@@ -276,7 +276,8 @@ def _is_complete(connection: sqlite3.Connection, start: int, after: int | None, 
 
 def _first_after(connection: sqlite3.Connection, revision: int, name: str) -> int:
     """Return an id that divides the rows written through `revision` from the later ones, by binary search."""
-    low, high = 0, 1 + (connection.execute("SELECT max(id) FROM version").fetchone()[0] or 0)
+    low = 0
+    high = 1 + (connection.execute("SELECT max(id) FROM version").fetchone()[0] or 0)
     while low < high:
         middle = (low + high) // 2
         if (found := _next(connection, middle, name)) is None or found[1] > revision:

@@ -56,7 +56,8 @@ def _query(table: str, *, has_end: bool, values: bool, descending: bool) -> str:
 
     The edge is an existing key, because users see it in reports. Skipping to it is faster than aggregating the keys.
     """
-    lower, upper = "key >= :start", "key < :end" if has_end else "TRUE"
+    lower = "key >= :start"
+    upper = "key < :end" if has_end else "TRUE"
     where = f"{lower} AND {upper}"
     size = "length(key) + size" if values else "length(key)"
     if table == "kv":

@@ -56,7 +56,9 @@ STALE_MAX = 1000
 SWEPT_MAX = 16
 """The number of items of the expiry heap that one change examines. Rebuilding a large heap would take too long."""
 
-PREFIX, KEY_PREFIX, TIME = b"lease/", b"leased/", b"group time"
+PREFIX = b"lease/"
+KEY_PREFIX = b"leased/"
+TIME = b"group time"
 """The name prefixes of checkpoint records for leases and leased keys, and the record name of the lease clock."""
 
 

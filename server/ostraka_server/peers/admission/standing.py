@@ -147,7 +147,8 @@ class Standing:
                 self.application = None
         elif self.application is None and theirs.stage is Stage.STARTED and greeting.supports_joining:
             log.info("found a running cluster, so this node joins it", extra=fields(node=greeting.sender.name))
-            self._formation, self.application = None, Application(self._config.node, self._clock)
+            self._formation = None
+            self.application = Application(self._config.node, self._clock)
 
     def _hear_as_applicant(self, greeting: Greeting, application: Application) -> None:
         own = self.announcement.identity

@@ -120,7 +120,8 @@ class _Seen:
 
         start, end = key_bounds(read.key, read.range_end)
         for first, last in sorted(self.written, key=itemgetter(0)):
-            low, high = max(first, start), min(last, end) if last and end else last or end
+            low = max(first, start)
+            high = min(last, end) if last and end else last or end
             if high is not None and high <= low:
                 continue
             if start < low:
