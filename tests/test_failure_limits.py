@@ -37,9 +37,9 @@ from ostraka.v1.exchange_pb2 import Reply
 from ostraka.v1.watch_pb2 import ChangesRequest
 from ostraka_server.api.etcd.changes import ChangeReader
 from ostraka_server.api.etcd.errors import EtcdError
-from ostraka_server.api.etcd.keyspace import Rpc
+from ostraka_server.api.etcd.keyspace import EtcdRpc
 from ostraka_server.api.etcd.waiters import Waiters
-from ostraka_server.api.http2.protocol import Http2, Settings
+from ostraka_server.api.http2.protocol import Http2, Http2Settings
 from ostraka_server.calls import errors
 from ostraka_server.cluster.leader_balancer import LeaderBalancer
 from ostraka_server.gateway import shard_client
@@ -204,7 +204,7 @@ def keyspace_of(clock):
 
 @limit("changes.failing_since", 2)
 async def etcd_watch_without_a_leader(clock, script):
-    reader = ChangeReader(keyspace_of(clock), Rpc(requires_leader=True))
+    reader = ChangeReader(keyspace_of(clock), EtcdRpc(requires_leader=True))
     with patch.object(reader, "_send", script.request(clock, errors.no_leader(1), Reply())):
         return await script.raises(EtcdError, partial(reader.changes, ChangesRequest(after=1)))
 
@@ -213,12 +213,12 @@ async def etcd_watch_without_a_leader(clock, script):
 async def etcd_lock_in_an_outage(clock, script):
     waiters = Waiters(keyspace_of(clock), Mock(), Mock())
     attempt = script.request(clock, EtcdError(Status.UNAVAILABLE, "no leader"))
-    return await script.raises(EtcdError, partial(waiters.retry, attempt, Rpc()))
+    return await script.raises(EtcdError, partial(waiters.retry, attempt, EtcdRpc()))
 
 
 @limit("policy.PING_STRIKES_MAX", 3)
 async def early_pings(clock, script):
-    http = Http2(Settings(ENDLESS, h2.WINDOW_BYTES, 1000, ping_interval_min_s=1, ping_strikes_max=2), Mock())
+    http = Http2(Http2Settings(ENDLESS, h2.WINDOW_BYTES, 1000, ping_interval_min_s=1, ping_strikes_max=2), Mock())
     http.feed(h2.PREFACE + h2.settings({}) + h2.frame(h2.HEADERS, h2.END_HEADERS, 1, b"\x84"))
 
     def ping_or_respond(fails):

@@ -22,7 +22,7 @@ from functools import partial
 from types import TracebackType
 from typing import Any, Final, Self, TypeVar, overload
 
-from ostraka._calls.caller import Caller
+from ostraka._calls.caller import ClusterCaller
 from ostraka._calls.watching import RETRY_PAUSE_S
 from ostraka._codec import END_OF_KEYS, Bytes, Duration, as_bytes, key_value, seconds_of
 from ostraka._feed.cursor import Cursor
@@ -108,7 +108,7 @@ class Mirror:
         self._was_forked = True
 
     @property
-    def caller(self) -> Caller:
+    def caller(self) -> ClusterCaller:
         """The object that sends this copy's requests."""
         return self._watching.caller
 

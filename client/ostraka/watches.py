@@ -17,7 +17,7 @@ from math import inf
 from types import TracebackType
 from typing import Any, Final, Literal, Self
 
-from ostraka._calls.caller import Caller
+from ostraka._calls.caller import ClusterCaller
 from ostraka._calls.failover import LONG_OVERDUE_S
 from ostraka._calls.pacing import pacer_for
 from ostraka._calls.watching import RETRY_PAUSE_S, WatchSource
@@ -88,7 +88,7 @@ def describe_keys(request: WatchRequest) -> str:
 class Watching:
     """The state that the watches and caches of one client share."""
 
-    def __init__(self, caller: Caller, clock: Clock) -> None:
+    def __init__(self, caller: ClusterCaller, clock: Clock) -> None:
         self.caller = caller
         self.clock = clock
         self.background = Background()

@@ -14,7 +14,7 @@ from ostraka_server.calls.errors import RequestFailed
 from ostraka_server.cluster.admin import Admin
 from ostraka_server.cluster.forwarder import Forwarder
 from ostraka_server.config import Address, Member
-from ostraka_server.paxos.formation import Announcement, Identity, Stage
+from ostraka_server.paxos.formation import Announcement, FormationStage, Identity
 from ostraka_server.shard.divergence import DigestCheck
 from ostraka_server.shard.group import Group
 from ostraka_server.status.node_status import NodeStatus
@@ -84,7 +84,7 @@ class ClusterNode:
             node: Identity(node, tuple((number, group.replica.id) for number, group in groups.items()))
             for node, groups in cluster.nodes.items()
         }
-        self.roster = roster_of(config, Announcement(founders[name], Stage.STARTED, tuple(founders.values())))
+        self.roster = roster_of(config, Announcement(founders[name], FormationStage.STARTED, tuple(founders.values())))
         serving = self._serving() if is_formed else None
         self.access: Any = Fake(rejection=None)
         self.status = NodeStatus(

@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from ostraka._calls.caller import Caller
+from ostraka._calls.caller import ClusterCaller
 from ostraka.backup import export, pages, spool
 from ostraka.backup.job import Observer
 from ostraka.backup.reader import BackupReader
@@ -44,7 +44,7 @@ def back_up(monkeypatch, tmp_path):
     """A function that creates and checks a backup, and returns the keys that were read in key order."""
     for name, size in SIZES.items():
         monkeypatch.setattr(name, size)
-    call_node = Caller.call_node
+    call_node = ClusterCaller.call_node
     read_rows = pages._read_rows
     in_key_order = []
 
@@ -63,7 +63,7 @@ def back_up(monkeypatch, tmp_path):
                     await before_request(cluster, client, request)
                 return await call_node(caller, address, method, request, **options)
 
-            monkeypatch.setattr(Caller, "call_node", calling)
+            monkeypatch.setattr(ClusterCaller, "call_node", calling)
             monkeypatch.setattr(pages, "_read_rows", reading)
             progress = []
             result = await create(client, tmp_path / "backup.db", observer=Observer(advance=progress.append))

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from ostraka._calls.caller import Caller
+from ostraka._calls.caller import ClusterCaller
 from ostraka.v1.exchange_pb2 import Command
 from tests.simulation.stack.simulator.cluster import Cluster, run
 
@@ -17,7 +17,7 @@ class Delays:
     """Holds back puts of the value "late" until `arrive` is called, even if their callers are cancelled."""
 
     def __init__(self, monkeypatch):
-        self.in_flight, self._call = [], Caller.call
+        self.in_flight, self._call = [], ClusterCaller.call
 
         async def call(caller, command, key, **options):
             if Command.FromString(command).put.value == b"late":
@@ -25,7 +25,7 @@ class Delays:
                 await asyncio.Event().wait()
             return await self._call(caller, command, key, **options)
 
-        monkeypatch.setattr(Caller, "call", call)
+        monkeypatch.setattr(ClusterCaller, "call", call)
 
     async def put(self, cluster, client, key):
         before, put_task = len(self.in_flight), client.process.start(client.put(key, "late", prev=True))

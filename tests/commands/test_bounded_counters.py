@@ -5,7 +5,7 @@ from unittest.mock import patch
 
 import pytest
 
-from ostraka._calls.caller import Caller
+from ostraka._calls.caller import ClusterCaller
 from ostraka.errors import OutcomeUnknown, OutOfBounds, PermissionDenied
 from ostraka.txn import Increment, Put, absent
 from ostraka.v1.exchange_pb2 import Command
@@ -24,7 +24,7 @@ def test_a_retry_is_rejected_although_the_stock_has_been_refilled(stock, order, 
     async def scenario(cluster):
         client = await three_shards(cluster)
         await client.put(stock, "9")
-        call = Caller.call
+        call = ClusterCaller.call
         lost = []
 
         async def lose_first_rejection(*arguments, **options):
@@ -37,7 +37,7 @@ def test_a_retry_is_rejected_although_the_stock_has_been_refilled(stock, order, 
             await client.put(stock, "100")
             raise OutcomeUnknown("the response was lost")
 
-        with patch.object(Caller, "call", lose_first_rejection), pytest.raises(OutOfBounds) as raised:
+        with patch.object(ClusterCaller, "call", lose_first_rejection), pytest.raises(OutOfBounds) as raised:
             await client.txn([absent(order)] * has_compare, then=[Put(order, ""), Increment(stock, -10, min=0)])
 
         assert (raised.value.key, raised.value.value) == (stock.encode(), 9)

@@ -9,7 +9,7 @@ from unittest.mock import patch
 
 import pytest
 
-from ostraka._calls.caller import Caller
+from ostraka._calls.caller import ClusterCaller
 from ostraka._calls.snapshots import read_range
 from ostraka.errors import Compacted, InvalidRequest, OstrakaError, OutcomeUnknown, TooLarge
 from ostraka.txn import Put
@@ -223,13 +223,13 @@ async def many_shards(cluster, count):
 @contextmanager
 def client_latency(seconds):
     """Delay every client request by `seconds`."""
-    call = Caller.call
+    call = ClusterCaller.call
 
     async def slowly(caller, *arguments, **options):
         await caller._clock.sleep(seconds)
         return await call(caller, *arguments, **options)
 
-    with patch.object(Caller, "call", slowly):
+    with patch.object(ClusterCaller, "call", slowly):
         yield
 
 

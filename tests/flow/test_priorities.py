@@ -9,7 +9,7 @@ from google.protobuf import descriptor_pool
 from ostraka.transport import connection
 from ostraka.v1.access_pb2 import UserLimits
 from ostraka.v1.exchange_pb2 import Command
-from ostraka_server.access.rate_limits import Usage, may_be_upkeep
+from ostraka_server.access.rate_limits import UserUsage, may_be_upkeep
 from ostraka_server.api.v1 import exchange_service as exchange
 from ostraka_server.calls.unsent import Delay, is_urgent
 from ostraka_server.commands.table import SPECS, request_in
@@ -142,7 +142,7 @@ async def pacer(clock, command):
 
 
 async def rate_limit(clock, command):
-    usage = Usage("ada")
+    usage = UserUsage("ada")
     usage.set(UserLimits(operations_per_s=1), 0.0)
     usage.take(*request_in(put()), 10, 0, 0.0)
     if not may_be_upkeep(command.SerializeToString()):  # A stream then rejects it without asking the gateway.

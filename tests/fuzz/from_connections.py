@@ -31,7 +31,7 @@ from hpack import Decoder as HeaderDecoder
 from hpack import Encoder, HPACKError
 
 from ostraka.clock import interruptible
-from ostraka_server.api.grpc.builtin.connection import INPUT_BYTES_MAX, Connection
+from ostraka_server.api.grpc.builtin.connection import INPUT_BYTES_MAX, GrpcConnection
 from ostraka_server.api.grpc.builtin.rpc import Rpc
 from ostraka_server.api.grpc.builtin.wire import metadata_of
 from ostraka_server.api.grpc.policy import AHEAD_BYTES_MAX, HANDSHAKE_TIMEOUT_MS
@@ -260,9 +260,9 @@ class _Client(Http2Client):
             self.send(h2.PREFACE, h2.settings({}))
 
     @property
-    def _connection(self) -> Connection | None:
+    def _connection(self) -> GrpcConnection | None:
         """The engine's side of the socket, unless that is closed or belongs to the HTTP server."""
-        return self._socket.connection if isinstance(self._socket.connection, Connection) else None
+        return self._socket.connection if isinstance(self._socket.connection, GrpcConnection) else None
 
     def act(self, kind: int, stream: int, number: int, payload: bytes) -> None:
         match kind:

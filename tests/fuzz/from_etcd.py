@@ -24,7 +24,7 @@ from ostraka_server.api.etcd.errors import EtcdError
 from ostraka_server.api.etcd.grpc_port import services_of
 from ostraka_server.api.etcd.http.decoding import InvalidJson, Splitter, decode
 from ostraka_server.api.etcd.http.encoding import encode
-from ostraka_server.api.etcd.keyspace import Rpc
+from ostraka_server.api.etcd.keyspace import EtcdRpc
 from ostraka_server.api.etcd.methods import Method
 from ostraka_server.api.grpc.interceptor import Malformed, lenient
 from ostraka_server.calls.call import acting_as
@@ -157,14 +157,14 @@ def _on_node(use: Callable[[JsonNode, VirtualClock, bytes], Awaitable[None]], da
     async def case() -> None:
         node = JsonNode(clock, prefix=b"etcd/")
         run = {method.path.rpartition("/")[2]: method.run for method in node.api.methods}
-        await run["LeaseGrant"](etcd.LeaseGrantRequest(ID=1, TTL=60), Rpc())
+        await run["LeaseGrant"](etcd.LeaseGrantRequest(ID=1, TTL=60), EtcdRpc())
         puts = [{"request_put": {"key": key, "value": b"v", "lease": 1}} for key in (b"k", b"key 1", b"e/1")]
-        await run["Txn"](etcd.TxnRequest(success=puts), Rpc())
-        await run["Put"](_PUT, Rpc())
+        await run["Txn"](etcd.TxnRequest(success=puts), EtcdRpc())
+        await run["Put"](_PUT, EtcdRpc())
         await use(node, clock, data)
         await clock.sleep(WAIT_S)
         assert len(asyncio.all_tasks()) == 1, "a task has outlived its request"
-        await run["Range"](etcd.RangeRequest(**_ALL), Rpc())
+        await run["Range"](etcd.RangeRequest(**_ALL), EtcdRpc())
 
     runner, clock = virtual_runner()
     with _no_logged_errors(), runner:

@@ -8,7 +8,7 @@ from contextlib import suppress
 from google.protobuf.message import DecodeError
 
 from ostraka_server.membership.directory import Directory
-from ostraka_server.paxos.formation import PeerRejected, Stage
+from ostraka_server.paxos.formation import FormationStage, PeerRejected
 from ostraka_server.peers.admission import hellos, known_peers
 from ostraka_server.wire import membership_pb2
 from ostraka_server.wire.replica_pb2 import Hello
@@ -67,7 +67,7 @@ def _check(node: Greeter) -> None:
 
 def _while_forming(data: bytes) -> None:
     """Deliver the Hello to n1, and then that of n3. Any membership that n1 then records must be valid."""
-    node = Greeter(FOUNDERS[0], Stage.FORMATTED)
+    node = Greeter(FOUNDERS[0], FormationStage.FORMATTED)
     try:
         _receive(node, data)
     finally:

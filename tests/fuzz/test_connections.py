@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from ostraka_server.api.grpc.builtin.connection import Connection
+from ostraka_server.api.grpc.builtin.connection import GrpcConnection
 from ostraka_server.api.grpc.builtin.rpc import Rpc
 from ostraka_server.api.http2 import frames
-from ostraka_server.api.http2.protocol import Http2, Stream
+from ostraka_server.api.http2.protocol import Http2, Http2Stream
 from tests.fuzz.campaign import Tally, try_one
 from tests.fuzz.decoder import Decoder
 from tests.fuzz.from_connections import decoders, run_detection, run_script, samples
@@ -36,7 +36,7 @@ def test_mutated_input_does_not_break_a_shared_port(decoder: Decoder) -> None:
         assert not tally.failures
 
 
-def _decide_at_once(connection: Connection, guest: Any) -> bool:
+def _decide_at_once(connection: GrpcConnection, guest: Any) -> bool:
     """Go by the first read, although it may hold only a part of the preface."""
     connection._offered_to = None
     if not (is_http2 := connection.http.unprocessed.startswith(b"P")):
@@ -45,12 +45,12 @@ def _decide_at_once(connection: Connection, guest: Any) -> bool:
 
 
 def test_a_premature_choice_of_the_protocol_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Connection, "_detect_http2", _decide_at_once)
+    monkeypatch.setattr(GrpcConnection, "_detect_http2", _decide_at_once)
     with pytest.raises(AssertionError, match="differs from that of a port with one protocol"):
         run_detection(b"\0POST / HTTP/1.0\r\n\r\n")
 
 
-def _ignore_window(http: Http2, stream: Stream, data: bytes) -> None:
+def _ignore_window(http: Http2, stream: Http2Stream, data: bytes) -> None:
     http._emit(frames.frame(frames.DATA, 0, stream.id, bytes(data[: frames.DEFAULT_FRAME_BYTES])))
 
 
@@ -62,8 +62,8 @@ def _ignore_window(http: Http2, stream: Stream, data: bytes) -> None:
         (Http2, "send_data", _ignore_window, "was exceeded|is incomplete"),
         (Http2, "grant", lambda *_: None, "is stuck"),
         (Rpc, "invocation_metadata", lambda _: [("a", "b")], "metadata that was not sent"),
-        (Connection, "release", lambda *_: None, "totals|is stuck"),
-        (Connection, "on_rpc_closed", lambda *_: None, "keeps a connection alive"),
+        (GrpcConnection, "release", lambda *_: None, "totals|is stuck"),
+        (GrpcConnection, "on_rpc_closed", lambda *_: None, "keeps a connection alive"),
     ],
 )
 def test_a_seeded_bug_is_detected(

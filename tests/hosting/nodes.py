@@ -15,7 +15,7 @@ from ostraka_server.hosting.replicas import Replicas
 from ostraka_server.levels import Level
 from ostraka_server.membership.directory import Directory, NodeRecord
 from ostraka_server.membership.roster import Roster
-from ostraka_server.paxos.formation import Announcement, Identity, Stage
+from ostraka_server.paxos.formation import Announcement, FormationStage, Identity
 from ostraka_server.wire.membership_pb2 import Move
 from tests.rigs.clocks import ManualClock
 from tests.rigs.node import base
@@ -34,7 +34,7 @@ class Member(HostedNode):
     def __init__(self, nodes, record):
         config = replace(CONFIG)
         object.__setattr__(config, "node", record.name)  # Only the name matters here, not the addresses.
-        formed = Announcement(identity_of(record), Stage.STARTED, nodes.founders)
+        formed = Announcement(identity_of(record), FormationStage.STARTED, nodes.founders)
         super().__init__(nodes.clock, config=config, formed=formed)
         self.record, self._nodes = record, nodes
         self.sent = []

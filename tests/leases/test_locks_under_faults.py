@@ -8,7 +8,7 @@ from unittest.mock import patch
 import pytest
 
 from ostraka._calls.batcher import Batcher
-from ostraka._calls.caller import Caller
+from ostraka._calls.caller import ClusterCaller
 from ostraka.errors import InvalidRequest, OutcomeUnknown
 from ostraka.v1.exchange_pb2 import Command
 from tests.simulation.stack.injectors.leaderless import without_a_leader
@@ -39,14 +39,14 @@ def test_an_exception_in_on_lost_is_logged_and_does_not_affect_other_locks(caplo
 @contextmanager
 def renewals():
     """Yield a list of the renewal requests that clients send in the background."""
-    call, requests = Caller.call, []
+    call, requests = ClusterCaller.call, []
 
     async def recorded(caller, data, *arguments, **options):
         if (request := Command.FromString(data).renew).leases:
             requests.append(request)
         return await call(caller, data, *arguments, **options)
 
-    with patch.object(Caller, "call", recorded):
+    with patch.object(ClusterCaller, "call", recorded):
         yield requests
 
 
@@ -98,7 +98,7 @@ def test_a_lock_that_is_often_extended_by_a_little_is_still_renewed():
 @contextmanager
 def first_renewal_delayed(cluster, *, request_s=0.0, response_s=0.0):
     """Delay the first renewal, and yield an event that is set once it has started."""
-    call, begun = Caller.call, asyncio.Event()
+    call, begun = ClusterCaller.call, asyncio.Event()
 
     async def delayed(caller, data, *arguments, **options):
         if begun.is_set() or not Command.FromString(data).renew.leases:
@@ -109,7 +109,7 @@ def first_renewal_delayed(cluster, *, request_s=0.0, response_s=0.0):
         await cluster.sleep(response_s)
         return reply
 
-    with patch.object(Caller, "call", delayed):
+    with patch.object(ClusterCaller, "call", delayed):
         yield begun
 
 
@@ -227,7 +227,7 @@ def test_a_holder_outlives_a_leader_that_hangs(fault, after_s):
 @pytest.mark.deep
 def test_a_holder_keeps_its_lock_if_each_response_takes_nearly_half_the_ttl():
     async def scenario(cluster):
-        call, lock = Caller.call, cluster.client().lock("door", timeout=10)
+        call, lock = ClusterCaller.call, cluster.client().lock("door", timeout=10)
 
         async def slowly(caller, *arguments, timeout, **options):
             await cluster.sleep(min(timeout, 4.5))
@@ -236,7 +236,7 @@ def test_a_holder_keeps_its_lock_if_each_response_takes_nearly_half_the_ttl():
             return await call(caller, *arguments, timeout=timeout - 4.5, **options)
 
         await lock.acquire()
-        with patch.object(Caller, "call", slowly):
+        with patch.object(ClusterCaller, "call", slowly):
             await cluster.sleep(40)
         assert lock
 

@@ -9,7 +9,7 @@ from typing import Any
 from ostraka.v1.kv_pb2 import RangeRequest
 from ostraka_server.commands.results import RangeResult, Result
 from ostraka_server.machine import Base, Machine, read
-from ostraka_server.machine.mvcc.cache import Cache
+from ostraka_server.machine.mvcc.cache import RowCache
 from ostraka_server.machine.mvcc.layers import Layers
 from ostraka_server.machine.mvcc.walk import RowsAt
 from ostraka_server.values import (
@@ -193,11 +193,11 @@ def window_of(keys: Sequence[bytes], keys_max: int, *, descending: bool) -> Wind
 
 def stored_at(base: Base, revision: int) -> RowsAt:
     """Return a checkpoint's rows at a revision."""
-    return RowsAt(Layers(base, Cache()), revision)
+    return RowsAt(Layers(base, RowCache()), revision)
 
 
 def empty(*, cache_bytes_max: int = 1 << 20) -> Machine:
-    return Machine(DictBase(), EMPTY_STATE, cache=Cache(cache_bytes_max))
+    return Machine(DictBase(), EMPTY_STATE, cache=RowCache(cache_bytes_max))
 
 
 def apply(machine: Machine, payload: bytes) -> list[Result]:

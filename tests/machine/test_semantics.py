@@ -10,7 +10,7 @@ from ostraka.v1 import common_pb2
 from ostraka.v1.kv_pb2 import DESCENDING, RangeRequest
 from ostraka_server.commands.results import DeleteResult, PutResult, Rejected
 from ostraka_server.machine import DELETE_BYTES_MAX, DELETE_PREV_BYTES_MAX, Machine, read
-from ostraka_server.machine.mvcc.cache import Cache
+from ostraka_server.machine.mvcc.cache import RowCache
 from ostraka_server.values import Row
 from tests.machine.bases import DictBase, apply, empty, flush, ranged
 from tests.machine.commands import delete, entry, put, puts, txn
@@ -22,7 +22,7 @@ KEYS = [b"\0", b"a", b"a\0", b"aa", b"b", b"b1", b"c", b"\xff", b"\xff\xff"]
 def populated(request: pytest.FixtureRequest) -> Machine:
     """A machine with `KEYS` at the revisions 2 to 10, in each of the layers that can hold rows."""
     base = DictBase()
-    machine = Machine(base, base.state, cache=Cache(0))
+    machine = Machine(base, base.state, cache=RowCache(0))
     for number, key in enumerate(KEYS):
         apply(machine, entry(put(key, b"value of " + key)))
         if request.param == "mixed" and number == 3:
@@ -64,7 +64,7 @@ def test_multi_put_equals_a_sequence_of_single_puts(below: str) -> None:
     machines, results = [], []
     for commands in ([puts(*rows)], [put(*row) for row in rows]):
         base = DictBase()
-        machine = Machine(base, base.state, cache=Cache(0))
+        machine = Machine(base, base.state, cache=RowCache(0))
         apply(machine, entry(put(b"a", b"0"), put(b"gone"), delete(b"gone")))
         if below == "flushing":
             machine.begin_flush()

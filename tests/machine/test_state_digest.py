@@ -9,7 +9,7 @@ from ostraka.v1.lease_pb2 import GrantRequest, RevokeRequest
 from ostraka.v1.lock_pb2 import AcquireRequest, ReleaseRequest
 from ostraka_server.levels import Level
 from ostraka_server.machine import Machine, sessions
-from ostraka_server.machine.mvcc.cache import Cache
+from ostraka_server.machine.mvcc.cache import RowCache
 from ostraka_server.values import Row
 from tests.machine.bases import DictBase, apply, empty, flush
 from tests.machine.commands import close, delete, entry, numbered, put, puts, register
@@ -86,7 +86,7 @@ def test_same_entry_on_different_stores_gives_different_digests(command: Command
     digests = []
     for damaged in (False, True):
         base = DictBase()
-        machine = Machine(base, base.state, cache=Cache(0))
+        machine = Machine(base, base.state, cache=RowCache(0))
         apply(machine, entry(put(b"a", b"1"), put(b"a", b"2")))
         flush(machine, base)
         if damaged and damage == "row lost":

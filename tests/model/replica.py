@@ -12,7 +12,7 @@ from ostraka_server.calls.responses import ReplyBuilder
 from ostraka_server.commands.table import RANGE, TTL
 from ostraka_server.disk.store import ConnectionFactory, Owner, Store, complete, take
 from ostraka_server.machine import Machine, ScanBudget, needs_scan
-from ostraka_server.machine.mvcc.cache import Cache
+from ostraka_server.machine.mvcc.cache import RowCache
 from ostraka_server.shard.reads.local_reads import RangeRead
 from ostraka_server.values import EMPTY_STATE, Delta
 from tests import audit
@@ -41,7 +41,7 @@ class Replica:
 
     def _open(self, cache_bytes_max: int) -> None:
         self._store = Store.open(self._factory, OWNER)
-        self.machine = Machine(self._store, self._store.state() or EMPTY_STATE, cache=Cache(cache_bytes_max))
+        self.machine = Machine(self._store, self._store.state() or EMPTY_STATE, cache=RowCache(cache_bytes_max))
         self._delta = None
         for slot in range(self.machine.applied_slot + 1, len(self._entries) + 1):
             self.machine.apply(slot, self._entries[slot - 1])

@@ -15,7 +15,7 @@ from ostraka_server.disk.store import MemoryFactory, Owner, Store
 from ostraka_server.disk.store.layout import SMALL_THRESHOLDS, Thresholds
 from ostraka_server.levels import HIGHEST, Level
 from ostraka_server.machine import Machine
-from ostraka_server.machine.mvcc.cache import Cache
+from ostraka_server.machine.mvcc.cache import RowCache
 from ostraka_server.values import EMPTY_STATE
 from ostraka_server.wire.entry_pb2 import Entry
 from ostraka_server.wire.record_pb2 import Session
@@ -124,7 +124,7 @@ class Replica:
 
     def restart(self):
         now = count(0.0, self.clock_step_s).__next__
-        self.machine = Machine(self.store, self.store.state() or EMPTY_STATE, cache=Cache(self.cache_bytes), now=now)
+        self.machine = Machine(self.store, self.store.state() or EMPTY_STATE, cache=RowCache(self.cache_bytes), now=now)
         self.delta = None
 
     def apply(self, payload):

@@ -12,9 +12,9 @@ from ostraka_server.paxos.formation import (
     Announcement,
     Formation,
     FormationError,
+    FormationStage,
     Identity,
     PeerRejected,
-    Stage,
     members_of,
 )
 
@@ -23,24 +23,24 @@ IDENTITIES = {node: Identity(node, ((1, 10 + place), (2, 20 + place))) for place
 MEMBERS = tuple(IDENTITIES[node] for node in NODES)
 
 
-def announcement(node: str, stage: Stage, members: tuple[Identity, ...] = MEMBERS) -> Announcement:
-    return Announcement(IDENTITIES[node], stage, members if stage > Stage.FORMATTED else ())
+def announcement(node: str, stage: FormationStage, members: tuple[Identity, ...] = MEMBERS) -> Announcement:
+    return Announcement(IDENTITIES[node], stage, members if stage > FormationStage.FORMATTED else ())
 
 
-def formation(node: str, stage: Stage = Stage.FORMATTED) -> Formation:
+def formation(node: str, stage: FormationStage = FormationStage.FORMATTED) -> Formation:
     return Formation(announcement(node, stage), frozenset(NODES))
 
 
 def emptied(node: str) -> Announcement:
     """Return the announcement of a node whose data directory was replaced by an empty one."""
-    return Announcement(Identity(node, ((1, 99), (2, 98))), Stage.FORMATTED)
+    return Announcement(Identity(node, ((1, 99), (2, 98))), FormationStage.FORMATTED)
 
 
 class Cluster:
     """Three nodes. `disks` holds the announcement that each has recorded and sends."""
 
     def __init__(self) -> None:
-        self.disks = {node: announcement(node, Stage.FORMATTED) for node in NODES}
+        self.disks = {node: announcement(node, FormationStage.FORMATTED) for node in NODES}
         self.nodes = {node: formation(node) for node in NODES}
 
     def receive(self, receiver: str, sender: str, *, dies: bool = False) -> None:
@@ -58,7 +58,7 @@ class Cluster:
 
     def check(self) -> None:
         """Check rule 1: no node starts before all nodes have recorded the same members."""
-        if any(announced.stage is Stage.STARTED for announced in self.disks.values()):
+        if any(announced.stage is FormationStage.STARTED for announced in self.disks.values()):
             assert {announced.members for announced in self.disks.values()} == {MEMBERS}
 
 
@@ -68,37 +68,37 @@ class Cluster:
 def test_a_formatted_node_waits_for_all_others() -> None:
     node = formation("a")
     assert node.missing == ["b", "c"] and not node.started
-    assert not node.receive(announcement("b", Stage.FORMATTED))
+    assert not node.receive(announcement("b", FormationStage.FORMATTED))
     assert node.missing == ["c"]
-    assert node.receive(announcement("c", Stage.FORMATTED))
-    assert node.announcement == announcement("a", Stage.RECORDED)
+    assert node.receive(announcement("c", FormationStage.FORMATTED))
+    assert node.announcement == announcement("a", FormationStage.RECORDED)
 
 
 def test_a_recorded_node_waits_until_all_others_have_recorded() -> None:
-    node = formation("a", Stage.RECORDED)
-    node.receive(announcement("b", Stage.FORMATTED))
+    node = formation("a", FormationStage.RECORDED)
+    node.receive(announcement("b", FormationStage.FORMATTED))
     assert node.missing == ["b", "c"]
-    assert not node.receive(announcement("b", Stage.RECORDED))
+    assert not node.receive(announcement("b", FormationStage.RECORDED))
     assert not node.started and node.missing == ["c"]
-    assert node.receive(announcement("c", Stage.RECORDED))
-    assert node.announcement == announcement("a", Stage.STARTED) and not node.missing
+    assert node.receive(announcement("c", FormationStage.RECORDED))
+    assert node.announcement == announcement("a", FormationStage.STARTED) and not node.missing
 
 
 def test_one_started_peer_is_enough_to_start() -> None:
-    node = formation("a", Stage.RECORDED)
-    assert node.receive(announcement("b", Stage.STARTED))
+    node = formation("a", FormationStage.RECORDED)
+    assert node.receive(announcement("b", FormationStage.STARTED))
     assert node.started
 
 
 def test_single_node_starts_alone() -> None:
-    alone = Formation(Announcement(IDENTITIES["a"], Stage.FORMATTED), frozenset("a"))
-    assert alone.announcement == Announcement(IDENTITIES["a"], Stage.STARTED, (IDENTITIES["a"],))
+    alone = Formation(Announcement(IDENTITIES["a"], FormationStage.FORMATTED), frozenset("a"))
+    assert alone.announcement == Announcement(IDENTITIES["a"], FormationStage.STARTED, (IDENTITIES["a"],))
 
 
 def test_repeated_announcement_changes_nothing() -> None:
     node = formation("a")
     for _ in range(3):
-        assert not node.receive(announcement("b", Stage.FORMATTED))
+        assert not node.receive(announcement("b", FormationStage.FORMATTED))
 
 
 @pytest.mark.deep
@@ -127,16 +127,16 @@ def test_crashes_at_any_point_lose_nothing(history: list[tuple[tuple[str, str], 
     assert all(node.started for node in cluster.nodes.values())
 
 
-@pytest.mark.parametrize("stage", Stage)
-def test_restarted_node_repeats_its_announcement(stage: Stage) -> None:
+@pytest.mark.parametrize("stage", FormationStage)
+def test_restarted_node_repeats_its_announcement(stage: FormationStage) -> None:
     assert formation("b", stage).announcement == announcement("b", stage)
 
 
 # Rejection
 
 
-@pytest.mark.parametrize("stage", [Stage.RECORDED, Stage.STARTED])
-def test_emptied_directory_is_rejected_with_a_remedy(stage: Stage) -> None:
+@pytest.mark.parametrize("stage", [FormationStage.RECORDED, FormationStage.STARTED])
+def test_emptied_directory_is_rejected_with_a_remedy(stage: FormationStage) -> None:
     member = formation("a", stage)
     with pytest.raises(PeerRejected, match=r"the data directory of node 'b' is not the one recorded for that member"):
         member.receive(emptied("b"))
@@ -150,9 +150,9 @@ def test_emptied_directory_is_rejected_with_a_remedy(stage: Stage) -> None:
 
 def test_directory_emptied_before_it_was_recorded_can_join() -> None:
     node = formation("a")
-    node.receive(announcement("b", Stage.FORMATTED))
+    node.receive(announcement("b", FormationStage.FORMATTED))
     node.receive(emptied("b"))
-    node.receive(announcement("c", Stage.FORMATTED))
+    node.receive(announcement("c", FormationStage.FORMATTED))
     assert emptied("b").identity in node.announcement.members
 
 
@@ -160,31 +160,31 @@ def test_members_recorded_differently_are_a_conflict_that_names_the_remedy() -> 
     """Node b was emptied after a had recorded the members, and before c did."""
     others = (IDENTITIES["a"], emptied("b").identity, IDENTITIES["c"])
     with pytest.raises(FormationError, match="empty all data directories and start again"):
-        formation("a", Stage.RECORDED).receive(announcement("c", Stage.RECORDED, others))
+        formation("a", FormationStage.RECORDED).receive(announcement("c", FormationStage.RECORDED, others))
 
 
 def test_members_recorded_differently_never_start() -> None:
     others = (IDENTITIES["a"], emptied("b").identity, IDENTITIES["c"])
-    node = formation("a", Stage.RECORDED)
-    node.receive(announcement("b", Stage.RECORDED))
+    node = formation("a", FormationStage.RECORDED)
+    node.receive(announcement("b", FormationStage.RECORDED))
     with pytest.raises(FormationError):
-        node.receive(announcement("c", Stage.STARTED, others))
+        node.receive(announcement("c", FormationStage.STARTED, others))
     assert not node.started
 
 
-@pytest.mark.parametrize("stage", Stage)
-def test_node_of_another_cluster_is_rejected(stage: Stage) -> None:
+@pytest.mark.parametrize("stage", FormationStage)
+def test_node_of_another_cluster_is_rejected(stage: FormationStage) -> None:
     node = formation("a", stage)
     with pytest.raises(PeerRejected, match=r"'z' is not among the other members"):
-        node.receive(Announcement(Identity("z", ((1, 99),)), Stage.FORMATTED))
+        node.receive(Announcement(Identity("z", ((1, 99),)), FormationStage.FORMATTED))
     assert node.announcement == announcement("a", stage)
 
 
-@pytest.mark.parametrize("stage", [Stage.RECORDED, Stage.STARTED])
-def test_node_of_another_cluster_with_a_members_name_is_rejected(stage: Stage) -> None:
+@pytest.mark.parametrize("stage", [FormationStage.RECORDED, FormationStage.STARTED])
+def test_node_of_another_cluster_with_a_members_name_is_rejected(stage: FormationStage) -> None:
     theirs = Identity("b", ((1, 99),))
     with pytest.raises(PeerRejected):
-        formation("a", stage).receive(Announcement(theirs, Stage.STARTED, (theirs,)))
+        formation("a", stage).receive(Announcement(theirs, FormationStage.STARTED, (theirs,)))
 
 
 def test_another_node_with_the_same_name_is_rejected() -> None:
@@ -219,17 +219,17 @@ def test_invalid_replicas_are_rejected_before_they_are_recorded(
     replicas: tuple[tuple[int, int], ...],
 ) -> None:
     node = formation("a")
-    node.receive(announcement("c", Stage.FORMATTED))
+    node.receive(announcement("c", FormationStage.FORMATTED))
     with pytest.raises(PeerRejected, match="node 'b'"):
-        node.receive(Announcement(Identity("b", replicas), Stage.FORMATTED))
+        node.receive(Announcement(Identity("b", replicas), FormationStage.FORMATTED))
     assert node.missing == ["b"]
-    node.receive(announcement("b", Stage.FORMATTED))
+    node.receive(announcement("b", FormationStage.FORMATTED))
     assert node.announcement.members == MEMBERS
 
 
 def test_started_node_is_not_stopped_by_a_peer_with_different_members() -> None:
     others = (IDENTITIES["a"], emptied("b").identity, IDENTITIES["c"])
-    node = formation("a", Stage.STARTED)
+    node = formation("a", FormationStage.STARTED)
     with pytest.raises(PeerRejected, match="lists different members"):
-        node.receive(announcement("c", Stage.STARTED, others))
-    assert node.announcement == announcement("a", Stage.STARTED)
+        node.receive(announcement("c", FormationStage.STARTED, others))
+    assert node.announcement == announcement("a", FormationStage.STARTED)

@@ -10,7 +10,7 @@ from typing import Any
 from ostraka_server.config import Address, Config, Limits, Log, Member, Paxos
 from ostraka_server.levels import HIGHEST
 from ostraka_server.membership.directory import Contact
-from ostraka_server.paxos.formation import Announcement, Identity, Stage
+from ostraka_server.paxos.formation import Announcement, FormationStage, Identity
 from ostraka_server.peers.admission.handshake import Handshake
 from ostraka_server.peers.admission.hellos import describe
 from ostraka_server.peers.admission.identities import first_directory, record_of
@@ -33,7 +33,9 @@ def hello_of(sender: Identity, founders: tuple[Identity, ...] = FOUNDERS, **fiel
     """Return the Hello of a running node, or that of a node with a new data directory if there are no `founders`."""
     defaults = {"replica_address": f"{sender.node}:7501", "client_address": f"{sender.node}:7401"}
     hello = Hello(**{"cluster_name": "c", "feature_level": HIGHEST, **defaults, **fields})
-    hello.MergeFrom(describe(Announcement(sender, Stage.STARTED if founders else Stage.FORMATTED, founders)))
+    hello.MergeFrom(
+        describe(Announcement(sender, FormationStage.STARTED if founders else FormationStage.FORMATTED, founders))
+    )
     return hello
 
 
@@ -72,8 +74,8 @@ class Disk:
 class Greeter:
     """One process of a node, reduced to its handshake. `failures` has the errors that would stop it."""
 
-    def __init__(self, own: Identity, stage: Stage, *, disk: Disk | None = None, **settings: Any) -> None:
-        founders = () if stage is Stage.FORMATTED else FOUNDERS
+    def __init__(self, own: Identity, stage: FormationStage, *, disk: Disk | None = None, **settings: Any) -> None:
+        founders = () if stage is FormationStage.FORMATTED else FOUNDERS
         self.disk: Any = disk or Disk(Announcement(own, stage, founders))
         self.clock = ManualClock()
         self.failures: list[Exception] = []
@@ -105,9 +107,9 @@ class Greeter:
 
 def founder(**options: Any) -> Greeter:
     """Return the running node n1."""
-    return Greeter(FOUNDERS[0], Stage.STARTED, **options)
+    return Greeter(FOUNDERS[0], FormationStage.STARTED, **options)
 
 
 def joiner(own: Identity | None = None) -> Greeter:
     """Return a node with a new data directory and `join`. By default it is n4."""
-    return Greeter(own or identity(4), Stage.FORMATTED, members=(), join=(Address("n1", 7501),))
+    return Greeter(own or identity(4), FormationStage.FORMATTED, members=(), join=(Address("n1", 7501),))

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from ostraka_server.disk.log import LogFailed
-from ostraka_server.paxos.formation import Stage
+from ostraka_server.paxos.formation import FormationStage
 from tests.simulation.stack.simulator import loop
 from tests.simulation.stack.simulator.cluster import LIMITS, LOG, PAXOS, STORE, Cluster, configs
 from tests.simulation.stack.simulator.disk import Disk
@@ -118,6 +118,6 @@ def test_a_member_that_returns_with_an_empty_directory_waits_to_replace_itself()
         await cluster.sleep(3.0)
         assert "ostraka node replace n2" in node.up.gateway.rejection.error.message
         assert node.disk.record is not None
-        assert node.disk.record.stage is Stage.FORMATTED
+        assert node.disk.record.stage is FormationStage.FORMATTED
 
     from_the_start(scenario)

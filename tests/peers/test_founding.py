@@ -12,7 +12,7 @@ from ostraka.aio import Client
 from ostraka.errors import ChangeRejected, Retryable
 from ostraka_server.config import Address, Member
 from ostraka_server.levels import HIGHEST, Level
-from ostraka_server.paxos.formation import Stage
+from ostraka_server.paxos.formation import FormationStage
 from tests.peers.whole_nodes import readyz, scenario
 from tests.simulation.stack.checkers.observer import Watch
 from tests.simulation.stack.simulator.cluster import Cluster
@@ -36,7 +36,7 @@ def wiped(cluster: Cluster, host: Host, /, **settings: Any) -> Host:
     return cluster.wipe(host, **{"members": host.config.members, "join": host.config.join, **settings})
 
 
-def stages(hosts: list[Host]) -> set[Stage]:
+def stages(hosts: list[Host]) -> set[FormationStage]:
     return {host.up.node.handshake.announcement.stage for host in hosts}
 
 
@@ -51,7 +51,7 @@ def test_init_forms_the_cluster_once(names: str) -> None:
     async def test(cluster: Cluster) -> None:
         hosts = founders(cluster, names)
         await cluster.sleep(5.0)
-        assert stages(hosts) == {Stage.FORMATTED}
+        assert stages(hosts) == {FormationStage.FORMATTED}
         assert "run `ostraka init`" in readyz(hosts[0])
         client = client_of(cluster, hosts[0])
         first = await client.init_cluster()
@@ -85,7 +85,7 @@ async def test_nothing_is_recorded_until_every_node_responds(cluster: Cluster) -
         await client_of(cluster, running[0]).init_cluster()
     late.start()
     await cluster.sleep(5.0)
-    assert stages([*running, late]) == {Stage.FORMATTED}
+    assert stages([*running, late]) == {FormationStage.FORMATTED}
 
 
 @pytest.mark.deep
@@ -94,7 +94,7 @@ async def test_a_silent_address_in_join_may_belong_to_a_cluster(cluster: Cluster
     hosts = founders(cluster, join=(Address("vacant", 2),))
     with pytest.raises(Retryable, match="the node at vacant:2 does not respond"):
         await client_of(cluster, hosts[0]).init_cluster()
-    assert stages(hosts) == {Stage.FORMATTED}
+    assert stages(hosts) == {FormationStage.FORMATTED}
 
 
 @pytest.mark.deep
@@ -108,14 +108,14 @@ async def test_init_is_rejected_while_one_node_still_has_its_data(cluster: Clust
     for host in hosts:
         with pytest.raises(ChangeRejected, match=r"already belongs to cluster|has found the running cluster"):
             await client_of(cluster, host).init_cluster()
-    assert stages(hosts[:2]) == {Stage.FORMATTED}
+    assert stages(hosts[:2]) == {FormationStage.FORMATTED}
 
     before = cluster_ids(hosts[2:])
     for host in hosts:
         cluster.retire(host)
     hosts = founders(cluster)
     await cluster.sleep(10.0)
-    assert stages(hosts) == {Stage.FORMATTED}, "a cluster that has lost all data does not come back empty"
+    assert stages(hosts) == {FormationStage.FORMATTED}, "a cluster that has lost all data does not come back empty"
     assert (await client_of(cluster, hosts[1]).init_cluster()).header.cluster not in before
 
 
@@ -130,7 +130,7 @@ async def test_init_is_rejected_if_only_another_founder_has_found_a_cluster(clus
     await cluster.sleep(2.0)
     with pytest.raises(ChangeRejected, match="node b has found the running cluster"):
         await client_of(cluster, one).init_cluster()
-    assert stages([one, other]) == {Stage.FORMATTED}
+    assert stages([one, other]) == {FormationStage.FORMATTED}
 
 
 @pytest.mark.deep
@@ -141,7 +141,7 @@ async def test_the_formation_continues_after_the_node_that_began_it_has_crashed(
     first.up.node.handshake.found([host.up.node.handshake.announcement for host in others])
     first.kill()
     await cluster.sleep(2.0)
-    assert stages(others) == {Stage.FORMATTED}
+    assert stages(others) == {FormationStage.FORMATTED}
     first.start()
     await cluster.until(lambda: not any(map(readyz, hosts)), 10.0)
     assert len(cluster_ids(hosts)) == 1
@@ -163,7 +163,7 @@ def test_init_explains_a_founder_with_other_settings(settings: dict[str, Any], p
         other = wiped(cluster, other, **settings)
         with pytest.raises(ChangeRejected, match=problem):
             await client_of(cluster, one).init_cluster()
-        assert stages([one, other]) == {Stage.FORMATTED}
+        assert stages([one, other]) == {FormationStage.FORMATTED}
 
     test()
 

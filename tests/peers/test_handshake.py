@@ -9,7 +9,7 @@ import pytest
 
 from ostraka_server.config import Address, Member
 from ostraka_server.membership.directory import Contact, Directory, State
-from ostraka_server.paxos.formation import FormationError, Identity, PeerRejected, Stage
+from ostraka_server.paxos.formation import FormationError, FormationStage, Identity, PeerRejected
 from ostraka_server.peers.admission import hellos, joining
 from ostraka_server.peers.admission.applicants import APPLICANTS_MAX
 from ostraka_server.peers.admission.identities import first_directory, record_of
@@ -140,7 +140,7 @@ def test_a_node_that_finds_two_clusters_joins_neither_until_one_is_gone() -> Non
     rejection(node, hello_of(OTHER_FOUNDERS[0], OTHER_FOUNDERS))
     rejection(node, admission)
     assert "joins none of them" in waits_for(node) == node.handshake.hello().problem
-    assert node.disk.announcement.stage is Stage.FORMATTED
+    assert node.disk.announcement.stage is FormationStage.FORMATTED
     node.clock.advance(joining.EXPIRY_S + 1)
     node.handshake.on_hello(admission)
     assert node.disk.announcement.members == FOUNDERS
@@ -152,7 +152,7 @@ def test_a_node_that_finds_two_clusters_joins_neither_until_one_is_gone() -> Non
 @pytest.mark.parametrize("release", [0, 9, 10])
 def test_a_wiped_node_names_the_remedy_in_a_cluster_below_level_10(release: int, has_join: bool) -> None:
     wiped = identity(7, "n3")
-    node = joiner(wiped) if has_join else Greeter(wiped, Stage.FORMATTED)
+    node = joiner(wiped) if has_join else Greeter(wiped, FormationStage.FORMATTED)
     rejection(node, hello_of(N1, feature_level=release, cluster_level=min(release, 9)))
     must_stop = release < 10 and not has_join
     assert [type(each) for each in node.failures] == [FormationError] * must_stop
@@ -162,16 +162,16 @@ def test_a_wiped_node_names_the_remedy_in_a_cluster_below_level_10(release: int,
 
 
 def test_wiped_founders_do_not_form_a_cluster_after_one_has_found_the_running_one() -> None:
-    one, two = (Greeter(each, Stage.FORMATTED) for each in OTHER_FOUNDERS[:2])
+    one, two = (Greeter(each, FormationStage.FORMATTED) for each in OTHER_FOUNDERS[:2])
     rejection(one, hello_of(identity(4), directory=DIRECTORY.encode()))
     two.handshake.on_hello(hello_of(OTHER_FOUNDERS[2], ()))
     assert "only joins" in rejection(two, one.handshake.hello())
     rejection(one, two.handshake.hello())
-    assert {node.disk.announcement.stage for node in (one, two)} == {Stage.FORMATTED}
+    assert {node.disk.announcement.stage for node in (one, two)} == {FormationStage.FORMATTED}
 
 
 def test_a_founder_that_missed_the_end_of_the_formation_learns_it_from_a_later_node() -> None:
-    node = Greeter(N1, Stage.RECORDED, members=(), join=(Address("n4", 7501),))
+    node = Greeter(N1, FormationStage.RECORDED, members=(), join=(Address("n4", 7501),))
     node.handshake.on_hello(hello_of(identity(4), directory=DIRECTORY.encode()))
     assert node.handshake.formed.is_set()
     assert list(node.handshake.book.addresses) == ["n2", "n3", "n4"]

@@ -10,7 +10,7 @@ import pytest
 from ostraka_server.config import Address, Member
 from ostraka_server.disk.directory.rollback_guard import RELAYED
 from ostraka_server.membership.directory import NodeRecord
-from ostraka_server.paxos.formation import Stage
+from ostraka_server.paxos.formation import FormationStage
 from ostraka_server.peers.admission import applicants
 from ostraka_server.peers.admission.standing import NodeRemoved
 from tests.peers.whole_nodes import admit, are_linked, problems, readyz, scenario
@@ -30,7 +30,7 @@ async def test_a_pending_node_is_listed_everywhere_receives_nothing_and_expires(
     await cluster.until(lambda: all(problems(host) == {"n4": ""} for host in founders), 2.0)
     await cluster.sleep(10.0)
     assert "`ostraka node add n4` or `ostraka node replace OLD n4`" in readyz(new)
-    assert new.up.node.handshake.announcement.stage is Stage.FORMATTED
+    assert new.up.node.handshake.announcement.stage is FormationStage.FORMATTED
     assert not new.disk.known_peers
     for host in founders:
         assert host.up.node.roster.applicants["n4"].free_bytes
@@ -154,7 +154,7 @@ async def test_nodes_with_join_never_form_a_cluster(cluster: Cluster) -> None:
     other.start()
     await cluster.sleep(5.0)
     assert "node b is still forming a new cluster" in readyz(one)
-    assert {host.up.node.handshake.announcement.stage for host in (one, other)} == {Stage.FORMATTED}
+    assert {host.up.node.handshake.announcement.stage for host in (one, other)} == {FormationStage.FORMATTED}
 
 
 @pytest.mark.deep

@@ -7,7 +7,7 @@ from unittest.mock import patch
 import pytest
 
 from ostraka.errors import JobLost, OutcomeUnknown
-from ostraka.recipes.queue.puts import Call
+from ostraka.recipes.queue.puts import PutCall
 from ostraka.txn import Enqueue, Get, Put, Txn, absent, exists
 from tests.recipes.recipe_steps import drain, expire, losing_one_response
 from tests.simulation.stack.simulator.cluster import run
@@ -48,7 +48,7 @@ def test_a_put_adds_a_job_if_the_holder_of_its_key_finishes_meanwhile(leaves_mar
     async def scenario(cluster):
         client = cluster.client()
         await (queue := client.queue("work")).put("old", key="k")
-        running, holder = [await queue.take(0)], Call.holder
+        running, holder = [await queue.take(0)], PutCall.holder
         if leaves_marker:
             running[0]._claim.entry = running[0]._claim.entry._replace(key=b"")
 
@@ -58,7 +58,7 @@ def test_a_put_adds_a_job_if_the_holder_of_its_key_finishes_meanwhile(leaves_mar
                 await running.pop().ack()
             return found
 
-        with patch.object(Call, "holder", overtaken):
+        with patch.object(PutCall, "holder", overtaken):
             await client.txn([absent("data")], then=[Put("data", ""), Enqueue(queue, "new", key="k")])
         assert await drain(queue) == ["new"]
 

@@ -7,7 +7,7 @@ from unittest.mock import patch
 import pytest
 
 from ostraka import Aborted, AnswerLost, Fenced, JobLost, OutcomeUnknown, PermissionDenied
-from ostraka._calls.caller import Caller
+from ostraka._calls.caller import ClusterCaller
 from ostraka.txn import Increment, absent
 from tests.simulation.stack.helpers.lease_owners import secure
 from tests.simulation.stack.simulator.cluster import run
@@ -332,7 +332,7 @@ def test_a_job_that_cannot_be_acknowledged_prevents_the_writes(in_shop):
     @in_shop
     async def _(shop):
         job = await shop.queue.take()
-        with patch.object(Caller, "cluster", property(id)), pytest.raises(ValueError, match="another cluster"):
+        with patch.object(ClusterCaller, "cluster", property(id)), pytest.raises(ValueError, match="another cluster"):
             await shop.credit(job, shop.cluster.client())
 
         tx = shop.client.transaction()

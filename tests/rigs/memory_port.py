@@ -19,7 +19,7 @@ import grpc
 
 from ostraka.clock import Clock
 from ostraka_server.api.capacity import LongRpcs
-from ostraka_server.api.grpc.builtin.connection import Connection
+from ostraka_server.api.grpc.builtin.connection import GrpcConnection
 from ostraka_server.api.grpc.builtin.guest import Guest
 from ostraka_server.api.grpc.builtin.server import BuiltinServer
 from ostraka_server.api.grpc.interceptor import NATIVE, Interceptor, RpcStats
@@ -106,7 +106,7 @@ class Service:
 
 
 class MemorySocket:
-    """The transport of a `Connection`. It delivers the client's bytes with one read per iteration of the event loop."""
+    """The transport of a `GrpcConnection`. It delivers the client's bytes with one read per loop iteration."""
 
     def __init__(self, connection: asyncio.Protocol) -> None:
         self.connection: Any = connection
@@ -211,7 +211,7 @@ class MemoryPort:
 
     def connect(self, tls: ssl.SSLContext | None = None) -> MemorySocket:
         peer = f"ipv4:127.0.0.1:{len(self.sockets) + 1}"
-        self.sockets.append(socket := MemorySocket(Connection(self.server, peer, tls)))
+        self.sockets.append(socket := MemorySocket(GrpcConnection(self.server, peer, tls)))
         return socket
 
     async def client(self, settings: Mapping[int, int] | None = None) -> Http2Client:

@@ -40,7 +40,7 @@ from functools import partial
 from itertools import takewhile
 from typing import Any, Final, Generic, TypeVar
 
-from ostraka._calls.caller import Caller
+from ostraka._calls.caller import ClusterCaller
 from ostraka._calls.writer import Writer
 from ostraka._codec import SMALLEST_KEY, by_key, get_result, put_result
 from ostraka._shared.background import Background
@@ -100,7 +100,7 @@ class Batcher:
     Each call ends within its `timeout`, and raises OstrakaError if it fails.
     """
 
-    def __init__(self, caller: Caller, writer: Writer, clock: Clock, timeout: float) -> None:
+    def __init__(self, caller: ClusterCaller, writer: Writer, clock: Clock, timeout: float) -> None:
         """Create a batcher. `timeout` is the client's default timeout."""
         self._caller = caller
         self._writer = writer
@@ -359,7 +359,7 @@ class _BatchQueue(Generic[Request, Result]):
     def __init__(
         self,
         send: Callable[[Sequence[Request], float], Awaitable[Sequence[Result]]],
-        caller: Caller,
+        caller: ClusterCaller,
         clock: Clock,
         writer: Writer | None,
         default_timeout: float,

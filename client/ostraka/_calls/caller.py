@@ -21,7 +21,7 @@ from ostraka._calls.direct import DirectCall, DirectCalls, Sent
 from ostraka._calls.discovery import REFRESH_TIMEOUT_S, Discovery
 from ostraka._calls.failover import LONG_OVERDUE_S, OVERDUE_S, RECHECK_S, Checks, Failover
 from ostraka._calls.hedging import HedgedReads
-from ostraka._calls.meter import Meter
+from ostraka._calls.meter import CallMeter
 from ostraka._calls.reconnection import Reconnection
 from ostraka._codec import SMALLEST_KEY
 from ostraka._routing.failures import Failures, TimeoutWithoutLeader, no_node
@@ -79,7 +79,7 @@ Result = TypeVar("Result")
 Response = TypeVar("Response", bound=Message)
 
 
-class Caller:
+class ClusterCaller:
     """Executes the calls of one client on one event loop.
 
     Each method that takes a `timeout` ends within that many seconds, and raises OstrakaError if it fails.
@@ -90,7 +90,7 @@ class Caller:
         router: Router,
         transport: Transport,
         clock: Clock,
-        meter: Meter,
+        meter: CallMeter,
         *,
         hedge: bool = False,
         reads_directly: bool = False,
@@ -374,13 +374,13 @@ class Caller:
         """Reject all further calls, because the process was forked and the connections belong to its parent."""
         self._closed = self.is_inherited = True
 
-    def learn_from(self, other: Caller) -> None:
+    def learn_from(self, other: ClusterCaller) -> None:
         """Start with the cluster and the members that a caller on another thread knows."""
         self._transport.cluster = other.cluster
         self.router.update(other.router._members, ())  # The nodes at the endpoints may have been removed.
         self.router.stale = True
 
-    def take_over(self, ended: Caller) -> None:
+    def take_over(self, ended: ClusterCaller) -> None:
         """Continue the work of a caller whose event loop has ended, and whose router this one has received."""
         self._transport.cluster = ended.cluster
         self._discovery.take_over(ended._discovery)

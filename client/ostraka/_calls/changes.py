@@ -12,7 +12,7 @@ import math
 from collections.abc import Iterable
 from typing import Final
 
-from ostraka._calls.caller import Caller
+from ostraka._calls.caller import ClusterCaller
 from ostraka.clock import Clock
 from ostraka.errors import ChangeIncomplete, OstrakaError
 from ostraka.transport import NODES
@@ -31,7 +31,9 @@ _OPTIONAL: Final = frozenset((ShardMove.ZONES, ShardMove.SPACE, ShardMove.BALANC
 class ChangeWaiter:
     """Polls the state of one change. Call `poll` until `is_complete` is true."""
 
-    def __init__(self, caller: Caller, clock: Clock, change: ChangeResponse, timeout: float, wait_s: float) -> None:
+    def __init__(
+        self, caller: ClusterCaller, clock: Clock, change: ChangeResponse, timeout: float, wait_s: float
+    ) -> None:
         """`timeout` limits each request, and `wait_s`, which may be infinite, limits the whole wait."""
         self.is_complete = False
         self._caller = caller

@@ -49,7 +49,7 @@ class DirectCalls:
         """Run a coroutine on this thread. Raises StopIteration with its result, or returns if the loop must continue.
 
         The coroutine must not change shared state, and must await nothing but the requests of `Batcher`,
-        `Writer.write`, `Caller.call` and `Caller.read`.
+        `Writer.write`, `ClusterCaller.call` and `ClusterCaller.read`.
         """
         thread = threading.get_ident()
         try:

@@ -20,7 +20,7 @@ LeaseKind = Literal["lock", "lease", "job", "registration"]
 _NOT_TIMED: Final = nullcontext()
 
 
-class Recorder(Protocol):
+class CallRecorder(Protocol):
     """Receives the measurements of one client."""
 
     def record_call(self, operation: str, outcome: str, seconds: float) -> None: ...
@@ -28,11 +28,11 @@ class Recorder(Protocol):
     def record_loss(self, kind: LeaseKind) -> None: ...
 
 
-class Meter:
+class CallMeter:
     """The recorders of one client, which all its cores share."""
 
     def __init__(self, clock: Clock) -> None:
-        self.recorders: list[Recorder] = []
+        self.recorders: list[CallRecorder] = []
         self.clock = clock
 
     def timing(self, operation: str) -> AbstractContextManager[None]:
@@ -76,7 +76,7 @@ class _Timing:
 
     __slots__ = ("_began", "_meter", "_operation")
 
-    def __init__(self, meter: Meter, operation: str) -> None:
+    def __init__(self, meter: CallMeter, operation: str) -> None:
         self._meter = meter
         self._operation = operation
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
-from ostraka._calls.caller import Caller
+from ostraka._calls.caller import ClusterCaller
 from ostraka._calls.discovery import probe_of
 from ostraka._shared.levels import BURSTS_LEVEL
 from ostraka._shared.pacing import BulkPacer
@@ -12,7 +12,7 @@ from ostraka.clock import Clock
 
 
 def pacer_for(
-    caller: Callable[[], Caller],
+    caller: Callable[[], ClusterCaller],
     clock: Clock,
     timeout: float,
     *,

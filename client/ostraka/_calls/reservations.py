@@ -20,7 +20,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, TypeAlias
 
-from ostraka._calls.caller import Caller
+from ostraka._calls.caller import ClusterCaller
 from ostraka._codec import SMALLEST_KEY, key_value
 from ostraka._shared.background import Background
 from ostraka._shared.levels import RESERVATIONS_LEVEL
@@ -68,7 +68,7 @@ class CommitCompares(list[Compare]):
 class Reserver:
     """Sends the requests for the reservations of one client."""
 
-    def __init__(self, caller: Caller, clock: Clock, rng: random.Random, timeout: float) -> None:
+    def __init__(self, caller: ClusterCaller, clock: Clock, rng: random.Random, timeout: float) -> None:
         self.caller = caller
         self.clock = clock
         self.rng = rng

@@ -6,7 +6,7 @@ import asyncio
 import random
 from typing import Final
 
-from ostraka._calls.caller import Caller
+from ostraka._calls.caller import ClusterCaller
 from ostraka.clock import Clock
 
 PAUSE_S: Final = 0.002
@@ -20,7 +20,7 @@ The pause's range grows by `PAUSE_S` with each conflict until it reaches this li
 class RetryQueue:
     """Serializes the retries of one client's transaction functions, if the cluster has no reservations."""
 
-    def __init__(self, caller: Caller, clock: Clock, rng: random.Random) -> None:
+    def __init__(self, caller: ClusterCaller, clock: Clock, rng: random.Random) -> None:
         self._caller = caller
         self._clock = clock
         self._rng = rng

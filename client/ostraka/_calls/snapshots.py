@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Collection
 
-from ostraka._calls.caller import Caller
+from ostraka._calls.caller import ClusterCaller
 from ostraka._codec import position_range, single_revision
 from ostraka._feed.cursor import check_same_cluster
 from ostraka.errors import ClientClosed, NotUpgraded, OstrakaError
@@ -16,7 +16,7 @@ from ostraka.v1 import kv_pb2
 from ostraka.v1.exchange_pb2 import Command, Reply
 
 
-async def read_in(clusters: Collection[int], caller: Caller, read: Awaitable[Reply]) -> Reply:
+async def read_in(clusters: Collection[int], caller: ClusterCaller, read: Awaitable[Reply]) -> Reply:
     """Return the reply to a read at positions of `clusters`. Raises Compacted if another cluster has responded."""
     try:
         reply = await read
@@ -29,14 +29,14 @@ async def read_in(clusters: Collection[int], caller: Caller, read: Awaitable[Rep
     return reply
 
 
-async def check_cluster(clusters: Collection[int], caller: Caller, key: bytes, timeout: float) -> None:
+async def check_cluster(clusters: Collection[int], caller: ClusterCaller, key: bytes, timeout: float) -> None:
     """Raise Compacted unless the client uses `clusters`. Call it before a request that may write."""
     if any(cluster not in (0, caller.cluster) for cluster in clusters):
         command = Command(range=kv_pb2.RangeRequest(key=key, count_only=True, without_count=True))
         await read_in(clusters, caller, caller.read(command.SerializeToString(), key, timeout=timeout))
 
 
-async def read_range(caller: Caller, request: kv_pb2.RangeRequest, timeout: float) -> kv_pb2.RangeResponse:
+async def read_range(caller: ClusterCaller, request: kv_pb2.RangeRequest, timeout: float) -> kv_pb2.RangeResponse:
     """Read one page of a range."""
     command = Command(range=request)
     if request.HasField("position"):  # A node of the first release ignores the position and reads the revision.
@@ -58,7 +58,9 @@ async def read_range(caller: Caller, request: kv_pb2.RangeRequest, timeout: floa
     return reply.range
 
 
-async def read_atomically(caller: Caller, request: kv_pb2.RangeRequest, timeout: float) -> kv_pb2.RangeResponse | None:
+async def read_atomically(
+    caller: ClusterCaller, request: kv_pb2.RangeRequest, timeout: float
+) -> kv_pb2.RangeResponse | None:
     """Read a range of several shards atomically. Return None if the cluster has no cross-shard transactions."""
     command = Command(txn=kv_pb2.TxnRequest(then=[kv_pb2.Operation(range=request)]))
     try:

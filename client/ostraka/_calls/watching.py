@@ -14,7 +14,7 @@ import logging
 from collections.abc import Callable
 from typing import Final
 
-from ostraka._calls.caller import Caller
+from ostraka._calls.caller import ClusterCaller
 from ostraka._feed.feed import CLUSTER_REPLACED
 from ostraka.clock import Clock
 from ostraka.errors import Compacted, OstrakaError, PermissionDenied, Retryable, _ChangesCompacted
@@ -37,7 +37,7 @@ class WatchSource:
 
     def __init__(
         self,
-        caller: Caller,
+        caller: ClusterCaller,
         clock: Clock,
         timeout: float,
         name: str,

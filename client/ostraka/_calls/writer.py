@@ -38,7 +38,7 @@ from itertools import chain
 from typing import Final, NamedTuple
 
 from ostraka._calls.abandoned import AbandonedWrite, AbandonedWrites
-from ostraka._calls.caller import Caller
+from ostraka._calls.caller import ClusterCaller
 from ostraka._calls.direct import DirectCall
 from ostraka._routing.retries import BACKOFF
 from ostraka._shared.exclusive import Exclusive
@@ -98,16 +98,16 @@ class _Orphans(NamedTuple):
 class Writer:
     """Gives each write of one client a sequence number and retries it, so that it is applied at most once."""
 
-    def __init__(self, caller: Caller, clock: Clock, rng: random.Random) -> None:
+    def __init__(self, caller: ClusterCaller, clock: Clock, rng: random.Random) -> None:
         self._caller = caller
         self._clock = clock
         self._rng = rng
         self.on_resend: Callable[[], None] = lambda: None
         """Called once for each write that is in doubt, before it is resent without its reservation (rule 9)."""
-        self._sessions = Sessions(caller, clock, rng)
+        self._sessions = WriteSessions(caller, clock, rng)
         self._orphaned: dict[asyncio.Task[None], _Orphans] = {}
         """The tasks that are still sending a batch of partly cancelled writes, with the cancelled writes' keys."""
-        self._abandoned: AbandonedWrites[Session] = AbandonedWrites()  # Subscripting fails at interpreter exit.
+        self._abandoned: AbandonedWrites[WriteSession] = AbandonedWrites()  # Subscripting fails at interpreter exit.
         self._fencing = 0
         """The number of writes that have chosen a session, but wait for abandoned writes before they use it."""
 
@@ -228,7 +228,7 @@ class Writer:
         session.release()
         return reply
 
-    def _abandon_borrowed(self, direct: DirectCall, keys: Sequence[bytes], session: Session) -> None:
+    def _abandon_borrowed(self, direct: DirectCall, keys: Sequence[bytes], session: WriteSession) -> None:
         """Abandon the write of `direct`, unless it has returned its session or has never taken it."""
         if session.holder is direct:
             self._abandoned.add(keys, session, session.end_all())
@@ -250,7 +250,9 @@ class Writer:
         if self._clock.now() >= deadline:
             raise self._caller.timed_out(_BLOCKED)
 
-    async def _fence_off(self, writes: Sequence[AbandonedWrite[Session]], current: Session, deadline: float) -> None:
+    async def _fence_off(
+        self, writes: Sequence[AbandonedWrite[WriteSession]], current: WriteSession, deadline: float
+    ) -> None:
         """Wait until the abandoned `writes` can no longer be applied after the next write of the session `current`."""
 
         def have_ended() -> bool:
@@ -274,7 +276,7 @@ class Writer:
             finally:
                 session.end(sequence)
 
-    def _no_op(self, key: bytes, session: Session) -> Command:
+    def _no_op(self, key: bytes, session: WriteSession) -> Command:
         """Build a write in the shard of `key` that changes nothing.
 
         A user may lack the permissions for a transaction on that key, so it revokes a lease that does not exist.
@@ -334,7 +336,7 @@ class Writer:
                     raise OutcomeUnknown(why, detail=detail) from None
 
 
-class Session(Exclusive):
+class WriteSession(Exclusive):
     """A client id that is registered in one shard, which uses it and sequence numbers to detect duplicate writes.
 
     `key` is any key in that shard. The session's holder is the event loop or a direct call (rule 8).
@@ -422,20 +424,20 @@ class _SessionRegistration(NamedTuple):
         return deadline > self.deadline + REGISTER_RETRY_MIN_S
 
 
-class Sessions:
+class WriteSessions:
     """Registers and tracks one client's session in each shard. Shards use sessions to detect duplicate writes."""
 
-    def __init__(self, caller: Caller, clock: Clock, rng: random.Random) -> None:
+    def __init__(self, caller: ClusterCaller, clock: Clock, rng: random.Random) -> None:
         self._caller = caller
         self._clock = clock
         self._rng = rng
-        self._current: dict[int, Session] = {}  # The keys are shard numbers.
-        self._spares: dict[int, list[Session]] = {}
+        self._current: dict[int, WriteSession] = {}  # The keys are shard numbers.
+        self._spares: dict[int, list[WriteSession]] = {}
         """For each shard, the other usable sessions. A shard needs a second one while its first is borrowed."""
         self._registrations: dict[int, _SessionRegistration] = {}  # The latest registration in each shard.
         self._closed = False
 
-    def current(self, key: bytes) -> Session | None:
+    def current(self, key: bytes) -> WriteSession | None:
         """Take the session of the key's shard for the event loop. Return None if none can accept another write."""
         shard = self._caller.router.shard_of(key)
         session = self._current.get(shard)
@@ -455,15 +457,15 @@ class Sessions:
             return None
         return session
 
-    def latest(self, key: bytes) -> Session | None:
+    def latest(self, key: bytes) -> WriteSession | None:
         """Return the session that the key's shard used last, without taking it. This is thread-safe."""
         return self._current.get(self._caller.router.shard_of(key))
 
-    def all(self) -> list[Session]:
+    def all(self) -> list[WriteSession]:
         """Return the sessions of all shards."""
         return list(dict.fromkeys(chain(self._current.values(), *self._spares.values())))
 
-    def take_over(self, ended: Sessions) -> None:
+    def take_over(self, ended: WriteSessions) -> None:
         """Move the idle sessions of an object whose event loop has ended to this one."""
         for shard, session in ended._current.items():
             ended._spares.setdefault(shard, []).append(session)
@@ -478,7 +480,7 @@ class Sessions:
             if session.holder is _LOOP and session.is_idle:
                 session.release()
 
-    async def registered(self, key: bytes, timeout: float) -> Session:
+    async def registered(self, key: bytes, timeout: float) -> WriteSession:
         """Return a usable session of the key's shard, registering one if necessary.
 
         Raises OstrakaError within `timeout` seconds. The write has not been sent in that case.
@@ -512,7 +514,7 @@ class Sessions:
             registration = self._registrations[shard] = _SessionRegistration(task, deadline)
         return registration
 
-    def discard(self, session: Session) -> None:
+    def discard(self, session: WriteSession) -> None:
         """Forget a client session that the nodes have evicted, so that the next write registers a new one."""
         self._current = {shard: each for shard, each in self._current.items() if each is not session}
         self._spares = {shard: [each for each in old if each is not session] for shard, old in self._spares.items()}
@@ -553,7 +555,7 @@ class Sessions:
                     break  # The last attempt had almost no time, so the previous error is more useful.
                 return error.with_traceback(None)
             else:
-                session = Session(client, shard, key)
+                session = WriteSession(client, shard, key)
                 # A client that does not know the layout yet learns the shard's number from the reply.
                 for number in dict.fromkeys((shard, reply.register.header.shard)):
                     other = self._current.get(number)
@@ -570,7 +572,7 @@ class Sessions:
             f"the client's write session could not be registered: {why or 'no time was left'}"
         )
 
-    async def _close(self, session: Session) -> None:
+    async def _close(self, session: WriteSession) -> None:
         command = Command()
         command.close.shard = session.shard
         command.close.client = session.client

@@ -14,8 +14,8 @@ from typing import Any, Final, TypeVar, cast
 from google.protobuf.message import Message
 
 from ostraka._calls.batcher import Batcher
-from ostraka._calls.caller import Caller
-from ostraka._calls.meter import Meter
+from ostraka._calls.caller import ClusterCaller
+from ostraka._calls.meter import CallMeter
 from ostraka._calls.reservations import Reserver
 from ostraka._calls.retry_queue import RetryQueue
 from ostraka._calls.writer import CLOSE_TIMEOUT_S, Writer
@@ -64,7 +64,7 @@ class Options:
     clock: Clock = field(default_factory=BootClock)
     rng: random.Random | None = None
     """Replaces all sources of randomness, for simulations."""
-    meter: Meter | None = None
+    meter: CallMeter | None = None
     """The first core creates the meter, and passes it on to the others with its options."""
 
 
@@ -76,7 +76,7 @@ class Core:
 
     def __init__(self, options: Options, router: Router | None = None) -> None:
         """Create a core, which connects when the first call is made. Raises ValueError if an option is invalid."""
-        self.meter = options.meter or Meter(options.clock)
+        self.meter = options.meter or CallMeter(options.clock)
         self.options = replace(options, meter=self.meter)
         self.loop: asyncio.AbstractEventLoop | None = None
         """The application's event loop to which `Cores` has given this core. A blocking client's core has none."""
@@ -281,9 +281,9 @@ def _new_router(options: Options, rng: random.Random) -> Router:
     return Router(nodes, rng)
 
 
-def _new_caller(options: Options, router: Router, meter: Meter) -> Caller:
+def _new_caller(options: Options, router: Router, meter: CallMeter) -> ClusterCaller:
     reads = options.reads
-    return Caller(
+    return ClusterCaller(
         router,
         options.transport,
         options.clock,

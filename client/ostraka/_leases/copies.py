@@ -13,7 +13,7 @@ from operator import attrgetter
 from typing import Final
 
 from ostraka._calls.batcher import Batcher
-from ostraka._calls.caller import Caller
+from ostraka._calls.caller import ClusterCaller
 from ostraka._calls.scatter import scatter
 from ostraka._codec import ms_of
 from ostraka._leases.keepalive import RETRY_PAUSE_S, LeaseKeeper
@@ -33,7 +33,9 @@ _KEY: Final = attrgetter("key")
 class LeaseCall:
     """One operation on leases, which may need requests to several shards. All of them share one deadline."""
 
-    def __init__(self, caller: Caller, batcher: Batcher, keeper: LeaseKeeper, clock: Clock, timeout: float) -> None:
+    def __init__(
+        self, caller: ClusterCaller, batcher: Batcher, keeper: LeaseKeeper, clock: Clock, timeout: float
+    ) -> None:
         self._keeper = keeper
         self._clock = clock
         self._shards = _ClientShards(caller, batcher, clock, timeout)
@@ -167,7 +169,7 @@ class LeaseCall:
 class _ClientShards:
     """Sends the requests of one operation on leases from the SDK. See `protocol.Shards`."""
 
-    def __init__(self, caller: Caller, batcher: Batcher, clock: Clock, timeout: float) -> None:
+    def __init__(self, caller: ClusterCaller, batcher: Batcher, clock: Clock, timeout: float) -> None:
         self._caller = caller
         self._batcher = batcher
         self._clock = clock

@@ -33,7 +33,7 @@ from heapq import heapify, heappop, heappush
 from math import ceil, inf
 from typing import Final
 
-from ostraka._calls.caller import REFRESH_POLL_S, Caller
+from ostraka._calls.caller import REFRESH_POLL_S, ClusterCaller
 from ostraka._codec import SMALLEST_KEY
 from ostraka._leases.protocol import Copying
 from ostraka._leases.validity import RENEW_AFTER_SHARE, HeldLease, Name
@@ -74,7 +74,7 @@ def renewed() -> set[int]:
 class LeaseKeeper:
     """Renews one client's leases in the background, and reports those that expire or are lost."""
 
-    def __init__(self, caller: Caller, clock: Clock) -> None:
+    def __init__(self, caller: ClusterCaller, clock: Clock) -> None:
         self._caller = caller
         self._router = caller.router
         self._clock = clock

@@ -18,7 +18,7 @@ from types import TracebackType
 from typing import Any, Final, Self, TypeAlias, TypeVar
 
 from ostraka._calls.batcher import Batcher
-from ostraka._calls.caller import Caller
+from ostraka._calls.caller import ClusterCaller
 from ostraka._calls.meter import LeaseKind
 from ostraka._codec import Duration, ms_of, seconds_of, ttl_of
 from ostraka._leases.call_site import CallSite
@@ -67,7 +67,9 @@ class Hold:
 class Leasing(process.Local):
     """The services that all leases and locks of one client share: ids, writes, background renewal and loss reports."""
 
-    def __init__(self, caller: Caller, batcher: Batcher, clock: Clock, ids: random.Random, timeout: float) -> None:
+    def __init__(
+        self, caller: ClusterCaller, batcher: Batcher, clock: Clock, ids: random.Random, timeout: float
+    ) -> None:
         self.clock = clock
         self.timeout = timeout
         self.is_closed = False

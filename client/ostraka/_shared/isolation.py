@@ -27,7 +27,7 @@ recordings: Final[list[list[Change]]] = []
 def undo_after_test(owner: Owner, undo: Callable[[Owner], object], caller: object = None) -> None:
     """Call `undo(owner)` when the running test ends, if `owner` still exists. `undo` must not reference `owner`.
 
-    With a client's `Caller`, this happens on that client's event loop, and only if it uses the test's cluster.
+    With a client's `ClusterCaller`, this happens on that client's event loop, and only if it uses the test's cluster.
     """
     for changes in recordings[-1:]:
         changes.append(Change(weakref.ref(owner), undo, caller))

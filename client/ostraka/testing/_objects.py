@@ -8,7 +8,7 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, Final
 
-from ostraka._calls.caller import Caller
+from ostraka._calls.caller import ClusterCaller
 from ostraka._shared import isolation
 from ostraka.cache import mirrors
 from ostraka.errors import OstrakaError, Retryable
@@ -48,7 +48,7 @@ def sync_caches(endpoints: Collection[str]) -> None:
                     raise ClusterError(f"{mirror.name} may still have the keys of an earlier test: {error}") from None
 
 
-def _uses(caller: Caller, endpoints: Collection[str]) -> bool:
+def _uses(caller: ClusterCaller, endpoints: Collection[str]) -> bool:
     return any(seed in endpoints for seed in caller.router.nodes.seeds)
 
 
@@ -56,7 +56,7 @@ async def _call(function: Callable[[Any], object], argument: object) -> None:
     function(argument)
 
 
-def _run_on_loop(caller: Caller, work: Callable[[], Coroutine[Any, Any, None]]) -> bool:
+def _run_on_loop(caller: ClusterCaller, work: Callable[[], Coroutine[Any, Any, None]]) -> bool:
     """Run a coroutine function on a client's event loop. Return False if this thread cannot wait for that loop."""
     loop = caller.loop
     current = None

@@ -23,7 +23,7 @@ from ostraka_server.access.passwords import Passwords
 from ostraka_server.access.permissions import ETCD_METHODS, METHODS, NEEDS, Audience, needs_of
 from ostraka_server.access.policy import LOCAL_ADMIN, Policy
 from ostraka_server.access.queues import needs_to_record
-from ostraka_server.access.rate_limits import Usage, may_be_upkeep
+from ostraka_server.access.rate_limits import UserUsage, may_be_upkeep
 from ostraka_server.access.reservations import restrict
 from ostraka_server.access.rights import Need, Rights
 from ostraka_server.access.shortcuts import shortcuts
@@ -70,7 +70,7 @@ class _Identity:
 
     __slots__ = ("actor", "name", "rights", "shortcuts", "usage", "user")
 
-    def __init__(self, user: User, rights: Rights, usage: Usage, policy: Policy) -> None:
+    def __init__(self, user: User, rights: Rights, usage: UserUsage, policy: Policy) -> None:
         self.user = user
         self.name = user.name
         self.rights = rights
@@ -109,7 +109,7 @@ class Guard:
         self._policy = source.policy
         self._identities: dict[tuple[str, bool], _Identity] = {}
         """The users of `_policy` who have called, by their name and by whether a setting makes them admins."""
-        self._usage: dict[str, Usage] = {}
+        self._usage: dict[str, UserUsage] = {}
         self._waiting: dict[object, Callable[[], None]] = {}
         """The checks of the requests that wait. They run whenever a caller may have lost a permission."""
         self._expiries_ms: list[int] = []
@@ -128,7 +128,7 @@ class Guard:
         """Return the identity of a user of the current policy, or of the holder of the admin token."""
         self._refresh()
         if (identity := self._identities.get((user.name, as_admin))) is None:
-            usage = self._usage.get(user.name) or self._usage.setdefault(user.name, Usage(user.name))
+            usage = self._usage.get(user.name) or self._usage.setdefault(user.name, UserUsage(user.name))
             usage.set(user.limits, self.clock.now())
             rights = _ALL_RIGHTS if as_admin else self._policy.rights(user)
             identity = self._identities[user.name, as_admin] = _Identity(user, rights, usage, self._policy)
@@ -223,7 +223,7 @@ class ClientCaller(Caller):
         self._is_etcd = False
         """Whether the RPC belongs to etcd's API. `open` sets it before the caller is first identified."""
         self._streams = self._watches = 0
-        """This caller's share of the counts in its user's `Usage`."""
+        """This caller's share of the counts in its user's `UserUsage`."""
 
     # Who the caller is, in every mode
 

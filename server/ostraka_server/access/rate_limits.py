@@ -97,7 +97,7 @@ class Allowance:
         return self._is_used_up
 
 
-class Usage:
+class UserUsage:
     """The state of one user's limits on this node. Its size is constant, and it outlives changes of the policy."""
 
     def __init__(self, user: str) -> None:

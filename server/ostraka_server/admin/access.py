@@ -23,7 +23,7 @@ from ostraka_server.access.policy import Policy
 from ostraka_server.access.rights import Need
 from ostraka_server.access.source import PolicySource
 from ostraka_server.access.text import show
-from ostraka_server.admin.rpc import Rpc
+from ostraka_server.admin.rpc import AdminRpc
 from ostraka_server.calls import errors
 from ostraka_server.calls.conditions import Condition
 from ostraka_server.calls.errors import RequestFailed
@@ -35,7 +35,7 @@ from ostraka_server.wire.policy_pb2 import ChangeAccountsRequest
 EXPLAIN_OTHER = "Explain for another user"
 
 
-def who_am_i(rpc: Rpc[pb.WhoAmIRequest]) -> pb.WhoAmIResponse:
+def who_am_i(rpc: AdminRpc[pb.WhoAmIRequest]) -> pb.WhoAmIResponse:
     """Describe the caller and its grants."""
     _editor(rpc)
     response = pb.WhoAmIResponse(mode=rpc.node.access.policy.mode)
@@ -46,7 +46,7 @@ def who_am_i(rpc: Rpc[pb.WhoAmIRequest]) -> pb.WhoAmIResponse:
     return response
 
 
-async def get_policy(rpc: Rpc[pb.GetPolicyRequest]) -> pb.GetPolicyResponse:
+async def get_policy(rpc: AdminRpc[pb.GetPolicyRequest]) -> pb.GetPolicyResponse:
     """Return the users and roles, without the hashes of tokens."""
     source = _readable(rpc)
     stored = source.stored
@@ -56,7 +56,7 @@ async def get_policy(rpc: Rpc[pb.GetPolicyRequest]) -> pb.GetPolicyResponse:
     return response
 
 
-def explain_request(rpc: Rpc[pb.ExplainRequest]) -> pb.ExplainResponse:
+def explain_request(rpc: AdminRpc[pb.ExplainRequest]) -> pb.ExplainResponse:
     """Explain whether the caller, or the user that an admin names, may make a request."""
     request = rpc.request
     policy = _readable(rpc).policy
@@ -73,7 +73,7 @@ def explain_request(rpc: Rpc[pb.ExplainRequest]) -> pb.ExplainResponse:
     return explain(policy, user, policy.rights(user), request, rpc.node.audiences)
 
 
-def route_change(rpc: Rpc[pb.ChangePolicyRequest]) -> int:
+def route_change(rpc: AdminRpc[pb.ChangePolicyRequest]) -> int:
     """Record who changes the policy, which only the node that the client has called knows."""
     editor = _editor(rpc)
     _set_author(rpc.request)
@@ -84,18 +84,18 @@ def route_change(rpc: Rpc[pb.ChangePolicyRequest]) -> int:
     return SYSTEM_GROUP
 
 
-async def change_policy(rpc: Rpc[pb.ChangePolicyRequest]) -> pb.ChangePolicyResponse:
+async def change_policy(rpc: AdminRpc[pb.ChangePolicyRequest]) -> pb.ChangePolicyResponse:
     """Apply the changes atomically."""
     return await rpc.running.editor.change(rpc.request, rpc.timeout_s)
 
 
-def route_accounts(rpc: Rpc[ChangeAccountsRequest]) -> int:
+def route_accounts(rpc: AdminRpc[ChangeAccountsRequest]) -> int:
     """Reject a request of etcd's Auth service while the leader may be of a release that does not know it."""
     _editor(rpc).check_level(ETCD_ACCOUNTS, Level.ETCD_ACCOUNTS)
     return SYSTEM_GROUP
 
 
-def route_settings(rpc: Rpc[RestoreSettingsRequest]) -> int:
+def route_settings(rpc: AdminRpc[RestoreSettingsRequest]) -> int:
     """Validate a backup's settings, and record who restores them."""
     editor = _editor(rpc)
     request = rpc.request
@@ -107,7 +107,7 @@ def route_settings(rpc: Rpc[RestoreSettingsRequest]) -> int:
     return SYSTEM_GROUP
 
 
-async def write_settings(rpc: Rpc[RestoreSettingsRequest]) -> RestoreSettingsResponse:
+async def write_settings(rpc: AdminRpc[RestoreSettingsRequest]) -> RestoreSettingsResponse:
     """Store a backup's settings, which include the access policy and the prefix of etcd's API."""
     request = rpc.request
     clock = rpc.node.clock
@@ -120,14 +120,14 @@ async def write_settings(rpc: Rpc[RestoreSettingsRequest]) -> RestoreSettingsRes
     return RestoreSettingsResponse()
 
 
-def _editor(rpc: Rpc[Any]) -> PolicyEditor:
+def _editor(rpc: AdminRpc[Any]) -> PolicyEditor:
     """Return the editor. Raises RequestFailed if the node does not serve yet, or not any more."""
     if (rejection := rpc.node.gateway.rejection) is not None:
         raise RequestFailed(rejection)
     return rpc.running.editor
 
 
-def _readable(rpc: Rpc[Any]) -> PolicySource:
+def _readable(rpc: AdminRpc[Any]) -> PolicySource:
     """Return the policy's source. Raises RequestFailed if it lacks the cluster's policy, as it may in mode `off`."""
     _editor(rpc)
     source = rpc.node.access

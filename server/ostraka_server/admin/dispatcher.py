@@ -14,7 +14,7 @@ from ostraka.v1.cluster_pb2 import SplitRequest, TransferLeaderRequest
 from ostraka_server.access.guard import client_caller
 from ostraka_server.admin import events
 from ostraka_server.admin.methods import METHODS, Method
-from ostraka_server.admin.rpc import Parts, Rpc
+from ostraka_server.admin.rpc import AdminRpc, Parts
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import NODE, acting_as
 from ostraka_server.calls.errors import RequestFailed
@@ -33,7 +33,7 @@ class Dispatcher:
     async def call(self, path: str, request: Message, timeout_s: float) -> Any:
         """Execute an RPC as the current caller, and return its response. Raises RequestFailed."""
         method = METHODS[path]
-        rpc = Rpc(request, timeout_s, self._node, self.call)
+        rpc = AdminRpc(request, timeout_s, self._node, self.call)
         group = method.at(rpc)
         caller = client_caller()
         is_fulfilled = group is None and isinstance(request, SplitRequest | TransferLeaderRequest)
@@ -57,7 +57,7 @@ class Dispatcher:
         record(response)
         return response
 
-    async def _execute(self, method: Method, rpc: Rpc[Any], group: int | None) -> Any:
+    async def _execute(self, method: Method, rpc: AdminRpc[Any], group: int | None) -> Any:
         if group is not None and not (forwarder := rpc.serving.control.forwarder).leads(group):
             response = await forwarder.forward(method.path, method.response_type, group, rpc.request, rpc.timeout_s)
         elif isawaitable(response := method.handler(rpc)):

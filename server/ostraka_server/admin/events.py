@@ -18,7 +18,7 @@ from ostraka.v1.restore_pb2 import RestoreSettingsRequest
 from ostraka_server.access import sentences
 from ostraka_server.access.guard import client_caller
 from ostraka_server.access.text import show
-from ostraka_server.admin.rpc import Rpc
+from ostraka_server.admin.rpc import AdminRpc
 from ostraka_server.calls.conditions import Condition
 from ostraka_server.calls.errors import RequestFailed
 from ostraka_server.events.kinds import WARNING, Kind, redact
@@ -27,7 +27,7 @@ from ostraka_server.levels import Level
 from ostraka_server.wire.policy_pb2 import ChangeAccountsRequest, ChangeAccountsResponse
 
 
-def list_events(rpc: Rpc[EventsRequest]) -> EventsResponse:
+def list_events(rpc: AdminRpc[EventsRequest]) -> EventsResponse:
     """Return a page of the events that this node has."""
     rpc.check_member()
     recorder = rpc.running.events

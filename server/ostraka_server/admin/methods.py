@@ -14,16 +14,16 @@ from ostraka_server.access import permissions
 from ostraka_server.access.etcd_accounts import CHANGE_ACCOUNTS
 from ostraka_server.access.permissions import Audience
 from ostraka_server.admin import access, events, status
-from ostraka_server.admin.rpc import Rpc
+from ostraka_server.admin.rpc import AdminRpc
 from ostraka_server.cluster.etcd import SET_ALARM
 from ostraka_server.gateway.routing import SYSTEM_GROUP
 from ostraka_server.wire.membership_pb2 import SetAlarmRequest, SetAlarmResponse
 from ostraka_server.wire.policy_pb2 import ChangeAccountsRequest, ChangeAccountsResponse
 
-Handler = Callable[[Rpc[Any]], Any]
+Handler = Callable[[AdminRpc[Any]], Any]
 """Returns the response without a header, or an awaitable of it. Raises RequestFailed."""
 
-Route = Callable[[Rpc[Any]], int | None]
+Route = Callable[[AdminRpc[Any]], int | None]
 """Returns the group whose leader must run the handler, or None if this node runs it.
 
 It runs on each node that receives the request, so it also does what must precede forwarding. Raises RequestFailed.
@@ -54,22 +54,22 @@ class Method:
         return self.path.split("/")[1]
 
 
-def _this_node(rpc: Rpc[Any]) -> None:
+def _this_node(rpc: AdminRpc[Any]) -> None:
     """Run the handler on the node that has received the request."""
 
 
-def _system_leader(rpc: Rpc[Any]) -> int:
+def _system_leader(rpc: AdminRpc[Any]) -> int:
     _ = rpc.running
     return SYSTEM_GROUP
 
 
-def _etcd_leader(rpc: Rpc[Any]) -> int:
+def _etcd_leader(rpc: AdminRpc[Any]) -> int:
     rpc.check_member()
     rpc.running.etcd.check(rpc.request)
     return SYSTEM_GROUP
 
 
-def _quotas_leader(rpc: Rpc[Any]) -> int:
+def _quotas_leader(rpc: AdminRpc[Any]) -> int:
     rpc.check_member()
     _ = rpc.running
     return rpc.serving.quotas.route()

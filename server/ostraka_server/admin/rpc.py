@@ -59,7 +59,7 @@ class Parts:
 
 
 @dataclass(frozen=True, slots=True)
-class Rpc(Generic[Request]):
+class AdminRpc(Generic[Request]):
     """One administrative RPC. Each property raises RequestFailed if the node is not in a state to provide it."""
 
     request: Request

@@ -9,14 +9,14 @@ from __future__ import annotations
 from ostraka.v1 import cluster_pb2 as pb
 from ostraka.v1.top_pb2 import TopRequest, TopResponse
 from ostraka_server.access.guard import client_caller
-from ostraka_server.admin.rpc import Rpc
+from ostraka_server.admin.rpc import AdminRpc
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import current_caller
 from ostraka_server.calls.conditions import Condition
 from ostraka_server.calls.errors import RequestFailed
 
 
-def status(rpc: Rpc[pb.StatusRequest]) -> pb.StatusResponse:
+def status(rpc: AdminRpc[pb.StatusRequest]) -> pb.StatusResponse:
     """Describe this node and its replicas."""
     caller = client_caller()
     with_keys = caller is not None and caller.may_see_users  # Another node would show them on its status page.
@@ -28,20 +28,20 @@ def status(rpc: Rpc[pb.StatusRequest]) -> pb.StatusResponse:
     return report
 
 
-def members(rpc: Rpc[pb.MembersRequest]) -> pb.MembersResponse:
+def members(rpc: AdminRpc[pb.MembersRequest]) -> pb.MembersResponse:
     """List the nodes to which clients may connect, and report the cluster's time."""
     if not (found := rpc.node.status.members):  # A client would replace its list of nodes with an empty one.
         raise RequestFailed(rpc.node.gateway.rejection or errors.not_ready("the node directory"))
     return pb.MembersResponse(members=found, unix_ms=rpc.node.agreed_unix_ms(len(found)))
 
 
-def shards(rpc: Rpc[pb.ShardsRequest]) -> pb.ShardsResponse:
+def shards(rpc: AdminRpc[pb.ShardsRequest]) -> pb.ShardsResponse:
     """List the shards with their replicas and leaders."""
     _ = rpc.serving
     return rpc.node.status.shards()
 
 
-def nodes(rpc: Rpc[pb.NodesRequest]) -> pb.NodesResponse:
+def nodes(rpc: AdminRpc[pb.NodesRequest]) -> pb.NodesResponse:
     """Describe the state of each node, and the progress of any change."""
     rpc.check_member()
     if not rpc.node.status.knows_other_nodes:
@@ -50,13 +50,13 @@ def nodes(rpc: Rpc[pb.NodesRequest]) -> pb.NodesResponse:
     return rpc.node.status.nodes()
 
 
-async def top(rpc: Rpc[TopRequest]) -> TopResponse:
+async def top(rpc: AdminRpc[TopRequest]) -> TopResponse:
     """Rank the recent load of the cluster, as far as the caller may see it."""
     rpc.check_member()
     return await rpc.running.top.report(rpc.request, client_caller())
 
 
-def etcd_status(rpc: Rpc[pb.EtcdStatusRequest]) -> pb.EtcdStatusResponse:
+def etcd_status(rpc: AdminRpc[pb.EtcdStatusRequest]) -> pb.EtcdStatusResponse:
     """Describe the prefix of etcd's API and its shard."""
     rpc.check_member()
     return rpc.running.etcd.status()

@@ -22,7 +22,7 @@ from ostraka_server.consistency.hashing import RangeHasher, shard_name, unavaila
 from ostraka_server.consistency.remote import Nodes
 from ostraka_server.consistency.removals import Removals
 from ostraka_server.consistency.repair import Repairer
-from ostraka_server.consistency.schedule import Schedule
+from ostraka_server.consistency.schedule import CheckSchedule
 from ostraka_server.consistency.scrubs import Scrubber
 from ostraka_server.disk.directory.storage import Storage
 from ostraka_server.disk.store import Store
@@ -83,7 +83,7 @@ class Checker:
             OneCluster(clients, replicas.cluster),
         )
         self._comparer = Comparer(self.nodes, clock, round_trip_to)
-        self._schedule = Schedule(config.check, self._comparer, clock, wall)
+        self._schedule = CheckSchedule(config.check, self._comparer, clock, wall)
         self._repairer = Repairer(config.check, self._comparer, clock, wall)
         self._wake_up = asyncio.Event()
         self._confirmer = Confirmer(config.check, self._comparer, clock)

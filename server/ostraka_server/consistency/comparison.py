@@ -92,9 +92,9 @@ class Comparer:
         """Return the time that a comparison can spend on the network. It asks one voter, and then the others."""
         return 2 * max((self._round_trip_to(node) or 0.0 for node in voters), default=0.0)
 
-    def walk(self, hosted: HostedGroup, is_needed: Callable[[], object], *, by_checksums: bool = False) -> Walk:
+    def walk(self, hosted: HostedGroup, is_needed: Callable[[], object], *, by_checksums: bool = False) -> ReplicaWalk:
         """Compare all rows of a group, range by range, for as long as `is_needed` returns true."""
-        return Walk(self, hosted, is_needed, self._clock, by_checksums=by_checksums)
+        return ReplicaWalk(self, hosted, is_needed, self._clock, by_checksums=by_checksums)
 
     async def compare(
         self,
@@ -206,7 +206,7 @@ class Comparer:
         return page
 
 
-class Walk:
+class ReplicaWalk:
     """An async iterator over the comparisons of a group's ranges. It repeats a range until `advance` is called."""
 
     def __init__(
@@ -231,7 +231,7 @@ class Walk:
         """Whether the walk has passed the group's last key."""
         hosted.check.rows.compared_keys = 0
 
-    def __aiter__(self) -> Walk:
+    def __aiter__(self) -> ReplicaWalk:
         return self
 
     async def __anext__(self) -> Comparison | Reply:

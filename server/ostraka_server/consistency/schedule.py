@@ -23,7 +23,7 @@ RETRY_S = 60.0
 log = logging.getLogger("ostraka.group")
 
 
-class Schedule:
+class CheckSchedule:
     """Decides which group is due, and compares it. A node compares one group at a time."""
 
     def __init__(self, settings: Check, comparer: Comparer, clock: Clock, wall: WallClock) -> None:

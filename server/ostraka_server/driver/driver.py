@@ -17,7 +17,7 @@ from ostraka.clock import Clock, next_turn
 from ostraka_server.driver import codec
 from ostraka_server.driver.deferral import Deferral
 from ostraka_server.driver.fetches import FetchStream
-from ostraka_server.driver.outbox import LaneKind, ReplicaOutbox, Transport
+from ostraka_server.driver.outbox import LaneKind, MessageTransport, ReplicaOutbox
 from ostraka_server.driver.schedule import Schedule
 from ostraka_server.epochs import FIRST_EPOCH
 from ostraka_server.membership.directory import NodeRecord
@@ -94,7 +94,7 @@ class DrivenGroup(Protocol):
 class Driver:
     """Runs the groups of one node. `run` ends only with an exception, which is fatal for the node."""
 
-    def __init__(self, *, log: DriverLog, log_runner: Runner, transport: Transport, clock: Clock) -> None:
+    def __init__(self, *, log: DriverLog, log_runner: Runner, transport: MessageTransport, clock: Clock) -> None:
         self._log = log
         self._log_runner = log_runner
         self._clock = clock

@@ -35,7 +35,7 @@ _LANES: dict[type, LaneKind] = {
 }
 
 
-class Transport(Protocol):
+class MessageTransport(Protocol):
     """Carries replica messages between nodes. It may lose, delay, duplicate and reorder them, but never invents any."""
 
     def send(self, node: str, messages: Sequence[bytes], lanes: Sequence[int | None]) -> Collection[int]:
@@ -52,7 +52,7 @@ class Transport(Protocol):
 class ReplicaOutbox:
     """The messages of all groups on a node that have not been sent yet."""
 
-    def __init__(self, transport: Transport, on_backlog: Callable[[str, int], None]) -> None:
+    def __init__(self, transport: MessageTransport, on_backlog: Callable[[str, int], None]) -> None:
         """Create the outbox. `on_backlog(node, group)` is called whenever messages may have overtaken proposals."""
         self.batches_heartbeats = False
         """Whether to combine the heartbeats of all groups into one message. The other nodes must support that."""

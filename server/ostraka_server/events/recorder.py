@@ -25,7 +25,7 @@ from ostraka_server.events.kinds import ERROR, INFO, WARNING, Kind
 from ostraka_server.events.log import EventLog, NoStore, is_current
 from ostraka_server.events.outbox import Outbox
 from ostraka_server.events.problems import CLUSTER, Problems, tracked_quotas
-from ostraka_server.events.writer import Writer
+from ostraka_server.events.writer import EventWriter
 from ostraka_server.gateway.routing import SYSTEM_GROUP
 from ostraka_server.gateway.system_store import SystemStore
 from ostraka_server.hosting.space_recovery import Discarded
@@ -105,7 +105,7 @@ class Recorder:
         self._own = status.roster.own
         self._log = EventLog(SystemStore(self._system))
         self._outbox = Outbox(self._own.id, status.version, storage, clock)
-        self._writer = Writer(self._system, self._log, status.roster, clock)
+        self._writer = EventWriter(self._system, self._log, status.roster, clock)
         self._of_node = _Steady()
         self._of_cluster = _Steady()
         self._move_reasons: dict[tuple[int, int], int] = {}

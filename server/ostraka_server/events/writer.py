@@ -28,7 +28,7 @@ REVISIONS_KEPT: Final = 250
 """The system group's history is compacted to this many revisions when it has twice as many, whatever the settings."""
 
 
-class Writer:
+class EventWriter:
     """Collects the nodes' batches and writes them. A lost batch does no harm, because its node sends it again."""
 
     def __init__(self, system: Group, log: EventLog, roster: Roster, clock: Clock) -> None:

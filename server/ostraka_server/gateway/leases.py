@@ -35,7 +35,7 @@ RENEW_AFTER_SHARE = 1 / 3
 """While a renewal waits for a slow shard, each other copy is renewed again after this share of its remaining time."""
 
 
-class Leases:
+class LeaseRouter:
     """Executes commands like `unary.execute`, and extends those that name a lease to all shards of that lease."""
 
     def __init__(self, gateway: Gateway, clock: Clock) -> None:

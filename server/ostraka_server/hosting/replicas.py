@@ -21,7 +21,7 @@ from ostraka_server.disk.directory.storage import Storage, open_log
 from ostraka_server.disk.log import RecoveredGroup
 from ostraka_server.disk.store import ConnectionFactory
 from ostraka_server.driver.driver import Driver
-from ostraka_server.driver.outbox import Transport
+from ostraka_server.driver.outbox import MessageTransport
 from ostraka_server.epochs import FIRST_EPOCH
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.gateway.local import LocalReplicas, published_shards
@@ -81,7 +81,7 @@ class Replicas:
         config: Config,
         members: Announcement,
         gateway: Gateway,
-        transport: Transport,
+        transport: MessageTransport,
         *,
         roster: Roster,
         board: NoticeBoard,

@@ -6,7 +6,7 @@ from ostraka_server.machine.lease.lessor import Lessor, lock_status
 from ostraka_server.machine.lease.locks import Contender, Lock, LockChange, LockChangeKind, Locks
 from ostraka_server.machine.machine import Machine
 from ostraka_server.machine.mvcc.budget import ScanBudget
-from ostraka_server.machine.mvcc.cache import Cache, Caches
+from ostraka_server.machine.mvcc.cache import Caches, RowCache
 from ostraka_server.machine.mvcc.change_scan import ChangeScan
 from ostraka_server.machine.mvcc.changed_keys import ChangedKeys
 from ostraka_server.machine.mvcc.changes import ChangePage, ChangeQuery, KeyChange, change_bytes, page_of
@@ -20,7 +20,6 @@ __all__ = [
     "DELETE_PREV_BYTES_MAX",
     "KEY_RANGE_RECORD",
     "Base",
-    "Cache",
     "Caches",
     "ChangePage",
     "ChangeQuery",
@@ -37,6 +36,7 @@ __all__ = [
     "Locks",
     "Machine",
     "RangeScan",
+    "RowCache",
     "Rows",
     "ScanBudget",
     "UnknownEntry",

@@ -51,11 +51,11 @@ from ostraka_server.machine.entry import DecodedEntry, decode_entry
 from ostraka_server.machine.key_range import KeyRange
 from ostraka_server.machine.lease.leases import Leases
 from ostraka_server.machine.lease.lessor import Lessor
-from ostraka_server.machine.mvcc.cache import Cache
+from ostraka_server.machine.mvcc.cache import RowCache
 from ostraka_server.machine.mvcc.change_scan import ChangeScan
 from ostraka_server.machine.mvcc.changed_keys import ChangedKeys
 from ostraka_server.machine.mvcc.changes import ChangeQuery, KeyChange, changes_of
-from ostraka_server.machine.mvcc.deleting import DELETE_BYTES_MAX, DELETE_PREV_BYTES_MAX, Allowance
+from ostraka_server.machine.mvcc.deleting import DELETE_BYTES_MAX, DELETE_PREV_BYTES_MAX, DeleteAllowance
 from ostraka_server.machine.mvcc.history import History
 from ostraka_server.machine.mvcc.layers import Layers
 from ostraka_server.machine.mvcc.revision_times import RevisionTimes
@@ -93,7 +93,7 @@ class Machine:
         state: MachineState,
         *,
         group: int = 1,
-        cache: Cache | None = None,
+        cache: RowCache | None = None,
         records: Stored = None,
         inherited: Leases | None = None,
         now: Callable[[], float] = float,
@@ -105,7 +105,7 @@ class Machine:
         makes reads take shorter steps while the disk is slow. `inherited` has the leases from the parent's
         `Lessor.divide`, and `records` must then lack those of leases.
         """
-        self._layers = Layers(base, cache or Cache(), now)
+        self._layers = Layers(base, cache or RowCache(), now)
         self.key_range = KeyRange(group)
         """The shard's key range. Callers must not modify it."""
         self._history = History()
@@ -637,7 +637,7 @@ class Machine:
         return DeleteResult(revision, 1, rows if request.prev_kv else ())
 
     def _delete_in_steps(self, request: DeleteRequest, digest: StateDigest) -> Steps[Result]:
-        found = yield from self._deleter.find(self._layers, request, Allowance(DELETE_BYTES_MAX))
+        found = yield from self._deleter.find(self._layers, request, DeleteAllowance(DELETE_BYTES_MAX))
         if isinstance(found, Rejected):
             return found
 

@@ -25,7 +25,7 @@ from ostraka_server.status.node_status import NodeStatus
 PACKAGES = "/etcdserverpb.", "/v3lockpb.", "/v3electionpb."
 
 
-class Replica(NamedTuple):
+class PinnedReplica(NamedTuple):
     """This node's replica of the shard, and all replicas, with which it shares the log and the disk."""
 
     hosted: HostedGroup
@@ -43,7 +43,7 @@ def has_leader(keyspace: Keyspace) -> bool:
 OF_KEYSPACE: tuple[Metric[Keyspace], ...] = (
     Metric(G, "etcd_server_has_leader", "1 if this node can reach a leader of the shard.", has_leader),
 )
-OF_REPLICA: tuple[Metric[Replica], ...] = (
+OF_REPLICA: tuple[Metric[PinnedReplica], ...] = (
     Metric(G, "etcd_server_is_leader", "1 if this node leads the shard.", lambda r: r.hosted.group.leads),
     Metric(
         C,
@@ -76,7 +76,7 @@ OF_REPLICA: tuple[Metric[Replica], ...] = (
 def etcd_metrics(keyspace: Keyspace, status: NodeStatus, rpcs: Mapping[str, MethodStats]) -> Callable[[], bytes]:
     """Return a function that renders the current values in the Prometheus text format."""
 
-    def replica() -> Mapping[Labels, Replica]:
+    def replica() -> Mapping[Labels, PinnedReplica]:
         try:
             shard = keyspace.shard
             serving = status.serving()
@@ -84,7 +84,7 @@ def etcd_metrics(keyspace: Keyspace, status: NodeStatus, rpcs: Mapping[str, Meth
             return {}
         if serving is None or (hosted := serving.replicas.hosted.get(shard)) is None:
             return {}
-        return {(): Replica(hosted, serving.replicas)}
+        return {(): PinnedReplica(hosted, serving.replicas)}
 
     metrics = Metrics()
     metrics.show(OF_KEYSPACE, keyspace)

@@ -51,7 +51,7 @@ from ostraka_server.peers.admission.handshake import Handshake
 from ostraka_server.peers.admission.standing import NodeRemoved
 from ostraka_server.peers.clock_offsets import ClockOffsets
 from ostraka_server.peers.connections import Peers
-from ostraka_server.peers.discovery import Discovery
+from ostraka_server.peers.discovery import ClusterDiscovery
 from ostraka_server.peers.founding import Founding
 from ostraka_server.peers.legacy import LegacyAdapter
 from ostraka_server.peers.links import Links
@@ -147,7 +147,7 @@ class Node:
             self.handshake, self.gateway.serve, book.addresses, clock, sockets, lambda *rpc: self.rpcs.serve(*rpc)
         )
         book.listeners += self.peers.refresh, self._check_removal
-        self._discovery = Discovery(
+        self._discovery = ClusterDiscovery(
             config, self.handshake, self.peers, sockets, surroundings.storage, clock, self._on_pending
         )
         self.remote = LegacyAdapter(self.peers, self.handshake, clients, addresses, clock, surroundings.random)

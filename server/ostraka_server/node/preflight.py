@@ -21,7 +21,7 @@ from ostraka_server.disk.store import StoreError, check_sqlite
 from ostraka_server.node import reachability
 from ostraka_server.node.endpoints import LISTEN_SETTINGS
 from ostraka_server.node.memory import usable_bytes
-from ostraka_server.paxos.formation import Stage
+from ostraka_server.paxos.formation import FormationStage
 from ostraka_server.status.forecasts import of_cas_and_clients, of_memory
 from ostraka_server.status.problems import of_certificate, of_split_settings
 from ostraka_server.tls.certificates import Certificates, shared_ca_problem
@@ -62,7 +62,7 @@ def _directory(config: Config) -> Iterator[str]:
     found = data_directory.inspect(path, cluster=config.cluster, node=config.node)
     if found is None:
         yield f"{path} holds no data, so the node would start as a new one"
-    elif found.stage is Stage.STARTED and not segment_numbers([each.name for each in path.glob("log/*")]):
+    elif found.stage is FormationStage.STARTED and not segment_numbers([each.name for each in path.glob("log/*")]):
         raise DirectoryRefused(f"{path}: {LOG_MISSING}")
 
     free = free_bytes(next(each for each in (path, *path.parents) if each.exists()))

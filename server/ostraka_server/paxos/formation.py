@@ -19,7 +19,7 @@ from enum import IntEnum
 from ostraka_server.values import ReplicaId
 
 
-class Stage(IntEnum):
+class FormationStage(IntEnum):
     FORMATTED = 0
     RECORDED = 1
     STARTED = 2
@@ -38,7 +38,7 @@ class Announcement:
     """A node's identity and its progress in forming the cluster, as sent to the other nodes."""
 
     identity: Identity
-    stage: Stage
+    stage: FormationStage
     members: tuple[Identity, ...] = ()
     """All initial members, sorted by node, once the sender has reached the stage RECORDED."""
 
@@ -73,12 +73,12 @@ class Formation:
     @property
     def started(self) -> bool:
         """Whether the cluster is formed, so that consensus may begin."""
-        return self._own.stage is Stage.STARTED
+        return self._own.stage is FormationStage.STARTED
 
     @property
     def missing(self) -> list[str]:
         """The nodes that the next stage of cluster formation waits for."""
-        needed = Stage.FORMATTED if self._own.stage is Stage.FORMATTED else Stage.RECORDED
+        needed = FormationStage.FORMATTED if self._own.stage is FormationStage.FORMATTED else FormationStage.RECORDED
         others = self.expected - {self._own.identity.node}
         return sorted(node for node in others if node not in self._heard or self._heard[node].stage < needed)
 
@@ -91,7 +91,7 @@ class Formation:
         node = theirs.identity.node
         if node not in self.expected or node == self._own.identity.node:
             raise PeerRejected(f"node {node!r} is not among the other members {sorted(self.expected)}")
-        if self._own.stage is Stage.FORMATTED:
+        if self._own.stage is FormationStage.FORMATTED:
             self._check_own_place(theirs)
         else:
             self._check_members(theirs)
@@ -104,7 +104,7 @@ class Formation:
     def complete(self) -> None:
         """Finish the formation, because a running node has the same initial members as this node has recorded."""
         assert self._own.members
-        self._own = Announcement(self._own.identity, Stage.STARTED, self._own.members)
+        self._own = Announcement(self._own.identity, FormationStage.STARTED, self._own.members)
 
     def _check_own_place(self, theirs: Announcement) -> None:
         if theirs.members and self._own.identity not in theirs.members:
@@ -148,18 +148,18 @@ class Formation:
         before = self._own
         own = self._own.identity
         others = self.expected - {self._own.identity.node}
-        if self._own.stage is Stage.FORMATTED and self._heard.keys() == others:
+        if self._own.stage is FormationStage.FORMATTED and self._heard.keys() == others:
             identities = [own, *(each.identity for each in self._heard.values())]
             members = tuple(sorted(identities, key=lambda identity: identity.node))
-            self._own = Announcement(own, Stage.RECORDED, members)
-        if self._own.stage is Stage.RECORDED and self._all_recorded(others):
-            self._own = Announcement(own, Stage.STARTED, self._own.members)
+            self._own = Announcement(own, FormationStage.RECORDED, members)
+        if self._own.stage is FormationStage.RECORDED and self._all_recorded(others):
+            self._own = Announcement(own, FormationStage.STARTED, self._own.members)
         return self._own != before
 
     def _all_recorded(self, others: frozenset[str]) -> bool:
         agreeing = {node: each for node, each in self._heard.items() if each.members == self._own.members}
         # A node starts only after every member has recorded the ids, so one such node is proof for all of them.
-        any_has_started = any(each.stage is Stage.STARTED for each in agreeing.values())
+        any_has_started = any(each.stage is FormationStage.STARTED for each in agreeing.values())
         return any_has_started or agreeing.keys() == others
 
 

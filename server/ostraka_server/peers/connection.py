@@ -81,7 +81,7 @@ class Handler(Protocol):
         """Receive the durable sequence number of an accepted peer's log without messages. Raises PeerRejected."""
 
 
-class Owner(Protocol):
+class ConnectionOwner(Protocol):
     """The state that all connections of a node share. See `connections.Peers`."""
 
     handler: Handler
@@ -107,7 +107,7 @@ class Owner(Protocol):
 class _Connection(asyncio.Protocol, ABC):
     """One end of a connection, which reads and writes frames."""
 
-    def __init__(self, owner: Owner) -> None:
+    def __init__(self, owner: ConnectionOwner) -> None:
         self.written_bytes = 0
         self.peer: NodeRecord | None = None
         """The node at the other end, once its Hello has been accepted."""
@@ -183,7 +183,7 @@ class _Connection(asyncio.Protocol, ABC):
 class _Dialed(_Connection):
     """A connection that this node opened."""
 
-    def __init__(self, owner: Owner) -> None:
+    def __init__(self, owner: ConnectionOwner) -> None:
         super().__init__(owner)
         self.ended = asyncio.Event()
         self.error: Exception | None = None
@@ -198,7 +198,7 @@ class _Dialed(_Connection):
         self.error = self.error or PeerRejected(why)
 
 
-class Probe(_Dialed):
+class ProbeConnection(_Dialed):
     """A connection that exchanges one Hello with whichever node listens at an address."""
 
     response: Frame | None = None
@@ -216,7 +216,7 @@ class Probe(_Dialed):
 class Outgoing(_Dialed):
     """The connection on which this node sends to one peer."""
 
-    def __init__(self, owner: Owner, node: str, address: Address) -> None:
+    def __init__(self, owner: ConnectionOwner, node: str, address: Address) -> None:
         super().__init__(owner)
         self.rpc = RpcClient(node, self, owner.clock)
         self._node = node
@@ -281,7 +281,7 @@ class Outgoing(_Dialed):
 class Incoming(_Connection):
     """A connection that another node opened."""
 
-    def __init__(self, owner: Owner) -> None:
+    def __init__(self, owner: ConnectionOwner) -> None:
         super().__init__(owner)
         self.sends_reports = False
         self._rpc = RpcServer(owner.serve, self, owner.serve_unary)

@@ -138,7 +138,7 @@ class Peers:
                 link.write(encode(Frame(report=report, sequence=self.handler.sequence(node))))
 
     def send(self, node: str, messages: Sequence[bytes], lanes: Sequence[int | None] = ()) -> Collection[int]:
-        """Send replica messages, and return the lanes in which messages are waiting. See `driver.outbox.Transport`."""
+        """Send replica messages, and return the lanes in which messages are waiting. See `MessageTransport`."""
         link = self._link(node) if self.handler.takes_part(node) else None
         if link is None:
             self.frames_dropped += 1

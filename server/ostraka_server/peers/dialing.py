@@ -24,7 +24,7 @@ from ostraka.clock import Timer
 from ostraka_server.config import Address
 from ostraka_server.logging_setup import fields
 from ostraka_server.paxos.formation import PeerRejected
-from ostraka_server.peers.connection import Outgoing, Owner, Probe
+from ostraka_server.peers.connection import ConnectionOwner, Outgoing, ProbeConnection
 from ostraka_server.peers.frames import encode
 from ostraka_server.peers.sockets import Sockets
 from ostraka_server.tls.listening import reason
@@ -61,7 +61,7 @@ class Dialer:
     def __init__(
         self,
         node: str,
-        owner: Owner,
+        owner: ConnectionOwner,
         sockets: Sockets,
         addresses: Mapping[str, Sequence[Address]],
         links: dict[str, Outgoing],
@@ -183,12 +183,12 @@ class Dialer:
         raise ConnectionRefusedError("the peer closed the connection immediately; its log may give the reason")
 
 
-async def probe(owner: Owner, sockets: Sockets, address: Address) -> Frame:
+async def probe(owner: ConnectionOwner, sockets: Sockets, address: Address) -> Frame:
     """Send this node's Hello to whichever node listens at `address`, and return the response.
 
     Raises OSError or PeerRejected if there is none.
     """
-    connection = await sockets.connect(partial(Probe, owner), address)
+    connection = await sockets.connect(partial(ProbeConnection, owner), address)
     try:
         connection.write(encode(Frame(hello=owner.handler.hello())))
         await within(owner.clock, owner.clock.now() + RESPONSE_TIMEOUT_S, connection.ended.wait())

@@ -22,7 +22,7 @@ from ostraka_server.config import Address, Config
 from ostraka_server.disk.directory.storage import Storage
 from ostraka_server.logging_setup import fields
 from ostraka_server.membership.directory import NodeRecord, State
-from ostraka_server.paxos.formation import PeerRejected, Stage
+from ostraka_server.paxos.formation import FormationStage, PeerRejected
 from ostraka_server.peers.admission import hellos
 from ostraka_server.peers.admission.handshake import Handshake
 from ostraka_server.peers.admission.joining import ADDRESSES_MAX, EXPIRY_S, Application
@@ -51,7 +51,7 @@ async def exchange_hellos(peers: Peers, address: Address) -> tuple[hellos.Greeti
     return hellos.parse(response.hello), rejection
 
 
-class Discovery:
+class ClusterDiscovery:
     """Sends one node's probes."""
 
     def __init__(
@@ -151,7 +151,7 @@ class Discovery:
             self._warn_of_other_cluster(address, rejection)
         elif greeting.sender.id == self._standing.roster.own.id:
             self._report(address, failure="this is the node's own address")
-        elif greeting.announcement.stage is not Stage.STARTED:
+        elif greeting.announcement.stage is not FormationStage.STARTED:
             self._report(address, failure=f"node {greeting.sender.name} does not belong to a running cluster either")
         else:
             self._report(address, objection=rejection)

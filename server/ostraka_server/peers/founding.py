@@ -19,7 +19,7 @@ from ostraka_server.calls.conditions import Condition
 from ostraka_server.calls.errors import RequestFailed
 from ostraka_server.config import Address, Config
 from ostraka_server.levels import Level
-from ostraka_server.paxos.formation import PeerRejected, Stage
+from ostraka_server.paxos.formation import FormationStage, PeerRejected
 from ostraka_server.peers.admission.handshake import Handshake
 from ostraka_server.peers.admission.hellos import Greeting
 from ostraka_server.peers.connections import Peers
@@ -146,7 +146,7 @@ class Founding:
         theirs = greeting.announcement
         name = greeting.sender.name
         is_recorded_otherwise = name in {each.node for each in own.members} and theirs.identity not in own.members
-        if theirs.stage is Stage.STARTED:
+        if theirs.stage is FormationStage.STARTED:
             yield f"{_belongs(name, greeting.cluster)}. {_REMEDY}"
         elif greeting.hello.found_cluster:
             yield _has_found(name, greeting.hello.found_cluster)

@@ -42,7 +42,7 @@ class Socket(Protocol):
 
 
 class KernelWindow:
-    """See `send_queue.Window`."""
+    """See `send_queue.LinkWindow`."""
 
     def __init__(self, socket: Socket, clock: Clock) -> None:
         self.turn_bytes = BACKLOG_BYTES_MIN

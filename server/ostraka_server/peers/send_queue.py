@@ -43,7 +43,7 @@ UNFINISHED_BYTES_MAX = QUEUED_BYTES_MAX + 2 * FRAME_BYTES_MAX
 """The limits for the frames of which a receiver has only some fragments. No correct sender reaches them."""
 
 
-class Window(Protocol):
+class LinkWindow(Protocol):
     """Decides how much bulk data may be on its way to the peer: a `SendWindow`, or a `KernelWindow` before 0.7."""
 
     @property
@@ -81,7 +81,7 @@ class SendQueue:
 
     def __init__(
         self,
-        window: Window,
+        window: LinkWindow,
         clock: Clock,
         sequence: Callable[[], int] = lambda: 0,
         on_requests_sent: Callable[[], None] = lambda: None,

@@ -64,7 +64,7 @@ class _Mark(NamedTuple):
 
 
 class SendWindow:
-    """The window for one direction of a connection. See `send_queue.Window`."""
+    """The window for one direction of a connection. See `send_queue.LinkWindow`."""
 
     def __init__(self, write: Callable[[bytes], bool], clock: Clock) -> None:
         """Create the window, and measure the round trip while the connection is still idle."""

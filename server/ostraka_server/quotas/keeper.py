@@ -19,7 +19,7 @@ from ostraka_server.membership.directory import LINEAGE_SHIFT, NodeRecord
 from ostraka_server.membership.roster import Roster
 from ostraka_server.quotas import stored
 from ostraka_server.quotas.gate import Exceeded, Gate
-from ostraka_server.quotas.ledger import Ledger
+from ostraka_server.quotas.ledger import QuotaLedger
 from ostraka_server.shard.group import Group
 from ostraka_server.wire.quota_pb2 import Metering, Meters
 from ostraka_server.wire.replica_pb2 import Report
@@ -46,7 +46,7 @@ class QuotaKeeper:
         self._store = SystemStore(self._system)
         self._limits: Mapping[bytes, stored.Limit] = {}
         self._recoveries = self._revision = 0
-        self._ledger = Ledger()
+        self._ledger = QuotaLedger()
         self._compared: object = None
         """The inputs from which `exceeded` was computed."""
         self._directed: dict[int, object] = {}

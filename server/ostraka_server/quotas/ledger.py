@@ -14,7 +14,7 @@ from ostraka_server.quotas.stored import Limit
 from ostraka_server.wire.quota_pb2 import ShardUsage
 
 
-class Ledger:
+class QuotaLedger:
     """The latest meters of each shard that this node has heard of. They never expire."""
 
     def __init__(self) -> None:

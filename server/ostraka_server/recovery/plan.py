@@ -29,7 +29,7 @@ SHARD_NUMBER_JUMP = 16
 """The number of unreserved shard numbers that a recovery of the system group skips."""
 
 
-class Held(NamedTuple):
+class SurvivingReplica(NamedTuple):
     """The replica or tombstone that a survivor has of a group."""
 
     node: NodeRecord
@@ -48,21 +48,21 @@ class Inventory:
         known = {shard.shard: shard for node in self.survivors for shard in reports[node].shards}
         self.shards = sorted(known.values(), key=lambda shard: shard.start)
         self.groups = sorted({SYSTEM_GROUP, *known})
-        self.held: defaultdict[int, list[Held]] = defaultdict(list)
+        self.held: defaultdict[int, list[SurvivingReplica]] = defaultdict(list)
         for node in self.survivors:
             for replica in reports[node].replicas:
-                self.held[replica.group].append(Held(node, replica))
+                self.held[replica.group].append(SurvivingReplica(node, replica))
 
     def replicas(self) -> Iterator[InspectedReplica]:
         """Yield every replica and tombstone of every survivor."""
         return (each.replica for held in self.held.values() for each in held)
 
-    def best_copy(self, group: int) -> Held | None:
+    def best_copy(self, group: int) -> SurvivingReplica | None:
         """Return the survivor that has the group's state and the longest decided prefix, or None."""
         copies = (each for each in self.held[group] if each.replica.has_state)
         return max(copies, key=lambda each: (each.replica.decided_slot, each.replica.epoch), default=None)
 
-    def copy_to_keep(self, group: int) -> Held | None:
+    def copy_to_keep(self, group: int) -> SurvivingReplica | None:
         """Return the copy from which a group continues, or None.
 
         A copy that has diverged is passed over if its log holds all the entries that another copy lacks.
@@ -191,7 +191,7 @@ def _plan_groups(inventory: Inventory) -> list[GroupRecovery]:
     return [planned[group] for group in needed]
 
 
-def _from_copy(inventory: Inventory, group: int, best: Held) -> GroupRecovery:
+def _from_copy(inventory: Inventory, group: int, best: SurvivingReplica) -> GroupRecovery:
     return GroupRecovery(
         shard=group,
         node=best.node.name,
@@ -203,7 +203,9 @@ def _from_copy(inventory: Inventory, group: int, best: Held) -> GroupRecovery:
     )
 
 
-def _without_copy(inventory: Inventory, shard: KnownShard, end: bytes, copies: Collection[Held]) -> GroupRecovery:
+def _without_copy(
+    inventory: Inventory, shard: KnownShard, end: bytes, copies: Collection[SurvivingReplica]
+) -> GroupRecovery:
     """Plan a group from the closest ancestor that still holds its keys, or else as an empty group."""
     held = inventory.held[shard.shard]
     after_slot = max((each.replica.truncated_slot for each in held), default=0) or 1
@@ -228,5 +230,5 @@ def _has_missed(copy: InspectedReplica, shard: KnownShard) -> bool:
     return copy.group != SYSTEM_GROUP and copy.start < shard.start and (not copy.end or shard.start < copy.end)
 
 
-def _last_slot(held: Sequence[Held]) -> int:
+def _last_slot(held: Sequence[SurvivingReplica]) -> int:
     return max((each.replica.last_slot for each in held), default=0)

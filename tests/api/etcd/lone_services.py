@@ -11,7 +11,7 @@ import pytest
 from ostraka.clock import Clock
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka_server.api.etcd.errors import EtcdError
-from ostraka_server.api.etcd.keyspace import EtcdLimits, Keyspace, Rpc
+from ostraka_server.api.etcd.keyspace import EtcdLimits, EtcdRpc, Keyspace
 from ostraka_server.api.etcd.kv import KvService
 from ostraka_server.api.etcd.large.parts import whole
 from ostraka_server.api.etcd.leases import LeaseService
@@ -55,28 +55,28 @@ class Services:
         return self._submit(command, timeout_ms, on_reply, **options)
 
     async def put(self, key: bytes, value: bytes = b"", **fields: Any) -> etcd.PutResponse:
-        return await self.kv.put(etcd.PutRequest(key=key, value=value, **fields), Rpc())
+        return await self.kv.put(etcd.PutRequest(key=key, value=value, **fields), EtcdRpc())
 
     async def range(self, key: bytes, **fields: Any) -> etcd.RangeResponse:
-        return whole(await self.kv.range(etcd.RangeRequest(key=key, **fields), Rpc()))
+        return whole(await self.kv.range(etcd.RangeRequest(key=key, **fields), EtcdRpc()))
 
     async def keys(self, key: bytes, **fields: Any) -> list[bytes]:
         return [each.key for each in (await self.range(key, **fields)).kvs]
 
     async def delete(self, key: bytes, **fields: Any) -> etcd.DeleteRangeResponse:
-        return whole(await self.kv.delete_range(etcd.DeleteRangeRequest(key=key, **fields), Rpc()))
+        return whole(await self.kv.delete_range(etcd.DeleteRangeRequest(key=key, **fields), EtcdRpc()))
 
     async def txn(self, **fields: Any) -> etcd.TxnResponse:
-        return whole(await self.kv.txn(etcd.TxnRequest(**fields), Rpc()))
+        return whole(await self.kv.txn(etcd.TxnRequest(**fields), EtcdRpc()))
 
     async def compact(self, revision: int) -> etcd.HeaderResponse:
-        return await self.kv.compact(etcd.CompactionRequest(revision=revision), Rpc())
+        return await self.kv.compact(etcd.CompactionRequest(revision=revision), EtcdRpc())
 
     async def grant(self, ttl_s: int = 60, lease: int = 0) -> etcd.LeaseResponse:
-        return await self.leases.grant(etcd.LeaseGrantRequest(TTL=ttl_s, ID=lease), Rpc())
+        return await self.leases.grant(etcd.LeaseGrantRequest(TTL=ttl_s, ID=lease), EtcdRpc())
 
     async def time_to_live(self, lease: int, *, keys: bool = False) -> etcd.LeaseTimeToLiveResponse:
-        return await self.leases.time_to_live(etcd.LeaseTimeToLiveRequest(ID=lease, keys=keys), Rpc())
+        return await self.leases.time_to_live(etcd.LeaseTimeToLiveRequest(ID=lease, keys=keys), EtcdRpc())
 
 
 async def error_of(call: Awaitable[Any]) -> EtcdError:
@@ -93,4 +93,4 @@ async def lease_ids(leases: Iterable[int]) -> AsyncIterator[etcd.LeaseId]:
 
 
 async def renewed(services: Services, requests: AsyncIterator[etcd.LeaseId]) -> list[tuple[int, int]]:
-    return [(each.ID, each.TTL) async for each in services.leases.keep_alive(requests, Rpc())]
+    return [(each.ID, each.TTL) async for each in services.leases.keep_alive(requests, EtcdRpc())]

@@ -7,7 +7,7 @@ import pytest
 from ostraka.errors import Status
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka_server.api.etcd.errors import Known
-from ostraka_server.api.etcd.keyspace import Rpc
+from ostraka_server.api.etcd.keyspace import EtcdRpc
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import acting_as
 from ostraka_server.calls.conditions import Condition
@@ -54,7 +54,7 @@ async def test_a_rejected_write_is_retried_until_the_deadline(clock: VirtualCloc
     services.rejections = [rejection] * 5
     assert (await services.put(b"k")).header.revision == 2
     services.rejections, deadline = [rejection] * 1000, clock.now() + 1
-    await error_of(services.kv.put(etcd.PutRequest(key=b"k"), Rpc(deadline)))
+    await error_of(services.kv.put(etcd.PutRequest(key=b"k"), EtcdRpc(deadline)))
     assert deadline - 0.2 < clock.now() < deadline
 
 

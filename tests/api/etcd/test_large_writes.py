@@ -14,7 +14,7 @@ from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Command
 from ostraka_server.api.etcd.errors import EtcdError, Known
 from ostraka_server.api.etcd.http.encoding import encode
-from ostraka_server.api.etcd.keyspace import Rpc
+from ostraka_server.api.etcd.keyspace import EtcdRpc
 from ostraka_server.api.etcd.large.parts import Parted, whole
 from ostraka_server.calls.call import NODE, acting_as
 from ostraka_server.commands import prefix_limits
@@ -75,7 +75,7 @@ async def test_rows_from_the_history_equal_those_of_the_state_machine(
         request = etcd.TxnRequest(**random_txn(random, 2, effective_share=(0, 0.5, 1)[compared % 3]))
         request.failure.add(request_range=ALL)
         large.rejections = [TOO_LARGE]
-        calls = (each.kv.txn(request, Rpc()) for each in (small, large))
+        calls = (each.kv.txn(request, EtcdRpc()) for each in (small, large))
         expected, response = await asyncio.gather(*calls, return_exceptions=True)
         large.rejections = []
         if isinstance(expected, EtcdError):

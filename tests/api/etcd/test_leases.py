@@ -10,7 +10,7 @@ import pytest
 from ostraka.errors import Status
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka_server.api.etcd.errors import Known
-from ostraka_server.api.etcd.keyspace import Rpc
+from ostraka_server.api.etcd.keyspace import EtcdRpc
 from ostraka_server.api.etcd.leases import RENEWALS_QUEUED_MAX
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import acting_as
@@ -23,7 +23,7 @@ LOST = errors.connection_lost("n2", surely_not_done=False)
 
 
 async def listed(services: Services) -> list[int]:
-    return [each.ID for each in (await services.leases.leases(etcd.Empty(), Rpc())).leases]
+    return [each.ID for each in (await services.leases.leases(etcd.Empty(), EtcdRpc())).leases]
 
 
 @virtual_time
@@ -57,7 +57,9 @@ async def test_all_keys_of_a_lease_are_listed_and_revoked(clock: VirtualClock) -
     assert (described.TTL, described.grantedTTL, list(described.keys)) == (9, 10, keys)
     assert services.commands.count("lease_keys") > 1
     assert not (await services.time_to_live(7)).keys
-    assert (await services.leases.revoke(etcd.LeaseId(ID=7), Rpc())).header.revision == described.header.revision + 1
+    assert (
+        await services.leases.revoke(etcd.LeaseId(ID=7), EtcdRpc())
+    ).header.revision == described.header.revision + 1
     assert await services.keys(**ALL) == []
 
 
@@ -69,7 +71,7 @@ async def test_an_unknown_lease(clock: VirtualClock, lease: int) -> None:
     described = await services.time_to_live(lease)
     assert (described.ID, described.TTL, described.header.revision) == (lease, -1, 1)
     assert await renewed(services, lease_ids([lease])) == [(lease, 0)]
-    error = await error_of(services.leases.revoke(etcd.LeaseId(ID=lease), Rpc()))
+    error = await error_of(services.leases.revoke(etcd.LeaseId(ID=lease), EtcdRpc()))
     assert error.message == Known.LEASE_NOT_FOUND.message
 
 

@@ -15,7 +15,7 @@ from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import RangeRequest, RangeResponse
 from ostraka.v1.watch_pb2 import Event
 from ostraka_server.api.etcd import runs, watch
-from ostraka_server.api.etcd.keyspace import Rpc
+from ostraka_server.api.etcd.keyspace import EtcdRpc
 from ostraka_server.api.etcd.large import ranges
 from ostraka_server.api.etcd.large.parts import whole
 from ostraka_server.api.etcd.large.sorter import Sorter
@@ -113,7 +113,7 @@ async def test_a_large_revision_is_translated_page_by_page(
     async def requests() -> AsyncIterator[etcd.WatchRequest]:
         yield etcd.WatchRequest(create_request={**ALL, "start_revision": revision, "fragment": fragment, "watch_id": 5})
 
-    stream = watch.WatchService(services.keyspace, 600).watch(requests(), Rpc())
+    stream = watch.WatchService(services.keyspace, 600).watch(requests(), EtcdRpc())
     assert (await anext(stream)).created
     responses = [whole(await anext(stream))]
     while responses[-1].fragment:
@@ -140,7 +140,7 @@ async def test_the_watches_of_a_stream_are_served_and_ended_in_steps(
             yield etcd.WatchRequest(create_request={"key": b"k"})
         await services.put(b"k")
 
-    stream = watch.WatchService(services.keyspace, 600).watch(requests(), Rpc())
+    stream = watch.WatchService(services.keyspace, 600).watch(requests(), EtcdRpc())
     assert [whole(await anext(stream)).watch_id for _ in range(100)] == [*range(50), *range(50)]
     await stream.aclose()
     await clock.sleep(1)

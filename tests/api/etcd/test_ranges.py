@@ -12,7 +12,7 @@ import pytest
 from ostraka.errors import Status
 from ostraka.v1.exchange_pb2 import Command
 from ostraka_server.api.etcd.errors import Known
-from ostraka_server.api.etcd.keyspace import Rpc
+from ostraka_server.api.etcd.keyspace import EtcdRpc
 from ostraka_server.api.etcd.large.memory import BUILDERS_MAX
 from ostraka_server.api.etcd.large.parts import whole
 from ostraka_server.calls.call import NODE, acting_as
@@ -83,7 +83,7 @@ async def test_large_reads_wait_while_unread_responses_use_the_memory(clock: Vir
     services, unsent = await filled(clock, response_bytes_max=4200), list[Callable[[], None]]()
 
     def read(timeout_s: float) -> asyncio.Task[Any]:
-        rpc = Rpc(clock.now() + timeout_s, when_sent=unsent.append)
+        rpc = EtcdRpc(clock.now() + timeout_s, when_sent=unsent.append)
         return asyncio.create_task(services.kv.range(etcd.RangeRequest(**ALL), rpc))
 
     await asyncio.gather(*(read(1) for _ in range(BUILDERS_MAX)))

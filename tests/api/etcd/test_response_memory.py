@@ -12,7 +12,7 @@ import pytest
 from ostraka.clock import next_turn
 from ostraka.errors import Status
 from ostraka_server.api.etcd.errors import Known
-from ostraka_server.api.etcd.keyspace import Rpc
+from ostraka_server.api.etcd.keyspace import EtcdRpc
 from ostraka_server.api.etcd.large import memory
 from ostraka_server.api.etcd.large.parts import Parted, whole
 from ostraka_server.api.etcd.watch import WatchService
@@ -39,7 +39,7 @@ class Reads:
         self._services = services
 
     def start(self, copies: int = 1, **fields: Any) -> asyncio.Task[Any]:
-        rpc = Rpc(when_sent=self.unsent.append, copies=copies)
+        rpc = EtcdRpc(when_sent=self.unsent.append, copies=copies)
         return asyncio.create_task(self._services.kv.range(etcd.RangeRequest(**ALL, **fields), rpc))
 
 
@@ -107,7 +107,7 @@ async def test_a_huge_revision_waits_for_memory_and_keeps_it_until_it_is_sent(
         options = {"start_revision": revision, "prev_kv": True, "fragment": fragment}
         yield etcd.WatchRequest(create_request={**ALL, **options})
 
-    stream = WatchService(services.keyspace, 600).watch(requests(), Rpc())
+    stream = WatchService(services.keyspace, 600).watch(requests(), EtcdRpc())
     assert whole(await anext(stream)).created
     receiving = asyncio.ensure_future(anext(stream))
     await clock.sleep(100)
@@ -124,7 +124,7 @@ async def test_a_huge_revision_waits_for_memory_and_keeps_it_until_it_is_sent(
 @virtual_time
 async def test_parts_are_freed_in_steps(clock: VirtualClock, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(memory, "FREED_PER_ITERATION", 2)
-    room, freed = memory.Reservation(memory.ResponseMemory(1000, 0, clock), 1, ""), list[int]()
+    room, freed = memory.MemoryReservation(memory.ResponseMemory(1000, 0, clock), 1, ""), list[int]()
 
     class Part(bytes):
         def __del__(self) -> None:

@@ -133,7 +133,7 @@ class Echo:
 async def echo_server(
     limits: Limits | None = None, certificates: Certificates | None = None, **policy: Any
 ) -> AsyncIterator[Echo]:
-    """Serve `Echo` on a free port. The keywords replace fields of the `Policy`, whose timers otherwise never expire."""
+    """Serve `Echo` on a free port. The keywords replace fields of `RpcPolicy`, whose timers otherwise never expire."""
     echo = Echo(limits or Limits(), certificates, policy)
     echo.address = listen(echo.server, Address("127.0.0.1", 0), certificates=certificates)
     await echo.server.start()

@@ -12,8 +12,8 @@ from ostraka_server.api.http2.protocol import (
     OUTPUT_BYTES,
     OUTPUT_BYTES_MAX,
     Http2,
-    Settings,
-    Stream,
+    Http2Settings,
+    Http2Stream,
 )
 from tests.rigs import http2_client as h2
 from tests.rigs.http2_client import (
@@ -34,7 +34,7 @@ from tests.rigs.http2_client import (
     settings,
 )
 
-SETTINGS = Settings(
+SETTINGS = Http2Settings(
     streams_max=3, window_bytes=h2.WINDOW_BYTES, header_bytes_max=1000, ping_interval_min_s=1, ping_strikes_max=0
 )
 BLOCK = header_block([(b":path", b"/")])
@@ -93,11 +93,11 @@ class Peer:
             at = end
         return found
 
-    def open(self, number: int, flags: int = 0) -> Stream:
+    def open(self, number: int, flags: int = 0) -> Http2Stream:
         assert not self.send(opening(number, flags))
         return self.http.streams[number]
 
-    def _accept(self, stream: Stream, headers: Headers) -> Recorder:
+    def _accept(self, stream: Http2Stream, headers: Headers) -> Recorder:
         self.events[stream.id] = (recorder := Recorder()).events
         return recorder
 

@@ -11,7 +11,7 @@ from random import Random
 import pytest
 
 from ostraka_server.disk.directory.data_directory import DataDirectory
-from ostraka_server.paxos.formation import Stage
+from ostraka_server.paxos.formation import FormationStage
 from tests.tls.organization import Organization
 
 
@@ -68,7 +68,7 @@ def test_a_path_that_is_no_data_directory_is_an_error(check, tmp_path, file, exp
 
 def test_a_missing_log_is_an_error(check, tmp_path):
     with opened(tmp_path) as directory:
-        directory.record(replace(directory.announcement, stage=Stage.STARTED))
+        directory.record(replace(directory.announcement, stage=FormationStage.STARTED))
     code, err = check()
     assert code == 4 and "the acceptor log is missing" in err
 

@@ -11,7 +11,7 @@ from random import Random
 import pytest
 
 from ostraka_server.disk.directory.data_directory import DataDirectory, DirectoryRefused, cluster_id
-from ostraka_server.paxos.formation import Announcement, Identity, Stage
+from ostraka_server.paxos.formation import Announcement, FormationStage, Identity
 
 GROUPS = (0, 1)
 
@@ -28,7 +28,7 @@ def formatted(path: Path) -> Announcement:
 
 
 def started(own: Identity) -> Announcement:
-    return Announcement(own, Stage.STARTED, (own, Identity("n2", ((0, 5), (1, 2**63)))))
+    return Announcement(own, FormationStage.STARTED, (own, Identity("n2", ((0, 5), (1, 2**63)))))
 
 
 def edit(path: Path, change: Callable[[dict[str, object]], object]) -> None:
@@ -41,7 +41,7 @@ def edit(path: Path, change: Callable[[dict[str, object]], object]) -> None:
 def test_missing_directory_is_created_and_formatted(tmp_path: Path) -> None:
     path = tmp_path / "deep" / "data"
     announcement = formatted(path)
-    assert announcement.stage is Stage.FORMATTED
+    assert announcement.stage is FormationStage.FORMATTED
     assert announcement.identity.node == "n1"
     assert [group for group, _ in announcement.identity.replicas] == [0, 1]
     assert all(0 < replica < 2**63 + 1 for _, replica in announcement.identity.replicas)
@@ -188,7 +188,7 @@ def test_formatting_can_be_repeated_after_a_crash(tmp_path: Path, step: str, mon
         patched.setattr(target, name, crash)
         with pytest.raises(Crash):
             opened(path)
-    assert formatted(path).stage is Stage.FORMATTED
+    assert formatted(path).stage is FormationStage.FORMATTED
 
 
 def test_record_syncs_the_file_then_renames_it_then_syncs_the_directory(
@@ -240,7 +240,7 @@ def test_cluster_id_depends_on_the_replicas_of_its_members() -> None:
 def test_entries_that_come_with_a_volume_are_ignored_and_kept(tmp_path: Path, entry: str) -> None:
     (tmp_path / entry).mkdir(parents=True)
     (tmp_path / ".keep").touch()
-    assert formatted(tmp_path).stage is Stage.FORMATTED
+    assert formatted(tmp_path).stage is FormationStage.FORMATTED
     assert (tmp_path / entry).is_dir() and (tmp_path / ".keep").exists()
 
 

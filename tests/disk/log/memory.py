@@ -107,7 +107,7 @@ def _copy(source: bytearray, target: bytearray, start: int, end: int) -> None:
 
 
 class MemoryDirectory:
-    """A `Directory` that can crash and fail. Files that were opened before a crash must not be used after it."""
+    """A `LogDirectory` that can crash and fail. Files that were opened before a crash must not be used after it."""
 
     def __init__(self) -> None:
         self._seen: _Names = {}

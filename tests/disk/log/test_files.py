@@ -9,18 +9,18 @@ from random import Random
 
 import pytest
 
-from ostraka_server.disk.log import AcceptorLog, Directory, PosixDirectory
+from ostraka_server.disk.log import AcceptorLog, LogDirectory, PosixDirectory
 from ostraka_server.disk.log.format import SECTOR
 from tests.disk.log.memory import LOST, MemoryDirectory
 from tests.disk.log.workload import OWNER, SMALL
 
 
 @pytest.fixture(params=["memory", "posix"])
-def directory(request: pytest.FixtureRequest, tmp_path: Path) -> Directory:
+def directory(request: pytest.FixtureRequest, tmp_path: Path) -> LogDirectory:
     return MemoryDirectory() if request.param == "memory" else PosixDirectory(tmp_path / "log")
 
 
-def test_file_starts_as_zeros_and_keeps_written_data(directory: Directory) -> None:
+def test_file_starts_as_zeros_and_keeps_written_data(directory: LogDirectory) -> None:
     file = directory.create("a", 1000)
     assert file.read(0, 2000) == bytes(1000)
     file.write(10, b"hello")
@@ -35,7 +35,7 @@ def test_file_starts_as_zeros_and_keeps_written_data(directory: Directory) -> No
     file.close()
 
 
-def test_files_are_listed_renamed_and_removed(directory: Directory) -> None:
+def test_files_are_listed_renamed_and_removed(directory: LogDirectory) -> None:
     for name in ("b", "a", "c"):
         file = directory.create(name, 10)
         file.write(0, name.encode())
@@ -49,7 +49,7 @@ def test_files_are_listed_renamed_and_removed(directory: Directory) -> None:
     file.close()
 
 
-def test_existing_or_missing_file_name_is_an_error(directory: Directory) -> None:
+def test_existing_or_missing_file_name_is_an_error(directory: LogDirectory) -> None:
     directory.create("a", 1).close()
     with pytest.raises(FileExistsError):
         directory.create("a", 1)
@@ -58,7 +58,7 @@ def test_existing_or_missing_file_name_is_an_error(directory: Directory) -> None
             call("missing")
 
 
-def test_log_works_on_both_kinds_of_directory(directory: Directory) -> None:
+def test_log_works_on_both_kinds_of_directory(directory: LogDirectory) -> None:
     log = AcceptorLog.open(directory, OWNER, SMALL)
     for slot in range(1, 50):
         log.accept(1, slot, (1, 1, 7), b"%d" % slot * 500)

@@ -23,7 +23,7 @@ from ostraka_server.disk.directory.storage import FileStorage, open_log
 from ostraka_server.disk.log import AcceptorLog
 from ostraka_server.disk.store import Owner, Store
 from ostraka_server.gateway.routing import SHARDS
-from ostraka_server.paxos.formation import Stage
+from ostraka_server.paxos.formation import FormationStage
 from tests.e2e.checkers import strace
 from tests.e2e.checkers.durability import RecordName
 from tests.e2e.checkers.power import power_losses
@@ -115,7 +115,7 @@ def _open(config: Config, accepted: Collection[RecordName]) -> None:
     )
     directory.close()
     announcement = directory.announcement
-    if announcement.stage is not Stage.STARTED:
+    if announcement.stage is not FormationStage.STARTED:
         assert not accepted, "the accepted records are lost"
         return
     cluster = cluster_id(announcement.members)

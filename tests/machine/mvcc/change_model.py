@@ -6,7 +6,7 @@ from ostraka.v1.exchange_pb2 import Command
 from ostraka_server.disk.store import MemoryFactory, Owner, Store
 from ostraka_server.disk.store.layout import Thresholds
 from ostraka_server.levels import HIGHEST
-from ostraka_server.machine import Cache, ChangeQuery, Machine, ScanBudget
+from ostraka_server.machine import ChangeQuery, Machine, RowCache, ScanBudget
 from ostraka_server.machine.mvcc import change_scan
 from ostraka_server.values import EMPTY_STATE, Row
 from ostraka_server.wire.entry_pb2 import Entry
@@ -30,7 +30,7 @@ class Replica:
     def restart(self):
         """Lose the memory, and replay the entries that the store lacks."""
         state = self.store.state() or EMPTY_STATE
-        self.machine = Machine(self.store, state, group=GROUP, cache=Cache(self._cache_bytes), now=self._now)
+        self.machine = Machine(self.store, state, group=GROUP, cache=RowCache(self._cache_bytes), now=self._now)
         self._delta = None
         for payload in self.log[state.applied_slot :]:
             apply(self.machine, payload)

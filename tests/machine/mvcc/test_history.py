@@ -12,7 +12,7 @@ from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import RangeRequest
 from ostraka_server.commands.results import CompactResult, Rejected, Result
 from ostraka_server.machine import Machine, Rows, read
-from ostraka_server.machine.mvcc.cache import Cache
+from ostraka_server.machine.mvcc.cache import RowCache
 from ostraka_server.values import END, Delta, Row
 from tests import audit
 from tests.machine.bases import DictBase, apply, empty, flush
@@ -51,7 +51,7 @@ class FullCopies(RuleBasedStateMachine):
     def begin(self, cache: int) -> None:
         self.base = DictBase()
         self.cache = cache
-        self.machine = Machine(self.base, self.base.state, cache=Cache(cache))
+        self.machine = Machine(self.base, self.base.state, cache=RowCache(cache))
         self.copies: dict[int, dict[bytes, Row]] = {1: {}}
         self.log: list[bytes] = []
         self.delta: Delta | None = None
@@ -95,7 +95,7 @@ class FullCopies(RuleBasedStateMachine):
     @rule()
     def restart(self) -> None:
         """Restart from the checkpoint and replay the later entries, checking the history during the replay."""
-        self.machine = Machine(self.base, self.base.state, cache=Cache(self.cache))
+        self.machine = Machine(self.base, self.base.state, cache=RowCache(self.cache))
         self.delta = None
         for slot in range(self.machine.applied_slot + 1, len(self.log) + 1):
             self._check(self.machine.compact_revision or 1)

@@ -7,7 +7,7 @@ import tracemalloc
 import pytest
 
 from ostraka_server.machine import Machine
-from ostraka_server.machine.mvcc.cache import Cache
+from ostraka_server.machine.mvcc.cache import RowCache
 from ostraka_server.machine.mvcc.overlay import PAST_OVERHEAD_BYTES, ROW_OVERHEAD_BYTES
 from ostraka_server.machine.mvcc.rows import UNKNOWN
 from ostraka_server.values import EMPTY_STATE
@@ -81,7 +81,7 @@ def test_unflushed_bytes_approximates_the_memory_in_use(keys: int) -> None:
 @pytest.mark.parametrize(("cache_bytes_max", "expected"), [(1 << 20, 0), (0, 2)])
 def test_flushed_rows_are_read_again_only_if_the_cache_is_too_small(cache_bytes_max: int, expected: int) -> None:
     base = DictBase()
-    machine = Machine(base, base.state, cache=Cache(cache_bytes_max))
+    machine = Machine(base, base.state, cache=RowCache(cache_bytes_max))
     apply(machine, entry(put(b"a"), put(b"b"), delete(b"b")))
     flush(machine, base)
     base.gets.clear()
@@ -100,7 +100,7 @@ def test_each_row_is_read_from_the_base_once() -> None:
 
 def test_the_cache_stays_within_its_bytes() -> None:
     base = DictBase()
-    machine = Machine(base, base.state, cache=Cache(20 * (ROW_OVERHEAD_BYTES + 1)))
+    machine = Machine(base, base.state, cache=RowCache(20 * (ROW_OVERHEAD_BYTES + 1)))
     for number in range(100):
         apply(machine, entry(put(bytes([number]))))
         flush(machine, base)
@@ -113,7 +113,7 @@ def test_the_cache_stays_within_its_bytes() -> None:
 
 def test_layer_too_big_for_the_cache_leaves_no_stale_row_in_it() -> None:
     base = DictBase()
-    machine = Machine(base, base.state, cache=Cache(4 * ROW_OVERHEAD_BYTES))
+    machine = Machine(base, base.state, cache=RowCache(4 * ROW_OVERHEAD_BYTES))
     apply(machine, entry(put(b"a", b"old")))
     flush(machine, base)
     apply(machine, entry(put(b"a", bytes(5000))))
@@ -123,7 +123,7 @@ def test_layer_too_big_for_the_cache_leaves_no_stale_row_in_it() -> None:
 
 
 def test_cache_keeps_recently_read_keys() -> None:
-    cache = Cache(bytes_max=8 * (ROW_OVERHEAD_BYTES + 1))
+    cache = RowCache(bytes_max=8 * (ROW_OVERHEAD_BYTES + 1))
     cache.put(b"0", None)
     for number in range(1, 100):
         cache.put(bytes([number]), None)
@@ -134,7 +134,7 @@ def test_cache_keeps_recently_read_keys() -> None:
 @pytest.mark.parametrize("committed", [False, True])
 def test_counts_are_right_before_and_after_the_other_thread_commits(committed: bool) -> None:
     base = DictBase()
-    machine = Machine(base, base.state, cache=Cache(0))
+    machine = Machine(base, base.state, cache=RowCache(0))
     apply(machine, entry(put(b"a"), put(b"b"), put(b"c")))
     flush(machine, base)
     apply(machine, entry(delete(b"a"), put(b"d"), put(b"d2"), put(b"b", b"again")))

@@ -12,7 +12,7 @@ from ostraka_server.disk.store import MemoryFactory, Owner, Store, blocks, past
 from ostraka_server.disk.store.checksums import sealed
 from ostraka_server.levels import HIGHEST, Level
 from ostraka_server.machine import ScanBudget
-from ostraka_server.machine.mvcc.cache import Cache
+from ostraka_server.machine.mvcc.cache import RowCache
 from ostraka_server.machine.mvcc.layers import Layers
 from ostraka_server.machine.mvcc.walk import Walk
 from ostraka_server.values import CHECKSUMS, EMPTY_STATE, Delta, Row, RowSum
@@ -25,7 +25,7 @@ def layers_with(rows, level=HIGHEST):
     store = Store.open(MemoryFactory(), Owner("c", "n1", 1))
     state = EMPTY_STATE._replace(applied_slot=1, revision=max(row.mod_revision for row in rows), level=level)
     store.write(Delta({row.key: row for row in rows}, (), {}, state))
-    return Layers(store, Cache())
+    return Layers(store, RowCache())
 
 
 @pytest.mark.scaled

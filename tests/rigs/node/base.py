@@ -23,12 +23,12 @@ from ostraka_server.gateway.routing import SHARDS, RoutingTable
 from ostraka_server.gateway.shard_client import Cancel, OnReply
 from ostraka_server.membership.roster import Roster
 from ostraka_server.node.node import open_gateway
-from ostraka_server.paxos.formation import Announcement, Identity, Stage
+from ostraka_server.paxos.formation import Announcement, FormationStage, Identity
 from ostraka_server.peers.admission.identities import first_directory, own_record
 from ostraka_server.shard.group import Group
 
 IDENTITY = Identity("n1", tuple((group, 10 * group + 1) for group in SHARDS))
-FORMED = Announcement(IDENTITY, Stage.STARTED, (IDENTITY,))
+FORMED = Announcement(IDENTITY, FormationStage.STARTED, (IDENTITY,))
 CONFIG = Config(
     cluster="metrics",
     node="n1",
@@ -103,7 +103,7 @@ def roster_of(config: Config, formed: Announcement | None = None) -> Roster:
     """Return the roster of a founder. Without `formed`, the Nth member has the node ID N and the system ID 100 + N."""
     if formed is None:
         founders = {m.node: Identity(m.node, ((0, 100 + n), (1, n))) for n, m in enumerate(config.members, 1)}
-        formed = Announcement(founders[config.node], Stage.STARTED, tuple(founders.values()))
+        formed = Announcement(founders[config.node], FormationStage.STARTED, tuple(founders.values()))
     return Roster(own_record(formed.identity, config), first_directory(formed.members, config.members))
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from ostraka_server.disk.log import Held
+from ostraka_server.disk.log import RetainedEntries
 from ostraka_server.shard.checkpoint.flusher import Retention
 
 GROUP = 5
@@ -14,9 +14,9 @@ class HoldingLog:
     """A fake log with entries of equal size above its base."""
 
     def __init__(self, base: int, entries: int, entry_bytes: int) -> None:
-        self._base, self._held = base, Held(entries, entries * entry_bytes)
+        self._base, self._held = base, RetainedEntries(entries, entries * entry_bytes)
 
-    def held(self, group: int) -> Held:
+    def held(self, group: int) -> RetainedEntries:
         assert group == GROUP
         return self._held
 

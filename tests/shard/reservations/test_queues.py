@@ -6,7 +6,7 @@ from random import Random
 import pytest
 
 from ostraka_server.shard.reservations.contention import COUNTED_KEYS_MAX, WINDOW_S, Contention
-from ostraka_server.shard.reservations.queues import READS, WRITES, Item, Queues
+from ostraka_server.shard.reservations.queues import READS, WRITES, Item, ReservationQueues
 
 UPDATES = READS | WRITES
 
@@ -17,7 +17,7 @@ def key(name, use=UPDATES):
 
 def queued(*requests):
     """Return queues in which the reservations 1, 2, ... have requested these items."""
-    queues = Queues()
+    queues = ReservationQueues()
     for number, items in enumerate(requests, 1):
         assert queues.request(number, items, may_wait=True)
     return queues
@@ -92,7 +92,7 @@ def random_items(random, *, ranges):
 
 @pytest.mark.parametrize("seed", range(20))
 def test_random_reservations_exclude_each_other_and_never_deadlock(seed):
-    random, queues = Random(seed), Queues()
+    random, queues = Random(seed), ReservationQueues()
     for number in range(1, 150):
         queues.request(number, random_items(random, ranges=True), may_wait=random.random() < 0.9)
         running = [place for place in queues.places.values() if not place.is_waiting]

@@ -11,7 +11,7 @@ from ostraka.errors import Aborted, OutcomeUnknown
 from ostraka.v1.common_pb2 import RESERVED
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.shard.reservations.memory import ReservedMemory
-from ostraka_server.shard.reservations.queues import Place, Queues
+from ostraka_server.shard.reservations.queues import Place, ReservationQueues
 from ostraka_server.shard.reservations.reservations import Reservations
 from tests.simulation.mutants.mutant import Patches
 
@@ -33,15 +33,15 @@ def doubt_resent_with_reservation() -> Patches:
 
 def last_in_first_out() -> Patches:
     """A key is granted to its newest waiter."""
-    original = Queues._take_wanted
+    original = ReservationQueues._take_wanted
 
-    def take_wanted(self: Queues, place: Place, *, may_wait: bool) -> bool:
+    def take_wanted(self: ReservationQueues, place: Place, *, may_wait: bool) -> bool:
         has_all = original(self, place, may_wait=may_wait)
         if place.wanted:
             self._queues[place.awaited].waiters.move_to_end(place, last=False)
         return has_all
 
-    return [patch.object(Queues, "_take_wanted", take_wanted)]
+    return [patch.object(ReservationQueues, "_take_wanted", take_wanted)]
 
 
 def reservations_never_expire() -> Patches:
@@ -51,12 +51,12 @@ def reservations_never_expire() -> Patches:
 
 def commits_do_not_yield() -> Patches:
     """A leader proposes a commit that writes a key which another transaction has reserved."""
-    return [patch.object(Queues, "conflict", lambda self, reservation, written: None)]
+    return [patch.object(ReservationQueues, "conflict", lambda self, reservation, written: None)]
 
 
 def loser_keeps_its_keys() -> Patches:
     """A transaction that keeps losing to plain writes holds its keys until its timeout, as in release 0.5."""
-    return [patch.object(Queues, "has_waiters", lambda self, place: False)]
+    return [patch.object(ReservationQueues, "has_waiters", lambda self, place: False)]
 
 
 def reserved_memory_leaks() -> Patches:

@@ -22,7 +22,7 @@ from ostraka.recipes.queue.cluster_time import estimate_ms, read_ms
 from ostraka.recipes.queue.combiner import Combiner
 from ostraka.recipes.queue.keys import CLAIM, ID_DIGITS, Entry, Keys
 from ostraka.recipes.queue.moves import Mover, Policy, all_of
-from ostraka.recipes.queue.puts import Call
+from ostraka.recipes.queue.puts import PutCall
 from ostraka.recipes.store import Store
 from ostraka.txn import Delete, Txn, absent, version
 from ostraka.values import KeyValue, _unpickled_with_defaults
@@ -264,7 +264,7 @@ class Inspector:
         if state == "delayed":
             return await self._mover.make_ready(job, entry)
         entry = entry._replace(attempts=0, interruptions=0, deaths=0)
-        call = Call(self._client, None)
+        call = PutCall(self._client, None)
         if entry.key:
             holder, guards = await call.holder(self._keys, entry.key)
             if holder is None and await self._mover.make_ready(job, entry, guards):

@@ -12,7 +12,7 @@ from ostraka._shared import isolation
 from ostraka._shared.levels import SERVICE_LEVEL
 from ostraka.errors import OstrakaError, OutcomeUnknown, PermissionDenied
 from ostraka.recipes.queue.keys import Keys
-from ostraka.recipes.queue.puts import Call
+from ostraka.recipes.queue.puts import PutCall
 from ostraka.recipes.store import Store
 from ostraka.transport import Method
 from ostraka.txn import Enqueue
@@ -46,7 +46,7 @@ class Producer:
                 return await directly()
             except PermissionDenied:
                 if fence is not None:
-                    await Call(self._client, timeout).record_denial(jobs)
+                    await PutCall(self._client, timeout).record_denial(jobs)
                     raise
                 await core.caller.wait_for_first_refresh(core.deadline(timeout))
                 if core.caller.router.feature_level < SERVICE_LEVEL:

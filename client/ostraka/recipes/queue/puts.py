@@ -30,7 +30,7 @@ BATCH_BYTES: Final = 512 << 10
 """The size of the values in one transaction of `put_many`, unless it has only one job."""
 
 
-class Call:
+class PutCall:
     """The requests that precede or make one write, which share its deadline."""
 
     def __init__(self, client: KeyStore, timeout: Duration | None) -> None:
@@ -109,7 +109,7 @@ async def execute(
 
     `freed` has the markers of jobs that the same transaction acknowledges. `reservation` is that of a commit.
     """
-    call = Call(client, timeout)
+    call = PutCall(client, timeout)
     try:
         result, _ = await _execute(call, txn, fence, freed, reservation)
     except PermissionDenied:
@@ -122,7 +122,7 @@ async def get_or_put(
     client: KeyStore, job: Enqueue, fence: Fence | Iterable[Fence] | None, timeout: Duration | None
 ) -> tuple[int, bool]:
     """Add a job unless its deduplication key is in use. Return the id, and whether the job is new."""
-    result, plan = await _execute(Call(client, timeout), Txn(then=[job]), fence)
+    result, plan = await _execute(PutCall(client, timeout), Txn(then=[job]), fence)
     return result[job], plan.has_new_jobs
 
 
@@ -155,7 +155,7 @@ async def put_many(
         batch = batch[: max(1, sum(size <= BATCH_BYTES for size in sizes))]
 
         try:
-            done, _ = await _execute(Call(client, timeout), Txn(then=batch), fence)
+            done, _ = await _execute(PutCall(client, timeout), Txn(then=batch), fence)
             ids += cast("tuple[int, ...]", done.results)
         except OstrakaError as error:
             if isinstance(error, TooLarge) and len(batch) > 1:  # The nodes may have lower limits than the default.
@@ -169,7 +169,7 @@ async def put_many(
 
 
 async def _execute(
-    call: Call,
+    call: PutCall,
     txn: Txn,
     fence: Fence | Iterable[Fence] | None,
     freed: Sequence[bytes] = (),
@@ -202,7 +202,7 @@ async def _execute(
 class _Plan:
     """One attempt to execute a transaction that adds jobs."""
 
-    def __init__(self, call: Call, freed: Sequence[bytes]) -> None:
+    def __init__(self, call: PutCall, freed: Sequence[bytes]) -> None:
         self.guards: list[Compare] = []
         self._call = call
         self._keys: dict[bytes, Keys] = {}

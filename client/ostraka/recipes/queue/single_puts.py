@@ -49,7 +49,7 @@ class _Counter:
 
 async def add(client: KeyStore, keys: Keys, job: Enqueue, fence: Fences, timeout: Duration | None) -> tuple[int, bool]:
     """Add a job unless its deduplication key is in use. Return the id, and whether the job is new."""
-    call = puts.Call(client, timeout)
+    call = puts.PutCall(client, timeout)
     counter = _counter_of(call.core, keys)
     fence = reusable_fence(fence)
 
@@ -81,13 +81,13 @@ def _counter_of(core: Core, keys: Keys) -> _Counter:
     return counters[keys.raw_name]
 
 
-async def _add_with_id(call: puts.Call, keys: Keys, job: Enqueue, fence: Fences, job_id: int) -> int:
+async def _add_with_id(call: puts.PutCall, keys: Keys, job: Enqueue, fence: Fences, job_id: int) -> int:
     place = await call.place(keys, job, job_id)
     await call.client.put(place, job.value, fence=fence, timeout=call.left())
     return job_id
 
 
-async def _add_predicted(call: puts.Call, keys: Keys, job: Enqueue, fence: Fences, counter: _Counter) -> int | None:
+async def _add_predicted(call: puts.PutCall, keys: Keys, job: Enqueue, fence: Fences, counter: _Counter) -> int | None:
     """Add the job together with the increment of the counter. Return its id, or None if nothing was written."""
     shard_of = call.core.caller.router.shard_of
     if shard_of(keys.counter) != shard_of(keys.end):  # Two writes cost less than a cross-shard transaction.
@@ -122,7 +122,7 @@ def _adding(keys: Keys, job: Enqueue, latest: int, place: bytes) -> Txn:
     return Txn(compares, then=then)
 
 
-async def _read_latest(call: puts.Call, keys: Keys, job: Enqueue) -> int | None:
+async def _read_latest(call: puts.PutCall, keys: Keys, job: Enqueue) -> int | None:
     """Return the latest id, or None if the job's deduplication key may be in use."""
     wanted = [keys.counter, keys.marker(job.key)] if job.key else [keys.counter]
     counter, *markers = await all_of(_peek(call, key) for key in wanted)
@@ -131,7 +131,7 @@ async def _read_latest(call: puts.Call, keys: Keys, job: Enqueue) -> int | None:
     return None
 
 
-async def _peek(call: puts.Call, key: bytes) -> bytes:
+async def _peek(call: puts.PutCall, key: bytes) -> bytes:
     """Return the value that a key has at its leader, or b"". No quorum confirms it, because the write checks it."""
     reply = await call.core.query(Command(get=GetRequest(key=key, strength=SERIALIZABLE)), key, call.left())
     return reply.get.kv.value

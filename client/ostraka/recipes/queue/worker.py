@@ -21,7 +21,7 @@ from ostraka.recipes.queue.job import Job
 from ostraka.recipes.queue.moves import UNUSED, Ending, describe
 from ostraka.recipes.queue.worker_executors import ExecutorCalls
 from ostraka.recipes.queue.worker_signals import on_sigterm
-from ostraka.recipes.queue.worker_sources import Delivery, Picker, Queue, Source, Start
+from ostraka.recipes.queue.worker_sources import Delivery, Picker, Source, Start, WorkerQueue
 from ostraka.transport import process
 from ostraka.txn import Get, Range
 
@@ -161,7 +161,7 @@ def _report_late(job: Job, problem: str) -> bool:
     return False
 
 
-async def _is_gone(queue: Queue, job: Job) -> bool:
+async def _is_gone(queue: WorkerQueue, job: Job) -> bool:
     """Return whether a job that has been delivered is known to exist in no state, so that it cannot run again."""
     keys = queue._mover.keys
     ready_or_running = Range(prefix=keys.job(job.id), keys_only=True)
@@ -176,7 +176,7 @@ async def _is_gone(queue: Queue, job: Job) -> bool:
 class Worker:
     """One call of `Queue.run`. Any thread can create and stop it, and `run` runs on the client's event loop."""
 
-    def __init__(self, routes: Sequence[tuple[Queue, Start]], settings: Settings) -> None:
+    def __init__(self, routes: Sequence[tuple[WorkerQueue, Start]], settings: Settings) -> None:
         """Raises ValueError if the queues belong to different clients."""
         process.check_fork()
         self._client = routes[0][0]._client

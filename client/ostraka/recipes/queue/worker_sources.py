@@ -30,7 +30,7 @@ Start = Callable[[Job], asyncio.Future[BaseException | None]]
 _logger: Final = logging.getLogger("ostraka")
 
 
-class Queue(Protocol):
+class WorkerQueue(Protocol):
     """The members of `ostraka.aio.Queue` that a worker uses."""
 
     _client: Store
@@ -47,18 +47,18 @@ class Queue(Protocol):
     async def _ack_and_take(self, job: Job) -> Job | None: ...
 
 
-def client_of(queue: Queue) -> Store:
+def client_of(queue: WorkerQueue) -> Store:
     """Return the client that has created a queue object."""
     return queue._client
 
 
-def options_of(queue: Queue) -> dict[str, Any]:
+def options_of(queue: WorkerQueue) -> dict[str, Any]:
     """Return the keyword arguments of `Client.queue` with which a queue object was created."""
     policy = queue._mover.policy
     return {"ttl": queue._ttl, "backoff": policy.backoff, "max_deliveries": policy.max_deliveries}
 
 
-def call_on_stop(queue: Queue, function: Callable[[], object]) -> None:
+def call_on_stop(queue: WorkerQueue, function: Callable[[], object]) -> None:
     """Call a function whenever `stop` is called on a queue object."""
     queue._on_stop.add(function)
 
@@ -66,7 +66,7 @@ def call_on_stop(queue: Queue, function: Callable[[], object]) -> None:
 class Source:
     """One queue of a worker, with its handler."""
 
-    def __init__(self, queue: Queue, start: Start) -> None:
+    def __init__(self, queue: WorkerQueue, start: Start) -> None:
         self.queue = queue
         self.start = start
         self.is_available = True

@@ -20,7 +20,7 @@ from ostraka_server.access.policy import ETCD_ROOT
 from ostraka_server.access.sentences import of_etcd_change
 from ostraka_server.admin.dispatcher import Dispatcher
 from ostraka_server.api.etcd.errors import EtcdError, Known, from_reply, needs_admin
-from ostraka_server.api.etcd.keyspace import Keyspace, Rpc
+from ostraka_server.api.etcd.keyspace import EtcdRpc, Keyspace
 from ostraka_server.api.etcd.members import Members
 from ostraka_server.calls.errors import RequestFailed, as_reply
 from ostraka_server.wire import etcd_pb2 as etcd
@@ -51,7 +51,7 @@ class AccountService:
 
     # The mode
 
-    async def enable(self, request: etcd.Empty, rpc: Rpc) -> etcd.HeaderResponse:
+    async def enable(self, request: etcd.Empty, rpc: EtcdRpc) -> etcd.HeaderResponse:
         """Set the mode `on`. Until then, only admins can log in, so `etcd.root_is_admin` lets anyone do it."""
         guard = self._guard
         caller = _caller()
@@ -61,7 +61,7 @@ class AccountService:
             raise needs_admin("log in as an admin with its token as the password, run `ostraka access on`")
         return await self._change(Change(action=Change.ENABLE, has_emergency_token=guard.admin_token.exists), rpc)
 
-    async def disable(self, request: etcd.Empty, rpc: Rpc) -> etcd.HeaderResponse:
+    async def disable(self, request: etcd.Empty, rpc: EtcdRpc) -> etcd.HeaderResponse:
         """Set the mode `off` if it is `on`."""
         if self._guard.source.policy.mode != ACCESS_ON:  # The caller is unchecked, and the leader's mode may be `on`.
             return etcd.HeaderResponse(header=self._members.header())
@@ -71,28 +71,28 @@ class AccountService:
 
     # Users
 
-    async def add_user(self, request: etcd.AuthUserAddRequest, rpc: Rpc) -> etcd.HeaderResponse:
+    async def add_user(self, request: etcd.AuthUserAddRequest, rpc: EtcdRpc) -> etcd.HeaderResponse:
         """Create a user. One without a password is identified only by its certificate."""
         if not request.name:
             raise Known.USER_EMPTY.error()
         password = None if request.options.no_password else await self._hash(request)
         return await self._change(Change(action=Change.ADD_USER, user=request.name, password=password), rpc)
 
-    async def change_password(self, request: etcd.AuthUserChangePasswordRequest, rpc: Rpc) -> etcd.HeaderResponse:
+    async def change_password(self, request: etcd.AuthUserChangePasswordRequest, rpc: EtcdRpc) -> etcd.HeaderResponse:
         """Replace a password, which ends the user's login token even if the new password is the same."""
         password = await self._hash(request)
         return await self._change(Change(action=Change.CHANGE_PASSWORD, user=request.name, password=password), rpc)
 
-    async def delete_user(self, request: etcd.AuthName, rpc: Rpc) -> etcd.HeaderResponse:
+    async def delete_user(self, request: etcd.AuthName, rpc: EtcdRpc) -> etcd.HeaderResponse:
         return await self._change(Change(action=Change.DELETE_USER, user=request.name), rpc)
 
-    async def grant_role(self, request: etcd.AuthUserGrantRoleRequest, rpc: Rpc) -> etcd.HeaderResponse:
+    async def grant_role(self, request: etcd.AuthUserGrantRoleRequest, rpc: EtcdRpc) -> etcd.HeaderResponse:
         return await self._change(Change(action=Change.GRANT_ROLE, user=request.user, role=request.role), rpc)
 
-    async def revoke_role(self, request: etcd.AuthUserRevokeRoleRequest, rpc: Rpc) -> etcd.HeaderResponse:
+    async def revoke_role(self, request: etcd.AuthUserRevokeRoleRequest, rpc: EtcdRpc) -> etcd.HeaderResponse:
         return await self._change(Change(action=Change.REVOKE_ROLE, user=request.name, role=request.role), rpc)
 
-    async def get_user(self, request: etcd.AuthName, rpc: Rpc) -> etcd.AuthRolesResponse:
+    async def get_user(self, request: etcd.AuthName, rpc: EtcdRpc) -> etcd.AuthRolesResponse:
         """Return the roles of a user. Every user may read its own."""
         if request.name != _caller().name:
             _require_root(USER_GET)
@@ -100,22 +100,22 @@ class AccountService:
             user = etcd_user(self._guard.source.policy, request.name)
         return etcd.AuthRolesResponse(header=self._members.header(), roles=user.roles)
 
-    async def list_users(self, request: etcd.Empty, rpc: Rpc) -> etcd.AuthUserListResponse:
+    async def list_users(self, request: etcd.Empty, rpc: EtcdRpc) -> etcd.AuthUserListResponse:
         """List the users that were created through this API."""
         names = (user.name for user in self._guard.source.policy.users.values() if user.from_etcd)
         return etcd.AuthUserListResponse(header=self._members.header(), users=sorted(names))
 
     # Roles
 
-    async def add_role(self, request: etcd.AuthName, rpc: Rpc) -> etcd.HeaderResponse:
+    async def add_role(self, request: etcd.AuthName, rpc: EtcdRpc) -> etcd.HeaderResponse:
         if not request.name:
             raise Known.ROLE_EMPTY.error()
         return await self._change(Change(action=Change.ADD_ROLE, role=request.name), rpc)
 
-    async def delete_role(self, request: etcd.AuthRoleName, rpc: Rpc) -> etcd.HeaderResponse:
+    async def delete_role(self, request: etcd.AuthRoleName, rpc: EtcdRpc) -> etcd.HeaderResponse:
         return await self._change(Change(action=Change.DELETE_ROLE, role=request.role), rpc)
 
-    async def grant_permission(self, request: etcd.AuthRoleGrantPermissionRequest, rpc: Rpc) -> etcd.HeaderResponse:
+    async def grant_permission(self, request: etcd.AuthRoleGrantPermissionRequest, rpc: EtcdRpc) -> etcd.HeaderResponse:
         if not request.HasField("perm"):
             raise Known.PERMISSION_NOT_GIVEN.error()
         perm = request.perm
@@ -123,11 +123,13 @@ class AccountService:
         grant = EtcdGrant(key=perm.key, range_end=perm.range_end, reads=reads, writes=writes)
         return await self._change(Change(action=Change.GRANT_PERMISSION, role=request.name, grant=grant), rpc)
 
-    async def revoke_permission(self, request: etcd.AuthRoleRevokePermissionRequest, rpc: Rpc) -> etcd.HeaderResponse:
+    async def revoke_permission(
+        self, request: etcd.AuthRoleRevokePermissionRequest, rpc: EtcdRpc
+    ) -> etcd.HeaderResponse:
         grant = EtcdGrant(key=request.key, range_end=request.range_end)
         return await self._change(Change(action=Change.REVOKE_PERMISSION, role=request.role, grant=grant), rpc)
 
-    async def get_role(self, request: etcd.AuthRoleName, rpc: Rpc) -> etcd.AuthRoleGetResponse:
+    async def get_role(self, request: etcd.AuthRoleName, rpc: EtcdRpc) -> etcd.AuthRoleGetResponse:
         """Return the permissions of a role as they were granted. Every user may read those of its own roles."""
         if (user := _caller().user) is None or request.role not in user.roles:
             _require_root(ROLE_GET)
@@ -136,7 +138,7 @@ class AccountService:
         grants = [ALL_KEYS] if role.name == ETCD_ROOT else role.grants
         return etcd.AuthRoleGetResponse(header=self._members.header(), perm=map(_permission, grants))
 
-    async def list_roles(self, request: etcd.Empty, rpc: Rpc) -> etcd.AuthRolesResponse:
+    async def list_roles(self, request: etcd.Empty, rpc: EtcdRpc) -> etcd.AuthRolesResponse:
         """List the roles that were created through this API."""
         names = (role.name for role in self._guard.source.policy.etcd_roles.values() if not role.is_implicit)
         return etcd.AuthRolesResponse(header=self._members.header(), roles=sorted(names))
@@ -153,7 +155,7 @@ class AccountService:
         with translated_errors():
             return await self._guard.passwords.hash(request.password, self._guard.source.feature_level)
 
-    async def _change(self, change: Change, rpc: Rpc) -> etcd.HeaderResponse:
+    async def _change(self, change: Change, rpc: EtcdRpc) -> etcd.HeaderResponse:
         """Make a change, and wait until it is enforced, also by this node. It is not idempotent."""
         keyspace = self._keyspace
         source = self._guard.source

@@ -12,7 +12,7 @@ from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.access.guard import client_caller
 from ostraka_server.admin.dispatcher import Dispatcher
 from ostraka_server.api.etcd.errors import EtcdError, Known, from_reply
-from ostraka_server.api.etcd.keyspace import Keyspace, Rpc, member_id
+from ostraka_server.api.etcd.keyspace import EtcdRpc, Keyspace, member_id
 from ostraka_server.api.etcd.members import Members
 from ostraka_server.calls.errors import as_reply
 from ostraka_server.cluster.etcd import SET_ALARM
@@ -47,7 +47,7 @@ class AlarmService:
         self._read_at: tuple[int, int] | None = None
         """The revision of the system group and the version of the node directory from which `_raised` was read."""
 
-    async def alarm(self, request: etcd.AlarmRequest, rpc: Rpc) -> etcd.AlarmResponse:
+    async def alarm(self, request: etcd.AlarmRequest, rpc: EtcdRpc) -> etcd.AlarmResponse:
         """List the alarms, or raise or clear one and return it. Only an admin or etcd's root may make changes."""
         if request.action == etcd.AlarmRequest.GET:
             alarms = [each for each in self._active() if request.alarm in (etcd.NONE, each.alarm)]
@@ -72,17 +72,17 @@ class AlarmService:
             return []
         return [etcd.AlarmType.Name(each) for each in (*own, *(etcd.NOSPACE for _ in self._raised_members()))]
 
-    def needing_space(self, run: Callable[[Any, Rpc], Any]) -> Callable[[Any, Rpc], Any]:
+    def needing_space(self, run: Callable[[Any, EtcdRpc], Any]) -> Callable[[Any, EtcdRpc], Any]:
         """Wrap a unary method that stores data, so that it fails while a raised alarm is active."""
 
-        def checked(request: Any, rpc: Rpc) -> Any:
+        def checked(request: Any, rpc: EtcdRpc) -> Any:
             if self._raised_members() and _may_put(request):
                 raise Known.NO_SPACE.error()
             return run(request, rpc)
 
         return checked
 
-    async def _activate(self, alarm: etcd.AlarmMember, rpc: Rpc) -> list[etcd.AlarmMember]:
+    async def _activate(self, alarm: etcd.AlarmMember, rpc: EtcdRpc) -> list[etcd.AlarmMember]:
         if alarm.alarm != etcd.NOSPACE:
             why = "only a NOSPACE alarm can be raised: to look for corruption, run `ostraka check`"
             raise EtcdError(Status.UNIMPLEMENTED, why)
@@ -91,7 +91,7 @@ class AlarmService:
         await self._store(SetAlarmRequest(member=alarm.memberID, active=True), rpc)
         return [alarm]
 
-    async def _deactivate(self, alarm: etcd.AlarmMember, rpc: Rpc) -> list[etcd.AlarmMember]:
+    async def _deactivate(self, alarm: etcd.AlarmMember, rpc: EtcdRpc) -> list[etcd.AlarmMember]:
         if alarm.alarm == etcd.NOSPACE and alarm.memberID in self._raised_members():
             await self._store(SetAlarmRequest(member=alarm.memberID), rpc)
             return [alarm]
@@ -100,7 +100,7 @@ class AlarmService:
             raise EtcdError(Status.FAILED_PRECONDITION, why)
         return []
 
-    async def _store(self, request: SetAlarmRequest, rpc: Rpc) -> None:
+    async def _store(self, request: SetAlarmRequest, rpc: EtcdRpc) -> None:
         """Store a change, and wait until this node and, for a limited time, all other running nodes have applied it."""
         clock = self._keyspace.clock
         deadline = self._keyspace.deadline(rpc)

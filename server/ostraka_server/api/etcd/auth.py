@@ -10,7 +10,7 @@ from ostraka_server.access.credentials import SCHEME
 from ostraka_server.access.guard import ClientCaller, Guard, client_caller
 from ostraka_server.api.etcd.accounts import translated_errors
 from ostraka_server.api.etcd.errors import Known, from_reply
-from ostraka_server.api.etcd.keyspace import Rpc
+from ostraka_server.api.etcd.keyspace import EtcdRpc
 from ostraka_server.api.etcd.members import Members
 from ostraka_server.wire import etcd_pb2 as etcd
 
@@ -37,7 +37,7 @@ class AuthService:
         self._guard = guard
         self._members = members
 
-    async def authenticate(self, request: etcd.AuthenticateRequest, rpc: Rpc) -> etcd.AuthenticateResponse:
+    async def authenticate(self, request: etcd.AuthenticateRequest, rpc: EtcdRpc) -> etcd.AuthenticateResponse:
         """Exchange a password for a login token. A password that is a token of the named user is returned as it is.
 
         There is no session, so the result works on every node until the password or the token is no longer valid.
@@ -73,7 +73,7 @@ class AuthService:
             stored = user.password if user is not None and user.HasField("password") else None
             return await self._guard.passwords.log_in(request.password, stored)
 
-    async def status(self, request: etcd.Empty, rpc: Rpc) -> etcd.AuthStatusResponse:
+    async def status(self, request: etcd.Empty, rpc: EtcdRpc) -> etcd.AuthStatusResponse:
         """Report whether access control is enforced, and the version of the policy."""
         policy = self._guard.source.policy
         return etcd.AuthStatusResponse(

@@ -10,7 +10,7 @@ from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.kv_pb2 import RangeRequest
 from ostraka.v1.watch_pb2 import ChangesRequest, ChangesResponse
 from ostraka_server.api.etcd.errors import EtcdError, Known, from_reply
-from ostraka_server.api.etcd.keyspace import Keyspace, Rpc
+from ostraka_server.api.etcd.keyspace import EtcdRpc, Keyspace
 from ostraka_server.calls.call import NODE, Caller, current_caller
 from ostraka_server.calls.change_responses import required_revision
 from ostraka_server.calls.conditions import is_overloaded, is_transient
@@ -43,7 +43,7 @@ class ChangeReader:
     permanent errors, and if this node has stopped serving clients.
     """
 
-    def __init__(self, keyspace: Keyspace, rpc: Rpc) -> None:
+    def __init__(self, keyspace: Keyspace, rpc: EtcdRpc) -> None:
         self.is_failing = False
         """Whether the last attempt has failed for lack of a leader. An overload does not count."""
         self._keyspace = keyspace

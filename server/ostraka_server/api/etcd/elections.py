@@ -9,7 +9,7 @@ from ostraka.v1.common_pb2 import COMPACTED
 from ostraka.v1.watch_pb2 import ChangesRequest, Event
 from ostraka_server.api.etcd.changes import ChangeReader
 from ostraka_server.api.etcd.errors import EtcdError, RecipeFailure, from_reply
-from ostraka_server.api.etcd.keyspace import Keyspace, Rpc
+from ostraka_server.api.etcd.keyspace import EtcdRpc, Keyspace
 from ostraka_server.api.etcd.kv import KvService
 from ostraka_server.api.etcd.large.parts import whole
 from ostraka_server.api.etcd.waiters import Waiters, if_created_at, queue_of, recipe_errors
@@ -26,14 +26,14 @@ class ElectionService:
         self._kv = kv
         self._waiters = waiters
 
-    async def campaign(self, request: etcd.CampaignRequest, rpc: Rpc) -> etcd.CampaignResponse:
+    async def campaign(self, request: etcd.CampaignRequest, rpc: EtcdRpc) -> etcd.CampaignResponse:
         """Wait to become the leader."""
         with recipe_errors():
             kv, joined, _ = await self._waiters.acquire(request.name, request.lease, request.value, rpc)
         leader = etcd.LeaderKey(name=request.name, key=kv.key, rev=kv.create_revision, lease=kv.lease)
         return etcd.CampaignResponse(header=joined, leader=leader)
 
-    async def proclaim(self, request: etcd.ProclaimRequest, rpc: Rpc) -> etcd.HeaderResponse:
+    async def proclaim(self, request: etcd.ProclaimRequest, rpc: EtcdRpc) -> etcd.HeaderResponse:
         """Replace the leader's value, unless its leadership has ended."""
         leader = _leader_in(request)
         put = etcd.RequestOp(request_put=etcd.PutRequest(key=leader.key, value=request.value, lease=leader.lease))
@@ -43,7 +43,7 @@ class ElectionService:
             raise RecipeFailure.NOT_LEADER.error()
         return etcd.HeaderResponse(header=response.header)
 
-    async def resign(self, request: etcd.ResignRequest, rpc: Rpc) -> etcd.HeaderResponse:
+    async def resign(self, request: etcd.ResignRequest, rpc: EtcdRpc) -> etcd.HeaderResponse:
         """End a leadership. This also succeeds if it has ended already."""
         leader = _leader_in(request)
         delete = etcd.RequestOp(request_delete_range=etcd.DeleteRangeRequest(key=leader.key))
@@ -51,13 +51,13 @@ class ElectionService:
             response = whole(await self._kv.txn(if_created_at(leader.key, leader.rev, delete), rpc))
         return etcd.HeaderResponse(header=response.header)
 
-    async def leader(self, request: etcd.LeaderRequest, rpc: Rpc) -> etcd.LeaderResponse:
+    async def leader(self, request: etcd.LeaderRequest, rpc: EtcdRpc) -> etcd.LeaderResponse:
         """Return the current leader's key and value."""
         if not (response := whole(await self._kv.range(queue_of(request.name), rpc))).kvs:
             raise RecipeFailure.NO_LEADER.error()
         return etcd.LeaderResponse(header=response.header, kv=response.kvs[0])
 
-    async def observe(self, request: etcd.LeaderRequest, rpc: Rpc) -> AsyncGenerator[etcd.LeaderResponse]:
+    async def observe(self, request: etcd.LeaderRequest, rpc: EtcdRpc) -> AsyncGenerator[etcd.LeaderResponse]:
         """Yield the current leader, each value that it proclaims, and then its successors in the same way."""
         queue = queue_of(request.name)
         caller = current_caller()
@@ -78,7 +78,7 @@ class ElectionService:
                 if error.reason != COMPACTED:
                     raise
 
-    async def _follow_leader(self, queue: etcd.RangeRequest, rpc: Rpc) -> AsyncGenerator[etcd.LeaderResponse]:
+    async def _follow_leader(self, queue: etcd.RangeRequest, rpc: EtcdRpc) -> AsyncGenerator[etcd.LeaderResponse]:
         """Wait for a leader, and yield its values until its key is deleted."""
         keyspace = self._keyspace
         reader = ChangeReader(self._keyspace, rpc)

@@ -18,7 +18,7 @@ from ostraka_server.api.capacity import ConnectionQuota
 from ostraka_server.api.etcd.auth import authorization_of
 from ostraka_server.api.etcd.errors import EtcdError, from_reply
 from ostraka_server.api.etcd.front_end import EtcdApi, admission_error, is_read
-from ostraka_server.api.etcd.keyspace import Rpc
+from ostraka_server.api.etcd.keyspace import EtcdRpc
 from ostraka_server.api.etcd.large.parts import Parted, joined
 from ostraka_server.api.etcd.methods import Method
 from ostraka_server.api.grpc.builtin.guest import Guest
@@ -101,7 +101,7 @@ def _handler(api: EtcdApi, method: Method) -> Handler:
     clock = api.keyspace.clock
     run = method.run
 
-    def begin(context: Context) -> Rpc:
+    def begin(context: Context) -> EtcdRpc:
         metadata = context.invocation_metadata() or ()
         if not api.keyspace.is_in_service and any(name == _GO_CLIENT for name, _ in metadata):
             api.redirect_go_client(method)
@@ -109,7 +109,7 @@ def _handler(api: EtcdApi, method: Method) -> Handler:
         left_s = seconds_left(context)
         deadline = inf if left_s is None else clock.now() + left_s
         copies = 1 if type(context) is BuiltinContext else GRPCIO_COPIES
-        return Rpc(
+        return EtcdRpc(
             deadline,
             _REQUIRES_LEADER in metadata,
             when_sent=partial(_when_done, context),

@@ -34,7 +34,7 @@ _T = TypeVar("_T")
 
 
 @dataclass(slots=True)
-class Rpc:
+class EtcdRpc:
     """The deadline and the options of one RPC, independent of its transport."""
 
     deadline: float = inf
@@ -182,7 +182,7 @@ class Keyspace:
         self.fill_header(translated := etcd.ResponseHeader(), header)
         return translated
 
-    async def current_header(self, rpc: Rpc, *, serializable: bool = False) -> etcd.ResponseHeader:
+    async def current_header(self, rpc: EtcdRpc, *, serializable: bool = False) -> etcd.ResponseHeader:
         """Return a header with the shard's current revision. This needs no permission on any key.
 
         With `serializable`, it needs no leader either, and the revision may be stale.
@@ -209,12 +209,12 @@ class Keyspace:
         backend = self.gateway.backend
         return backend is not None and backend.shards.has_route(self.shard)
 
-    def deadline(self, rpc: Rpc) -> float:
+    def deadline(self, rpc: EtcdRpc) -> float:
         """Return the time by which work that starts now for this RPC must end."""
         return self.clock.now() + self.gateway.default_timeout_ms / 1000 if rpc.deadline == inf else rpc.deadline
 
     async def execute(
-        self, command: Command, rpc: Rpc, *, idempotent: bool = False, caller: Caller | None = None
+        self, command: Command, rpc: EtcdRpc, *, idempotent: bool = False, caller: Caller | None = None
     ) -> Reply:
         """Execute a command and return its successful reply, or raise EtcdError.
 
@@ -228,7 +228,7 @@ class Keyspace:
     async def _attempt(self, command: Command, caller: Caller | None, timeout_s: float) -> Reply:
         return await execute(self.gateway, command, timeout_s, caller)
 
-    async def retry(self, attempt: Callable[[float], Awaitable[_T | Reply]], rpc: Rpc, *, idempotent: bool) -> _T:
+    async def retry(self, attempt: Callable[[float], Awaitable[_T | Reply]], rpc: EtcdRpc, *, idempotent: bool) -> _T:
         """Call `attempt` with the remaining time until it returns something other than an error reply.
 
         Raises EtcdError if the error is permanent, if the outcome is unknown and the request is not idempotent, or if

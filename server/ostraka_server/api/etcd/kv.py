@@ -15,7 +15,7 @@ from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.lease_pb2 import LeasesRequest
 from ostraka_server.api.etcd import translation
 from ostraka_server.api.etcd.errors import EtcdError, Known
-from ostraka_server.api.etcd.keyspace import Keyspace, Rpc, unsigned
+from ostraka_server.api.etcd.keyspace import EtcdRpc, Keyspace, unsigned
 from ostraka_server.api.etcd.large.parts import Parted
 from ostraka_server.api.etcd.large.ranges import LargeResponse, copy_rows, is_whole
 from ostraka_server.api.etcd.large.transactions import LargeTxn, outline_of
@@ -39,7 +39,7 @@ class KvService:
         self._keyspace = keyspace
         self._batcher = UnaryBatcher(keyspace.gateway, keyspace.clock)
 
-    async def range(self, request: etcd.RangeRequest, rpc: Rpc) -> _Response[etcd.RangeResponse]:
+    async def range(self, request: etcd.RangeRequest, rpc: EtcdRpc) -> _Response[etcd.RangeResponse]:
         """Return all keys that the request selects, in one response."""
         translation.check_range(request)
         keyspace = self._keyspace
@@ -57,16 +57,16 @@ class KvService:
         translation.fill_get_response(response, found, keyspace)
         return response
 
-    async def _get_serializable(self, get: kv.GetRequest, rpc: Rpc, min_revision: int) -> kv.GetResponse:
+    async def _get_serializable(self, get: kv.GetRequest, rpc: EtcdRpc, min_revision: int) -> kv.GetResponse:
         get.strength = SERIALIZABLE
         get.min_revision = min_revision
         return (await self._keyspace.execute(Command(get=get), rpc)).get
 
-    async def _first_page(self, command: Command, rpc: Rpc, min_revision: int = 0) -> kv.RangeResponse:
+    async def _first_page(self, command: Command, rpc: EtcdRpc, min_revision: int = 0) -> kv.RangeResponse:
         command.range.min_revision = min_revision
         return (await self._keyspace.execute(command, rpc)).range
 
-    async def _read_range(self, request: etcd.RangeRequest, rpc: Rpc) -> _Response[etcd.RangeResponse] | None:
+    async def _read_range(self, request: etcd.RangeRequest, rpc: EtcdRpc) -> _Response[etcd.RangeResponse] | None:
         """Read a range. Return None if a compaction has discarded the revision that was chosen for its pages."""
         keyspace = self._keyspace
         command = Command()
@@ -103,7 +103,7 @@ class KvService:
                 return None
             raise
 
-    async def put(self, request: etcd.PutRequest, rpc: Rpc) -> etcd.PutResponse:
+    async def put(self, request: etcd.PutRequest, rpc: EtcdRpc) -> etcd.PutResponse:
         """Set a key. The response's header has the revision that this put has created."""
         keyspace = self._keyspace
         command = Command()
@@ -121,7 +121,7 @@ class KvService:
         translation.fill_put_response(response, result, keyspace)
         return response
 
-    async def _update(self, command: Command, lease: int, rpc: Rpc) -> kv.UpdateResponse:
+    async def _update(self, command: Command, lease: int, rpc: EtcdRpc) -> kv.UpdateResponse:
         """Execute an update. Outside a transaction, etcd reports a missing lease in preference to a missing key."""
         keyspace = self._keyspace
         try:
@@ -133,7 +133,7 @@ class KvService:
                     raise Known.LEASE_NOT_FOUND.error() from None
             raise
 
-    async def delete_range(self, request: etcd.DeleteRangeRequest, rpc: Rpc) -> _Response[etcd.DeleteRangeResponse]:
+    async def delete_range(self, request: etcd.DeleteRangeRequest, rpc: EtcdRpc) -> _Response[etcd.DeleteRangeResponse]:
         """Delete the keys of a range in one revision."""
         keyspace = self._keyspace
         command = Command()
@@ -152,7 +152,7 @@ class KvService:
         translation.fill_delete_response(response, result, keyspace)
         return response
 
-    async def txn(self, request: etcd.TxnRequest, rpc: Rpc) -> _Response[etcd.TxnResponse]:
+    async def txn(self, request: etcd.TxnRequest, rpc: EtcdRpc) -> _Response[etcd.TxnResponse]:
         """Execute a transaction."""
         keyspace = self._keyspace
         native = translation.translate_txn(request, keyspace)
@@ -169,7 +169,7 @@ class KvService:
                 raise
         return await self._large_txn(native, rpc)
 
-    async def _large_txn(self, request: kv.TxnRequest, rpc: Rpc) -> Parted[etcd.TxnResponse]:
+    async def _large_txn(self, request: kv.TxnRequest, rpc: EtcdRpc) -> Parted[etcd.TxnResponse]:
         """Execute a transaction that the shard has rejected as too large, and has therefore not applied."""
         execute = self._read_txn if is_read_only(request) else self._write_txn
 
@@ -178,10 +178,10 @@ class KvService:
 
         return await _until_not_overtaken(lambda: LargeTxn(self._keyspace, rpc, request, execute_outline).run())
 
-    async def _read_txn(self, request: kv.TxnRequest, rpc: Rpc) -> kv.TxnResponse:
+    async def _read_txn(self, request: kv.TxnRequest, rpc: EtcdRpc) -> kv.TxnResponse:
         return (await self._keyspace.execute(Command(txn=request), rpc)).txn
 
-    async def _write_txn(self, request: kv.TxnRequest, rpc: Rpc) -> kv.TxnResponse:
+    async def _write_txn(self, request: kv.TxnRequest, rpc: EtcdRpc) -> kv.TxnResponse:
         """Execute a transaction that may write.
 
         The state machine reports the first operation that fails, but etcd reports a put in preference to a read.
@@ -193,7 +193,7 @@ class KvService:
                 await self._check_puts(request, rpc)
             raise
 
-    async def _check_puts(self, request: kv.TxnRequest, rpc: Rpc) -> None:
+    async def _check_puts(self, request: kv.TxnRequest, rpc: EtcdRpc) -> None:
         """Raise the error of the first put that fails. The trial ends with a read that fails, so it changes nothing."""
         trial = Command(txn=request)
         written = b""
@@ -216,7 +216,7 @@ class KvService:
         translation.fill_txn_response(response, result, self._keyspace)
         return response
 
-    async def compact(self, request: etcd.CompactionRequest, rpc: Rpc) -> etcd.HeaderResponse:
+    async def compact(self, request: etcd.CompactionRequest, rpc: EtcdRpc) -> etcd.HeaderResponse:
         """Discard the history before a revision. Disk space is reclaimed in the background, even with `physical`."""
         keyspace = self._keyspace
         if request.revision < 0:

@@ -12,12 +12,12 @@ from typing import Any, Final, TypeAlias
 from ostraka.clock import Timer
 from ostraka_server.api.etcd.changes import LEADERLESS_S, outage_error
 from ostraka_server.api.etcd.errors import EtcdError
-from ostraka_server.api.etcd.keyspace import Keyspace, Rpc
+from ostraka_server.api.etcd.keyspace import EtcdRpc, Keyspace
 
 CHECK_INTERVAL_S: Final = 1.0
 
 _Fail: TypeAlias = Callable[[EtcdError], None]
-_Run: TypeAlias = Callable[[Any, Rpc], AsyncGenerator[Any]]
+_Run: TypeAlias = Callable[[Any, EtcdRpc], AsyncGenerator[Any]]
 
 
 class LeaderCheck:
@@ -32,7 +32,7 @@ class LeaderCheck:
         self._timer: Timer | None = None
 
     @contextmanager
-    def guarding(self, rpc: Rpc, fail: _Fail) -> Iterator[None]:
+    def guarding(self, rpc: EtcdRpc, fail: _Fail) -> Iterator[None]:
         """Call `fail` once if the RPC requires a leader, and the node has none for `LEADERLESS_S` within the block."""
         if rpc.requires_leader:
             self._added_at[fail] = self._keyspace.clock.now()
@@ -47,7 +47,7 @@ class LeaderCheck:
         """Return a streaming method that is `run`, but is interrupted by the error wherever it waits."""
         return lambda request, rpc: self._interruptible(run, request, rpc) if rpc.requires_leader else run(request, rpc)
 
-    async def _interruptible(self, run: _Run, request: Any, rpc: Rpc) -> AsyncGenerator[Any]:
+    async def _interruptible(self, run: _Run, request: Any, rpc: EtcdRpc) -> AsyncGenerator[Any]:
         interruption = _Interruption()
         with self.guarding(rpc, interruption.fail):
             async with aclosing(run(request, rpc)) as responses:

@@ -10,7 +10,7 @@ from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.lease_pb2 import LeaseInfo, LeasesRequest, RenewRequest
 from ostraka_server.access.guard import ClientCaller, client_caller
 from ostraka_server.api.etcd.errors import Known, from_reply
-from ostraka_server.api.etcd.keyspace import Keyspace, Rpc, unsigned
+from ostraka_server.api.etcd.keyspace import EtcdRpc, Keyspace, unsigned
 from ostraka_server.calls.call import Caller, OnBehalfOf, current_caller
 from ostraka_server.machine.lease.owners import is_restricted
 
@@ -28,17 +28,17 @@ class LeaseAccess:
     def __init__(self, keyspace: Keyspace) -> None:
         self._keyspace = keyspace
 
-    async def is_alive(self, lease: int, rpc: Rpc) -> bool:
+    async def is_alive(self, lease: int, rpc: EtcdRpc) -> bool:
         """Return whether a lease that the caller's command has not found or renewed is alive nevertheless."""
         actor = None if (caller := client_caller()) is None else caller.actor
         return actor is not None and actor.enforced and await self._find(lease, rpc) is not None
 
-    async def check_absent(self, lease: int, rpc: Rpc) -> None:
+    async def check_absent(self, lease: int, rpc: EtcdRpc) -> None:
         """Raise EtcdError if a lease that the caller's command has not found is alive."""
         if await self.is_alive(lease, rpc):
             raise Known.PERMISSION_DENIED.error()
 
-    async def admit_root(self, rpc: Rpc) -> ClientCaller | None:
+    async def admit_root(self, rpc: EtcdRpc) -> ClientCaller | None:
         """Return the caller if it is etcd's root and no admin, so that the node must send commands on its behalf.
 
         Those bypass the caller's checks, so this first makes one read that is subject to them. Raises EtcdError.
@@ -57,11 +57,11 @@ class LeaseAccess:
             return False
         return bool(lease.keys) or root.is_etcd_user(lease.owner)
 
-    async def may_inspect_as_root(self, lease: int, rpc: Rpc) -> bool:
+    async def may_inspect_as_root(self, lease: int, rpc: EtcdRpc) -> bool:
         """Return whether the caller is etcd's root, and the node should describe this lease on its behalf."""
         return await self._root_over(lease, rpc) is not None
 
-    async def may_revoke_as_root(self, lease: int, rpc: Rpc) -> bool:
+    async def may_revoke_as_root(self, lease: int, rpc: EtcdRpc) -> bool:
         """Return whether the caller is etcd's root, and the node should revoke this lease on its behalf. Log it if so.
 
         A lease with copies in other shards is native, and would end there too.
@@ -77,12 +77,12 @@ class LeaseAccess:
             raise from_reply(rejection)
         return True
 
-    async def _root_over(self, lease: int, rpc: Rpc) -> ClientCaller | None:
+    async def _root_over(self, lease: int, rpc: EtcdRpc) -> ClientCaller | None:
         if (root := await self.admit_root(rpc)) is None or (found := await self._find(lease, rpc)) is None:
             return None
         return root if found.owner != root.name and self.is_for_root(root, found) else None
 
-    async def _find(self, lease: int, rpc: Rpc) -> LeaseInfo | None:
+    async def _find(self, lease: int, rpc: EtcdRpc) -> LeaseInfo | None:
         """Return a lease that has not expired, even if another user owns it."""
         if not lease:
             return None

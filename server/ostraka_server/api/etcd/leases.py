@@ -15,12 +15,12 @@ from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.lease_pb2 import GrantRequest, LeaseInfo, LeaseKeysRequest, LeasesRequest, RenewRequest, RevokeRequest
 from ostraka_server.api.etcd.changes import LEADERLESS_S, outage_error
 from ostraka_server.api.etcd.errors import EtcdError, Known, from_reply, leader_unreachable
-from ostraka_server.api.etcd.keyspace import Keyspace, Rpc, signed, unsigned
+from ostraka_server.api.etcd.keyspace import EtcdRpc, Keyspace, signed, unsigned
 from ostraka_server.api.etcd.lease_access import LeaseAccess, unchecked
 from ostraka_server.api.etcd.runs import discard, in_parts, merged
 from ostraka_server.calls.call import current_caller
 from ostraka_server.commands.expiry import TTL_MS_MAX
-from ostraka_server.gateway.leases import Leases
+from ostraka_server.gateway.leases import LeaseRouter
 from ostraka_server.wire import etcd_pb2 as etcd
 
 TTL_S_MIN = 2
@@ -39,11 +39,11 @@ class LeaseService:
     def __init__(self, keyspace: Keyspace) -> None:
         self._keyspace = keyspace
         self._access = LeaseAccess(keyspace)
-        self._copies = Leases(keyspace.gateway, keyspace.clock)
+        self._copies = LeaseRouter(keyspace.gateway, keyspace.clock)
         self._outage = -inf, -inf
         """When the latest series of renewals that have failed for lack of a leader began, and when it last grew."""
 
-    async def grant(self, request: etcd.LeaseGrantRequest, rpc: Rpc) -> etcd.LeaseResponse:
+    async def grant(self, request: etcd.LeaseGrantRequest, rpc: EtcdRpc) -> etcd.LeaseResponse:
         """Create a lease.
 
         A generated id belongs to nobody else, so it gets the native grant, which can be repeated after an unknown
@@ -62,7 +62,7 @@ class LeaseService:
         reply = await keyspace.execute(command, rpc, idempotent=not request.ID)
         return etcd.LeaseResponse(header=keyspace.header(reply.grant.header), ID=lease, TTL=ttl_s)
 
-    async def revoke(self, request: etcd.LeaseId, rpc: Rpc) -> etcd.HeaderResponse:
+    async def revoke(self, request: etcd.LeaseId, rpc: EtcdRpc) -> etcd.HeaderResponse:
         """End a lease and delete its keys in one revision."""
         keyspace = self._keyspace
         if not request.ID:
@@ -76,7 +76,9 @@ class LeaseService:
             raise Known.LEASE_NOT_FOUND.error()
         return etcd.HeaderResponse(header=keyspace.header(result.header))
 
-    async def keep_alive(self, requests: AsyncIterator[etcd.LeaseId], rpc: Rpc) -> AsyncIterator[etcd.LeaseResponse]:
+    async def keep_alive(
+        self, requests: AsyncIterator[etcd.LeaseId], rpc: EtcdRpc
+    ) -> AsyncIterator[etcd.LeaseResponse]:
         """Renew leases, and respond in the order of the requests, until the client half-closes the stream.
 
         The requests that arrive during one renewal share the next one. A TTL of 0 means that the shard's leader has
@@ -105,7 +107,7 @@ class LeaseService:
         finally:
             backlog.close()
 
-    async def _renew(self, leases: Sequence[int], rpc: Rpc) -> tuple[etcd.ResponseHeader, Sequence[int | None]]:
+    async def _renew(self, leases: Sequence[int], rpc: EtcdRpc) -> tuple[etcd.ResponseHeader, Sequence[int | None]]:
         """Return the remaining milliseconds of each lease, or None if its outcome is pending."""
         keyspace = self._keyspace
         began = self._keyspace.clock.now()
@@ -139,7 +141,7 @@ class LeaseService:
         self._outage = first, now
         return outage_error(self._keyspace) if now >= first + LEADERLESS_S else leader_unreachable()
 
-    async def time_to_live(self, request: etcd.LeaseTimeToLiveRequest, rpc: Rpc) -> etcd.LeaseTimeToLiveResponse:
+    async def time_to_live(self, request: etcd.LeaseTimeToLiveRequest, rpc: EtcdRpc) -> etcd.LeaseTimeToLiveResponse:
         """Describe a lease. The TTL is the number of whole seconds that are left, or -1 if there is no such lease."""
         keyspace = self._keyspace
         if not request.ID:
@@ -163,7 +165,7 @@ class LeaseService:
                 return response
             command.lease_keys.after = lease.keys[-1]
 
-    async def leases(self, request: etcd.Empty, rpc: Rpc) -> etcd.LeaseLeasesResponse:
+    async def leases(self, request: etcd.Empty, rpc: EtcdRpc) -> etcd.LeaseLeasesResponse:
         """List the leases, starting with the one that expires first."""
         keyspace = self._keyspace
         command = Command(leases=LeasesRequest(key=keyspace.routing_key))

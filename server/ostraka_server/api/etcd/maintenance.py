@@ -15,7 +15,7 @@ from ostraka.v1.kv_pb2 import RangeRequest
 from ostraka_server.admin.dispatcher import Dispatcher
 from ostraka_server.api.etcd.alarms import AlarmService
 from ostraka_server.api.etcd.errors import EtcdError, Known
-from ostraka_server.api.etcd.keyspace import Keyspace, Rpc, member_id
+from ostraka_server.api.etcd.keyspace import EtcdRpc, Keyspace, member_id
 from ostraka_server.api.etcd.members import Members
 from ostraka_server.api.etcd.serializable import catch_up
 from ostraka_server.calls.call import NODE, acting_as
@@ -59,7 +59,7 @@ class MaintenanceService:
         self._version = version
         self._latest = etcd.ResponseHeader()
 
-    async def status(self, request: etcd.Empty, rpc: Rpc) -> etcd.StatusResponse:
+    async def status(self, request: etcd.Empty, rpc: EtcdRpc) -> etcd.StatusResponse:
         """Describe this node's replica of the shard, or else the most advanced one. This needs no leader."""
         header = await self._header(rpc)
         shard = self._keyspace.shard
@@ -94,7 +94,7 @@ class MaintenanceService:
             errors=[*(() if leader else (Known.NO_LEADER.message,)), *self._alarms.descriptions()],
         )
 
-    async def _header(self, rpc: Rpc) -> etcd.ResponseHeader:
+    async def _header(self, rpc: EtcdRpc) -> etcd.ResponseHeader:
         """Return a header with the revision of any replica, or with the last known one if no replica responds."""
         keyspace = self._keyspace
         needed = self._keyspace.reported_revision
@@ -111,16 +111,16 @@ class MaintenanceService:
             self._latest = max(found, self._latest, key=lambda header: header.revision)
         return self._members.header(self._latest)
 
-    async def defragment(self, request: etcd.Empty, rpc: Rpc) -> etcd.HeaderResponse:
+    async def defragment(self, request: etcd.Empty, rpc: EtcdRpc) -> etcd.HeaderResponse:
         """Do nothing, because the store reuses its free pages without being asked."""
         return etcd.HeaderResponse(header=await self._header(rpc))
 
-    async def hash(self, request: etcd.Empty, rpc: Rpc) -> etcd.HashResponse:
+    async def hash(self, request: etcd.Empty, rpc: EtcdRpc) -> etcd.HashResponse:
         """Hash the current keys and values."""
         value, _ = await self._hash_at(0, rpc)
         return etcd.HashResponse(header=await self._header(rpc), hash=value)
 
-    async def hash_kv(self, request: etcd.HashKVRequest, rpc: Rpc) -> etcd.HashKVResponse:
+    async def hash_kv(self, request: etcd.HashKVRequest, rpc: EtcdRpc) -> etcd.HashKVResponse:
         """Hash the keys and values as of a revision. Replicas that agree return the same hash for the same revision."""
         value, revision = await self._hash_at(max(request.revision, 0), rpc)
         compacted = await self._compaction_revision(rpc)
@@ -128,7 +128,7 @@ class MaintenanceService:
             header=await self._header(rpc), hash=value, compact_revision=compacted, hash_revision=revision
         )
 
-    async def _hash_at(self, revision: int, rpc: Rpc) -> tuple[int, int]:
+    async def _hash_at(self, revision: int, rpc: EtcdRpc) -> tuple[int, int]:
         """Return the low 32 bits of the shard's row hash, and the revision at which it was computed."""
         request = HashRangeRequest(shard=self._keyspace.shard, revision=revision, linearizable=True)
         total = 0
@@ -143,7 +143,7 @@ class MaintenanceService:
     async def _hash_page(self, request: HashRangeRequest, timeout_s: float) -> HashRangeResponse | Reply:
         return await as_reply(self._admin.call(HASH_RANGE.path, request, timeout_s))
 
-    async def _compaction_revision(self, rpc: Rpc) -> int:
+    async def _compaction_revision(self, rpc: EtcdRpc) -> int:
         """Return the revision up to which the history was compacted, or -1. A read of older history reports it."""
         oldest = RangeRequest(key=self._keyspace.routing_key, revision=1, count_only=True)
         try:
@@ -155,7 +155,7 @@ class MaintenanceService:
                 raise
         return -1
 
-    async def move_leader(self, request: etcd.MoveLeaderRequest, rpc: Rpc) -> etcd.HeaderResponse:
+    async def move_leader(self, request: etcd.MoveLeaderRequest, rpc: EtcdRpc) -> etcd.HeaderResponse:
         """Make a node the leader of the shard. Unlike in etcd, any node accepts the request."""
         if (target := self._members.with_id(request.targetID)) is None:
             raise Known.BAD_TRANSFEREE.error()

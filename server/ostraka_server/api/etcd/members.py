@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from ostraka_server.api.etcd.errors import EtcdError
-from ostraka_server.api.etcd.keyspace import Keyspace, Rpc, member_id
+from ostraka_server.api.etcd.keyspace import EtcdRpc, Keyspace, member_id
 from ostraka_server.config import Address
 from ostraka_server.membership.directory import NodeRecord
 from ostraka_server.membership.notices import NoticeBoard
@@ -92,7 +92,7 @@ class Members:
             return group.replica.ballot.round
         return max((notice.round for notice in self.replicas().values() if notice.serving), default=0)
 
-    async def member_list(self, request: etcd.MemberListRequest, rpc: Rpc) -> etcd.MemberListResponse:
+    async def member_list(self, request: etcd.MemberListRequest, rpc: EtcdRpc) -> etcd.MemberListResponse:
         """List the nodes that serve the protocol of this RPC, whether or not they are running. Each has one URL."""
         known = await self._keyspace.current_header(rpc) if request.linearizable else None
         response = etcd.MemberListResponse(header=self.header(known))

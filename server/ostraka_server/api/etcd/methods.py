@@ -18,7 +18,7 @@ from ostraka_server.api.etcd.alarms import AlarmService
 from ostraka_server.api.etcd.auth import AuthService
 from ostraka_server.api.etcd.elections import ElectionService
 from ostraka_server.api.etcd.errors import EtcdError
-from ostraka_server.api.etcd.keyspace import Keyspace, Rpc
+from ostraka_server.api.etcd.keyspace import EtcdRpc, Keyspace
 from ostraka_server.api.etcd.kv import KvService
 from ostraka_server.api.etcd.leader_check import LeaderCheck
 from ostraka_server.api.etcd.leases import LeaseService
@@ -42,7 +42,7 @@ class Method:
     json_paths: tuple[str, ...]
     """The paths in the JSON API, after `/v3/`."""
     request_type: type[Message]
-    run: Callable[[Any, Rpc], Any]
+    run: Callable[[Any, EtcdRpc], Any]
     """Takes the request, or an async iterator of requests. It returns an async generator if the responses stream."""
     streams_requests: bool = False
     streams_responses: bool = False
@@ -51,7 +51,7 @@ class Method:
 
 
 def _row(
-    name: str, json_paths: str, request_type: type[Message], run: Callable[[Any, Rpc], Any], *, bidi: bool = False
+    name: str, json_paths: str, request_type: type[Message], run: Callable[[Any, EtcdRpc], Any], *, bidi: bool = False
 ) -> Method:
     """Describe a method. A `name` without a package is in `etcdserverpb`, and `json_paths` is separated by spaces."""
     path = f"/{name}" if "." in name else f"/etcdserverpb.{name}"
@@ -176,8 +176,8 @@ def _unsupported() -> Iterator[Method]:
         yield Method(f"/etcdserverpb.{name}", tuple(json_path.split()), etcd.Empty, run, is_supported=False)
 
 
-def _rejecting(message: str) -> Callable[[Any, Rpc], Any]:
-    async def reject(request: Any, rpc: Rpc) -> NoReturn:
+def _rejecting(message: str) -> Callable[[Any, EtcdRpc], Any]:
+    async def reject(request: Any, rpc: EtcdRpc) -> NoReturn:
         raise EtcdError(Status.UNIMPLEMENTED, message)
 
     return reject

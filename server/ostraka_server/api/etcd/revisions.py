@@ -10,7 +10,7 @@ from ostraka._shared.background import Background
 from ostraka.v1 import common_pb2
 from ostraka_server.api.etcd.changes import ChangeReader
 from ostraka_server.api.etcd.errors import EtcdError
-from ostraka_server.api.etcd.keyspace import Keyspace, Rpc
+from ostraka_server.api.etcd.keyspace import EtcdRpc, Keyspace
 from ostraka_server.wire import etcd_pb2 as etcd
 
 REUSED_S: Final = 0.25
@@ -24,7 +24,7 @@ class Revisions:
         self.header = etcd.ResponseHeader()
         """The highest revision and the highest term that the watches have seen."""
         self._keyspace = keyspace
-        self._reader = ChangeReader(keyspace, Rpc())
+        self._reader = ChangeReader(keyspace, EtcdRpc())
         self._background = Background()
         self._wanted = self._started = self._finished = 0
         """The reads are numbered from 1."""

@@ -11,7 +11,7 @@ from typing import Final, Protocol, TypeVar
 
 from ostraka.v1.common_pb2 import ResponseHeader
 from ostraka_server.api.etcd.errors import EtcdError
-from ostraka_server.api.etcd.keyspace import Keyspace, Rpc
+from ostraka_server.api.etcd.keyspace import EtcdRpc, Keyspace
 from ostraka_server.calls.call import NODE, acting_as
 
 CATCH_UP_S_MAX: Final = 2.0
@@ -26,7 +26,7 @@ class _Response(Protocol):
 _R = TypeVar("_R", bound=_Response)
 
 
-async def including_own_writes(keyspace: Keyspace, read: Callable[[int], Awaitable[_R]], rpc: Rpc) -> _R:
+async def including_own_writes(keyspace: Keyspace, read: Callable[[int], Awaitable[_R]], rpc: EtcdRpc) -> _R:
     """Return the result of a serializable read that is not older than any earlier response of this node.
 
     `read` takes the native `min_revision`. If no leader responds, the older result is returned, because clients choose
@@ -39,7 +39,7 @@ async def including_own_writes(keyspace: Keyspace, read: Callable[[int], Awaitab
     return await read(needed)
 
 
-async def catch_up(keyspace: Keyspace, rpc: Rpc) -> int | None:
+async def catch_up(keyspace: Keyspace, rpc: EtcdRpc) -> int | None:
     """Bring this node's replica up to date with a linearizable read. Return its revision, or None if that fails."""
     needed = keyspace.reported_revision
     if needed == keyspace.unreachable_revision:
@@ -49,7 +49,7 @@ async def catch_up(keyspace: Keyspace, rpc: Rpc) -> int | None:
     wait_s = min(CATCH_UP_S_MAX, (keyspace.deadline(rpc) - now) / 2)
     try:
         with acting_as(NODE):
-            return (await keyspace.current_header(Rpc(now + wait_s, requires_leader=True))).revision
+            return (await keyspace.current_header(EtcdRpc(now + wait_s, requires_leader=True))).revision
     except EtcdError:
         if keyspace.clock.now() >= now + CATCH_UP_S_MAX:
             keyspace.unreachable_revision = needed  # Otherwise every read of a long outage would wait again.

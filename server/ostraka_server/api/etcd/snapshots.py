@@ -23,7 +23,7 @@ from ostraka.transport import EXCHANGE, relay
 from ostraka.v1.backup_pb2 import HoldRequest
 from ostraka_server.admin.dispatcher import Dispatcher
 from ostraka_server.api.etcd.errors import EtcdError, from_reply
-from ostraka_server.api.etcd.keyspace import Keyspace, Rpc
+from ostraka_server.api.etcd.keyspace import EtcdRpc, Keyspace
 from ostraka_server.api.etcd.maintenance import minor_release
 from ostraka_server.calls.call import NODE, await_reply, current_caller
 from ostraka_server.commands.table import HOLD
@@ -72,7 +72,7 @@ class SnapshotService:
         self._is_open = False
         await self._background.cancel()
 
-    async def snapshot(self, request: etcd.Empty, rpc: Rpc) -> AsyncGenerator[etcd.SnapshotResponse]:
+    async def snapshot(self, request: etcd.Empty, rpc: EtcdRpc) -> AsyncGenerator[etcd.SnapshotResponse]:
         """Stream a backup of the whole cluster, and then its SHA-256 hash."""
         caller = current_caller()
         output = _Output()

@@ -18,7 +18,7 @@ from ostraka.v1.common_pb2 import COMPACTED
 from ostraka.v1.watch_pb2 import ChangesRequest
 from ostraka_server.api.etcd.changes import RETRY_BACKOFF, ChangeReader
 from ostraka_server.api.etcd.errors import EtcdError, RecipeFailure
-from ostraka_server.api.etcd.keyspace import Keyspace, Rpc
+from ostraka_server.api.etcd.keyspace import EtcdRpc, Keyspace
 from ostraka_server.api.etcd.kv import KvService
 from ostraka_server.api.etcd.large.parts import whole
 from ostraka_server.api.etcd.leases import LeaseService
@@ -88,7 +88,7 @@ class Waiters:
         self._leases = leases
         self._background = Background()
 
-    async def acquire(self, name: bytes, lease: int, value: bytes, rpc: Rpc) -> Ownership:
+    async def acquire(self, name: bytes, lease: int, value: bytes, rpc: EtcdRpc) -> Ownership:
         """Join a queue and wait to become its owner. A caller that fails or is cancelled leaves the queue.
 
         Raises:
@@ -105,13 +105,13 @@ class Waiters:
             self._background.start(self._leave(joining))
             raise
 
-    async def _join(self, name: bytes, put: etcd.PutRequest, rpc: Rpc) -> _Entry:
+    async def _join(self, name: bytes, put: etcd.PutRequest, rpc: EtcdRpc) -> _Entry:
         """Write a waiter's key. An existing key keeps its place, and its new revision protects it from `_leave`."""
         reads = [etcd.RequestOp(request_range=each) for each in (etcd.RangeRequest(key=put.key), queue_of(name))]
         request = etcd.TxnRequest(success=[etcd.RequestOp(request_put=put), *reads])
         attempts = 0
 
-        async def attempt(each: Rpc) -> etcd.TxnResponse:
+        async def attempt(each: EtcdRpc) -> etcd.TxnResponse:
             nonlocal attempts
             attempts += 1
             return whole(await self._kv.txn(request, each))
@@ -121,7 +121,7 @@ class Waiters:
         is_first = own.key == first.key
         return _Entry(response.header, own, is_first, was_owner=is_first and own.version > attempts)
 
-    async def _wait(self, name: bytes, own: etcd.KeyValue, rpc: Rpc) -> etcd.ResponseHeader:
+    async def _wait(self, name: bytes, own: etcd.KeyValue, rpc: EtcdRpc) -> etcd.ResponseHeader:
         """Wait until one transaction finds that the waiter's key exists and that it has no predecessor."""
         before = queue_of(name)
         before.sort_order = before.DESCEND
@@ -161,15 +161,15 @@ class Waiters:
                 unchanged = etcd.Compare(key=entry.kv.key, target=etcd.Compare.MOD, mod_revision=entry.kv.mod_revision)
                 delete = etcd.RequestOp(request_delete_range=etcd.DeleteRangeRequest(key=entry.kv.key))
                 request = etcd.TxnRequest(compare=[unchanged], success=[delete])
-                await self.retry(lambda each: self._kv.txn(request, each), Rpc())
+                await self.retry(lambda each: self._kv.txn(request, each), EtcdRpc())
 
-    async def retry(self, attempt: Callable[[Rpc], Awaitable[_T]], rpc: Rpc) -> _T:
+    async def retry(self, attempt: Callable[[EtcdRpc], Awaitable[_T]], rpc: EtcdRpc) -> _T:
         """Repeat an idempotent request during an outage. An RPC that waits may outlast any one request's timeout."""
         keyspace = self._keyspace
         retry = Retry(keyspace.clock, RETRY_BACKOFF, keyspace.clock.now() + OUTAGE_S_MAX, rng=keyspace.random)
         while True:
             try:
-                return await attempt(Rpc(requires_leader=rpc.requires_leader))
+                return await attempt(EtcdRpc(requires_leader=rpc.requires_leader))
             except EtcdError as error:
                 is_outage = error.code == Status.UNAVAILABLE and keyspace.gateway.rejection is None
                 is_leaderless = rpc.requires_leader and not keyspace.has_leader

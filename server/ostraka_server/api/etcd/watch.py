@@ -23,8 +23,8 @@ from ostraka.v1.exchange_pb2 import Reply
 from ostraka.v1.watch_pb2 import ChangesRequest, ChangesResponse, Event
 from ostraka_server.api.etcd.changes import RETRY_BACKOFF, ChangeReader
 from ostraka_server.api.etcd.errors import EtcdError, Known, WatchRejection, cancel_reason, from_reply
-from ostraka_server.api.etcd.keyspace import LOWEST_KEY, Keyspace, Rpc
-from ostraka_server.api.etcd.large.memory import Reservation
+from ostraka_server.api.etcd.keyspace import LOWEST_KEY, EtcdRpc, Keyspace
+from ostraka_server.api.etcd.large.memory import MemoryReservation
 from ostraka_server.api.etcd.large.parts import Parted
 from ostraka_server.api.etcd.large.sorter import PART_BYTES, Ranked, Sorter
 from ostraka_server.api.etcd.leader_check import LeaderCheck
@@ -77,7 +77,7 @@ class WatchService:
         self._notifier = _Notifier(keyspace, self._revisions, progress_interval_s)
         self._leader_check = LeaderCheck(keyspace, self._revisions.probe)
 
-    async def watch(self, requests: AsyncIterator[etcd.WatchRequest], rpc: Rpc) -> AsyncGenerator[_Response]:
+    async def watch(self, requests: AsyncIterator[etcd.WatchRequest], rpc: EtcdRpc) -> AsyncGenerator[_Response]:
         """Serve one stream. It continues after the last request, until it fails or the generator is closed."""
         stream = _WatchStream(self._keyspace, rpc, self._revisions, self._notifier)
         try:
@@ -188,7 +188,7 @@ class _Outbox:
 
     def __init__(self, backlog: ResponseBacklog | None) -> None:
         self.backlog = backlog
-        self._queue: deque[tuple[_Watch | None, _Response, int] | Reservation] = deque()
+        self._queue: deque[tuple[_Watch | None, _Response, int] | MemoryReservation] = deque()
         self._is_discarded = False
         self._size_bytes = 0
         self._failures: list[BaseException] = []
@@ -210,7 +210,7 @@ class _Outbox:
         self._count(response, size)
         self._filled.set()
 
-    def release_when_sent(self, room: Reservation) -> None:
+    def release_when_sent(self, room: MemoryReservation) -> None:
         """Release the memory of the last responses when the client has read them, or the stream has ended."""
         self._queue.append(room)
         self._filled.set()
@@ -219,7 +219,7 @@ class _Outbox:
 
     def discard(self) -> None:
         while self._queue:
-            if isinstance(entry := self._queue.pop(), Reservation):
+            if isinstance(entry := self._queue.pop(), MemoryReservation):
                 entry.release()
             else:
                 self._count(entry[1], -entry[2])
@@ -243,7 +243,7 @@ class _Outbox:
                     raise self._failures.pop()  # Its traceback refers to this object.
                 self._filled.clear()
                 await self._filled.wait()
-            if not isinstance(entry := self._queue.popleft(), Reservation):
+            if not isinstance(entry := self._queue.popleft(), MemoryReservation):
                 break
             entry.release()
         watch, response, size = entry
@@ -262,7 +262,7 @@ class _Outbox:
 class _WatchStream:
     """The watches of one RPC. One task handles the client's requests in order."""
 
-    def __init__(self, keyspace: Keyspace, rpc: Rpc, revisions: Revisions, notifier: _Notifier) -> None:
+    def __init__(self, keyspace: Keyspace, rpc: EtcdRpc, revisions: Revisions, notifier: _Notifier) -> None:
         self._keyspace = keyspace
         self._intake = keyspace.gateway.stream_intake
         self._revisions = revisions
@@ -637,7 +637,7 @@ class _WatchStream:
         if not unused[0].next_key:
             return self._advance(watch, self._translate(watch, unused[0]), unused[0].through)
         advice = "watch a smaller range, or do not set prev_kv"
-        room = Reservation(self._keyspace.memory, self._copies, advice, self._outbox.backlog)
+        room = MemoryReservation(self._keyspace.memory, self._copies, advice, self._outbox.backlog)
 
         async def fill() -> tuple[list[_Response], int]:
             first = unused.pop() if unused else await self._read(watch, watch.through, until)
@@ -646,7 +646,9 @@ class _WatchStream:
         self._advance(watch, *await room.build(fill, inf, is_stream=True))
         self._outbox.release_when_sent(room)
 
-    async def _collect(self, watch: _Watch, page: ChangesResponse, room: Reservation) -> tuple[list[_Response], int]:
+    async def _collect(
+        self, watch: _Watch, page: ChangesResponse, room: MemoryReservation
+    ) -> tuple[list[_Response], int]:
         """Read the rest of a page's last revision. Return the responses with all events, and that revision."""
         sorter = Sorter()
         try:

@@ -15,7 +15,7 @@ from ostraka.tls import GrpcCredentials, MadeOfFiles, Pem, Tls
 from ostraka_server.api.capacity import ConnectionQuota
 from ostraka_server.api.grpc.interceptor import Interceptor
 from ostraka_server.api.grpc.metered_stream import MeteredStreams
-from ostraka_server.api.grpc.policy import AHEAD_BYTES_MAX, METADATA_BYTES_MAX, PING_INTERVAL_MIN_MS, Policy
+from ostraka_server.api.grpc.policy import AHEAD_BYTES_MAX, METADATA_BYTES_MAX, PING_INTERVAL_MIN_MS, RpcPolicy
 from ostraka_server.config import Address, Limits
 from ostraka_server.tls.certificates import Certificates
 
@@ -36,7 +36,7 @@ class GrpcioServer:
         self,
         services: Interceptor,
         limits: Limits,
-        policy: Policy,
+        policy: RpcPolicy,
         clock: Clock,
         files: ConnectionQuota | None = None,
     ) -> None:
@@ -61,7 +61,7 @@ class GrpcioServer:
         await self._server.stop(grace)
 
 
-def _options(limits: Limits, policy: Policy, connections_max: int) -> dict[str, int]:
+def _options(limits: Limits, policy: RpcPolicy, connections_max: int) -> dict[str, int]:
     return {
         "grpc.so_reuseport": 0,  # Otherwise a second node on the same port would silently get half of the RPCs.
         "grpc.max_receive_message_length": policy.request_bytes_max,

@@ -29,7 +29,7 @@ DEAD_AFTER_IDLE_MS, DEAD_UNANSWERED_MS = 10_000, 5000
 """The idle time after which a client is pinged, and the time within which it must respond to stay connected."""
 
 
-class Policy(NamedTuple):
+class RpcPolicy(NamedTuple):
     """The limits and timers of a port that apply to each client, in addition to `Limits`."""
 
     request_bytes_max: int
@@ -44,9 +44,9 @@ class Policy(NamedTuple):
     handshake_timeout_ms: int
 
 
-def native_policy(limits: Limits) -> Policy:
+def native_policy(limits: Limits) -> RpcPolicy:
     """Return the policy for `ostraka.v1`. Exchange streams are asked to end within the grace period."""
-    return Policy(
+    return RpcPolicy(
         limits.request_bytes_max,
         limits.connection_age_ms,
         2 * limits.connection_age_ms + limits.connection_age_grace_ms,

@@ -18,7 +18,7 @@ from ostraka_server.api.grpc.builtin.server import BuiltinServer
 from ostraka_server.api.grpc.grpcio_server import GrpcioServer
 from ostraka_server.api.grpc.interceptor import NATIVE, Conventions, Interceptor, RpcStats
 from ostraka_server.api.grpc.orca import Load
-from ostraka_server.api.grpc.policy import Policy, native_policy
+from ostraka_server.api.grpc.policy import RpcPolicy, native_policy
 from ostraka_server.calls.unsent import UnsentResponses
 from ostraka_server.config import Address, Limits
 from ostraka_server.tls.certificates import Certificates
@@ -41,7 +41,7 @@ class Server(Protocol):
         """Return a number that grows whenever the server is at its limit of connections."""
 
 
-ENGINES: dict[str, Callable[[Interceptor, Limits, Policy, Clock, ConnectionQuota | None], Server]] = {
+ENGINES: dict[str, Callable[[Interceptor, Limits, RpcPolicy, Clock, ConnectionQuota | None], Server]] = {
     "builtin": BuiltinServer,
     "grpcio": GrpcioServer,
 }
@@ -59,7 +59,7 @@ def new_server(
     *,
     engine: str | None = None,
     conventions: Conventions = NATIVE,
-    policy: Policy | None = None,
+    policy: RpcPolicy | None = None,
     certificates: Certificates | None = None,
     files: ConnectionQuota | None = None,
     guest: Guest | None = None,

@@ -9,7 +9,16 @@ from typing import Final, NamedTuple
 import h11
 
 from ostraka.clock import Clock, interruptible
-from ostraka_server.api.http.server import Connection, Exchange, Headers, HttpError, HttpServer, InvalidHttp, Page, Peer
+from ostraka_server.api.http.server import (
+    Exchange,
+    Headers,
+    HttpConnection,
+    HttpError,
+    HttpServer,
+    InvalidHttp,
+    Page,
+    Peer,
+)
 from ostraka_server.calls.call import NODE, Caller
 from ostraka_server.config import Limits
 
@@ -38,7 +47,7 @@ class PageServer(HttpServer):
     def __init__(self, pages: Mapping[str, Handler | Restricted], clock: Clock) -> None:
         super().__init__(_Pages(pages), Limits(connections_max=CONNECTIONS_MAX), clock)
 
-    def new_connection(self) -> Connection:
+    def new_connection(self) -> HttpConnection:
         return _SingleRequest(self)
 
 
@@ -74,7 +83,7 @@ class _Pages:
         await exchange.respond(page, [("WWW-Authenticate", 'Bearer realm="ostraka"')] if is_unauthorized else ())
 
 
-class _SingleRequest(Connection):
+class _SingleRequest(HttpConnection):
     """A connection for one request. Like the probes of scripts, it may omit the Host header and be half-closed."""
 
     def eof_received(self) -> bool:

@@ -140,7 +140,7 @@ class HttpServer:
         self.application = application
         self.limits = limits
         self.clock = clock
-        self.connections: set[Connection] = set()
+        self.connections: set[HttpConnection] = set()
         self.quota = ConnectionQuota(limits.http_connections_allowed, files)
         self.intake = IterationBudget(ITERATION_STEPS_MAX)
         self.check_client: Check | None = None
@@ -148,9 +148,9 @@ class HttpServer:
         self._is_for_clients = files is not None
         self._listener: listening.Server | None = None
 
-    def new_connection(self) -> Connection:
+    def new_connection(self) -> HttpConnection:
         """Return the protocol for a connection that has just been accepted."""
-        return Connection(self)
+        return HttpConnection(self)
 
     def peer_of(self, extra_info: Callable[[str], Any]) -> Peer:
         """Describe the client of a connection, given its transport's `get_extra_info`."""
@@ -196,7 +196,7 @@ class HttpServer:
         await asyncio.wait(tasks)
 
 
-class Connection(asyncio.Protocol):
+class HttpConnection(asyncio.Protocol):
     """One client connection. A client that closes its sending side has closed the connection, as in etcd.
 
     The exception is a GET or HEAD request without TLS, because the probes of scripts close it before they read.
@@ -488,9 +488,9 @@ class Exchange(ABC):
 
 
 class _Http1Exchange(Exchange):
-    """A request on a `Connection`, which is closed after the response if the body has not been read."""
+    """A request on an `HttpConnection`, which is closed after the response if the body has not been read."""
 
-    def __init__(self, connection: Connection, request: h11.Request, peer: Peer) -> None:
+    def __init__(self, connection: HttpConnection, request: h11.Request, peer: Peer) -> None:
         super().__init__(peer, connection.backlog, request.method, request.target, request.headers)
         self._connection = connection
         self._request = request

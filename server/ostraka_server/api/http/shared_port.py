@@ -29,7 +29,7 @@ from ostraka_server.api.http.server import (
     sliced,
 )
 from ostraka_server.api.http2 import frames
-from ostraka_server.api.http2.protocol import Http2, Stream
+from ostraka_server.api.http2.protocol import Http2, Http2Stream
 from ostraka_server.calls.unsent import ResponseBacklog, UnsentResponses, is_urgent
 from ostraka_server.config import Limits
 from ostraka_server.logging_setup import fields
@@ -83,7 +83,7 @@ class SharedHttpServer(HttpServer):
         """The HTTP/2 requests. Each can hold as much memory as an HTTP/1.1 connection, so they have the same limit."""
         self._tasks: set[asyncio.Task[None]] = set()
 
-    def accept_stream(self, host: Host, stream: Stream, headers: frames.Headers) -> _Http2Exchange | None:
+    def accept_stream(self, host: Host, stream: Http2Stream, headers: frames.Headers) -> _Http2Exchange | None:
         """Start to serve a request, or return None if there are too many."""
         if not self.streams.take():
             return None
@@ -108,7 +108,7 @@ class SharedHttpServer(HttpServer):
 class _Http2Exchange(Exchange):
     """A request on an HTTP/2 stream, with the task that serves it. It implements the stream's `Receiver`."""
 
-    def __init__(self, server: SharedHttpServer, host: Host, stream: Stream, headers: frames.Headers) -> None:
+    def __init__(self, server: SharedHttpServer, host: Host, stream: Http2Stream, headers: frames.Headers) -> None:
         named = dict(headers)
         peer = server.peer_of(host.extra_info.get)
         progressed_at = partial(host.http.progress_of, stream)

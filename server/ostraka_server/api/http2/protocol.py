@@ -65,7 +65,7 @@ _DRAINING_PING: Final = b"draining"
 _HEAD_BYTES: Final = HEAD.size
 
 
-class Settings(NamedTuple):
+class Http2Settings(NamedTuple):
     """The limits that a server announces or enforces on each connection."""
 
     streams_max: int
@@ -91,7 +91,7 @@ class Receiver(Protocol):
         """Learn that the stream was completed or reset, or that its connection has ended. This is the last call."""
 
 
-class Stream:
+class Http2Stream:
     """One request and its response."""
 
     __slots__ = (
@@ -129,8 +129,8 @@ class Stream:
 class Http2:
     """One connection. `accept` returns the receiver of a new stream, and must not send on that stream yet."""
 
-    def __init__(self, settings: Settings, accept: Callable[[Stream, Headers], Receiver | None]) -> None:
-        self.streams: dict[int, Stream] = {}
+    def __init__(self, settings: Http2Settings, accept: Callable[[Http2Stream, Headers], Receiver | None]) -> None:
+        self.streams: dict[int, Http2Stream] = {}
         self.is_ready = False
         """Whether the client's preface and settings have arrived."""
         self.is_closed = False
@@ -143,12 +143,12 @@ class Http2:
         """When the unsent data of the streams last made progress."""
         self._moved_bytes = 0
         self._settings = settings
-        self._accept: Callable[[Stream, Headers], Receiver | None] | None = accept
+        self._accept: Callable[[Http2Stream, Headers], Receiver | None] | None = accept
         self._input = b""
         self._position = 0
         self._has_preface = self._is_draining = False
         self._output: list[bytes | memoryview] = []
-        self._sending: dict[Stream, None] = {}
+        self._sending: dict[Http2Stream, None] = {}
         """The streams that have unsent data and may have a window for it, in the order of their turns."""
         self._decoder = Decoder()
         self._block: DividedBlock | None = None
@@ -201,7 +201,7 @@ class Http2:
         """Whether data waits for the window of the connection, so that no stream can send any."""
         return self._window <= 0 < self.unsent_bytes
 
-    def progress_of(self, stream: Stream) -> float:
+    def progress_of(self, stream: Http2Stream) -> float:
         """Return when a stream last made progress. One that waits only for its turn shares that of the connection."""
         has_window = self._initial_window + stream.credit > 0
         return max(stream.progressed_at, self.progressed_at) if has_window else stream.progressed_at
@@ -235,7 +235,7 @@ class Http2:
         self.output_bytes = 0
         return data
 
-    def send_headers(self, stream: Stream, block: bytes, flags: int = 0) -> None:
+    def send_headers(self, stream: Http2Stream, block: bytes, flags: int = 0) -> None:
         """Send the encoded headers of a response on an open stream."""
         self._pinged_at = -inf
         self._strikes = 0
@@ -250,7 +250,7 @@ class Http2:
         self._output += HEAD.pack(len(block) << 8 | kind, flags | END_HEADERS, stream.id), block
         self.output_bytes += _HEAD_BYTES + len(block)
 
-    def send_data(self, stream: Stream, data: bytes | memoryview) -> None:
+    def send_data(self, stream: Http2Stream, data: bytes | memoryview) -> None:
         """Send a part of the response's body on an open stream. What cannot be sent now stays in `stream.unsent`."""
         size = len(data)
         fits = size <= self._window and size <= self._initial_window + stream.credit and size <= self._frame_bytes_max
@@ -261,7 +261,7 @@ class Http2:
             self.unsent_bytes += size
             self._sending[stream] = None
 
-    def respond(self, stream: Stream, headers: bytes, data: bytes, trailers: bytes) -> None:
+    def respond(self, stream: Http2Stream, headers: bytes, data: bytes, trailers: bytes) -> None:
         """Send a whole response on an open stream. This is a faster way to call the three other methods."""
         size = len(data)
         number = stream.id
@@ -286,7 +286,7 @@ class Http2:
             self.send_data(stream, data)
             self.end(stream, trailers)
 
-    def end(self, stream: Stream, block: bytes) -> None:
+    def end(self, stream: Http2Stream, block: bytes) -> None:
         """End the response on an open stream with encoded trailers, after its unsent data."""
         if stream.unsent:
             stream.trailers = block
@@ -297,20 +297,20 @@ class Http2:
         else:
             self.reset(stream, ErrorCode.NO_ERROR)
 
-    def end_body(self, stream: Stream) -> None:
+    def end_body(self, stream: Http2Stream) -> None:
         """End a response that has no trailers and no unsent data. Its stream stays open until `forget` or `reset`."""
         self._emit(frame(DATA, END_STREAM, stream.id, b""))
 
-    def forget(self, stream: Stream) -> None:
+    def forget(self, stream: Http2Stream) -> None:
         """Close an open stream whose request and response have both ended."""
         self._remove(stream)
 
-    def reset(self, stream: Stream, code: ErrorCode) -> None:
+    def reset(self, stream: Http2Stream, code: ErrorCode) -> None:
         """Close an open stream immediately, and discard its unsent data."""
         self._emit_number(frames.RST_STREAM, stream.id, code)
         self._remove(stream)
 
-    def discard_unsent(self, stream: Stream) -> None:
+    def discard_unsent(self, stream: Http2Stream) -> None:
         """Drop the data of a stream that has to wait. Only `end` or `reset` may follow."""
         if stream.unsent:
             self.unsent_bytes -= sum(map(len, stream.unsent))
@@ -318,7 +318,7 @@ class Http2:
             stream.unsent.clear()
             stream.has_lost_data = True
 
-    def grant(self, stream: Stream, size: int) -> None:
+    def grant(self, stream: Http2Stream, size: int) -> None:
         """Let the client send `size` more bytes on an open stream."""
         if stream.window < 0 and stream.id in self.streams:
             self._borrowed_bytes -= min(size, -stream.window)
@@ -381,7 +381,7 @@ class Http2:
             setting = frames.SETTING.pack(frames.INITIAL_WINDOW_SIZE, self._settings.window_bytes + extra_bytes)
             self._emit(frame(frames.SETTINGS, 0, 0, setting))
 
-    def _borrow(self, stream: Stream, size: int) -> bool:
+    def _borrow(self, stream: Http2Stream, size: int) -> bool:
         """Account for data that has made a stream's window negative. Return whether the client may have sent it."""
         self._borrowed_bytes += min(size, -stream.window)
         if self._borrowed_bytes > BORROWED_BYTES_MAX:
@@ -399,7 +399,7 @@ class Http2:
     def _emit_number(self, kind: int, stream: int, number: int) -> None:
         self._emit(frame(kind, 0, stream, number.to_bytes(4)))
 
-    def _emit_data(self, stream: Stream, data: bytes | memoryview) -> None:
+    def _emit_data(self, stream: Http2Stream, data: bytes | memoryview) -> None:
         size = len(data)
         self._output += HEAD.pack(size << 8 | DATA, 0, stream.id), data
         self.output_bytes += _HEAD_BYTES + size
@@ -430,7 +430,7 @@ class Http2:
             else:
                 stream.receiver.on_sent()
 
-    def _record_progress(self, stream: Stream, size: int, left: int, now: float) -> None:
+    def _record_progress(self, stream: Http2Stream, size: int, left: int, now: float) -> None:
         """Record that `size` bytes of a part have moved to the output, and that `left` bytes of it remain."""
         if not left or (left + size) // PROGRESS_BYTES > left // PROGRESS_BYTES:
             stream.progressed_at = now
@@ -439,7 +439,7 @@ class Http2:
             self._moved_bytes = 0
             self.progressed_at = now
 
-    def _remove(self, stream: Stream) -> None:
+    def _remove(self, stream: Http2Stream) -> None:
         if self.streams.pop(stream.id, None) is None:
             return
         if stream.unsent:
@@ -482,7 +482,7 @@ class Http2:
             if kind <= frames.CONTINUATION:
                 _HANDLERS[kind](self, flags, number & NUMBER_MAX, data[start:end])
 
-    def _find(self, number: int) -> Stream | None:
+    def _find(self, number: int) -> Http2Stream | None:
         """Return the stream that a frame names, or None if it is closed. Raises Violation."""
         stream = self.streams.get(number)
         if stream is None and (number > self._last_id or not number & 1):
@@ -556,8 +556,8 @@ class Http2:
             stream.has_request_ended = True
             stream.receiver.on_data(b"", True)
 
-    def _open(self, number: int, headers: Headers, header_bytes: int) -> Stream | None:
-        stream = Stream(number, self._settings.window_bytes, header_bytes)
+    def _open(self, number: int, headers: Headers, header_bytes: int) -> Http2Stream | None:
+        stream = Http2Stream(number, self._settings.window_bytes, header_bytes)
         accept = self._accept if len(self.streams) < self.streams_max else None
         if accept is None or (receiver := accept(stream, headers)) is None:
             self._emit_number(frames.RST_STREAM, number, ErrorCode.REFUSED_STREAM)

@@ -32,7 +32,7 @@ from ostraka_server.calls.call import current_caller
 from ostraka_server.commands.table import RANGE
 from ostraka_server.gateway.batcher import UnaryBatcher
 from ostraka_server.gateway.gateway import Gateway
-from ostraka_server.gateway.leases import Leases
+from ostraka_server.gateway.leases import LeaseRouter
 from ostraka_server.gateway.unary import acquire, execute, observe
 
 ID_BITS = 63
@@ -60,7 +60,7 @@ class _LeasingService(_CommandService):
 
     def __init__(self, gateway: Gateway, clock: Clock) -> None:
         super().__init__(gateway)
-        self._leases = Leases(gateway, clock)
+        self._leases = LeaseRouter(gateway, clock)
 
     async def _execute(self, context: Context, command: Command) -> Reply:
         return await _succeeded(context, await self._leases.execute(command, seconds_left(context)))

@@ -27,7 +27,7 @@ from ostraka_server.calls import errors
 from ostraka_server.calls.call import current_caller
 from ostraka_server.calls.errors import RequestFailed
 from ostraka_server.gateway.gateway import Gateway
-from ostraka_server.gateway.leases import Leases
+from ostraka_server.gateway.leases import LeaseRouter
 from ostraka_server.queues import messages
 from ostraka_server.queues.accounting import QueueRequest
 from ostraka_server.queues.queues import Queues
@@ -65,7 +65,7 @@ class QueueService(QueueServicer):
     def __init__(self, gateway: Gateway, queues: Queues, clock: Clock) -> None:
         self._queues = queues
         self._clock = clock
-        self._leases = Leases(gateway, clock)
+        self._leases = LeaseRouter(gateway, clock)
         self._observer = gateway.observer
 
     @_aborting

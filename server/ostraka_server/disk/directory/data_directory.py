@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any
 
 from ostraka_server import file_system
 from ostraka_server.disk.advice import REPLACE_NODE
-from ostraka_server.paxos.formation import Announcement, Identity, Stage
+from ostraka_server.paxos.formation import Announcement, FormationStage, Identity
 
 if TYPE_CHECKING:
     from random import Random
@@ -73,7 +73,7 @@ class DataDirectory:
                 return cls(path, cluster, node, _load(identity_file, cluster, node), lock)
             _reject_leftovers(path)
             replicas = tuple((group, 1 + random.getrandbits(REPLICA_ID_BITS)) for group in groups)
-            directory = cls(path, cluster, node, Announcement(Identity(node, replicas), Stage.FORMATTED), lock)
+            directory = cls(path, cluster, node, Announcement(Identity(node, replicas), FormationStage.FORMATTED), lock)
             directory.record(directory.announcement)
         except BaseException:
             os.close(lock)
@@ -252,5 +252,7 @@ def _identity(content: dict[str, Any]) -> Identity:
 
 def _from_json(content: dict[str, Any]) -> Announcement:
     return Announcement(
-        _identity(content["identity"]), Stage[content["stage"]], tuple(_identity(each) for each in content["members"])
+        _identity(content["identity"]),
+        FormationStage[content["stage"]],
+        tuple(_identity(each) for each in content["members"]),
     )

@@ -13,7 +13,7 @@ from ostraka_server.disk.directory import rollback_guard
 from ostraka_server.disk.directory.data_directory import DataDirectory, write_atomically
 from ostraka_server.disk.directory.disk_reserve import free_bytes
 from ostraka_server.disk.log import AcceptorLog, LogConfig
-from ostraka_server.disk.log.files import Directory, PosixDirectory
+from ostraka_server.disk.log.files import LogDirectory, PosixDirectory
 from ostraka_server.disk.store import ConnectionFactory, FileFactory
 from ostraka_server.paxos.formation import Announcement
 from ostraka_server.runner import Runner, ThreadRunner
@@ -51,7 +51,7 @@ class Storage(Protocol):
         This method blocks. Raises DirectoryRefused if the directory cannot be used.
         """
 
-    def log(self) -> Directory:
+    def log(self) -> LogDirectory:
         """Return the directory of the acceptor log."""
 
     def store(self, group: int) -> ConnectionFactory:
@@ -103,7 +103,7 @@ class FileStorage:
     def record(self, cluster: str, node: str, groups: Sequence[int], random: Random) -> DataDirectory:
         return DataDirectory.open(self.path, cluster=cluster, node=node, groups=tuple(groups), random=random)
 
-    def log(self) -> Directory:
+    def log(self) -> LogDirectory:
         return PosixDirectory(self.path / "log")
 
     def store(self, group: int) -> ConnectionFactory:

@@ -5,9 +5,9 @@ From the rest of the server, this package imports only `values` and `file_system
 
 from ostraka_server.disk.log.acceptor import AcceptorLog, RecoveredGroup
 from ostraka_server.disk.log.errors import Damage, EntryDamaged, LogCorrupt, LogError, LogFailed, LogRefused
-from ostraka_server.disk.log.files import Directory, PosixDirectory
+from ostraka_server.disk.log.files import LogDirectory, PosixDirectory
 from ostraka_server.disk.log.format import MAX_GROUPS
-from ostraka_server.disk.log.index import Held
+from ostraka_server.disk.log.index import RetainedEntries
 from ostraka_server.disk.log.reader import FaultySlot
 from ostraka_server.disk.log.segment import LogConfig
 
@@ -15,15 +15,15 @@ __all__ = [
     "MAX_GROUPS",
     "AcceptorLog",
     "Damage",
-    "Directory",
     "EntryDamaged",
     "FaultySlot",
-    "Held",
     "LogConfig",
     "LogCorrupt",
+    "LogDirectory",
     "LogError",
     "LogFailed",
     "LogRefused",
     "PosixDirectory",
     "RecoveredGroup",
+    "RetainedEntries",
 ]

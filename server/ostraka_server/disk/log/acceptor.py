@@ -14,7 +14,7 @@ from math import ceil
 from ostraka_server.disk.advice import REPLACE_NODE
 from ostraka_server.disk.log.batch import PendingRecord, batch_bytes, seal
 from ostraka_server.disk.log.errors import LogFailed, LogRefused
-from ostraka_server.disk.log.files import Directory
+from ostraka_server.disk.log.files import LogDirectory
 from ostraka_server.disk.log.format import (
     FIRST_SEGMENT,
     HEADER_BYTES,
@@ -32,7 +32,7 @@ from ostraka_server.disk.log.format import (
     segment_numbers,
     unpack_name,
 )
-from ostraka_server.disk.log.index import Held
+from ostraka_server.disk.log.index import RetainedEntries
 from ostraka_server.disk.log.reader import FaultySlot, LogReader
 from ostraka_server.disk.log.recovery import Recovered, recover
 from ostraka_server.disk.log.segment import LogConfig, create_segment
@@ -74,7 +74,7 @@ class AcceptorLog:
     3. After any disk error, every call raises LogFailed. Only the next `open` can determine what is durable.
     """
 
-    def __init__(self, directory: Directory, owner: bytes, config: LogConfig, found: Recovered) -> None:
+    def __init__(self, directory: LogDirectory, owner: bytes, config: LogConfig, found: Recovered) -> None:
         """Wrap the state of an acceptor log that has been recovered from disk. Callers use `open` instead."""
         self._directory = directory
         self._owner = owner
@@ -96,7 +96,7 @@ class AcceptorLog:
 
     @classmethod
     def open(
-        cls, directory: Directory, owner: bytes, config: LogConfig | None = None, *, must_exist: bool = False
+        cls, directory: LogDirectory, owner: bytes, config: LogConfig | None = None, *, must_exist: bool = False
     ) -> AcceptorLog:
         """Recover the log in `directory`, or create one if there is none and `must_exist` is false.
 
@@ -227,7 +227,7 @@ class AcceptorLog:
         """Return the highest slot of the group that has been truncated."""
         return self._states.get(group, _NO_STATE).base
 
-    def held(self, group: int) -> Held:
+    def held(self, group: int) -> RetainedEntries:
         """Return the number and size on disk of a Paxos group's log entries that have not been truncated.
 
         This is safe to call during a flush. The result is then correct for some point in time during that flush.
@@ -439,13 +439,13 @@ class AcceptorLog:
             raise
 
 
-def _begin(directory: Directory, owner: bytes, config: LogConfig) -> Recovered:
+def _begin(directory: LogDirectory, owner: bytes, config: LogConfig) -> Recovered:
     first = first_manifest(FIRST_SEGMENT, FIRST_SEGMENT, 0, digest(b"ostraka log" + owner), b"")
     identity = SegmentIdentity(FIRST_SEGMENT, config.segment_bytes, owner)
     return Recovered(create_segment(directory, identity, first, config.blank_ahead_bytes), first, LogReader(directory))
 
 
-def _remove_unfinished(directory: Directory) -> None:
+def _remove_unfinished(directory: LogDirectory) -> None:
     """Remove segments whose creation was interrupted. They never contain acknowledged data."""
     for name in directory.list():
         if name.endswith(UNFINISHED):

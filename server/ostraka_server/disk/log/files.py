@@ -32,7 +32,7 @@ class File(Protocol):
         """Close the file without syncing it."""
 
 
-class Directory(Protocol):
+class LogDirectory(Protocol):
     """A directory without subdirectories. Changes to its names are durable only after `sync` has returned."""
 
     def list(self) -> list[str]:
@@ -82,7 +82,7 @@ class PosixFile:
 
 
 class PosixDirectory:
-    """A `Directory` at a path. It is created if it is missing, but its parent must exist."""
+    """A `LogDirectory` at a path. It is created if it is missing, but its parent must exist."""
 
     def __init__(self, path: Path) -> None:
         self._path = path

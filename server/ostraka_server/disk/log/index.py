@@ -17,7 +17,7 @@ _LENGTH_MASK = (1 << _LENGTH_BITS) - 1
 _EMPTY = array("Q", bytes(16 * _CHUNK_SLOTS))
 
 
-class Held(NamedTuple):
+class RetainedEntries(NamedTuple):
     """The number of a group's log entries that have not been truncated, and their size on disk."""
 
     entries: int = 0
@@ -47,9 +47,9 @@ class SlotIndex:
         """For each segment, the total bytes of its live records, which are the latest records of their slots."""
 
     @property
-    def held(self) -> Held:
+    def held(self) -> RetainedEntries:
         """The number of slots that have a record, and the total size of those records."""
-        return Held(self._slots, self.segments.total())
+        return RetainedEntries(self._slots, self.segments.total())
 
     def before(self, segment: int) -> tuple[int, int]:
         """Return the size of the live records before `segment`, and a slot that none of them exceeds.

@@ -7,9 +7,9 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from ostraka_server.disk.log.errors import Damage, EntryDamaged
-from ostraka_server.disk.log.files import Directory, File
+from ostraka_server.disk.log.files import File, LogDirectory
 from ostraka_server.disk.log.format import HEADER_BYTES, Manifest, Unreadable, payload_at, segment_name, unpack_header
-from ostraka_server.disk.log.index import Held, RecordLocation, SlotIndex
+from ostraka_server.disk.log.index import RecordLocation, RetainedEntries, SlotIndex
 from ostraka_server.values import Ballot, Entry
 
 
@@ -24,7 +24,7 @@ class FaultySlot(NamedTuple):
 class LogReader:
     """Indexes the log records that have been written to disk, and reads Paxos entries back by group and slot."""
 
-    def __init__(self, directory: Directory) -> None:
+    def __init__(self, directory: LogDirectory) -> None:
         self._directory = directory
         self._indexes: dict[int, SlotIndex] = {}
         self._faulty: dict[int, dict[int, FaultySlot]] = {}
@@ -66,7 +66,7 @@ class LogReader:
         """
         return len(self._faulty.get(group, ()))
 
-    def held(self, group: int) -> Held:
+    def held(self, group: int) -> RetainedEntries:
         """Return the number and size of the group's entries."""
         return self._indexes.get(group, _NOTHING).held
 

@@ -12,7 +12,7 @@ from itertools import pairwise
 
 from ostraka_server.disk.log.batch import SegmentImage
 from ostraka_server.disk.log.errors import Damage, LogCorrupt, LogRefused
-from ostraka_server.disk.log.files import Directory, File
+from ostraka_server.disk.log.files import File, LogDirectory
 from ostraka_server.disk.log.format import (
     IDENTITY_BYTES,
     MANIFEST_SPACE,
@@ -68,7 +68,7 @@ class Recovered:
     reader: LogReader
 
 
-def recover(directory: Directory, owner: bytes, numbers: list[int], blank_ahead: int) -> Recovered:
+def recover(directory: LogDirectory, owner: bytes, numbers: list[int], blank_ahead: int) -> Recovered:
     """Recover the acceptor log: verify its segment files, and prepare the last one for appending.
 
     `numbers` lists the segments in ascending order. Raises LogRefused for another owner or format version, or
@@ -98,7 +98,7 @@ def recover(directory: Directory, owner: bytes, numbers: list[int], blank_ahead:
     return Recovered(segment, end.last, _reader(directory, contents))
 
 
-def _open_segment(directory: Directory, number: int, owner: bytes, opened: ExitStack) -> _OpenSegment:
+def _open_segment(directory: LogDirectory, number: int, owner: bytes, opened: ExitStack) -> _OpenSegment:
     file = directory.open(segment_name(number))
     opened.callback(file.close)
     try:
@@ -174,7 +174,7 @@ def _settle(file: File, found: _OpenSegment, content: _Content, blank_ahead: int
     return segment
 
 
-def _reader(directory: Directory, contents: list[_Content]) -> LogReader:
+def _reader(directory: LogDirectory, contents: list[_Content]) -> LogReader:
     reader = LogReader(directory)
     for content in contents:
         damaged = {(damage.group, damage.slot, damage.offset): damage for damage in content.named}

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from ostraka_server.disk.log.batch import Sealed
-from ostraka_server.disk.log.files import Directory, File
+from ostraka_server.disk.log.files import File, LogDirectory
 from ostraka_server.disk.log.format import (
     BLOCK,
     DATA_AT,
@@ -124,7 +124,7 @@ class Segment:
         self._blanked = target
 
 
-def create_segment(directory: Directory, identity: SegmentIdentity, first: Manifest, blank_ahead: int) -> Segment:
+def create_segment(directory: LogDirectory, identity: SegmentIdentity, first: Manifest, blank_ahead: int) -> Segment:
     """Create a log segment that starts with `first`, a `Manifest` (the description of a batch of log records).
 
     It is fully durable before it gets its final name.

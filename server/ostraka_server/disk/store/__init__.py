@@ -9,7 +9,7 @@ from ostraka_server.disk.store.errors import (
     UnknownStore,
     VerificationInterrupted,
 )
-from ostraka_server.disk.store.factory import ConnectionFactory, Connections, FileFactory, MemoryFactory
+from ostraka_server.disk.store.factory import ConnectionFactory, FileFactory, MemoryFactory, StoreConnections
 from ostraka_server.disk.store.history_sizes import HistoryPart
 from ostraka_server.disk.store.schema import Owner, check_sqlite
 from ostraka_server.disk.store.snapshot import (
@@ -28,7 +28,6 @@ from ostraka_server.disk.store.store import Store
 __all__ = [
     "ChildCopy",
     "ConnectionFactory",
-    "Connections",
     "DamagedStore",
     "DiskFull",
     "FileFactory",
@@ -40,6 +39,7 @@ __all__ = [
     "ReadableImage",
     "Snapshot",
     "Store",
+    "StoreConnections",
     "StoreError",
     "UnknownStore",
     "VerificationInterrupted",

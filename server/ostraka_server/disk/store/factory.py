@@ -34,7 +34,7 @@ changed several times is copied only once.
 """
 
 
-class Connections(NamedTuple):
+class StoreConnections(NamedTuple):
     """The two connections of a store.
 
     1. `writer` may be used by any thread, but by only one at a time. Only it writes and runs WAL checkpoints.
@@ -72,7 +72,7 @@ class ConnectionFactory(Protocol):
     def slack_allowed(self) -> int:
         """How many unused bytes the store's files may hold before they are shrunk."""
 
-    def connect(self) -> Connections:
+    def connect(self) -> StoreConnections:
         """Open a writer and a reader connection to the store's SQLite database. Raises sqlite3.Error."""
 
     def prefetcher(self) -> Prefetcher | None:
@@ -182,10 +182,10 @@ class FileFactory:
     def wal_size(self) -> int:
         return _size_of(Path(f"{self._path}-wal"))
 
-    def connect(self) -> Connections:
+    def connect(self) -> StoreConnections:
         writer = self._connect_writer()
         try:
-            return Connections(writer, self._connect_reader())
+            return StoreConnections(writer, self._connect_reader())
         except BaseException:
             writer.close()
             raise
@@ -384,14 +384,14 @@ class MemoryFactory:
     def prefetcher(self) -> None:
         return None
 
-    def connect(self) -> Connections:
+    def connect(self) -> StoreConnections:
         connection = sqlite3.connect(":memory:", isolation_level=None)
         if self._image:
             connection.deserialize(self._image)
         else:
             _begin(connection, self.page_bytes)
         self._connection = connection
-        return Connections(connection, connection)
+        return StoreConnections(connection, connection)
 
     @property
     def size(self) -> int:

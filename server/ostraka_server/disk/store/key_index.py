@@ -36,7 +36,7 @@ _PAGE_FILL: Final = 2 / 3
 _SUMMED_ROWS: Final = 1 << 14
 
 
-class Entry(NamedTuple):
+class IndexEntry(NamedTuple):
     """The fields of an index row that are needed to replace it."""
 
     mod_revision: int
@@ -69,15 +69,15 @@ def account(ledger: Ledger, rows: Summary, sign: int = 1) -> None:
     ledger.keys, ledger.index_sum, ledger.key_sum = summary_of(ledger).plus(rows, sign)
 
 
-def find(connection: sqlite3.Connection, ledger: Ledger, keys: Sequence[bytes], name: str) -> dict[bytes, Entry]:
+def find(connection: sqlite3.Connection, ledger: Ledger, keys: Sequence[bytes], name: str) -> dict[bytes, IndexEntry]:
     """Return the entries of those of the sorted `keys` that exist. Raises DamagedStore, sqlite3.Error."""
-    found: dict[bytes, Entry] = {}
+    found: dict[bytes, IndexEntry] = {}
     fields = "mod_revision", "value_crc", "id", "size", INDEX_WEIGHT
     for part in parts(keys):
         for tier in ("settled", "recent") if ledger.recent_rows else ("settled",):
             source = f"{tier} WHERE key IN ({marks(part)})"
             present, *numbers = select_columns(connection, ("key",), fields, source, part, name)
-            found.update(zip(present, map(Entry, *numbers), strict=True))
+            found.update(zip(present, map(IndexEntry, *numbers), strict=True))
     return found
 
 
@@ -85,7 +85,7 @@ def write(
     connection: sqlite3.Connection,
     ledger: Ledger,
     cells: Sequence[tuple[Any, ...]],
-    replaced: Mapping[bytes, Entry],
+    replaced: Mapping[bytes, IndexEntry],
     thresholds: Thresholds,
 ) -> None:
     """Write rows of `COLUMNS` in key order, and delete the `replaced` keys that are not among them.

@@ -33,7 +33,7 @@ from ostraka_server.disk.store.checksums import (
     checked_record,
 )
 from ostraka_server.disk.store.errors import UNDERLYING, DamagedStore, ignoring_full_disk, named, translating_errors
-from ostraka_server.disk.store.factory import ConnectionFactory, Connections
+from ostraka_server.disk.store.factory import ConnectionFactory, StoreConnections
 from ostraka_server.disk.store.flush import delete_outside, write_records, write_rows
 from ostraka_server.disk.store.history_sizes import HistorySizes, parts_of_blocks
 from ostraka_server.disk.store.layout import Ledger, read_ledger, write_ledger
@@ -101,7 +101,7 @@ class Store:
     the store, and can run concurrently with those. Every method raises StoreError, or DamagedStore for wrong bytes.
     """
 
-    def __init__(self, factory: ConnectionFactory, connections: Connections) -> None:
+    def __init__(self, factory: ConnectionFactory, connections: StoreConnections) -> None:
         """Create a store from its open SQLite connections. Callers use `open` instead."""
         self._factory = factory
         self._name = factory.name

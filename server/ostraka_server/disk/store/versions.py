@@ -142,7 +142,7 @@ def _retire(
     connection: sqlite3.Connection,
     ledger: Ledger,
     delta: Delta,
-    replaced: dict[bytes, key_index.Entry],
+    replaced: dict[bytes, key_index.IndexEntry],
     short_lived: Mapping[int, tuple[Any, ...]],
     thresholds: Thresholds,
     name: str,
@@ -189,7 +189,7 @@ def _retire(
     return Retired(stored, [*parts_of_held(held), *parts_of_stale(stale.items(), delta.state.revision)])
 
 
-def _has_other_value(entry: key_index.Entry, row: PastFields) -> bool:
+def _has_other_value(entry: key_index.IndexEntry, row: PastFields) -> bool:
     """A restore or an import can write a row with the key and the revision of a deleted one."""
     return row[1] is not STORED and crc32(row[1]) != entry.value_crc
 

@@ -9,7 +9,7 @@ from ostraka_server.machine.mvcc.rows import UNKNOWN, Unknown
 from ostraka_server.values import Row
 
 
-class Cache:
+class RowCache:
     """A cache of checkpoint rows that is bounded in bytes.
 
     It has two generations. A lookup moves a row to the young generation, which replaces the old one when it is full.
@@ -87,11 +87,11 @@ class Caches:
         self._bytes_max = bytes_max
         self._spare_bytes = bytes_max
         """A lower bound on the bytes that the row caches may still use before they reach their shared limit."""
-        self._of: dict[int, Cache] = {}
+        self._of: dict[int, RowCache] = {}
 
-    def begin(self, group: int) -> Cache:
+    def begin(self, group: int) -> RowCache:
         """Create an empty row cache for the shard of a Paxos group, replacing that shard's previous cache."""
-        cache = self._of[group] = Cache(self._bytes_max, self._take)
+        cache = self._of[group] = RowCache(self._bytes_max, self._take)
         return cache
 
     def end(self, group: int) -> None:

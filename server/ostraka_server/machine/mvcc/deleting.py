@@ -64,7 +64,7 @@ class Found(NamedTuple):
     is_large: bool = False
 
 
-class Allowance:
+class DeleteAllowance:
     """The remaining limits for the deletes of one command. They decide its result, so only existing rows count."""
 
     __slots__ = ("bytes", "keys", "returned_bytes", "returned_keys")
@@ -118,7 +118,7 @@ class Deleter:
         overlay = self._layers.flushing
         return overlay.large_delete_bytes if overlay is not None and overlay.large_deletes > keys_over else 0
 
-    def find(self, rows: Rows, request: DeleteRequest, allowance: Allowance) -> Steps[Found | Rejected]:
+    def find(self, rows: Rows, request: DeleteRequest, allowance: DeleteAllowance) -> Steps[Found | Rejected]:
         """Return the rows that the request deletes and charge them to `allowance`, or return an error."""
         if not self.allows_large:
             return _find_with_values(rows, request, allowance)
@@ -138,7 +138,7 @@ class Deleter:
         return allowance.charge((row,)) or Found((row,))
 
     def _find_in_steps(
-        self, rows: Rows, request: DeleteRequest, allowance: Allowance, *, limits_returned: bool
+        self, rows: Rows, request: DeleteRequest, allowance: DeleteAllowance, *, limits_returned: bool
     ) -> Steps[Found | Rejected]:
         start, end = key_bounds(request.key, request.range_end)
         part, rest = yield from self._read_in_first_step(rows, start, end)
@@ -259,7 +259,7 @@ def _has_more_keys(rows: Rows, bounds: Bounds, keys_max: int) -> Steps[bool]:
     return keys_max < 0
 
 
-def _find_with_values(rows: Rows, request: DeleteRequest, allowance: Allowance) -> Found | Rejected:
+def _find_with_values(rows: Rows, request: DeleteRequest, allowance: DeleteAllowance) -> Found | Rejected:
     if not request.range_end:
         row = rows.get(request.key)
         if row is None:

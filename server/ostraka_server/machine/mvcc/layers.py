@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from itertools import chain, islice
 
 from ostraka._shared import row_sum
-from ostraka_server.machine.mvcc.cache import Cache
+from ostraka_server.machine.mvcc.cache import RowCache
 from ostraka_server.machine.mvcc.overlay import Overlay
 from ostraka_server.machine.mvcc.rows import UNKNOWN, Base, Unknown
 from ostraka_server.overlay_merge import merge_overlay
@@ -38,7 +38,7 @@ class Layers:
     returns has its lease id, so a writer must read a key's previous row before it detaches the key from its lease.
     """
 
-    def __init__(self, base: Base, cache: Cache, now: Callable[[], float] = float) -> None:
+    def __init__(self, base: Base, cache: RowCache, now: Callable[[], float] = float) -> None:
         self.base = base
         """The checkpoint."""
         self._now = now

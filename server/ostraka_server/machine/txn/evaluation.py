@@ -36,7 +36,7 @@ from ostraka_server.commands.results import (
     UpdateResult,
 )
 from ostraka_server.machine.lease.lessor import Lessor
-from ostraka_server.machine.mvcc.deleting import DELETE_BYTES_MAX, Allowance, Found
+from ostraka_server.machine.mvcc.deleting import DELETE_BYTES_MAX, DeleteAllowance, Found
 from ostraka_server.machine.mvcc.range_scan import response_bytes
 from ostraka_server.machine.mvcc.scan_limit import LimitExceeded, ScanLimit
 from ostraka_server.machine.mvcc.stepwise import Steps
@@ -151,7 +151,7 @@ def apply_staged(writes: Iterable[Operation], workspace: Workspace, lessor: Less
     for write in writes:
         kind = write.WhichOneof("request")
         if kind == "delete":
-            found = yield from lessor.deleter.find(workspace, write.delete, Allowance(_ANY_SIZE, _ANY_SIZE))
+            found = yield from lessor.deleter.find(workspace, write.delete, DeleteAllowance(_ANY_SIZE, _ANY_SIZE))
             if isinstance(found, Found) and found.rows:
                 workspace.delete(found, key_bounds(write.delete.key, write.delete.range_end))
         elif kind == "put":
@@ -177,7 +177,7 @@ class _Execution:
         """The outcome of the compares and the selected branch of each transaction that has yet to run, in order."""
         self._workspace = workspace
         self._bytes_left = bytes_max
-        self._allowance = Allowance(DELETE_BYTES_MAX)
+        self._allowance = DeleteAllowance(DELETE_BYTES_MAX)
 
     def choose(self, request: TxnRequest) -> Steps[None]:
         """Evaluate the compares of a transaction, and those of each nested one that will run."""

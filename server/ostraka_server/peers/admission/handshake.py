@@ -27,7 +27,7 @@ from ostraka_server.gateway.routing import SHARDS
 from ostraka_server.levels import HIGHEST, UnknownLevel
 from ostraka_server.logging_setup import LogLimiter, fields
 from ostraka_server.membership.directory import NodeRecord, State
-from ostraka_server.paxos.formation import Announcement, FormationError, PeerRejected, Stage
+from ostraka_server.paxos.formation import Announcement, FormationError, FormationStage, PeerRejected
 from ostraka_server.peers.admission import hellos
 from ostraka_server.peers.admission.address_book import AddressBook
 from ostraka_server.peers.admission.applicants import Applicants
@@ -282,7 +282,10 @@ class Handshake:
 
     def _is_namesake(self, greeting: hellos.Greeting) -> bool:
         """Return whether the sender belongs to a running cluster that has the same name as this node's."""
-        return greeting.hello.cluster_name == self._config.cluster and greeting.announcement.stage is Stage.STARTED
+        return (
+            greeting.hello.cluster_name == self._config.cluster
+            and greeting.announcement.stage is FormationStage.STARTED
+        )
 
     def _require_only_process(self, sender: NodeRecord) -> None:
         """Raise NotAdmitted if another process with the sender's identity is connected.

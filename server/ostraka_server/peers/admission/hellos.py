@@ -15,7 +15,7 @@ from ostraka_server.disk.directory.data_directory import cluster_id
 from ostraka_server.gateway.routing import SHARDS
 from ostraka_server.levels import Level
 from ostraka_server.membership.directory import Contact, Directory, MalformedDirectory, NodeRecord
-from ostraka_server.paxos.formation import Announcement, Identity, PeerRejected, Stage
+from ostraka_server.paxos.formation import Announcement, FormationStage, Identity, PeerRejected
 from ostraka_server.peers.admission.identities import identity_of, record_of
 from ostraka_server.wire import replica_pb2 as wire
 
@@ -117,7 +117,7 @@ def _parse_address(text: str) -> Address | None:
 
 def _announcement(hello: wire.Hello) -> Announcement:
     try:
-        stage = Stage(hello.stage)
+        stage = FormationStage(hello.stage)
     except ValueError as error:
         raise PeerRejected(
             f"the peer reports a cluster formation stage ({hello.stage}) that this release does not support: "
@@ -125,7 +125,9 @@ def _announcement(hello: wire.Hello) -> Announcement:
         ) from error
     identity = _identity(hello.self)
     founders = tuple(map(_identity, hello.members))
-    if bool(founders) == (stage is Stage.FORMATTED) or (stage is Stage.RECORDED and identity not in founders):
+    if bool(founders) == (stage is FormationStage.FORMATTED) or (
+        stage is FormationStage.RECORDED and identity not in founders
+    ):
         raise _malformed("lists founders that contradict its stage")
     names = [each.node for each in founders]
     if names != sorted(set(names)) or not _are_distinct(founders):
@@ -149,7 +151,9 @@ def _are_distinct(identities: Iterable[Identity]) -> bool:
 
 def _directory(data: bytes, announcement: Announcement) -> Directory:
     directory = _decode_directory(data)
-    if announcement.stage is not Stage.STARTED or announcement.identity not in map(identity_of, directory.nodes):
+    if announcement.stage is not FormationStage.STARTED or announcement.identity not in map(
+        identity_of, directory.nodes
+    ):
         raise _malformed("has a node directory that does not list the peer itself")
     return directory
 

@@ -21,7 +21,7 @@ from ostraka_server.disk.directory.storage import Record, Storage, open_log
 from ostraka_server.logging_setup import fields
 from ostraka_server.membership.directory import NodeRecord, State
 from ostraka_server.membership.roster import Roster
-from ostraka_server.paxos.formation import Announcement, Formation, PeerRejected, Stage
+from ostraka_server.paxos.formation import Announcement, Formation, FormationStage, PeerRejected
 from ostraka_server.peers.admission.hellos import Greeting
 from ostraka_server.peers.admission.identities import first_directory, identity_of, own_record
 from ostraka_server.peers.admission.joining import Application
@@ -56,9 +56,9 @@ class Standing:
         self.application: Application | None = None
         """Set while this node waits to be admitted to an existing cluster."""
         self._formation: Formation | None = None
-        if own.stage is Stage.STARTED:
+        if own.stage is FormationStage.STARTED:
             self._list_founders()
-        elif own.stage is Stage.RECORDED:
+        elif own.stage is FormationStage.RECORDED:
             self._formation = Formation(own, frozenset(each.node for each in own.members))
         elif config.join:
             self.application = Application(config.node, clock, is_founder=config.is_in_members)
@@ -73,7 +73,7 @@ class Standing:
     @property
     def cluster(self) -> int:
         """The ID of the cluster that this node has formed or joined, or 0."""
-        return cluster_id(self.announcement.members) if self.announcement.stage is Stage.STARTED else 0
+        return cluster_id(self.announcement.members) if self.announcement.stage is FormationStage.STARTED else 0
 
     @property
     def state(self) -> State | None:
@@ -116,7 +116,7 @@ class Standing:
         if self._formation is not None and (step := self._formation.announcement) != self.announcement:
             self._store(step)
             log.info("cluster formation advanced", extra=fields(stage=step.stage.name.lower()))
-            if step.stage is Stage.STARTED:
+            if step.stage is FormationStage.STARTED:
                 self._on_founded()
                 self._list_founders()
 
@@ -126,13 +126,13 @@ class Standing:
         Raises PeerRejected if the sender cannot belong to this node's cluster, FormationError if this node must stop,
         and OSError or LogError if the data directory cannot be written.
         """
-        if self.announcement.stage is Stage.FORMATTED:
+        if self.announcement.stage is FormationStage.FORMATTED:
             self._choose_path(greeting)
         if self.application is not None:
             self._hear_as_applicant(greeting, self.application)
         elif self._formation is not None:
             self._hear_as_founder(greeting, self._formation)
-        if self.announcement.stage is Stage.STARTED:
+        if self.announcement.stage is FormationStage.STARTED:
             self._hear_as_member(greeting)
 
     def _choose_path(self, greeting: Greeting) -> None:
@@ -142,10 +142,10 @@ class Standing:
         if own.identity in theirs.members:
             # The sender has run `init`, or this directory began to form the cluster before `join` was set.
             if self.application is not None and not self.application.cluster:
-                step = replace(theirs, identity=own.identity) if theirs.stage is Stage.RECORDED else own
+                step = replace(theirs, identity=own.identity) if theirs.stage is FormationStage.RECORDED else own
                 self._formation = Formation(step, frozenset(each.node for each in theirs.members))
                 self.application = None
-        elif self.application is None and theirs.stage is Stage.STARTED and greeting.supports_joining:
+        elif self.application is None and theirs.stage is FormationStage.STARTED and greeting.supports_joining:
             log.info("found a running cluster, so this node joins it", extra=fields(node=greeting.sender.name))
             self._formation = None
             self.application = Application(self._config.node, self._clock)
@@ -154,18 +154,18 @@ class Standing:
         own = self.announcement.identity
         theirs = greeting.announcement
         directory = greeting.directory
-        if theirs.stage is not Stage.STARTED:
+        if theirs.stage is not FormationStage.STARTED:
             return
         application.found(greeting)
         if directory is not None and own in map(identity_of, directory.nodes) and not application.problem:
-            self._store(Announcement(own, Stage.STARTED, theirs.members))
+            self._store(Announcement(own, FormationStage.STARTED, theirs.members))
             log.info("admitted to the cluster", extra=fields(cluster=f"{self.cluster:016x}"))
             self._list_founders()
 
     def _hear_as_founder(self, greeting: Greeting, formation: Formation) -> None:
         own = self.announcement
         theirs = greeting.announcement
-        if theirs.stage is Stage.STARTED and theirs.members == own.members:
+        if theirs.stage is FormationStage.STARTED and theirs.members == own.members:
             formation.complete()  # The sender need not be a founder.
         elif greeting.hello.joins and not theirs.members and theirs.identity not in own.members:
             raise PeerRejected(
@@ -191,7 +191,7 @@ class Standing:
             self.roster.adopt(directory)
 
     def _store(self, step: Announcement) -> None:
-        if step.stage is Stage.STARTED:
+        if step.stage is FormationStage.STARTED:
             open_log(self._config, cluster_id(step.members), self._storage, must_exist=False).close()
         self._record.record(step)
 

@@ -97,7 +97,7 @@ class _KeyQueue:
             self.writers += change
 
 
-class Queues:
+class ReservationQueues:
     """The reservations of one shard, and the queue of each reserved key."""
 
     def __init__(self) -> None:

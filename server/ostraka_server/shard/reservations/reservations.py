@@ -28,7 +28,7 @@ from ostraka_server.shard.applier import Applier
 from ostraka_server.shard.proposals import Proposer
 from ostraka_server.shard.reservations.commits import COMMITS, applied_in, reservation_of, written_by
 from ostraka_server.shard.reservations.memory import ReservedMemory
-from ostraka_server.shard.reservations.queues import READS, WRITES, Item, Queues
+from ostraka_server.shard.reservations.queues import READS, WRITES, Item, ReservationQueues
 
 RESERVATION_TTL_S = 1.0
 """A reservation expires this long after it was granted or last renewed."""
@@ -78,7 +78,7 @@ class Reservations:
         clock: Clock,
         wake: Callable[[], None],
     ) -> None:
-        self.queues = Queues()
+        self.queues = ReservationQueues()
         """The holders and waiters of the keys. Callers must not modify them."""
         self.on_expired: Callable[[int], None] = lambda client: None
         """Called with a client of which a reservation has expired. See `expired_clients.py`."""
@@ -164,7 +164,7 @@ class Reservations:
         self._all.clear()
         self._by_client.clear()
         self._granted.clear()
-        self.queues = Queues()
+        self.queues = ReservationQueues()
         return self._waiting.take()
 
     def _enter(self, call: Call) -> None:

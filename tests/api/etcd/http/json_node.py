@@ -15,7 +15,7 @@ from ostraka_server.admin.dispatcher import Dispatcher
 from ostraka_server.admin.rpc import Parts
 from ostraka_server.api.etcd.front_end import EtcdApi
 from ostraka_server.api.etcd.http.gateway import JsonGateway
-from ostraka_server.api.etcd.keyspace import EtcdLimits, Keyspace, Rpc
+from ostraka_server.api.etcd.keyspace import EtcdLimits, EtcdRpc, Keyspace
 from ostraka_server.api.grpc.interceptor import RpcStats
 from ostraka_server.api.http.server import HttpServer
 from ostraka_server.api.http.shared_port import SharedHttpServer
@@ -67,7 +67,7 @@ class JsonNode(GuardedNode):
     def connect(self, host: str = "127.0.0.1", **extra: object) -> Client:
         return Client(self.server, host, **extra)
 
-    def replace_method(self, json_path: str, run: Callable[[Any, Rpc], Any]) -> None:
+    def replace_method(self, json_path: str, run: Callable[[Any, EtcdRpc], Any]) -> None:
         """Serve a method with another function on new connections."""
         self.api.methods = [replace(m, run=run) if json_path in m.json_paths else m for m in self.api.methods]
         self.server = self._new_server()

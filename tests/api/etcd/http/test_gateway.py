@@ -13,7 +13,7 @@ from ostraka.errors import Status
 from ostraka.v1.access_pb2 import ACCESS_ON
 from ostraka_server.access.permissions import METHODS, Audience
 from ostraka_server.api.etcd.http.gateway import PREFIXES
-from ostraka_server.api.etcd.keyspace import Rpc
+from ostraka_server.api.etcd.keyspace import EtcdRpc
 from ostraka_server.calls.call import NODE, current_caller
 from ostraka_server.config import Etcd, Limits
 from ostraka_server.gateway.feeds.feed import LINGER_S
@@ -119,9 +119,9 @@ async def test_an_error_in_a_stream_is_its_last_chunk(
 
 @virtual_time
 async def test_headers_reach_the_service_which_is_notified_when_its_response_is_sent(clock: VirtualClock) -> None:
-    node, seen, released = JsonNode(clock), list[Rpc](), list[float]()
+    node, seen, released = JsonNode(clock), list[EtcdRpc](), list[float]()
 
-    async def run(_: object, rpc: Rpc) -> etcd.RangeResponse:
+    async def run(_: object, rpc: EtcdRpc) -> etcd.RangeResponse:
         assert rpc.when_sent is not None
         seen.append(rpc)
         rpc.when_sent(lambda: released.append(clock.now()))

@@ -10,7 +10,7 @@ import pytest
 
 from ostraka.errors import Status
 from ostraka_server.api.etcd.errors import EtcdError, Known
-from ostraka_server.api.etcd.keyspace import Keyspace, Rpc
+from ostraka_server.api.etcd.keyspace import EtcdRpc, Keyspace
 from ostraka_server.api.etcd.kv import KvService
 from ostraka_server.api.etcd.leases import LeaseService
 from ostraka_server.node.etcd_ports import etcd_api
@@ -34,10 +34,10 @@ class Endpoint:
         self.keyspace: Keyspace = host.process.call(etcd_api, host.up.node).keyspace
         self.kv, self.leases = KvService(self.keyspace), LeaseService(self.keyspace)
 
-    async def call(self, method: Callable[[Any, Rpc], Awaitable[Any]], request: Any, **options: Any) -> Any:
-        return await self._host.process.start(method(request, Rpc(self.keyspace.clock.now() + 5, **options)))
+    async def call(self, method: Callable[[Any, EtcdRpc], Awaitable[Any]], request: Any, **options: Any) -> Any:
+        return await self._host.process.start(method(request, EtcdRpc(self.keyspace.clock.now() + 5, **options)))
 
-    async def renew(self, lease: int, rpc: Rpc) -> list[int]:
+    async def renew(self, lease: int, rpc: EtcdRpc) -> list[int]:
         return [each.TTL async for each in self.leases.keep_alive(lease_ids([lease]), rpc)]
 
 

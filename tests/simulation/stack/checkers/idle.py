@@ -83,9 +83,9 @@ KEPT: Mapping[str, Set[str]] = {
     # in clients, and between nodes
     "_calls.batcher.Batcher": {"_writes"},  # It has the queues, which the next row covers.
     "_calls.batcher._BatchQueue": {"_lane_top"},
-    "_calls.writer.Sessions": {"_current", "_registrations", "_closed"},
+    "_calls.writer.WriteSessions": {"_current", "_registrations", "_closed"},
     "_calls.writer.Writer": set(),
-    "_calls.writer.Session": {"client", "shard", "key", "_next", "_lowest", "_slot"},
+    "_calls.writer.WriteSession": {"client", "shard", "key", "_next", "_lowest", "_slot"},
     "transport.connection.Connection": {"address", "_expiry_at", "_retiring"},
     "_leases.lease.Leasing": {"timeout", "holds", "name", "is_closed"},
 }
@@ -107,10 +107,10 @@ COUNTED: Mapping[str, Set[str]] = {
     "api.etcd.large.memory._Pool": {"finished"},
     "gateway.batcher._UnaryQueue": {"_waiting"},
     "gateway.pacing._Pipeline": {"running", "running_cost", "backlogs"},
-    "access.rate_limits.Usage": {"watches"},
+    "access.rate_limits.UserUsage": {"watches"},
     "access.guard.ClientCaller": {"_watches"},
     "access.passwords.Passwords": {"_waiting"},
-    "gateway.leases.Leases": {"_copying"},
+    "gateway.leases.LeaseRouter": {"_copying"},
     "queues.hosted.HostedQueue": {"_attempts"},
     "queues.queues._Hosted": {"takes"},
     # replicas
@@ -122,7 +122,7 @@ COUNTED: Mapping[str, Set[str]] = {
     "shard.reads.read_index.IncomingRequests": {"_waiting", "_confirming"},
     "shard.watches.watches.Watches": {"_reads", "_waiting"},
     "shard.reservations.reservations.Reservations": {"_all", "_by_client", "_waiting", "_granted"},
-    "shard.reservations.queues.Queues": {"places", "_queues", "_with_ranges"},
+    "shard.reservations.queues.ReservationQueues": {"places", "_queues", "_with_ranges"},
     "shard.budgets.ApplyBudget": {"_stopped"},
     "shard.budgets.MemoryBudget": {"_large_deletes"},
     "shard.snapshots.copy_queue.CopyQueue": {"_progressed_at"},
@@ -138,7 +138,7 @@ COUNTED: Mapping[str, Set[str]] = {
     "balancing.Endpoint": {"in_flight"},
     "_calls.failover.Failover": {"_attempts"},
     "_calls.hedging.HedgedReads": {"_in_flight"},
-    "_calls.caller.Caller": {"_pauses"},
+    "_calls.caller.ClusterCaller": {"_pauses"},
 }  # fmt: skip
 """The other classes that count pending work, with the fields that must be empty."""
 

@@ -9,7 +9,7 @@ from typing import Any
 
 from ostraka_server.access.credentials import Credentials
 from ostraka_server.api.etcd.errors import EtcdError
-from ostraka_server.api.etcd.keyspace import Rpc
+from ostraka_server.api.etcd.keyspace import EtcdRpc
 from ostraka_server.api.etcd.large.parts import whole
 from ostraka_server.calls.call import set_caller
 from ostraka_server.node.etcd_ports import etcd_api
@@ -40,11 +40,11 @@ class Port:
         """Start a unary RPC."""
 
         async def call() -> Any:
-            return whole(await self.run(name, self._methods[name].request_type(**fields), Rpc()))
+            return whole(await self.run(name, self._methods[name].request_type(**fields), EtcdRpc()))
 
         return self.host.process.start(call())
 
-    def run(self, name: str, request: Any, rpc: Rpc) -> Any:
+    def run(self, name: str, request: Any, rpc: EtcdRpc) -> Any:
         """Invoke a method as this port's caller, from a task of the node."""
         credentials = Credentials([f"Bearer {self._token}"] if self._token else [], is_private=True)
         set_caller(self.host.up.node.guard.caller(credentials))
@@ -60,13 +60,13 @@ class Stream:
         self.is_reading = asyncio.Event()
         self.is_reading.set()
         self._cluster = port.cluster
-        self.task = port.host.process.start(self._read(port, name, request, Rpc(requires_leader=requires_leader)))
+        self.task = port.host.process.start(self._read(port, name, request, EtcdRpc(requires_leader=requires_leader)))
 
     async def until(self, condition: Callable[[], Any], within_s: float = 10.0) -> None:
         await self._cluster.until(lambda: bool(condition()) or self.task.done(), within_s)
         assert condition(), self.task.result() or self.error
 
-    async def _read(self, port: Port, name: str, request: Any, rpc: Rpc) -> None:
+    async def _read(self, port: Port, name: str, request: Any, rpc: EtcdRpc) -> None:
         try:
             async with aclosing(port.run(name, request, rpc)) as responses:
                 async for response in responses:

@@ -63,7 +63,7 @@ class Breakable(Protocol):
 
 
 class Frames(Network[Letter]):
-    """Loses, duplicates and reorders replica messages, as `driver.outbox.Transport` allows.
+    """Loses, duplicates and reorders replica messages, as `driver.outbox.MessageTransport` allows.
 
     Messages that stay in order use their connection. Late and repeated messages bypass it.
     """

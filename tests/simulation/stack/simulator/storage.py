@@ -14,7 +14,7 @@ from zlib import crc32
 from ostraka_server.disk.directory.data_directory import REPLICA_ID_BITS
 from ostraka_server.disk.store import DiskFull, Image, MemoryFactory
 from ostraka_server.disk.store.snapshot import MemoryImage
-from ostraka_server.paxos.formation import Announcement, Identity, Stage
+from ostraka_server.paxos.formation import Announcement, FormationStage, Identity
 from tests.disk.log.memory import MemoryDirectory
 from tests.simulation.stack.simulator.disk import Disk
 from tests.simulation.stack.simulator.process import Process, resolve
@@ -113,7 +113,7 @@ class ProcessStorage:
     def record(self, cluster: str, node: str, groups: Sequence[int], random: Random) -> ProcessRecord:
         if self.disk.record is None:
             replicas = tuple((group, 1 + random.getrandbits(REPLICA_ID_BITS)) for group in groups)
-            self.disk.record = Announcement(Identity(node, replicas), Stage.FORMATTED)
+            self.disk.record = Announcement(Identity(node, replicas), FormationStage.FORMATTED)
         return ProcessRecord(self.disk, self.process)
 
     def log(self) -> MemoryDirectory:

@@ -30,7 +30,7 @@ from ostraka_server.api.etcd.front_end import EtcdApi, admission_error, is_read
 from ostraka_server.api.etcd.http.encoding import encode
 from ostraka_server.api.etcd.http.probes import Handler, Probes, Query, json_page
 from ostraka_server.api.etcd.http.requests import Requests
-from ostraka_server.api.etcd.keyspace import Rpc
+from ostraka_server.api.etcd.keyspace import EtcdRpc
 from ostraka_server.api.etcd.large.parts import Parted
 from ostraka_server.api.etcd.methods import Method
 from ostraka_server.api.grpc.context import size_of
@@ -198,7 +198,7 @@ class JsonGateway:
         def when_sent(callback: Callable[[], None]) -> None:
             cleanup.callback(callback)
 
-        rpc = Rpc(
+        rpc = EtcdRpc(
             deadline=self._clock.now() + _timeout_s(exchange),
             requires_leader=("hasleader", "true") in _metadata(exchange),
             is_json=True,
@@ -206,7 +206,7 @@ class JsonGateway:
             backlog=lambda: exchange.backlog,
         )
         requests = Requests(exchange, method.request_type, self._limits.request_bytes_max, self._clock)
-        run: Callable[[Any, Rpc], Any] = method.run
+        run: Callable[[Any, EtcdRpc], Any] = method.run
         if not method.streams_responses:
             async with self._until(rpc.deadline):
                 request = await requests.only()

@@ -13,7 +13,7 @@ from ostraka._shared.background import shielded
 from ostraka_server.access.guard import Guard
 from ostraka_server.api.etcd.errors import EtcdError, Known, from_reply
 from ostraka_server.api.etcd.front_end import EtcdApi
-from ostraka_server.api.etcd.keyspace import Rpc
+from ostraka_server.api.etcd.keyspace import EtcdRpc
 from ostraka_server.api.etcd.maintenance import minor_release
 from ostraka_server.api.http.server import JSON, Page
 from ostraka_server.calls.call import NODE, acting_as
@@ -102,7 +102,7 @@ class Probes:
         keyspace = self._keyspace
         # The access policy becomes stale without a quorum, which a serializable probe must tolerate.
         rejection = keyspace.gateway.rejection or (None if serializable else self._guard.source.rejection)
-        rpc = Rpc(keyspace.clock.now() + READ_TIMEOUT_S, requires_leader=not serializable)
+        rpc = EtcdRpc(keyspace.clock.now() + READ_TIMEOUT_S, requires_leader=not serializable)
         with acting_as(NODE):
             if rejection is not None:
                 return from_reply(rejection)

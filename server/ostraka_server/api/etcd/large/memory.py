@@ -43,7 +43,7 @@ class _Pool:
         self.capacity = self.free = capacity
         self.share = capacity // BUILDERS_MAX
         self.waiting = FairQueue[tuple[int, asyncio.Future[None]]]()
-        self.finished: dict[Reservation, tuple[int, ResponseBacklog]] = {}
+        self.finished: dict[MemoryReservation, tuple[int, ResponseBacklog]] = {}
         """The responses that have been built, with their memory and their streams."""
 
     @property
@@ -98,7 +98,7 @@ class ResponseMemory:
         return self.ordinary.free >= self.ordinary.share
 
 
-class Reservation:
+class MemoryReservation:
     """The memory of one response. Its owner must call `release` when the response has been sent or abandoned."""
 
     def __init__(

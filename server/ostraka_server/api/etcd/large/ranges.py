@@ -17,8 +17,8 @@ from ostraka.v1 import kv_pb2 as kv
 from ostraka.v1.common_pb2 import KeyValue
 from ostraka.v1.exchange_pb2 import Command
 from ostraka_server.api.etcd.errors import from_reply
-from ostraka_server.api.etcd.keyspace import Keyspace, Rpc
-from ostraka_server.api.etcd.large.memory import Reservation
+from ostraka_server.api.etcd.keyspace import EtcdRpc, Keyspace
+from ostraka_server.api.etcd.large.memory import MemoryReservation
 from ostraka_server.api.etcd.large.parts import Parted
 from ostraka_server.api.etcd.large.sorter import Ranked, Sorter
 from ostraka_server.api.etcd.runs import in_parts
@@ -52,10 +52,10 @@ async def copy_rows(to: etcd.RangeResponse, page: kv.RangeResponse, keyspace: Ke
 class LargeResponse:
     """Reads the ranges of one response, which share its size limit and its memory."""
 
-    def __init__(self, keyspace: Keyspace, rpc: Rpc) -> None:
+    def __init__(self, keyspace: Keyspace, rpc: EtcdRpc) -> None:
         self._keyspace = keyspace
         self._rpc = rpc
-        self._room = Reservation(
+        self._room = MemoryReservation(
             keyspace.memory, rpc.copies, "read the range in pages by setting a limit", rpc.backlog()
         )
 

@@ -15,7 +15,7 @@ from ostraka.errors import Status
 from ostraka.v1 import kv_pb2 as kv
 from ostraka.v1.common_pb2 import Reason
 from ostraka_server.api.etcd.errors import EtcdError
-from ostraka_server.api.etcd.keyspace import Keyspace, Rpc
+from ostraka_server.api.etcd.keyspace import EtcdRpc, Keyspace
 from ostraka_server.api.etcd.large.parts import Parted
 from ostraka_server.api.etcd.large.ranges import LargeResponse, changed
 from ostraka_server.commands.bounds import FROM_KEY_ON, key_bounds
@@ -48,7 +48,7 @@ class LargeTxn:
     def __init__(
         self,
         keyspace: Keyspace,
-        rpc: Rpc,
+        rpc: EtcdRpc,
         request: kv.TxnRequest,
         execute_outline: Callable[[], Awaitable[etcd.TxnResponse]],
     ) -> None:

@@ -19,7 +19,7 @@ from ostraka_server.api.grpc.builtin.guest import Guest, TlsTransport
 from ostraka_server.api.grpc.builtin.rpc import Rpc
 from ostraka_server.api.grpc.builtin.wire import CONTENT_TYPE
 from ostraka_server.api.http2.frames import PREFACE, Headers
-from ostraka_server.api.http2.protocol import STREAM_COST, Http2, Receiver, Stream
+from ostraka_server.api.http2.protocol import STREAM_COST, Http2, Http2Stream, Receiver
 from ostraka_server.calls.unsent import WRITE_TIMEOUT_MS, Delay, Ending, ResponseBacklog, is_urgent
 from ostraka_server.logging_setup import fields
 from ostraka_server.tls.certificates import names_in
@@ -54,7 +54,7 @@ READ_BYTES_PER_S_MIN: Final = 16 << 10
 log = logging.getLogger("ostraka.tls")
 
 
-class Connection(asyncio.Protocol):
+class GrpcConnection(asyncio.Protocol):
     """Serves the RPCs of one socket. It implements `turns.Input`."""
 
     _transport: asyncio.Transport
@@ -313,7 +313,7 @@ class Connection(asyncio.Protocol):
             protocol.pause_writing()
         protocol.data_received(received)
 
-    def _accept(self, stream: Stream, headers: Headers) -> Receiver | None:
+    def _accept(self, stream: Http2Stream, headers: Headers) -> Receiver | None:
         named = dict(headers)
         guest = self.server.guest
         if guest is not None and not named.get(b"content-type", b"").startswith(CONTENT_TYPE):

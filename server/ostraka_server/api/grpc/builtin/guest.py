@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Any, Protocol
 from ostraka.transport.http2 import TlsSession
 from ostraka_server.api.capacity import ConnectionQuota
 from ostraka_server.api.http2.frames import Headers
-from ostraka_server.api.http2.protocol import Receiver, Stream
+from ostraka_server.api.http2.protocol import Http2Stream, Receiver
 
 if TYPE_CHECKING:
-    from ostraka_server.api.grpc.builtin.connection import Connection
+    from ostraka_server.api.grpc.builtin.connection import GrpcConnection
 
 
 class Guest(Protocol):
@@ -25,7 +25,7 @@ class Guest(Protocol):
     def new_connection(self) -> asyncio.Protocol:
         """Return the protocol that takes over a connection which does not begin with HTTP/2's preface."""
 
-    def accept_stream(self, host: Connection, stream: Stream, headers: Headers) -> Receiver | None:
+    def accept_stream(self, host: GrpcConnection, stream: Http2Stream, headers: Headers) -> Receiver | None:
         """Start to serve an HTTP/2 request that is not an RPC, or return None to refuse it."""
 
 

@@ -25,13 +25,13 @@ from ostraka_server.api.grpc.builtin.wire import PREFIX, RpcFailure
 from ostraka_server.api.grpc.context import Metadata, Metered, abort, status_code, trailers_of
 from ostraka_server.api.grpc.policy import AHEAD_BYTES_MAX, METADATA_BYTES_MAX
 from ostraka_server.api.http2.frames import ErrorCode, Headers
-from ostraka_server.api.http2.protocol import Stream
+from ostraka_server.api.http2.protocol import Http2Stream
 from ostraka_server.calls.conditions import Condition
 from ostraka_server.calls.unsent import ResponseBacklog, is_urgent
 from ostraka_server.logging_setup import fields
 
 if TYPE_CHECKING:
-    from ostraka_server.api.grpc.builtin.connection import Connection
+    from ostraka_server.api.grpc.builtin.connection import GrpcConnection
 
 MESSAGE_COST: Final = 2
 """The cost of a request on a stream, apart from its frames."""
@@ -90,7 +90,12 @@ class Rpc(Metered):
     """The method's `grpc.RpcMethodHandler`, once the task has started."""
 
     def __init__(
-        self, connection: Connection, stream: Stream, headers: Headers, named: Mapping[bytes, bytes], now: float
+        self,
+        connection: GrpcConnection,
+        stream: Http2Stream,
+        headers: Headers,
+        named: Mapping[bytes, bytes],
+        now: float,
     ) -> None:
         """Start the RPC, whose `headers` are also `named`.
 

@@ -17,12 +17,12 @@ from ostraka._shared.waiting import within
 from ostraka.clock import Clock
 from ostraka.tls import MadeOfFiles
 from ostraka_server.api.capacity import OPERATOR_METHODS, SPARE_CONNECTIONS, ConnectionQuota
-from ostraka_server.api.grpc.builtin.connection import Connection
+from ostraka_server.api.grpc.builtin.connection import GrpcConnection
 from ostraka_server.api.grpc.builtin.guest import Guest
 from ostraka_server.api.grpc.builtin.wire import RpcFailure
 from ostraka_server.api.grpc.interceptor import Interceptor
-from ostraka_server.api.grpc.policy import AHEAD_BYTES_MAX, METADATA_BYTES_MAX, PING_INTERVAL_MIN_MS, Policy
-from ostraka_server.api.http2.protocol import Settings
+from ostraka_server.api.grpc.policy import AHEAD_BYTES_MAX, METADATA_BYTES_MAX, PING_INTERVAL_MIN_MS, RpcPolicy
+from ostraka_server.api.http2.protocol import Http2Settings
 from ostraka_server.api.http2.sockets import configure
 from ostraka_server.config import Address, Limits
 from ostraka_server.flow.budget import IterationBudget
@@ -70,7 +70,7 @@ class BuiltinServer:
         self,
         services: Interceptor,
         limits: Limits,
-        policy: Policy,
+        policy: RpcPolicy,
         clock: Clock,
         files: ConnectionQuota | None = None,
         guest: Guest | None = None,
@@ -79,7 +79,7 @@ class BuiltinServer:
         self.policy = policy
         self.clock = clock
         self.guest = guest
-        self.settings = Settings(
+        self.settings = Http2Settings(
             limits.streams_per_connection_max or REQUESTS_PER_CONNECTION,
             AHEAD_BYTES_MAX,
             METADATA_BYTES_MAX,
@@ -101,15 +101,15 @@ class BuiltinServer:
         self.incomplete_requests = 0
         """The number of RPCs that wait for their only request."""
         self.cancellations = IterationBudget()
-        self.spare: dict[Connection, bool] = {}
+        self.spare: dict[GrpcConnection, bool] = {}
         """The connections beyond the limit, oldest first, and whether each has called one of `OPERATOR_METHODS`."""
         self._quota = ConnectionQuota(limits.connections_allowed, files) if guest is None else guest.quota
         self._serves_operators = False
         self._services: Any = services
         self._handlers: dict[bytes, Any] = {}
         self._sockets: dict[socket.socket, MadeOfFiles[ssl.SSLContext] | None] = {}
-        self._connections: set[Connection] = set()
-        self._widened: set[Connection] = set()
+        self._connections: set[GrpcConnection] = set()
+        self._widened: set[GrpcConnection] = set()
         self._opening: set[asyncio.Task[None]] = set()
         self._tasks: set[asyncio.Task[None]] = set()
         self._has_no_connections = asyncio.Event()
@@ -163,7 +163,7 @@ class BuiltinServer:
         task.add_done_callback(self._tasks.discard)
         return task
 
-    def admits_on_spare(self, connection: Connection, method: str) -> bool:
+    def admits_on_spare(self, connection: GrpcConnection, method: str) -> bool:
         """Return whether one of the `spare` connections may call a method. It becomes a regular one if it can."""
         if method in OPERATOR_METHODS:
             self.spare[connection] = True
@@ -173,7 +173,7 @@ class BuiltinServer:
             return False
         return True
 
-    def expect_large_requests(self, connection: Connection, size: int) -> None:
+    def expect_large_requests(self, connection: GrpcConnection, size: int) -> None:
         """Let a connection that has sent a request of this size send the next ones without waiting for a window."""
         if not connection.http.is_closed and len(self._widened) < WIDENED_CONNECTIONS_MAX:
             self._widened.add(connection)
@@ -181,7 +181,7 @@ class BuiltinServer:
             connection.http.widen(min(1 << size.bit_length(), WIDE_WINDOW_BYTES_MAX))
             connection.flush_soon()
 
-    def on_connection_lost(self, connection: Connection) -> None:
+    def on_connection_lost(self, connection: GrpcConnection) -> None:
         self._widened.discard(connection)
         if self.spare.pop(connection, None) is None and connection in self._connections:
             self._quota.release()
@@ -209,7 +209,7 @@ class BuiltinServer:
                 accepted.close()
                 continue
             contexts = self._sockets[listener]
-            connection = Connection(self, _peer_name(host, port), None if contexts is None else contexts.get())
+            connection = GrpcConnection(self, _peer_name(host, port), None if contexts is None else contexts.get())
             self._connections.add(connection)
             if not is_regular:
                 self.spare[connection] = False
@@ -225,7 +225,7 @@ class BuiltinServer:
             oldest.terminate("this node has too many connections")
         return oldest is not None
 
-    async def _open(self, connection: Connection, accepted: socket.socket) -> None:
+    async def _open(self, connection: GrpcConnection, accepted: socket.socket) -> None:
         configure(accepted, KEEPALIVE_IDLE_S, KEEPALIVE_INTERVAL_S)
         try:
             await self.loop.connect_accepted_socket(lambda: connection, accepted)
