@@ -1,4 +1,4 @@
-"""A store looks up batches of keys in parallel while its lookups read from the disk, and only then."""
+"""A store looks up batches of keys in parallel while its lookups wait for a slow disk, and only then."""
 
 import sqlite3
 import threading
@@ -26,17 +26,22 @@ def is_cold_after_batches(store):
     return store.cold_batches > 0
 
 
-def test_a_store_is_cold_for_as_long_as_it_reads_from_the_disk(tmp_path, monkeypatch):
+@pytest.mark.parametrize(("lookup_s", "is_slow"), [(0.001, True), (0.0002, False)])
+def test_a_store_is_cold_for_as_long_as_it_reads_from_a_slow_disk(tmp_path, monkeypatch, lookup_s, is_slow):
+    monkeypatch.setattr(prefetching, "now", count(step=lookup_s).__next__)
     with closing(Store.open(FileFactory(tmp_path / "store"), OWNER)) as store:
+        monkeypatch.setattr(prefetching, "blocks_read", count().__next__)
+        for _ in range(2):
+            assert is_cold_after_lookups(store) == is_slow
+            assert not is_cold_after_batches(store)
+
         monkeypatch.setattr(prefetching, "blocks_read", lambda: 7)
         assert not is_cold_after_lookups(store)
 
-        monkeypatch.setattr(prefetching, "blocks_read", count().__next__)
-        assert is_cold_after_lookups(store)
-        assert is_cold_after_batches(store)
 
-        monkeypatch.setattr(prefetching, "blocks_read", lambda: 7)
-        assert not is_cold_after_batches(store)
+def test_lookups_that_wait_for_a_core_do_not_make_a_fast_disk_look_slow():
+    prefetcher = Prefetcher(lambda: sqlite3.connect(":memory:"))
+    assert not any(prefetcher.is_disk_slow(lookup_s) for lookup_s in [0.0002, 0.005, 0.005] * 20)
 
 
 def test_a_simulated_store_does_not_depend_on_the_real_disk(monkeypatch):

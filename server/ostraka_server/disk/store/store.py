@@ -125,7 +125,7 @@ class Store:
         self.page_bytes = 0
         """The size of the file's pages."""
         self.cold_batches = 0
-        """For how many more batches `prefetch` is worth its cost. It is 0 unless recent lookups have read the disk."""
+        """For how many more batches `prefetch` is worth its cost. It is 0 unless lookups wait for a slow disk."""
         self._prefetcher = factory.prefetcher()
         self._lookups = 0
         self.on_written: Callable[[int, Delta], None] | None = None
@@ -231,16 +231,18 @@ class Store:
             row = self._one(queries.point, {"key": key})
         else:
             blocks_before = prefetching.blocks_read()
+            began = prefetching.now()
             row = self._one(queries.point, {"key": key})
-            if prefetching.blocks_read() > blocks_before:
+            lookup_s = prefetching.now() - began
+            if prefetching.blocks_read() > blocks_before and self._prefetcher.is_disk_slow(lookup_s):
                 self.cold_batches = COLD_BATCHES
         return None if row is None else checked(row, self._name)
 
     def prefetch(self, keys: Sequence[bytes]) -> None:
         """Load the pages that `get` needs for these keys in parallel."""
         if self._prefetcher is not None:
-            has_read_disk = self._prefetcher.load(queries.point(self._tables), keys)
-            self.cold_batches = COLD_BATCHES if has_read_disk else max(0, self.cold_batches - 1)
+            self._prefetcher.load(queries.point(self._tables), keys)
+            self.cold_batches = max(0, self.cold_batches - 1)
 
     def find(self, keys: Sequence[bytes], leases: LeaseIds) -> Sequence[Row]:
         """Return the current rows of those `keys` that exist, without values and with the lease ids in `leases`."""

@@ -83,7 +83,7 @@ class Base(Protocol):
     """
 
     cold_batches: int
-    """For how many more batches `prefetch` is worth its cost. It is 0 unless recent lookups have read the disk."""
+    """For how many more batches `prefetch` is worth its cost. It is 0 unless lookups wait for a slow disk."""
 
     def prefetch(self, keys: Sequence[bytes]) -> None:
         """Prepare for a `get` of each key. This changes no result."""
