@@ -3,11 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
+from typing import Final, TypeVar
 
 from ostraka.errors import DeadlineExceeded, OstrakaError, OutcomeUnknown
 
 T = TypeVar("T")
+
+PREPARING_TIMEOUT_S: Final = 20.0
+"""The least timeout of a request once its split is known to take long.
+
+A node reports its progress in the last 10 % of the timeout, and the copy can delay that report by more than a second.
+The nodes keep a preparation for 30 s, so the request can still be repeated at another node.
+"""
 
 
 def is_preparing(error: OstrakaError) -> bool:
@@ -15,13 +22,16 @@ def is_preparing(error: OstrakaError) -> bool:
     return isinstance(error, DeadlineExceeded) and error.detail.retry_after_ms > 0
 
 
-async def repeat_while_preparing(send: Callable[[], Awaitable[T]]) -> T:
-    """Repeat an idempotent request for as long as the nodes report that they are preparing a split for it."""
+async def repeat_while_preparing(send: Callable[[float], Awaitable[T]], timeout_s: float) -> T:
+    """Repeat an idempotent request for as long as the nodes report that they are preparing a split for it.
+
+    `send` gets the timeout of each attempt, which is `timeout_s` at first.
+    """
     unknown: OutcomeUnknown | None = None
     may_repeat = True
     while True:
         try:
-            return await send()
+            return await send(timeout_s)
         except OutcomeUnknown as error:
             # A preparation uses up the timeout, so the proposal or the report of a busy leader can be too late.
             if not may_repeat:
@@ -34,3 +44,4 @@ async def repeat_while_preparing(send: Callable[[], Awaitable[T]]) -> T:
                     raise
                 raise unknown from error  # The earlier request may still take effect.
             may_repeat = True
+            timeout_s = max(timeout_s, PREPARING_TIMEOUT_S)

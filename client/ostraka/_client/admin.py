@@ -244,7 +244,7 @@ class AdminMethods(BaseClient):
                     raise
                 if error.detail.key:  # Otherwise the leader is still searching for the middle key.
                     request = cluster_pb2.SplitRequest(key=error.detail.key)
-        return await repeat_while_preparing(partial(self._split, request, None))
+        return await repeat_while_preparing(partial(self._split, request), self._core.timeout)
 
     async def _split(self, request: cluster_pb2.SplitRequest, timeout: Duration | None) -> cluster_pb2.SplitResponse:
         action = "splitting a shard"
@@ -276,9 +276,9 @@ class AdminMethods(BaseClient):
             OutcomeUnknown: The call was interrupted. Repeat it.
         """
         request = cluster_pb2.EnableEtcdRequest(prefix=as_bytes(prefix))
-        send = partial(self._core.record, ENABLE_ETCD, request, timeout, action="etcd's API")
+        send = partial(self._core.record, ENABLE_ETCD, request, action="etcd's API")
         try:
-            return await (repeat_while_preparing(send) if timeout is None else send())
+            return await (repeat_while_preparing(send, self._core.timeout) if timeout is None else send(timeout))
         except ChangeRejected as error:
             raise _EtcdChangeRejected(error.why, detail=error.detail) from None
 

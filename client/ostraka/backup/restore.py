@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
-from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from ostraka._calls.splits import repeat_while_preparing
@@ -262,7 +261,7 @@ class _Restore:
         if starts:
             with self._progress("split", len(starts), "shards") as advance:
                 for key in starts:
-                    await repeat_while_preparing(partial(self._client.split, key, timeout=self._steps.timeout_s))
+                    await self._split(key)
                     advance(1)
         with self._progress("restore", cut.keys, "keys") as advance:
             checksum_hash = await import_cut(self._steps, run, self._backup, cut, prefix, advance)
@@ -271,6 +270,9 @@ class _Restore:
                 raise RestoreIncomplete(
                     "the restored keys differ from those of the backup. Use a new cluster if this happens again"
                 )
+
+    async def _split(self, key: bytes) -> None:
+        await repeat_while_preparing(lambda timeout: self._client.split(key, timeout=timeout), self._steps.timeout_s)
 
     async def _confirm_finished(self, shards: Sequence[RestoreResponse]) -> Restored:
         """Succeed if the cluster has exactly the result of this restore, whose last response may have been lost."""

@@ -76,7 +76,7 @@ class Steps:
             pairs = [KeyValue(key=key, value=value) for key, value in settings.items()]
             request = RestoreSettingsRequest(run=run, settings=pairs)
             # Like a read, the request can be repeated after any failure. It splits at the ends of etcd's prefix.
-            await repeat_while_preparing(partial(self._core.call, WRITE_SETTINGS, request, self.timeout_s))
+            await repeat_while_preparing(partial(self._core.call, WRITE_SETTINGS, request), self.timeout_s)
 
     async def state(self, key: bytes, key_bytes: int = 0, value_bytes: int = 0) -> RestoreResponse:
         """Return the state of the shard of `key`. Raises TooLarge like `survey`."""

@@ -24,7 +24,7 @@ from ostraka_server.membership.roster import Roster
 from ostraka_server.placement.view import View
 from ostraka_server.shard.transfer import TransferFailure, transfer
 
-TIMEOUT_FRACTION = 0.95
+TIMEOUT_FRACTION = 0.9
 """The fraction of the caller's timeout after which the node responds, because its error says more than a timeout."""
 
 

@@ -6,6 +6,8 @@ import pytest
 
 from ostraka import errors
 from ostraka._client.base import core_of
+from ostraka.v1.cluster_pb2 import SplitResponse
+from ostraka_server.calls.errors import still_preparing_split
 from tests.rigs.clocks import VirtualClock, virtual_time
 from tests.rigs.transport.cluster import FakeCluster, client_of
 
@@ -20,3 +22,21 @@ async def test_a_split_stays_unknown_if_its_retry_is_definitely_not_applied(cloc
             pytest.raises(errors.OutcomeUnknown, match="connection refused"),
         ):
             await client.split("m")
+
+
+@virtual_time
+async def test_a_long_split_survives_reports_that_a_busy_node_delays(clock: VirtualClock) -> None:
+    began = clock.now()
+
+    async def call_any(*_: object, write: bool, timeout: float) -> SplitResponse:
+        if clock.now() > began + 120:
+            return SplitResponse(shard=2)
+        reported_s = 0.9 * timeout + (1.5 if clock.now() > began else 0)
+        await clock.sleep(min(reported_s, timeout))
+        if reported_s > timeout:
+            raise errors.OutcomeUnknown("no response in time")
+        raise errors.DeadlineExceeded("still preparing", detail=still_preparing_split(b"m").error.detail)
+
+    async with client_of(FakeCluster(), clock) as client:
+        with patch.object(core_of(client).caller, "call_any", call_any):
+            assert (await client.split("m")).shard == 2
