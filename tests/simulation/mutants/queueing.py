@@ -70,21 +70,21 @@ def death_is_not_counted() -> Patches:
 def stale_marker_blocks() -> Patches:
     """A put trusts the marker of its deduplication key, even if the job that it names is gone."""
 
-    async def holder(call: queue_puts.Call, keys: Keys, key: bytes) -> tuple[int | None, list[Compare]]:
+    async def holder(call: queue_puts.PutCall, keys: Keys, key: bytes) -> tuple[int | None, list[Compare]]:
         found = await call.client.get(keys.marker(key))
         return (keys.entry(found.value).id, []) if found else await original(call, keys, key)
 
-    original = queue_puts.Call.holder
-    return [patch.object(queue_puts.Call, "holder", holder)]
+    original = queue_puts.PutCall.holder
+    return [patch.object(queue_puts.PutCall, "holder", holder)]
 
 
 def marker_is_ignored() -> Patches:
     """A put never finds the job that has its deduplication key."""
 
-    async def holder(call: queue_puts.Call, keys: Keys, key: bytes) -> tuple[int | None, list[Compare]]:
+    async def holder(call: queue_puts.PutCall, keys: Keys, key: bytes) -> tuple[int | None, list[Compare]]:
         return None, []
 
-    return [patch.object(queue_puts.Call, "holder", holder)]
+    return [patch.object(queue_puts.PutCall, "holder", holder)]
 
 
 def enqueue_precedes_commit() -> Patches:
