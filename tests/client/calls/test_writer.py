@@ -268,14 +268,14 @@ async def test_a_call_that_hangs_does_not_hold_up_the_others(clock: VirtualClock
 class TestNumbers:
     """The sequence numbers of one session."""
 
-    def numbered(self, session: _writer.Session) -> tuple[int, int]:
+    def numbered(self, session: _writer.WriteSession) -> tuple[int, int]:
         command = Command()
         session.number(command)
         assert command.client == session.client
         return command.sequence, command.answered_below
 
     def test_answered_below_is_the_lowest_sequence_number_in_use(self) -> None:
-        session = _writer.Session(7, 1, b"k")
+        session = _writer.WriteSession(7, 1, b"k")
         assert [self.numbered(session) for _ in range(4)] == [(1, 1), (2, 1), (3, 1), (4, 1)]
         session.end(3)
         session.end(1)
