@@ -200,3 +200,24 @@ def test_a_missing_flush_discards_the_copy():
     (dropping,) = waiting_flushes_dropped()
     with dropping:
         assert write_during_the_copy(0).counts[USED] == 0
+
+
+def test_a_replica_that_has_moved_away_discards_its_copy_before_its_store_is_deleted():
+    async def scenario(cluster):
+        client = cluster.client(timeout=30)
+        await client.put_many({"a": "", "z": ""})
+        await cluster.sleep(1.0)
+        for host in cluster.nodes:
+            treat_as_large(host)
+            host.disk.hung_until["split"] = cluster.now + 15.0
+        with pytest.raises(DeadlineExceeded, match="still preparing"):
+            await client.split("m", timeout=1)
+
+        replicas = [host.up.replicas.hosted[FIRST_GROUP] for host in cluster.nodes]
+        assert all(each.prepared_child for each in replicas)
+        await client.configure_placement(replicas=1, allow_lower=True, wait=False)
+        await cluster.until(lambda: not all(each._factory.size for each in replicas), 30.0)
+        assert not any(each.prepared_child for each in replicas if not each._factory.size)
+        await cluster.sleep(split_preparation.KEPT_S + 10.0)
+
+    assert copies_used(scenario) == 0

@@ -294,6 +294,7 @@ class HostedGroup:
 
         await node.verifier.abandon(store)
         node.caches.end(self.group.id)
+        await self._end_copies()
         await self.sink.close()
         await self.source.close()
         await node.snapshot_runners.drain()  # A cancelled task may have left work in those threads.
@@ -681,7 +682,7 @@ class HostedGroup:
 
     async def _end_copies(self) -> None:
         if self.prepared_child is not None:
-            await self.prepared_child.discard("a snapshot replaces the store")
+            await self.prepared_child.discard("the replica's store is being replaced or deleted")
         await self.source.await_copy()
 
     def _log_needed_from(self) -> int | None:
