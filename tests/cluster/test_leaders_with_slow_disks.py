@@ -84,6 +84,8 @@ def test_leaders_return_only_after_the_recovery_even_without_traffic(attraction,
 
         slow.disk.sync_s = 0.0
         await cluster.until(lambda: slow in leaders(cluster), 25.0)
+        if attraction == "preference":  # The other shards follow, and each has no leader during its transfer.
+            await cluster.until(lambda: set(leaders(cluster)) == {slow}, 10.0)
         assert (await verdict(cluster)).health is Health.HEALTHY
         assert f"the disk of {slow.name} was slow" in str(await client.events())
 
