@@ -46,6 +46,8 @@ BYSTANDER_INTERVAL_S = 0.1
 OUTSTANDING_S = 1.2
 """The time in which the link carries the puts that wait for it. Further callers cover the round trips."""
 PUTS_IN_SEQUENCE_MIN = 12
+LOSSY_RUN_S_MIN = 6.0
+"""A retransmission timeout stalls a link for about 0.25 s, so a few of them would decide B5 in a shorter run."""
 RATE_SHARE_MIN = 0.7
 CATCH_UP_MARGIN_S = 3.0
 
@@ -97,6 +99,8 @@ class LinksTier:
         # A run must be long enough that the growth of the pacer's window and of the send window does not dominate B5.
         link_latency_s = replace(plan, is_writer_remote=False).latency_s
         shortest_s = PUTS_IN_SEQUENCE_MIN * (plan.latency_s + link_latency_s)
+        if plan.distance.loss:
+            shortest_s = max(shortest_s, LOSSY_RUN_S_MIN)
         return replace(plan, duration_s=max(plan.duration_s, shortest_s))
 
     def run(self, plan: LinksPlan, recorder: Recorder | None = None) -> Outcome:
