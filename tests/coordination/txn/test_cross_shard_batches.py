@@ -156,6 +156,9 @@ def test_a_cancelled_member_is_not_applied_after_a_later_write_to_its_other_shar
 def test_recovery_applies_exactly_the_committed_members(sent, case, restart):
     async def scenario(cluster):
         client = await connected(cluster)
+        # A transfer of the anchor's leadership could abort the batch before it reaches the withheld step.
+        shards = cluster.group_numbers[1:]
+        await cluster.until(lambda: all(any(map(host.leads_group, shards)) for host in cluster.nodes), 20.0)
         withholder = Withholder(cluster)
         rules = [withholder.withhold(kind, key, replies=replies) for kind, key, replies in CASES[case]]
         outcome, _ = await asyncio.gather(
