@@ -14,7 +14,7 @@ from tests.simulation.tier import Outcome
 pytestmark = pytest.mark.simulation
 
 TIER = WatchesTier()
-SEEDS = 0, 2, 4, 22
+SEEDS = 0, 1, 2, 4, 22
 PATHS = (
     "changes evicted", "changes replayed", "revision fragment", "watch divided", "watch resumed", "initial event",
     "put event", "delete event", "event with a lease", "cache synced", "consumer caught up", "compact", "transact",
