@@ -16,9 +16,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import math
-import os
 import random
-import signal
 import sys
 from time import perf_counter
 
@@ -114,9 +112,7 @@ def footprint(cluster: Cluster) -> Sample:
 def restart(cluster: Cluster) -> Sample:
     """Kill all nodes, which are restarted immediately, and return the time until all of them serve again."""
     began = perf_counter()
-    for pid in cluster.pids:
-        os.kill(pid, signal.SIGKILL)
-    asyncio.run(probe.until_all_serve(cluster))
+    asyncio.run(probe.restart_all(cluster))
     return {"s": perf_counter() - began}
 
 
