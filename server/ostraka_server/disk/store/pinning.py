@@ -17,8 +17,9 @@ from ostraka_server.disk.store.schema import read_applied_slot
 from ostraka_server.disk.store.scrubbing import verify_file
 
 _JOURNAL_MODE_AT = 18
+"""The position of the journal mode in SQLite's file header."""
 _NO_WAL = b"\1\1"
-"""The position of the journal mode in SQLite's file header, and its value in a database that has no WAL."""
+"""The journal mode of a database that has no WAL."""
 
 
 class SharedFile:

@@ -1,4 +1,4 @@
-"""Loads the pages of many keys in parallel, while a store is *cold*, so that its lookups wait for a slow disk.
+"""Loads the pages of many keys in parallel while a store is *cold*, which means that lookups wait for a slow disk.
 
 A disk serves several reads in the time of one, but the event loop looks up one key after another. The threads here only
 fill the operating system's page cache. Their rows are discarded, so no result can depend on them.
@@ -48,7 +48,7 @@ def blocks_read() -> int:
 
 
 class Prefetcher:
-    """Loads the pages of one store. No thread or connection outlasts a call."""
+    """Judges the disk of one store, and loads its pages. No thread or connection outlasts a call."""
 
     def __init__(self, connect: Callable[[], sqlite3.Connection]) -> None:
         """Create the prefetcher. `connect` opens a read-only connection for the calling thread."""
