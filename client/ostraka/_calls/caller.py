@@ -23,6 +23,7 @@ from ostraka._calls.failover import LONG_OVERDUE_S, OVERDUE_S, RECHECK_S, Checks
 from ostraka._calls.hedging import HedgedReads
 from ostraka._calls.meter import CallMeter
 from ostraka._calls.reconnection import Reconnection
+from ostraka._calls.suspension import Suspension
 from ostraka._codec import SMALLEST_KEY
 from ostraka._routing.failures import Failures, TimeoutWithoutLeader, no_node
 from ostraka._routing.retries import BACKOFF_MAX_S
@@ -108,7 +109,8 @@ class ClusterCaller:
         self._nodes = router.nodes
         self._any_cluster = transport
         reconnectable = transport if isinstance(transport, Reconnectable) else None
-        self._transport = transport = OneCluster(transport)
+        suspension = Suspension(transport, router, clock)
+        self._transport = transport = OneCluster(suspension)
         self._clock = clock
         openings = TimedOpenings(transport, clock)
         self._connections = ConnectionPool(
@@ -116,19 +118,27 @@ class ClusterCaller:
         )
         self._detours = Detours(self._nodes, self._connections, openings, clock)
         self._reconnection = Reconnection(
-            router, self._connections, reconnectable, clock, has_credentials=has_credentials
+            router,
+            self._connections,
+            reconnectable,
+            clock,
+            is_suspended=suspension.is_active,
+            has_credentials=has_credentials,
         )
         self._discovery = Discovery(
             router,
             self._connections,
             transport,
             clock,
+            is_suspended=suspension.is_active,
             on_timeout=self._reconnection.check,
             connect_to_seeds=self._detours.connect_to_seeds,
             has_credentials=has_credentials,
         )
         self._hedged_reads = HedgedReads(router, self._connections, clock, early=hedge, probe=self._discovery.probe)
-        self._failover = Failover(router, self._connections, transport, clock, self._reconnection.check)
+        self._failover = Failover(
+            router, self._connections, transport, clock, self._reconnection.check, suspension.is_active
+        )
         self.direct = DirectCalls(router, self._connections)
         self._reads_directly = reads_directly and not hedge
         self._loop: asyncio.AbstractEventLoop | None = None  # The first call determines the loop.
@@ -411,14 +421,14 @@ class ClusterCaller:
         key = self.router.key_in(shard)
         if key is None:
             self.router.stale = True
-            self._discovery.poll()
+            self._discovery.poll(is_awaited=True)
         return key
 
     async def refresh(self, until: float) -> bool:
         """Refresh the client's copy of the shard layout, and return whether that has succeeded by the time `until`."""
         self.router.stale = True
         while self.router.stale and self._clock.now() < until and not self._closed:
-            self._discovery.poll()
+            self._discovery.poll(is_awaited=True)
             await self.pause(min(until, self._clock.now() + REFRESH_POLL_S))
         return not self.router.stale
 

@@ -3,6 +3,7 @@
 It requests the members and the shard layout when a response has contradicted them, when a stream has ended, and at a
 fixed interval. The last two let even an idle client learn of new nodes before all the nodes that it knows are removed.
 It also probes ejected nodes to find out whether they have recovered, but only while there are calls.
+Errors cause neither while the whole cluster is slow or down (`suspension.py`).
 """
 
 from __future__ import annotations
@@ -83,6 +84,7 @@ class Discovery:
         transport: OneCluster,
         clock: Clock,
         *,
+        is_suspended: Callable[[], bool],
         on_timeout: Callable[[str], None],
         connect_to_seeds: Callable[[], list[str]],
         has_credentials: bool = False,
@@ -92,6 +94,7 @@ class Discovery:
         `on_timeout` receives each address at which a probe has timed out. `connect_to_seeds` is that of `Detours`.
         """
         self._connect_to_seeds = connect_to_seeds
+        self._is_suspended = is_suspended
         self._on_timeout = on_timeout
         self._has_credentials = has_credentials
         self._router = router
@@ -137,9 +140,12 @@ class Discovery:
         self._overdue_at = now + REFRESH_INTERVAL_S
         return True
 
-    def poll(self) -> None:
-        """Start a refresh of the client's list of nodes and shards, and health probes of nodes, if any are due."""
-        if self._closed:
+    def poll(self, *, is_awaited: bool = False) -> None:
+        """Start a refresh of the client's list of nodes and shards, and health probes of nodes, if any are due.
+
+        `is_awaited` means that a call cannot continue without the refresh, so a suspension must not delay it.
+        """
+        if self._closed or (self._is_suspended() and not is_awaited):
             return
         if self._router.stale:
             if self._is_pausing:  # Otherwise a request that is still in progress may resolve it.
@@ -163,7 +169,7 @@ class Discovery:
         if self._first_refresh is None:
             self._first_refresh = asyncio.get_running_loop().create_future()
             self._refresh_later()
-            self.poll()
+            self.poll(is_awaited=True)
         return self._first_refresh
 
     async def close(self) -> None:

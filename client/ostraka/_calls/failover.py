@@ -16,6 +16,7 @@ another node than the attempt, so the stream of an overdue attempt is tested the
 
 An abandoned attempt ends as if its connection had broken: its outcome is unknown unless it was never sent. The layers
 above decide whether it can be repeated. At most one query per node is in flight, however many attempts are overdue.
+None is sent while the whole cluster is slow or down (`suspension.py`).
 """
 
 from __future__ import annotations
@@ -92,7 +93,9 @@ class Failover:
         transport: Transport,
         clock: Clock,
         check_stream: Callable[[str], None],
+        is_suspended: Callable[[], bool],
     ) -> None:
+        self._is_suspended = is_suspended
         self._check_stream = check_stream
         self._router = router
         self._connections = connections
@@ -143,7 +146,7 @@ class Failover:
         now = self._clock.now()
         self._timer = self._clock.call_at(now + OVERDUE_S, self._examine) if self._attempts else None
 
-        overdue = self._overdue(now)
+        overdue = [] if self._is_suspended() else self._overdue(now)
         suspects = [each for each in overdue if each.node_lacks_leader or each.address in self._unanswered_since]
         self._unanswered_since = {each.address: self._unanswered_since.get(each.address, now) for each in overdue}
         for address in self._unanswered_since:

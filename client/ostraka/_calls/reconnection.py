@@ -9,11 +9,13 @@ answers pings itself, and may send a unary query to another node. Only a read on
    they stay where they are, and so keep their chance of a definite response.
 4. Replacements back off, and stop when no call is waiting or failing.
 5. A probe may be queued behind large messages. It waits for large requests, and is repeated while a response arrives.
+6. While the whole cluster is slow or down (`suspension.py`), no check begins, and no stream is replaced.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from typing import Final
 
 from ostraka._calls.discovery import PROBE_TIMEOUT_S, PROBED_SHARDS_MAX, probe
@@ -42,12 +44,14 @@ class Reconnection:
         transport: Reconnectable | None,
         clock: Clock,
         *,
+        is_suspended: Callable[[], bool],
         has_credentials: bool,
     ) -> None:
         self._router = router
         self._connections = connections
         self._transport = transport
         self._clock = clock
+        self._is_suspended = is_suspended
         self._has_credentials = has_credentials
         self._is_due: dict[str, bool] = {}
         """For each address that is being checked, whether another check was requested since its last probe began."""
@@ -56,6 +60,8 @@ class Reconnection:
 
     def check(self, address: str) -> None:
         """Test the stream to an address in the background, and replace it if its node is of no use."""
+        if self._is_suspended():
+            return
         if address not in self._is_due and not self._closed:
             self._background.start(self._check(address))
         self._is_due[address] = True
@@ -78,8 +84,7 @@ class Reconnection:
                     await asyncio.gather(*(each.close(_ABANDONED) for each in replaced))
                     self._router.nodes.reached(address)
                     useless = 0
-                elif not connection.is_connecting and self._partial_bytes(address) in (0, arrived):
-                    # No large response is arriving, behind which the probe could have been queued.
+                elif self._may_replace(connection, arrived):
                     self._replace(connection)
                     replaced.append(connection)
 
@@ -104,6 +109,11 @@ class Reconnection:
             return True
         has_responded = self._connections.heard_at(connection.address) >= began
         return has_responded and any(await asyncio.gather(*map(serves, others)))
+
+    def _may_replace(self, connection: Connection, arrived: int) -> bool:
+        """Return whether a new stream could help after a failed probe. `arrived` is `_partial_bytes` before it."""
+        is_behind_large_response = self._partial_bytes(connection.address) not in (0, arrived)
+        return not (connection.is_connecting or is_behind_large_response or self._is_suspended())
 
     def _replace(self, connection: Connection) -> None:
         if self._transport is not None:
