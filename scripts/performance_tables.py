@@ -7,7 +7,16 @@ from dataclasses import dataclass
 from functools import partial
 from statistics import median
 
-from bench import large_shard, many_leases, operations, python_clients, steady_load, watch_costs, watches
+from bench import (
+    large_shard,
+    many_leases,
+    operations,
+    python_clients,
+    returning_clients,
+    steady_load,
+    watch_costs,
+    watches,
+)
 from bench.comparison import ETCD, OSTRAKA, P50, P99, RATE, Rounds, number, ratios, spread, verdict
 from bench.data_size import ETCD_BATCHED
 from bench.failover import FAULTS, PAUSE
@@ -286,6 +295,18 @@ def _many_clients(result: Result) -> str:
     return _by_load(f"{result.setup['clients']:,} clients, each with", loads, columns)
 
 
+def _returning_clients(result: Result) -> str:
+    figures = result.loads[returning_clients.LOAD][OSTRAKA]
+    columns = {
+        "Registered again:": [f"{count:,.0f}" for count in figures[returning_clients.CONFIRMED]],
+        "Time (s):": list(map(number, figures[returning_clients.SECONDS])),
+        "Keys that expired meanwhile:": [f"{count:,.0f}" for count in figures[returning_clients.EXPIRED]],
+        "Longest put of another client (s):": list(map(number, figures[returning_clients.LONGEST_PUT])),
+    }
+    rows = [(f"Outage {index}", *cells) for index, cells in enumerate(zip(*columns.values(), strict=True), 1)]
+    return table(("{clients:,} clients, TTL {ttl:g} s".format_map(result.setup), *columns), rows)
+
+
 def _balance(result: Result) -> str:
     (rounds,) = result.loads.values()
     return _with_rounds(result, _by_side("Balancer", rounds, {"Gets/s": RATE, "p99 (ms)": P99}))
@@ -410,6 +431,7 @@ _TABLES = {
     "watches": _watches,
     "watch-costs": _watch_costs,
     "many-clients": _many_clients,
+    "returning-clients": _returning_clients,
     "balance": _balance,
     "backup": _backup,
     "large-shard": _large_shard,
