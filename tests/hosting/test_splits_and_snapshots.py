@@ -102,3 +102,20 @@ async def test_a_store_is_not_replaced_while_it_is_being_copied_for_another_repl
     copying.gate.set()
     assert await installing
     await node.kill()
+
+
+@virtual_time
+async def test_a_store_is_not_replaced_while_a_split_estimates_its_size(clock):
+    node = await has_split(clock)
+    shared = node.replicas._parts.snapshot_runners.shared = InlineRunner()
+    shared.gate.clear()
+    estimating = asyncio.create_task(node.child.estimate_child(b"z"))
+
+    await lose(node, node.child)
+    installing = asyncio.create_task(node.child._installer.install(*received(node.child)))
+    await clock.sleep(1.0)
+    assert not installing.done()
+    shared.gate.set()
+    await estimating
+    assert await installing
+    await node.kill()

@@ -685,6 +685,9 @@ class HostedGroup:
             await self.prepared_child.discard("the replica's store is being replaced or deleted")
         await self.source.await_copy()
 
+        # `estimate_child` reads the store in this thread, and continues even if its task has been cancelled.
+        await self._node.snapshot_runners.shared.run(lambda: None)
+
     def _log_needed_from(self) -> int | None:
         slots = [self.source.needed_from, self.catching_up.needed_from]
         if self._has_room_for_log():  # A follower keeps its log too, because it may lead when the copy ends.
