@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import random
 import signal
+import sys
 from dataclasses import dataclass
 from enum import Enum
 from pathlib import Path
@@ -53,6 +54,7 @@ async def kill_rounds(
             load = Load(client, f"round {number}/", seed=rng.randrange(2**32))
             results.append(await _round(cluster, client, load, victims, rng, writes))
             await prove(load, directory / f"history-{victims.value}-{number}.jsonl")
+            sys.stderr.write(f"round {number + 1}/{rounds}: writes paused for {results[-1].gap_seconds:.2f} s\n")
     longest = max(each.gap_seconds for each in results)
     if timed and victims is Victims.LEADER:
         assert longest <= GAP_SECONDS_MAX, f"{longest:.2f} s without an acknowledged write"
