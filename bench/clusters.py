@@ -257,6 +257,15 @@ def frozen(*pids: int) -> Iterator[None]:
             os.kill(pid, signal.SIGCONT)
 
 
+@contextlib.contextmanager
+def killed(cluster: Cluster, *pids: int) -> Iterator[None]:
+    """Kill nodes, and keep them down until the end of a `with` block."""
+    with frozen(cluster.supervisor_pid):  # It would restart them immediately.
+        for pid in pids:
+            os.kill(pid, signal.SIGKILL)
+        yield
+
+
 def _is_etcd_leader(endpoint: str) -> bool:
     with urllib.request.urlopen(f"http://{endpoint}/metrics", timeout=10) as page:
         return b"\netcd_server_is_leader 1\n" in page.read()

@@ -8,11 +8,9 @@ two acknowledgements. The old leader returns only after the pause has ended.
 from __future__ import annotations
 
 import asyncio
-import os
 import random
-import signal
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from collections.abc import Callable
+from contextlib import AbstractContextManager
 from functools import partial
 from itertools import pairwise
 from time import perf_counter
@@ -32,14 +30,7 @@ Fault = Callable[[Cluster, int], AbstractContextManager[None]]
 """Takes the process with this ID out of a cluster until the end of a `with` block."""
 
 
-@contextmanager
-def _killed(cluster: Cluster, pid: int) -> Iterator[None]:
-    with clusters.frozen(cluster.supervisor_pid):  # It would restart the node immediately.
-        os.kill(pid, signal.SIGKILL)
-        yield
-
-
-FAULTS: dict[str, Fault] = {"Leader is killed": _killed, "Leader freezes": lambda _, pid: clusters.frozen(pid)}
+FAULTS: dict[str, Fault] = {"Leader is killed": clusters.killed, "Leader freezes": lambda _, pid: clusters.frozen(pid)}
 
 
 async def pause_s(cluster: Cluster, fault: Fault) -> float:

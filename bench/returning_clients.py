@@ -11,9 +11,7 @@ import asyncio
 import gc
 import logging
 import multiprocessing
-import os
 import resource
-import signal
 import sys
 import time
 from collections.abc import Iterator, MutableSequence, Sequence
@@ -56,9 +54,8 @@ async def _register(endpoints: list[str], numbers: range, ttl: float, flags: Mut
 
 def _run_clients(endpoints: list[str], numbers: range, ttl: float, flags: MutableSequence[int]) -> None:
     logging.disable()
-    gc.set_threshold(
-        200_000, 50, 1000
-    )  # A collection would pause hundreds of clients that stand for separate programs.
+    # A collection would pause hundreds of clients that stand for separate programs.
+    gc.set_threshold(200_000, 50, 1000)
     uvloop.run(_register(endpoints, numbers, ttl, flags))
 
 
@@ -99,9 +96,7 @@ def _revisions(client: Client) -> set[tuple[bytes, int]]:
 
 def _outage(cluster: Cluster, client: Client, flags: Sequence[int], ttl: float) -> Sample:
     before = _revisions(client)
-    with clusters.frozen(cluster.supervisor_pid):  # It would restart the nodes immediately.
-        for pid in cluster.pids:
-            os.kill(pid, signal.SIGKILL)
+    with clusters.killed(cluster, *cluster.pids):
         time.sleep(ttl + 1)
 
     client.put("other", "")
