@@ -6,7 +6,7 @@ Calls, their retries, keepalive pings and the periodic refresh are never suspend
 
 1. Only the queries for the members and the shards are observed, because they need no other node and no disk.
 2. The cluster is slow after a late response, if the latest queries to most members were late or have failed. This lasts
-   for a multiple of that response's latency. A slow minority therefore delays no failover, nor do frozen nodes.
+   for a multiple of that response's latency. Frozen nodes alone never cause it, because they do not respond.
 3. The cluster is down if every address has refused a query, until the next response. A call that finds a node gets
    such a response when it opens its stream.
 4. Nothing is suspended behind a shared address, because a new connection to it may reach a better node.

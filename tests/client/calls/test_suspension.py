@@ -60,7 +60,7 @@ async def failover_s(cluster, client):
 
 
 @pytest.mark.parametrize("latency_s", [0.9, 2.0])
-def test_a_slow_cluster_gets_few_queries_and_no_new_streams(latency_s):
+def test_a_slow_cluster_gets_few_queries_and_few_new_streams(latency_s):
     @virtual_time
     async def check(clock):
         cluster = Slow(clock)
