@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-from collections import Counter
-
 import pytest
 
 from tests.simulation.faults import Fault
 from tests.simulation.mutants.registry import MUTANTS
+from tests.simulation.stack.helpers.reached_paths import assert_reached, passing_run
 from tests.simulation.stack.helpers.subprocess_digest import digest_in_subprocess
 from tests.simulation.stack.tiers.access import AccessTier
 from tests.simulation.stack.workloads.access import EXPIRY, REVOCATIONS
-from tests.simulation.tier import Outcome
 
 pytestmark = pytest.mark.simulation
 
@@ -23,22 +21,14 @@ PATHS = (
 )  # fmt: skip
 
 
-def run(seed: int) -> Outcome:
-    """Return the outcome of a run that passes."""
-    outcome = TIER.run(TIER.draw(seed))
-    assert outcome.failure is None, outcome.failure.detail
-    return outcome
-
-
 def digest(seed: int) -> str:
-    return run(seed).digest
+    return passing_run(TIER, seed).digest
 
 
 @pytest.mark.deep
 def test_seeds_pass_reach_every_path_and_are_the_same_in_another_process() -> None:
-    outcomes = [run(seed) for seed in SEEDS]
-    counts = sum((outcome.counts for outcome in outcomes), Counter[str]())
-    assert [path for path in PATHS if not counts[path]] == []
+    outcomes = [passing_run(TIER, seed) for seed in SEEDS]
+    assert_reached(TIER, PATHS, outcomes)
     assert digest_in_subprocess(__name__, SEEDS[0], "4711") == outcomes[0].digest
 
 

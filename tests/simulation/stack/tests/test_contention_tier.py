@@ -1,10 +1,10 @@
 """Seeds of the `contention` tier pass, and reach the paths that the tier is meant to test."""
 
-from collections import Counter
 from dataclasses import replace
 
 import pytest
 
+from tests.simulation.stack.helpers.reached_paths import assert_reached, passing_run
 from tests.simulation.stack.workloads.contention import JUDGED, KINDS
 from tests.simulation.tiers import TIERS
 
@@ -22,14 +22,9 @@ def test_a_rush_on_one_node_passes_and_is_judged() -> None:
 
 @pytest.mark.deep
 def test_some_seeds_pass_and_reach_every_path() -> None:
-    counts = Counter()
-    for seed in range(4):
-        outcome = TIER.run(TIER.draw(seed))
-        assert outcome.failure is None, outcome.failure.detail
-        counts.update(outcome.counts)
-
+    outcomes = [passing_run(TIER, seed) for seed in range(4)]
     paths = (*KINDS, "block: Aborted", "plain write", "holder frozen", "holder killed", "holder killed silently")
-    assert [path for path in paths if not counts[f"contention: {path}"]] == []
+    assert_reached(TIER, [f"contention: {path}" for path in paths], outcomes)
 
 
 def test_the_plans_include_every_fault_class() -> None:

@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests.simulation.stack.helpers.reached_paths import assert_reached, passing_run
 from tests.simulation.tiers import TIERS
 
 pytestmark = pytest.mark.simulation
@@ -16,9 +17,7 @@ PATHS = (
 
 @pytest.mark.deep
 def test_a_seed_passes_and_reaches_every_path() -> None:
-    outcome = TIER.run(TIER.draw(SEED))
-    assert outcome.failure is None, outcome.failure.detail
-    assert [path for path in PATHS if not outcome.counts[path]] == []
+    assert_reached(TIER, PATHS, [passing_run(TIER, SEED)])
 
 
 def test_the_plans_include_every_fault_class() -> None:
