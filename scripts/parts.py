@@ -25,8 +25,13 @@ class Part:
 
 def parser(parts: Sequence[Part], module: str, description: str) -> argparse.ArgumentParser:
     """Return the command line of `module`, which names some of its parts."""
-    result = argparse.ArgumentParser(prog=f"python -m {module}", description=description)
-    result.add_argument("parts", nargs="*", metavar="PART", help=", ".join(part.name for part in parts))
+    result = argparse.ArgumentParser(
+        prog=f"python -m {module}",
+        description=description,
+        epilog="parts:\n" + "\n".join(f"  {part.name}\n      {part.description}" for part in parts),
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    result.add_argument("parts", nargs="*", metavar="PART", help="a part to run")
     return result
 
 

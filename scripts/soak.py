@@ -98,6 +98,7 @@ PARTS = (
     _simulation("shards", "seeds", 1000),
     _simulation("placement", "seeds", 200),
     _simulation("txns", "seeds", 1000),
+    _simulation("contention", "seeds", 100),
     _simulation("locks", "seeds", 1000),
     _simulation("leases", "seeds", 200),
     _simulation("members", "seeds", 500),

@@ -10,6 +10,7 @@ import pytest
 
 from scripts import parts, report, soak
 from scripts.parts import Part
+from tests.simulation.tiers import TIERS
 
 
 def test_the_soak_continues_after_a_failure_and_then_fails(
@@ -36,3 +37,12 @@ def test_the_large_benchmarks_run_only_if_they_are_named(monkeypatch: pytest.Mon
 
 def test_the_program_of_every_part_exists() -> None:
     assert [part.name for part in (*soak.PARTS, *report.PARTS) if not find_spec(part.command.split()[0])] == []
+
+
+def test_the_soak_runs_every_tier_of_the_simulator() -> None:
+    assert {f"simulation-{tier}" for tier in TIERS} <= {part.name for part in soak.PARTS}
+
+
+def test_the_help_describes_every_part() -> None:
+    text = parts.parser(soak.PARTS, "soak", "").format_help()
+    assert [part.name for part in soak.PARTS if part.description not in text] == []
