@@ -8,7 +8,7 @@ from statistics import median
 from time import perf_counter
 
 from tests.e2e.checkers.findings import Findings
-from tests.e2e.harness import Cluster, running
+from tests.e2e.harness import Cluster, running, until
 from tests.e2e.workloads.external_load import load, scan
 
 FEW_KEYS = 10_000
@@ -20,6 +20,7 @@ PUTS = ("--mix=put", "--callers=100", "--seconds=8")
 SCANNED_PER_S_MIN = 100_000
 SLOWDOWN_MAX = 5.0
 SCAN_SECONDS = 12.0
+SCRUB_SECONDS_MAX = 600.0
 BACKGROUND = ("--mix=put=50,get=50", "--rate=500", "--callers=500", "--seconds=10", "--no-fill")
 """The background load during a scan, which is far below the cluster's capacity."""
 
@@ -56,6 +57,12 @@ async def _restart(cluster: Cluster, findings: Findings) -> None:
 
 
 async def _scan(cluster: Cluster, keys: int, findings: Findings) -> None:
+    async def is_scrubbed() -> bool:
+        return not any(member.metric("ostraka_store_scrubbing") for member in cluster)
+
+    # The scrubs that follow a restart would raise the baseline, which would hide a slowdown during the scan.
+    await until(is_scrubbed, "the end of the scrubs", SCRUB_SECONDS_MAX)
+
     baseline = await load(cluster, *BACKGROUND, f"--keys={keys}")
     rate, during = await asyncio.gather(scan(cluster, keys, SCAN_SECONDS), load(cluster, *BACKGROUND, f"--keys={keys}"))
     findings.figures["scanned keys/s"] = round(rate)
