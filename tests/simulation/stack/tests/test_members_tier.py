@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.simulation.faults import Fault
+from tests.simulation.stack.helpers.reached_paths import passing_run
 from tests.simulation.stack.helpers.subprocess_digest import digest_in_subprocess
 from tests.simulation.stack.tiers.members import MembersTier
 from tests.simulation.tiers import TIERS
@@ -16,8 +17,7 @@ TIER = MembersTier()
 
 def digest(seed: int) -> str:
     """Return the event hash of a run that passes and changes the membership."""
-    outcome = TIER.run(TIER.draw(seed))
-    assert outcome.failure is None, outcome.failure.detail
+    outcome = passing_run(TIER, seed)
     assert outcome.counts[Fault.MEMBERSHIP]
     return outcome.digest
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.simulation.faults import Fault
+from tests.simulation.stack.helpers.reached_paths import passing_run
 from tests.simulation.stack.helpers.subprocess_digest import digest_in_subprocess
 from tests.simulation.stack.tiers.placement import PlacementTier
 
@@ -15,8 +16,7 @@ TIER = PlacementTier()
 
 def digest(seed: int) -> str:
     """Return the event hash of a run that passes, and in which replicas move."""
-    outcome = TIER.run(TIER.draw(seed))
-    assert outcome.failure is None, outcome.failure.detail
+    outcome = passing_run(TIER, seed)
     assert outcome.counts[Fault.MOVE]
     assert outcome.counts["replica deleted"]
     return outcome.digest
