@@ -25,7 +25,7 @@ from tests.e2e.harness import Cluster, configured, data_replica, until
 from tests.e2e.member import Member
 from tests.e2e.tools.packages import build
 from tests.repo.sources import ROOT
-from tests.upgrade import administered, batched, releases, sharded, upgraded, zoned
+from tests.upgrade import administered, batched, bounded, releases, sharded, upgraded, zoned
 from tests.upgrade.api import Api
 from tests.upgrade.contents import Json, fill, normalized, seen, stage
 from tests.upgrade.sessions import commands
@@ -53,6 +53,7 @@ def main() -> None:
         archives += asyncio.run(_archive_upgraded(directory / "upgraded", directory / "installed"))
         archives += asyncio.run(_archive_batched(directory / "batched", directory / "installed"))
         archives += asyncio.run(_archive_zoned(directory / "zoned", prefix))
+        archives += asyncio.run(_archive_bounded(directory / "bounded", prefix))
         folder = releases.folder(releases.level_of(directory / "stopped-1" / "n1" / "data"))
         folder.mkdir()
         for file in (wheel, *archives):
@@ -217,6 +218,22 @@ async def _archive_zoned(directory: Path, prefix: tuple[str, ...]) -> list[Path]
         async with _started(cluster):
             assert set(cluster.terminate().values()) == {0}
         releases.pack(stopped, data, contents)
+    return [killed, stopped]
+
+
+async def _archive_bounded(directory: Path, prefix: tuple[str, ...]) -> list[Path]:
+    """Return the archives of a node with the contents of `bounded.py`: killed, and stopped."""
+    killed, stopped = map(directory.with_name, bounded.ARCHIVES)
+    with configured(directory, size=1, wrapper=lambda node: prefix) as cluster:
+        data = {member.name: member.node.directory / "data" for member in cluster}
+        async with _started(cluster) as client:
+            await bounded.fill(cluster, client)
+            cluster.kill()
+        releases.pack(killed, data, {})
+
+        async with _started(cluster):
+            assert set(cluster.terminate().values()) == {0}
+        releases.pack(stopped, data, {})
     return [killed, stopped]
 
 

@@ -14,7 +14,7 @@ from ostraka_server.levels import HIGHEST, SUPPORTED, Level
 from tests.e2e.harness import configured, until
 from tests.e2e.scenarios.upgrade import replicas_agree
 from tests.repo.sources import ROOT
-from tests.upgrade import administered, batched, releases, sharded, upgraded, zoned
+from tests.upgrade import administered, batched, bounded, releases, sharded, upgraded, zoned
 from tests.upgrade.api import Api
 from tests.upgrade.contents import Stage, normalized, seen
 
@@ -198,6 +198,25 @@ def test_preferred_zones_a_complete_compaction_and_the_result_of_a_release_survi
             await zoned.verify(cluster, client, contents)
 
     with configured(tmp_path / "cluster", size=1, settings=ALL_HISTORY, wrapper=lambda _: zoned.ENVIRONMENT) as cluster:
+        (tmp_path / "kept" / "n1").rename(cluster["n1"].node.directory / "data")
+        cluster.start()
+        asyncio.run(verify(cluster))
+
+
+@pytest.mark.e2e
+@pytest.mark.parametrize("archive", bounded.ARCHIVES)
+@pytest.mark.parametrize("level", [level for level in releases.RELEASED if level >= Level.BOUNDED_COUNTERS])
+def test_bounded_counters_and_their_errors_survive(level, archive, tmp_path):
+    releases.unpack(releases.folder(level) / archive, tmp_path / "kept")
+
+    async def verify(cluster):
+        async with cluster.client(timeout=30.0) as client:
+            await cluster.until_ready(client)
+            await bounded.verify(cluster, client)
+            assert await client.finish_upgrade() == HIGHEST
+            await bounded.verify(cluster, client)
+
+    with configured(tmp_path / "cluster", size=1, settings=ALL_HISTORY) as cluster:
         (tmp_path / "kept" / "n1").rename(cluster["n1"].node.directory / "data")
         cluster.start()
         asyncio.run(verify(cluster))
