@@ -126,7 +126,7 @@ class Level(IntEnum):
     """A node that supports this level reassembles frames from fragments, whatever the cluster's level is."""
 
     RELEASE_0_7 = 14
-    """The level that all features of release 0.7 share. Each feature adds its own name for it."""
+    """The level that all features of release 0.7 share."""
 
     FAST_STATE_DIGEST = 14
     """The state digest hashes the effects with XXH64, from the entry after the one that raises the level."""
@@ -142,6 +142,9 @@ class Level(IntEnum):
 
     NEAR_LEADERS = 14
     """A distant leader transfers its shards. An older node would move them back, and conceal a manual transfer."""
+
+    RELEASE_0_8 = 15
+    """The level that all features of release 0.8 share. Each feature adds its own name for it."""
 
 
 SUPPORTED: Final = frozenset(Level)
