@@ -16,6 +16,7 @@ from hypothesis import settings
 from tests import tiers
 from tests.e2e import member
 from tests.processes import kill_descendants, ticks_since_boot
+from tests.simulation import seeds
 from tests.tier_times import TierTimes
 
 HYPOTHESIS_EXAMPLES = 100
@@ -35,6 +36,7 @@ member.segment_bytes = 9 * 2**20
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--rewrite", action="store_true", help="update transcripts and generated files")
     parser.addoption("--tier", choices=[each.value for each in tiers.Tier], help="run only the tests of this tier")
+    parser.addoption("--seed-shift", type=int, default=0, help="give all scripted simulations other seeds")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -43,6 +45,8 @@ def pytest_configure(config: pytest.Config) -> None:
     tiers.selected = tiers.Tier(name) if name else None
     if tiers.selected is not None:
         config.pluginmanager.register(TierTimes(tiers.selected))
+
+    seeds.shift = config.getoption("seed_shift")
 
     examples = tiers.scaled(HYPOTHESIS_EXAMPLES)
     settings.register_profile("repeatable", derandomize=True, deadline=None, database=None, max_examples=examples)

@@ -28,6 +28,7 @@ from ostraka_server.membership.directory import State
 from ostraka_server.shard.group import Group
 from tests.simulation.clock import Clock
 from tests.simulation.network import Conditions
+from tests.simulation.seeds import shifted
 from tests.simulation.stack.checkers import idle
 from tests.simulation.stack.checkers.observer import Watch
 from tests.simulation.stack.simulator import loop
@@ -97,7 +98,7 @@ def run(
         cluster = Cluster(
             timeline,
             trace,
-            seed,
+            shifted(seed),
             [replace(each, check=check, access=access) for each in of],
             older_releases=older_releases,
         )
