@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from random import Random
 
 from tests.simulation.faults import Fault
+from tests.simulation.seeds import stream
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,7 +49,7 @@ class Plan:
 
     def random(self, purpose: str) -> Random:
         """Return the random stream for one purpose. An additional draw from one stream does not shift the others."""
-        return Random(f"{self.seed} {purpose}")
+        return stream(self.seed, purpose)
 
 
 def draw_faults(random: Random, among: Iterable[Fault], always: frozenset[Fault]) -> frozenset[Fault]:
@@ -65,7 +66,7 @@ def draw_injections(
     """Draw independent random times for each class, with a mean interval of `mean_interval_s`."""
     moments = list[tuple[float, Fault]]()
     for fault in sorted(faults):
-        random = Random(f"{seed} {fault}")
+        random = stream(seed, fault)
         at_s = random.expovariate(1 / mean_interval_s)
         while at_s < duration_s:
             moments.append((at_s, fault))

@@ -10,6 +10,7 @@ from tests.simulation.faults import Fault
 from tests.simulation.network import Conditions, draw_conditions
 from tests.simulation.plan import Plan, draw_faults, draw_injections
 from tests.simulation.protocol.disk import Loss
+from tests.simulation.seeds import stream
 
 LASTING = frozenset({Fault.LOSS, Fault.DELAY, Fault.REORDER, Fault.DUPLICATE, Fault.POWER_LOSS, Fault.SHORT_LOG})
 """The conditions that hold for the whole run. The other faults are injected at specific times."""
@@ -60,9 +61,9 @@ class ProtocolPlan(Plan):
 
 def draw(seed: int, always: frozenset[Fault] = frozenset()) -> ProtocolPlan:
     """Return the plan of a seed, with a random subset of the fault classes plus those in `always`."""
-    random = Random(f"{seed} plan")
+    random = stream(seed, "plan")
     faults = draw_faults(random, LASTING | SUDDEN, always)
-    if Random(f"{seed} membership").random() < MEMBERSHIP_SHARE:
+    if stream(seed, "membership").random() < MEMBERSHIP_SHARE:
         faults |= {Fault.MEMBERSHIP}
     duration_s = random.uniform(20, 60)
     mean_interval_s = 0.5 * 16 ** random.random()

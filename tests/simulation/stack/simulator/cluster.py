@@ -98,7 +98,7 @@ def run(
         cluster = Cluster(
             timeline,
             trace,
-            shifted(seed),
+            seed,
             [replace(each, check=check, access=access) for each in of],
             older_releases=older_releases,
         )
@@ -179,6 +179,7 @@ class Cluster:
         self, timeline: Timeline, trace: Trace, seed: int, of: Iterable[Config], *, older_releases: bool = False
     ) -> None:
         """Start the nodes. With `older_releases`, they initially support only the first feature level."""
+        seed = shifted(seed)
         self.trace = trace
         self.random = Random(f"{seed} scenario")
         self.wires = Wires(timeline, Random(f"{seed} network"), trace)

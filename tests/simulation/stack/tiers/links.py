@@ -17,7 +17,6 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import AsyncExitStack, contextmanager
 from dataclasses import dataclass, replace
-from random import Random
 from typing import ClassVar
 from unittest.mock import patch
 
@@ -29,6 +28,7 @@ from ostraka_server.shard.group import Group
 from tests.simulation.faults import Fault
 from tests.simulation.plan import Plan
 from tests.simulation.recorder import Recorder
+from tests.simulation.seeds import stream
 from tests.simulation.stack.checkers import idle
 from tests.simulation.stack.simulator import loop
 from tests.simulation.stack.simulator.cluster import DEFAULTS, Cluster, SimulatedClient, configs
@@ -83,7 +83,7 @@ class LinksTier:
 
     def draw(self, seed: int, always: frozenset[Fault] = frozenset()) -> LinksPlan:
         """Draw a plan. The low bandwidths are those that TCP with CUBIC reaches on a lossy link."""
-        random = Random(f"{seed} plan")
+        random = stream(seed, "plan")
         mbit = random.choice((10, 30, 100))
         plan = LinksPlan(
             seed=seed,

@@ -9,6 +9,7 @@ from ostraka_server.config import Limits, Log, Paxos, Placement, Store
 from tests.simulation.faults import Fault
 from tests.simulation.network import Conditions, draw_conditions
 from tests.simulation.plan import Plan, draw_faults, draw_injections
+from tests.simulation.seeds import stream
 from tests.simulation.stack.simulator.sites import Distance
 
 KiB = 1024
@@ -95,7 +96,7 @@ class StackPlan(Plan):
 
 def draw(seed: int, always: frozenset[Fault] = frozenset()) -> StackPlan:
     """Return the plan of a seed, which has a random subset of the fault classes and those in `always`."""
-    random = Random(f"{seed} plan")
+    random = stream(seed, "plan")
     faults = draw_faults(random, LASTING | SUDDEN, always)
     if Fault.LOST_STORE in faults:  # Otherwise the store would be rebuilt from the log, without a snapshot.
         faults |= {Fault.SHORT_LOG}
