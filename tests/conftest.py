@@ -36,7 +36,7 @@ member.segment_bytes = 9 * 2**20
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--rewrite", action="store_true", help="update transcripts and generated files")
     parser.addoption("--tier", choices=[each.value for each in tiers.Tier], help="run only the tests of this tier")
-    parser.addoption("--seed-shift", type=int, default=0, help="give all scripted simulations other seeds")
+    parser.addoption("--seed-shift", type=int, default=0, help="give all simulations other seeds")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -46,7 +46,7 @@ def pytest_configure(config: pytest.Config) -> None:
     if tiers.selected is not None:
         config.pluginmanager.register(TierTimes(tiers.selected))
 
-    seeds.shift = config.getoption("seed_shift")
+    seeds.set_shift(config.getoption("seed_shift"))
 
     examples = tiers.scaled(HYPOTHESIS_EXAMPLES)
     settings.register_profile("repeatable", derandomize=True, deadline=None, database=None, max_examples=examples)
