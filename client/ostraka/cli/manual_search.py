@@ -1,26 +1,53 @@
-"""Finds the sections of the manual that contain some words. The manual is small enough to need no index."""
+"""Finds the sections of the manual that match a question. The manual is small enough to need no index.
+
+A section matches if it contains any word of the query. Its score is a variant of BM25: a rare word counts more than a
+common one, and repeating a word adds less and less. A word also counts for being in the heading, and for standing in
+one line with other words of the query, because each line of the manual is one sentence or one row of a table.
+"""
 
 from __future__ import annotations
 
+import math
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from functools import cache
+from itertools import pairwise
 from typing import Final, NamedTuple
 
-from ostraka.cli.manual import Manual, Section
-from ostraka.cli.word_forms import forms_of
+from ostraka.cli.manual import Manual, Page
+from ostraka.cli.word_forms import forms_of, is_filler, synonyms_of
 
 EXCERPT_CHARACTERS: Final = 100
 LEADING_CHARACTERS: Final = 30
 """The part of a shortened excerpt that precedes the first matching word."""
 
-_PAST_RELEASES: Final = ("changelog", "older-releases")
-_PUNCTUATION: Final = ".,;:?!()`'\"\u2018\u2019\u201c\u201d"
+_HEADING_WEIGHT: Final = 1.0
+_PAGE_TITLE_WEIGHT: Final = 0.4
+_LINE_WEIGHT: Final = 0.7
+_PHRASE_WEIGHT: Final = 0.3
+"""These weights are relative to a word that occurs very often in a section's body."""
+
+_USUAL_SECTION_WORDS: Final = 150
+"""In a longer section, a word must occur more often to count as much."""
+
+_REFERENCE_FACTOR: Final = 0.75
+"""A guide precedes a reference page that matches equally well, because it links to the reference."""
+_BACKGROUND_FACTOR: Final = 0.5
+_BACKGROUND_PAGES: Final = ("changelog", "older-releases", "readme", "testing")
+"""These pages mention most features without explaining them."""
+
+_WORD: Final = re.compile(r"\d+(?:\.\d+)+|\w+")
+_BETWEEN_PARTS: Final = re.compile(r"_|(?<=[a-z])(?=[A-Z][a-z])")
+_CONTRACTION: Final = re.compile(r"\w+n['\u2019]t\b|['\u2019](?:s|m|re|ve|ll|d)\b")
 _LINK: Final = re.compile(r"!?\[([^\[\]]*)\]\([^)]*\)")
 _MARKUP: Final = re.compile(r"^\s*```.*|<!--.*?-->|`|\*\*", re.MULTILINE)
 
+_Term = frozenset[str]
+"""The words of the manual that match one word of a query."""
+
 
 class Match(NamedTuple):
-    """A section that contains all words of a search."""
+    """A section that contains some words of a search."""
 
     section: str
     """The reference that `ostraka docs` accepts."""
@@ -28,75 +55,145 @@ class Match(NamedTuple):
     excerpt: str
 
 
-class _Relevance(NamedTuple):
-    """The criteria by which matches are ordered, the most important first."""
+class _Candidate(NamedTuple):
+    """A section without its markup, and its words."""
 
-    is_current: bool
-    words_in_title: int
-    has_phrase: bool
-    whole_words: int
-    occurrences: int
+    reference: str
+    title: str
+    body: str
+    page_factor: float
+    page_title_words: Sequence[str]
+    title_words: Sequence[str]
+    body_words: Sequence[str]
+    vocabulary: frozenset[str]
+    """The words of the title and the body."""
 
 
 def words_of(query: str) -> list[str]:
-    """Return the words of a search in lower case, without the punctuation around them."""
-    words = (word.strip(_PUNCTUATION) for word in query.lower().split())
-    return [word for word in words if word]
+    """Return the words of a search in lower case, without punctuation."""
+    return _WORD.findall(_CONTRACTION.sub("", query.lower()))
 
 
 def search(manual: Manual, words: Sequence[str]) -> list[Match]:
-    """Return the sections that contain all words, inflected or as parts of longer ones. The best match is first."""
-    patterns = [_pattern(word) for word in words]
-    found = []
-    for page in manual.pages.values():
-        for section in page.sections():
-            title = _plain(section.title)
-            body = _plain(section.body)
-            text = f"{title}\n{body}".lower()
-            if all(re.search(pattern, text) for pattern in patterns):
-                match = Match(section.reference, title, _excerpt(body, patterns))
-                found.append((_relevance(page.name, section, text, patterns), match))
+    """Return the sections that contain any of the words, in any of their forms. The best match is first."""
+    candidates = [candidate for page in manual.pages.values() for candidate in _candidates(page)]
+    keywords = [word for word in words if not is_filler(word)] or words
+    weights = _weights(map(_term, keywords), candidates)
+    phrases = list(pairwise(map(_term, words)))
 
-    found.sort(key=lambda pair: pair[0], reverse=True)
-    return [match for _, match in found]
+    scored = []
+    for candidate in candidates:
+        if _weight_of(candidate.vocabulary, weights):
+            line = _best_line(candidate.body, weights)
+            match = Match(candidate.reference, candidate.title, _excerpt(line, weights))
+            scored.append((_score(candidate, line, weights, phrases), match))
+
+    scored.sort(key=lambda pair: pair[0], reverse=True)
+    return [match for _, match in scored]
 
 
-def _pattern(word: str) -> str:
-    """Return a regular expression for a word. Its other forms match only whole words, so "rating" misses "operate"."""
-    forms = "|".join(map(re.escape, sorted(forms_of(word))))
-    return rf"(?:(?<![a-z])(?:{forms})(?![a-z])|{re.escape(word)})"
+def _term(word: str) -> _Term:
+    return frozenset(form for meaning in (word, *synonyms_of(word)) for form in forms_of(meaning))
+
+
+def _candidates(page: Page) -> list[_Candidate]:
+    factor = 1.0
+    if page.name in _BACKGROUND_PAGES:
+        factor = _BACKGROUND_FACTOR
+    elif page.path.parent.name == "reference":
+        factor = _REFERENCE_FACTOR
+
+    sections = page.sections()
+    page_title_words = _words_in(sections[0].title) if sections else []
+
+    candidates = []
+    for section in sections:
+        title = _plain(section.title)
+        body = _plain(section.body)
+        title_words = _words_in(title)
+        body_words = _words_in(body)
+        vocabulary = frozenset(title_words + body_words)
+        candidates.append(
+            _Candidate(section.reference, title, body, factor, page_title_words, title_words, body_words, vocabulary)
+        )
+    return candidates
 
 
 def _plain(markdown: str) -> str:
     return _MARKUP.sub("", _LINK.sub(r"\1", markdown))
 
 
-def _relevance(page: str, section: Section, text: str, patterns: Sequence[str]) -> _Relevance:
-    # Only the start of a word counts, so that "lease" does not favor the sections about releases.
-    starts = [rf"(?<![a-z]){pattern}" for pattern in patterns]
-    return _Relevance(
-        is_current=page not in _PAST_RELEASES,
-        words_in_title=sum(bool(re.search(start, section.title.lower())) for start in starts),
-        has_phrase=bool(re.search(r"\W+".join(starts), text)),
-        whole_words=sum(bool(re.search(rf"{start}(?![a-z])", text)) for start in starts),
-        occurrences=sum(len(re.findall(start, text)) for start in starts),
+def _words_in(text: str) -> list[str]:
+    """Return the words of the manual's text in lower case."""
+    return [part for word in _WORD.findall(text) for part in _with_parts(word)]
+
+
+@cache
+def _with_parts(word: str) -> Sequence[str]:
+    """Return a word in lower case, followed by its parts if it is a name such as `max_deliveries` or `TooLarge`."""
+    parts = [part.lower() for part in _BETWEEN_PARTS.split(word)]
+    return parts if len(parts) == 1 else [word.lower(), *parts]
+
+
+def _weights(terms: Iterable[_Term], candidates: Sequence[_Candidate]) -> Mapping[_Term, float]:
+    """Return the inverse document frequency of each term that occurs in the manual."""
+    weights = {}
+    for term in terms:
+        sections = sum(not term.isdisjoint(candidate.vocabulary) for candidate in candidates)
+        if sections:
+            weights[term] = math.log(1 + len(candidates) / sections)
+    return weights
+
+
+def _weight_of(words: Iterable[str], weights: Mapping[_Term, float]) -> float:
+    """Return the total weight of the terms that match one of the words."""
+    distinct = frozenset(words)
+    return sum(weight for term, weight in weights.items() if not term.isdisjoint(distinct))
+
+
+def _score(
+    candidate: _Candidate, best_line: str, weights: Mapping[_Term, float], phrases: Sequence[tuple[_Term, _Term]]
+) -> float:
+    """Return the relevance of a section. `phrases` are the pairs of consecutive words in the query."""
+    occurrences_for_half_weight = 0.5 + len(candidate.body_words) / _USUAL_SECTION_WORDS
+    in_body = 0.0
+    for term, weight in weights.items():
+        occurrences = sum(word in term for word in candidate.body_words)
+        in_body += weight * occurrences / (occurrences + occurrences_for_half_weight)
+
+    pairs = [*pairwise(candidate.title_words), *pairwise(candidate.body_words)]
+    in_phrases = 0.0
+    for first, second in phrases:
+        if any(left in first and right in second for left, right in pairs):
+            in_phrases += weights.get(first, 0) + weights.get(second, 0)
+
+    in_heading = _weight_of(candidate.title_words, weights)
+    total = (
+        in_body
+        + _HEADING_WEIGHT * in_heading
+        + _PAGE_TITLE_WEIGHT * _weight_of(candidate.page_title_words, weights)
+        + _LINE_WEIGHT * max(in_heading, _weight_of(_words_in(best_line), weights))
+        + _PHRASE_WEIGHT * in_phrases
     )
 
+    # Without this factor, one word in a heading would outweigh several words in the body.
+    share_of_query = _weight_of(candidate.vocabulary.union(candidate.page_title_words), weights) / sum(weights.values())
+    return total * share_of_query * candidate.page_factor
 
-def _excerpt(body: str, patterns: Sequence[str]) -> str:
-    """Return the first line that has the most words, shortened around the first of them."""
+
+def _best_line(body: str, weights: Mapping[_Term, float]) -> str:
+    """Return the first line in which the terms have the most weight."""
     lines = [" ".join(line.split()).strip("| ") for line in body.splitlines() if line.strip()]
-    line = max(lines, key=lambda each: len(_offsets(each, patterns)), default="")
-    first = min(_offsets(line, patterns), default=0)
+    return max(lines, key=lambda line: _weight_of(_words_in(line), weights), default="")
+
+
+def _excerpt(line: str, weights: Mapping[_Term, float]) -> str:
+    """Shorten a line around its first matching word."""
+    offsets = (word.start() for word in _WORD.finditer(line) if _weight_of(_with_parts(word[0]), weights))
+    first = next(offsets, 0)
 
     wanted_start = max(0, min(first - LEADING_CHARACTERS, len(line) - EXCERPT_CHARACTERS))
     start = line.rfind(" ", 0, wanted_start) + 1
     end = line.find(" ", wanted_start + EXCERPT_CHARACTERS)
     excerpt = line[start:] if end < 0 else f"{line[start:end]} ..."
     return f"... {excerpt}" if start else excerpt
-
-
-def _offsets(line: str, patterns: Sequence[str]) -> list[int]:
-    """Return the offset of the first match of each pattern that occurs in the line."""
-    matches = (re.search(pattern, line.lower()) for pattern in patterns)
-    return [match.start() for match in matches if match]

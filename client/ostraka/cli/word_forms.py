@@ -1,6 +1,6 @@
-"""The regular inflections of English words, with which a search for "bounded" also finds "bounds".
+"""The English that a search of the manual needs: the forms of a word, its synonyms, and the words without a topic.
 
-There is no dictionary, so some of the results are not words. They are harmless, because no text contains them.
+There is no dictionary, so some of the forms are not words. They are harmless, because no text contains them.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ import re
 from typing import Final
 
 _BASE_LETTERS_MIN: Final = 3
+_NOUN_STEM_LETTERS_MIN: Final = 4
 
 _TO_BASE: Final = (
     (r"(.*[^s])s", r"\1"),  # locks
@@ -17,8 +18,72 @@ _TO_BASE: Final = (
     (r"(.*[aeiouy].*)(?:ed|ing)", r"\1"),  # locked, locking; the vowel excludes "string"
     (r"(.*[aeiouy].*)(?:ed|ing)", r"\1e"),  # fenced, fencing
     (r"(.*(.))\2(?:ed|ing)", r"\1"),  # stopped, stopping
+    (r"(.{4,})(?:ion|ment)s?", r"\1"),  # encryption, deployment; the length excludes "comment"
+    (r"(.{4,})ions?", r"\1e"),  # migration
+    (r"(.{4,})ations?", r"\1"),  # installation
+    (r"(.{4,})ations?", r"\1e"),  # configuration
 )
 """The pattern of each kind of inflected word, and the template of its base form."""
+
+_FILLER: Final = re.compile(
+    r"an?|the|this|that|these|those|it|its|there|some|any|i|me|my|we|our|you|your|"
+    r"am|is|are|was|were|be|been|do|does|did|has|have|can|cannot|could|should|would|will|"
+    r"how|what|when|where|which|why|and|or|but|if|not|so|than|"
+    r"about|as|at|by|for|from|in|into|of|on|to|with|"
+    r"ostraka|use|using|want|need|way|possible|happens?|much"
+)
+
+_SYNONYMS: Final = {
+    "abort": ("cancel",),
+    "accidental": ("mistake",),
+    "accidentally": ("mistake",),
+    "async": ("asyncio",),
+    "auth": ("authenticate",),
+    "automatic": ("automatically",),
+    "automatically": ("automatic",),
+    "big": ("large",),
+    "cert": ("certificate",),
+    "config": ("configure",),
+    "consistent": ("consistency",),
+    "dead": ("down",),
+    "decommission": ("remove",),
+    "die": ("crash",),
+    "downgrade": ("rollback", "roll"),
+    "env": ("environment",),
+    "expire": ("expiry",),
+    "export": ("dump",),
+    "healthy": ("health",),
+    "k8s": ("kubernetes",),
+    "master": ("leader",),
+    "max": ("maximum",),
+    "maximum": ("max", "limit"),
+    "mutex": ("lock",),
+    "partition": ("shard",),
+    "ram": ("memory",),
+    "recover": ("recovery",),
+    "refuse": ("reject",),
+    "remove": ("delete",),
+    "reverse": ("descending",),
+    "revert": ("undo",),
+    "rotate": ("renew",),
+    "server": ("node",),
+    "shutdown": ("stop",),
+    "ssl": ("tls",),
+    "stale": ("staleness",),
+    "subscribe": ("watch",),
+    "ui": ("browser",),
+}
+"""The manual's terms for words that its readers may use instead, and related words that no rule derives."""
+
+
+def is_filler(word: str) -> bool:
+    """Return whether a lowercase word, such as "how", says nothing about the topic of a question."""
+    return bool(_FILLER.fullmatch(word))
+
+
+def synonyms_of(word: str) -> set[str]:
+    """Return the manual's terms for a lowercase word in any of its forms."""
+    return {synonym for form in forms_of(word) for synonym in _SYNONYMS.get(form, ())}
 
 
 def forms_of(word: str) -> set[str]:
@@ -47,4 +112,7 @@ def _inflections(base: str) -> set[str]:
         forms.add(f"{base}es")
     if base.endswith("y"):
         forms |= {f"{base[:-1]}ies", f"{base[:-1]}ied"}
+    if len(stem) >= _NOUN_STEM_LETTERS_MIN:
+        nouns = {f"{stem}ion", f"{stem}ation", f"{base}ment"}
+        forms |= nouns | {f"{noun}s" for noun in nouns}
     return forms

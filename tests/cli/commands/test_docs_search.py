@@ -24,13 +24,71 @@ def search(ostraka, tmp_path, monkeypatch):
     return lambda *arguments: ostraka("docs", "--search", *arguments)
 
 
-def test_sections_with_all_words_are_ranked_by_heading_and_phrase(search):
+@pytest.fixture
+def ranking(search, tmp_path):
+    """A function that adds pages to the manual, and returns the sections that a query finds."""
+
+    def sections(query, **pages):
+        for name, text in pages.items():
+            (tmp_path / "docs" / f"{name}.md").write_text(text)
+        result = search(query, "--json")
+        return [each["section"] for each in json.loads(result.out)["matches"]] if result.code == 0 else []
+
+    return sections
+
+
+def test_sections_are_ranked_by_heading_and_phrase(search):
     matches = json.loads(search("DISK full?", "--json").out)["matches"]
-    assert [each["section"] for each in matches] == ["b#a-full-disk", "a#errors", "a", "changelog#disk-full"]
-    assert matches[1] == {"section": "a#errors", "title": "Errors", "excerpt": "The disk full error."}
+    current = [each for each in matches if not each["section"].startswith("changelog")]
+    assert [each["section"] for each in current] == ["b#a-full-disk", "a#errors", "a", "b"]
+    assert current[1] == {"section": "a#errors", "title": "Errors", "excerpt": "The disk full error."}
 
 
-def test_words_are_literal_and_a_long_line_is_shortened_around_them(search):
+def test_a_guide_precedes_the_reference_and_past_releases(ranking, tmp_path):
+    text = PAGES["CHANGELOG.md"]
+    (tmp_path / "docs" / "reference").mkdir()
+    (tmp_path / "docs" / "reference" / "y.md").write_text(text)
+    assert ranking("fixed", z=text) == ["z#disk-full", "y#disk-full", "changelog#disk-full"]
+
+
+def test_a_word_that_the_manual_lacks_does_not_change_the_result(ranking):
+    assert ranking("full zeppelin") == ranking("full") != []
+
+
+def test_a_rare_word_counts_more_than_a_common_one(ranking):
+    assert ranking("disk quorum", z="# Z\nOnly a quorum.")[0] == "z"
+
+
+def test_words_in_one_line_count_more_than_scattered_ones(ranking):
+    pages = {"y": "# Y\nOne lease here.\nOne lock there.", "z": "# Z\nOne here, one there.\nLease and lock."}
+    assert ranking("lock lease", **pages) == ["z", "y"]
+
+
+def test_filler_words_match_only_in_a_query_without_other_words(ranking):
+    page = "# Z\nHow do I know what I don't know?"
+    assert ranking("How do I back up? I don't see Ostraka's backup", z=page) == ["a"]
+    assert ranking("how") == ["z"]
+
+
+@pytest.mark.parametrize(
+    ("query", "text"),
+    [
+        ("thread-safe", "thread safe"),
+        ("--accept-empty", "--accept-empty"),
+        ("max_deliveries", "max_deliveries=3"),
+        ("deliveries", "max_deliveries=3"),
+        ("no quorum", "OstrakaNoQuorum"),
+        ("toolarge", "TooLarge"),
+        ("fastapi", "FastAPI"),
+        ("0.4", "release 0.4."),
+        ("servers", "a node"),
+    ],
+)
+def test_names_their_parts_and_synonyms_match(ranking, query, text):
+    assert ranking(query, z=f"# Z\n{text}") == ["z"]
+
+
+def test_a_long_line_is_shortened_around_the_matching_word(search):
     (match,) = json.loads(search("needle(x*", "--json").out)["matches"]
     assert "word needle(x* word" in match["excerpt"]
     assert len(match["excerpt"]) < 120
@@ -38,7 +96,16 @@ def test_words_are_literal_and_a_long_line_is_shortened_around_them(search):
 
 @pytest.mark.parametrize(
     "forms",
-    ["bounds bounded", "fence fencing fenced", "retry retries retried", "watches watching", "stops stopped"],
+    [
+        "bounds bounded",
+        "fence fencing fenced",
+        "retry retries retried",
+        "watches watching",
+        "stops stopped",
+        "encrypted encryption",
+        "configure configurations",
+        "deploying deployment",
+    ],
 )
 def test_each_form_of_a_word_finds_the_others(search, tmp_path, forms):
     (tmp_path / "docs" / "c.md").write_text("".join(f"# C\nFirst.\n{form}\n" for form in forms.split()))
@@ -48,8 +115,9 @@ def test_each_form_of_a_word_finds_the_others(search, tmp_path, forms):
 
 
 def test_a_word_does_not_find_unrelated_words_with_the_same_letters(search, tmp_path):
-    (tmp_path / "docs" / "c.md").write_text("# C\nleast not str read operate")
-    assert {search(word).code for word in ("leases", "notes", "string", "ready", "rating")} == {1}
+    (tmp_path / "docs" / "c.md").write_text("# C\nleast not str read operate release block max_age 0.5")
+    words = ("leases", "notes", "string", "ready", "rating", "lease", "lock", "max_deliveries", "0.4")
+    assert {search(word).code for word in words} == {1}
 
 
 @pytest.mark.deep
@@ -57,6 +125,13 @@ def test_a_word_does_not_find_unrelated_words_with_the_same_letters(search, tmp_
     ("query", "section"),
     [
         ("bounded counter", "clients#keep-a-counter-within-bounds"),
+        ("how do I set a timeout", "faq#how-do-i-set-a-timeout"),
+        ("set if not exists", "faq#how-do-i-set-a-key-only-if"),
+        ("compare and swap", "faq#how-do-i-compare-and-swap"),
+        ("maximum value size", "faq#what-is-the-maximum-size"),
+        ("thread safe", "faq#is-the-client-thread-safe"),
+        ("mock unit test", "faq#how-do-i-mock"),
+        ("rotate certificates", "tls#renew-a-certificate"),
         ("registering services", "service-discovery"),
         ("deregister", "service-discovery#deregister-an-instance"),
         ("deregistering", "service-discovery#deregister-an-instance"),

@@ -26,7 +26,9 @@ def _complete(context: click.Context, parameter: click.Parameter, typed: str) ->
 
 @click.command()
 @click.argument("page", required=False, shell_complete=_complete)
-@click.option("-s", "--search", "query", metavar="WORDS", help="List the sections that contain all of these words.")
+@click.option(
+    "-s", "--search", "query", metavar="WORDS", help="List the sections that best match these words, or a question."
+)
 @pass_session
 def docs(session: Session, page: str | None, query: str | None) -> None:
     """Show a page of the manual, list its pages, or search it.
@@ -36,14 +38,16 @@ def docs(session: Session, page: str | None, query: str | None) -> None:
 
     A terminal shows the formatted page, in the pager that the variable PAGER names. A pipe or a file receives Markdown.
 
-    A search ignores case and the endings -s, -ed and -ing, and lists the best matches first. A terminal shows the first
-    15, and a pipe receives all of them. The exit code is 1 if nothing matches.
+    A search finds the sections that contain any of the words, and lists the best matches first. It matches whole words,
+    and ignores case, endings such as -s and -ing, and words such as "how" and "the". A terminal shows the first 15
+    matches, and a pipe receives all of them. The exit code is 1 if nothing matches.
 
     \b
     Examples:
       ostraka docs
       ostraka docs getting-started
       ostraka docs --search "fencing token"
+      ostraka docs --search "how do I set a timeout"
       ostraka docs changelog
       ostraka docs api-client#ostraka.Client.put
       ostraka docs runbook#OstrakaNoQuorum
@@ -81,12 +85,13 @@ def _search(session: Session, manual: Manual, query: str) -> None:
 
     matches = search(manual, words)
     if not matches:
-        raise Failure(f"no section of the manual contains {query!r}; try fewer or shorter words", Exit.ABSENT)
+        advice = "try other words, or read `ostraka docs faq`"
+        raise Failure(f"no section of the manual matches {query!r}; {advice}", Exit.ABSENT)
 
     shown = matches[:TERMINAL_MATCHES] if sys.stdout.isatty() else matches
     hint = "Run `ostraka docs SECTION` to read a section."
     if len(shown) < len(matches):
-        hint += f" These are the best {len(shown)} of {len(matches)} matches; add a word to narrow the search."
+        hint += f" These are the best {len(shown)} of {len(matches)} matches."
     table = Table(("SECTION", "TEXT"), ((each.section, each.excerpt) for each in shown), breakable=("TEXT",))
     session.print({"matches": [each._asdict() for each in matches]}, [table, Note(hint)])
 
