@@ -55,6 +55,7 @@ nav:
       - start/choosing.md
       - start/installation.md
       - start/getting-started.md
+      - start/faq.md
       - start/migration.md
   - Develop:
       - Read and write:
@@ -138,6 +139,10 @@ nav:
           - reference/metrics.md
           - reference/diagnostics.md
           - reference/storage.md
+          - reference/placement.md
+          - reference/certificates.md
+          - reference/deployment.md
+          - reference/after-recovery.md
           - reference/backup-format.md
       - Other clients:
           - reference/grpc-services.md
