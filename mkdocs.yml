@@ -136,6 +136,7 @@ nav:
           - reference/configuration.md
           - reference/limits.md
           - reference/permissions.md
+          - reference/threat-model.md
           - reference/metrics.md
           - reference/diagnostics.md
           - reference/storage.md

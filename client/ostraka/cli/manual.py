@@ -28,7 +28,6 @@ _MOVED: Final = {
     "operations#read-the-rows-of-a-discarded-replica": "storage#read-the-rows-of-a-discarded-replica",
     "operations#readiness": "diagnostics#readiness",
     "performance#round-trips": "zones#what-each-operation-costs",
-    "threat-model": "security#threat-model",
 }
 """The current place of pages and sections of earlier releases, whose messages and users still name them."""
 

@@ -133,8 +133,9 @@ def test_the_api_reference_shows_signatures_and_docstrings(ostraka: Runner, refe
     ("former", "heading"),
     [
         ("glossary", "## Glossary"),
-        ("docs/threat-model.md", "## Threat model"),
-        ("threat-model#what-is-trusted", "### What is trusted"),
+        ("docs/threat-model.md", "# Threat model"),
+        ("threat-model#what-is-trusted", "## What is trusted"),
+        ("security#threat-model", "## Threat model"),
         ("operations#Readiness", "## Readiness"),
         ("errors#what-a-servers-answer-becomes", "## Error reasons and gRPC status codes"),
     ],
