@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import AbstractContextManager, nullcontext
 from itertools import count
 from pathlib import Path
 from types import SimpleNamespace
@@ -21,7 +22,15 @@ from ostraka.backup.reader import BackupReader
 from ostraka.backup.restore import Restored
 from ostraka.backup.restore_steps import Steps
 from ostraka.backup.writer import BackupWriter
-from ostraka.errors import Compacted, ConnectionLost, InvalidRequest, NodeNotReady, RestoreIncomplete, RestoreRejected
+from ostraka.errors import (
+    Compacted,
+    ConnectionLost,
+    InvalidRequest,
+    NodeNotReady,
+    PermissionDenied,
+    RestoreIncomplete,
+    RestoreRejected,
+)
 from ostraka.txn import Put
 from ostraka.v1.exchange_pb2 import Command
 from ostraka_server.cluster import restore_finisher
@@ -280,10 +289,43 @@ def test_a_cluster_with_a_key_in_its_last_shard_is_left_as_it_was(file: Path, ra
 
         if not races:
             await write()
-        with before_each_step(write), pytest.raises(RestoreRejected, match="not empty"):
+        with before_each_step(write), pytest.raises(RestoreRejected, match="not empty, because it has the key b'z':"):
             await restore_into(cluster, file)
         assert (await client.put("a", "open")).revision == 2
         assert [kv.key async for kv in client.range()] == [b"a", b"z"] and len((await client.shards()).shards) == 2
+
+    run(scenario, size=1)
+
+
+def test_a_rejection_shows_the_first_keys_in_the_way_and_the_remedy(file: Path) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        client = cluster.client()
+        for key in (b"\x1b[2J\n\xff", b"a" * 500, b"services/web/1", b"services/web/2"):
+            await client.put(key, "secret")
+
+        with pytest.raises(RestoreRejected) as rejection:
+            await restore_into(cluster, file)
+
+        message = rejection.value.why
+        assert rf"the keys b'\x1b[2J\n\xff', b'{'a' * 100}'..., b'services/web/1' and more:" in message
+        assert "client.register" in message and "secret" not in message
+
+    run(scenario, size=1)
+
+
+@pytest.mark.parametrize("obstacle", ["lease", "unreadable key"])
+def test_a_rejection_names_the_shard_if_it_cannot_show_keys(file: Path, obstacle: str) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        client = cluster.client()
+        reading: AbstractContextManager[object] = nullcontext()
+        if obstacle == "lease":
+            await client.lease(ttl=60).grant()
+        else:
+            await client.put("hidden", "")
+            reading = patch.object(type(client), "range", side_effect=PermissionDenied("the test denies the read"))
+
+        with reading, pytest.raises(RestoreRejected, match="not empty, because shard 1 has keys, leases or locks:"):
+            await restore_into(cluster, file)
 
     run(scenario, size=1)
 

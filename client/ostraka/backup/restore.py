@@ -44,6 +44,10 @@ MIN_REVISION_LIMIT: Final = 1 << 61
 
 _TOKEN_LIMIT: Final = 1 << 63
 
+_SHOWN_KEYS_MAX: Final = 3
+"""The number of keys that the error about a cluster that is not empty shows."""
+_SHOWN_KEY_BYTES_MAX: Final = 100
+
 Progress = Callable[[str, int | None, str], AbstractContextManager[Callable[[int], None]]]
 """Is entered for each long step with its name, its total amount and the unit. It provides a function to advance it."""
 
@@ -245,7 +249,19 @@ class _Restore:
             except InvalidRequest:
                 with suppress(InvalidRequest):  # Another client has closed all shards for this run, and continues it.
                     await self._steps.write_everywhere("restore_cancel", run=run)
+                await self._reject_if_filled()
                 raise
+
+    async def _reject_if_filled(self) -> None:
+        """Raise RestoreRejected if a client has written to the cluster since it was found empty."""
+        try:
+            shards = await self._steps.survey(key_bytes=0, value_bytes=0)
+        except OstrakaError:  # The caller then reports the shard's own error.
+            return
+
+        is_being_restored = any(shard.closed for shard in shards)
+        if not is_being_restored and not all(shard.empty for shard in shards):
+            raise await _not_empty(self._client, shards) from None
 
     async def _write_settings(self, run: int) -> None:
         """Put the backup's access policy and etcd's prefix into effect before any data, or open the shards again."""
@@ -277,11 +293,7 @@ class _Restore:
     async def _confirm_finished(self, shards: Sequence[RestoreResponse]) -> Restored:
         """Succeed if the cluster has exactly the result of this restore, whose last response may have been lost."""
         if any(shard.backup != self._name for shard in shards):
-            first = next(shard.header.shard for shard in shards if not shard.empty)
-            raise RestoreRejected(
-                f"the cluster is not empty, because shard {first} has keys, leases or locks: restore into a new "
-                "cluster, or copy keys into this one with `ostraka load`"
-            )
+            raise await _not_empty(self._client, shards)
         if not await self._has_rows_of_cut(lambda _: None):
             raise RestoreRejected(
                 "the cluster is not empty. This backup was restored into it completely, and its keys have changed "
@@ -308,6 +320,34 @@ class _Restore:
 
     def _result(self, shards: Sequence[RestoreResponse], *, resumed: bool) -> Restored:
         return Restored(self._cut, len(shards), max(shard.header.revision for shard in shards), resumed)
+
+
+async def _not_empty(client: Client, shards: Sequence[RestoreResponse]) -> RestoreRejected:
+    """Return the error for a cluster that has data. It shows the first keys, if the caller can read them."""
+    try:
+        keys = [item.key async for item in client.range(limit=_SHOWN_KEYS_MAX + 1, keys_only=True)]
+    except OstrakaError:  # A failure to read the keys must not hide the rejection.
+        keys = []
+
+    if keys:
+        noun = "key" if len(keys) == 1 else "keys"
+        listed = ", ".join(map(_quoted, keys[:_SHOWN_KEYS_MAX]))
+        more = " and more" if len(keys) > _SHOWN_KEYS_MAX else ""
+        obstacle = f"it has the {noun} {listed}{more}"
+    else:
+        first = next(shard.header.shard for shard in shards if not shard.empty)
+        obstacle = f"shard {first} has keys, leases or locks"
+
+    return RestoreRejected(
+        f"the cluster is not empty, because {obstacle}: restore into a new cluster, and keep clients away from it "
+        "until the restore has ended, because a running `client.register`, for example, writes its key again. To copy "
+        "keys into a cluster that is in use, run `ostraka load`"
+    )
+
+
+def _quoted(key: bytes) -> str:
+    """Return the start of a key in printable ASCII."""
+    return repr(key[:_SHOWN_KEY_BYTES_MAX]) + ("..." if len(key) > _SHOWN_KEY_BYTES_MAX else "")
 
 
 def _checked_start(backup: BackupReader, now_ms: int, min_revision: int) -> Start:
