@@ -53,6 +53,7 @@ class Acquisition(ABC, Generic[Won]):
         self._queues = queues
         self._deadline = self._clock.now() + max(0.0, limit)
         self._request_s_min = FIRST_REQUEST_S if limit > 0 else math.inf
+        """The shortest timeout of a request. A call that does not wait gets the client's timeout for its attempt."""
         self._owner = 0
         """The id under which this call may be queued for the lock or hold it, or 0 if there is none."""
 
@@ -71,10 +72,7 @@ class Acquisition(ABC, Generic[Won]):
                     return grant
                 failure = None
             except (Retryable, OutcomeUnknown) as error:
-                # An unknown outcome stands until its owner id has been released, and a timeout must not hide its cause.
-                says_less = isinstance(failure, NoLeader) and type(error) is DeadlineExceeded
-                if not isinstance(failure, OutcomeUnknown) and not says_less:
-                    failure = error
+                failure = _error_to_raise(failure, error)
                 self._report(error.again())
                 await self._leasing.caller.pause(min(self._deadline, self._clock.now() + RETRY_PAUSE_S))
 
@@ -84,6 +82,7 @@ class Acquisition(ABC, Generic[Won]):
 
         if failure is not None:
             raise failure
+
         leaving = self.withdraw()
         if leaving is not None:
             await self._leasing.caller.pause(self._clock.now() + SLACK_S, leaving)
@@ -101,10 +100,12 @@ class Acquisition(ABC, Generic[Won]):
         """Make one attempt, which begins while this call has no owner id. Return None if it did not succeed."""
 
     def _report(self, failure: OstrakaError | None) -> None:
-        """Take note of the error after which a request is retried, or of None when a request has succeeded."""
+        """Record the error after which a request is retried, or None when a request has succeeded."""
 
     def _request_s(self) -> float:
-        return min(self._leasing.timeout, max(self._deadline - self._clock.now(), self._request_s_min))
+        """Return the timeout of the next request."""
+        left_s = self._deadline - self._clock.now()
+        return min(self._leasing.timeout, max(left_s, self._request_s_min))
 
     async def _take_lock(self, value: bytes = b"") -> tuple[HeldLease, int] | None:
         """Request the lock under a new owner id, and return its lease and fencing token if it was granted."""
@@ -177,3 +178,15 @@ class Acquisition(ABC, Generic[Won]):
     async def _renew_once(self, held: HeldLease) -> None:
         with suppress(OutcomeUnknown, Retryable):  # The time that earlier responses prove is still valid.
             await self._leasing.call(min(self._ttl, self._request_s())).renew(held)
+
+
+def _error_to_raise(earlier: OstrakaError | None, latest: OstrakaError) -> OstrakaError:
+    """Return which of two consecutive errors the caller gets if the time runs out."""
+    # An outcome stays unknown until the owner id of its attempt has been released.
+    if isinstance(earlier, OutcomeUnknown):
+        return earlier
+
+    # A timeout must not hide its cause.
+    if isinstance(earlier, NoLeader) and type(latest) is DeadlineExceeded:
+        return earlier
+    return latest

@@ -34,20 +34,24 @@ class CallSite:
         self.is_open = is_open
         self.keeps_alive: object = None
         """An object that must live for as long as the acquired lock or lease is renewed."""
+
         frame = inspect.currentframe()
         assert frame is not None
         for _ in range(2):  # Skip this method and the public method.
             frame = frame.f_back or frame
         self.frame = _identify(frame)
+
         scope = _scope_of(frame)
         self.can_move = scope is not frame or _is_generator(frame)
         """Whether the code that takes the lock or lease is a generator or a context manager's wrapper, and may
         therefore continue on another thread."""
         self.is_in_generator = _is_generator(scope)
         self._scope = _identify(scope)
-        # A function that fills an ExitStack in a loop nests blocks at one instruction.
+
+        # A function that fills an ExitStack in a loop nests blocks at one instruction, so -1 matches no instruction.
         self._entered_at = -1 if "enter_context" in scope.f_code.co_names else scope.f_lasti
         self._stack: dict[_FrameId, int] = {}
+        """The current instruction of each frame on the call stack."""
         while frame is not None:
             self._stack[_identify(frame)] = frame.f_lasti
             frame = frame.f_back
@@ -65,7 +69,9 @@ class CallSite:
 def _scope_of(frame: FrameType) -> FrameType:
     """Return the frame on whose behalf `frame` enters a `with` block, skipping wrappers like `contextmanager`."""
     while (outer := frame.f_back) is not None:
-        if not (frame.f_code.co_name in _ENTERING or (_is_generator(frame) and outer.f_code.co_name in _ENTERING)):
+        is_entering = frame.f_code.co_name in _ENTERING
+        is_wrapped_generator = _is_generator(frame) and outer.f_code.co_name in _ENTERING
+        if not (is_entering or is_wrapped_generator):
             break
         frame = outer
     return frame

@@ -27,7 +27,7 @@ from ostraka.v1.lease_pb2 import GrantRequest, RenewRequest, RenewResponse
 SHORTEST_TTL_MS: Final = 100
 """The minimum TTL of a lease that the nodes accept."""
 
-_KEY: Final = attrgetter("key")
+_key_of: Final = attrgetter("key")
 
 
 class LeaseCall:
@@ -53,26 +53,39 @@ class LeaseCall:
 
         `ttl_ms` and `add` have the meanings of the fields of `RenewRequest`.
         """
-        change = f"the TTL of lease {held.id} was changed in some shards" if ttl_ms else None
-        responses = dict[bytes, RenewResponse]()
-        renew = partial(self._renew, ttl_ms=ttl_ms, add=add, responses=responses)
-        remaining = await scatter(renew, held.copies, lambda _: change, key=_KEY)
-        left = min(each for each in remaining if each is not None)
+        # A failure in one shard leaves the outcome unknown only if the other shards have accepted a new TTL.
+        partial_effect = f"the TTL of lease {held.id} was changed in some shards" if ttl_ms else None
+        responses: dict[bytes, RenewResponse] = {}
+        renew_copy = partial(self._renew, ttl_ms=ttl_ms, add=add, responses=responses)
+        left_by_copy = await scatter(renew_copy, held.copies, lambda _: partial_effect, key=_key_of)
+
+        # The lease ends with its first copy. None stands for a shard that has turned out to have no copy.
+        left_s = min(seconds for seconds in left_by_copy if seconds is not None)
 
         renewal = Renewal([held.id], responses)
-        if renewal.missing(0) or renewal.may_be_orphaned(0):
-            try:  # Only a search of all shards can decide, and clean up.
-                _, (is_alive,) = await self._protocol.renew(RenewRequest(leases=[held.id], add=True))
-            except OstrakaError:
-                if left:  # Otherwise the lease is known to have ended, and only the cleanup has failed.
-                    raise
-            else:
-                if not is_alive:
-                    left = 0.0
-                    held.valid_until = 0.0
+        index = 0  # The renewal has only this lease.
+        if renewal.missing(index) or renewal.may_be_orphaned(index):
+            left_s = await self._check_all_shards(held, left_s)
         else:
             await self._protocol.confirm(renewal)
-        return left if renewal.remaining_ms(0) else 0.0
+        return left_s if renewal.remaining_ms(index) else 0.0
+
+    async def _check_all_shards(self, held: HeldLease, left_s: float) -> float:
+        """Search all shards for a lease that may have lost a copy. Return `left_s`, or 0 if the lease has ended.
+
+        The search is a renewal that adds no time. It revokes the remaining copies of a lease that has ended.
+        """
+        try:
+            _, (remaining_ms,) = await self._protocol.renew(RenewRequest(leases=[held.id], add=True))
+        except OstrakaError:
+            if left_s:
+                raise
+            return 0.0  # The lease is known to have ended, and only the cleanup has failed.
+
+        if not remaining_ms:
+            held.valid_until = 0.0
+            return 0.0
+        return left_s
 
     async def revoke(self, held: HeldLease) -> bool:
         """Revoke the lease in every shard, and return whether it existed in any.
@@ -85,8 +98,10 @@ class LeaseCall:
         except PermissionDenied:
             if not held.renewed_at:
                 raise
-        for key in [copy.key for copy in held.copies()]:
-            await self._shards.write(Command(renew=RenewRequest(key=key, leases=[held.id], add=True)), key)
+
+        for copy in held.copies():
+            request = RenewRequest(key=copy.key, leases=[held.id], add=True)
+            await self._shards.write(Command(renew=request), copy.key)
         return await self._revoke(held)
 
     async def _revoke(self, held: HeldLease) -> bool:
@@ -99,9 +114,11 @@ class LeaseCall:
         copies = await self._protocol.find(lease)
         if not copies:
             return None
-        first, *others = copies
-        held = HeldLease(lease, first, max(info.ttl_ms for info in copies.values()) / 1000)
-        self._keeper.extend(held, others)
+
+        first_key, *other_keys = copies
+        ttl_ms = max(info.ttl_ms for info in copies.values())
+        held = HeldLease(lease, first_key, ttl_ms / 1000)
+        self._keeper.extend(held, other_keys)
         return held
 
     async def put(
@@ -114,6 +131,7 @@ class LeaseCall:
         return await self._protocol.put(leased, lambda: write(self._shards.left()), self._copy)
 
     async def _copy(self, lease: HeldLease | int, keys: Mapping[int, bytes]) -> bool:
+        """Copy a lease to the shards of `keys`. Return False if the lease has ended."""
         if not isinstance(lease, HeldLease):
             return await self._protocol.copy_by_id(lease, keys)
 
@@ -131,13 +149,15 @@ class LeaseCall:
         """
         request = RenewRequest(key=held.key, leases=[held.id], ttl_ms=ttl_ms, add=add)
         sent_at = self._clock.now()
-        settled = [new for new in held.pending_ttls if new.is_abandoned]  # This write fences them off.
-        new = PendingTtl(ttl_ms / 1000)
+
+        # An abandoned request for another TTL can no longer take effect once this write has been applied.
+        settled = [pending for pending in held.pending_ttls if pending.is_abandoned]
+        new_ttl = PendingTtl(ttl_ms / 1000)
         if not add and ttl_ms >= SHORTEST_TTL_MS:
             # The new TTL may be shorter, and can take effect even if its response is lost.
-            settled.append(new)
+            settled.append(new_ttl)
             with self._keeper.rescheduling(held):
-                held.expect(new, sent_at)
+                held.expect(new_ttl, sent_at)
 
         try:
             # Only a plain renewal may be applied twice, and therefore needs no session.
@@ -146,12 +166,13 @@ class LeaseCall:
             else:
                 response = await self._shards.renew(held.id, held.key)
             responses[held.key] = response
+
             if response.shards:
                 for shard in (response.header.shard, *response.shards):
                     await self._shards.key_in(shard)  # This waits until the layout has the shard.
             self._keeper.name_shards(held, response.shards)
         except BaseException:
-            new.is_abandoned = True
+            new_ttl.is_abandoned = True
             raise
 
         left = response.remaining_ms[0] / 1000
@@ -184,7 +205,8 @@ class _ClientShards:
         return self._caller.router.shard_of(key)
 
     async def key_in(self, shard: int) -> bytes:
-        while (key := self._caller.key_in(shard)) is None:  # The node that reports the layout may be lagging.
+        # The node that reports the layout may be lagging, so one refresh may not be enough.
+        while (key := self._caller.key_in(shard)) is None:
             if not await self._caller.refresh(self._deadline):
                 raise OutcomeUnknown(f"the lease also exists in the new shard {shard}, which was not located in time")
         return key or FIRST_KEY
@@ -221,7 +243,9 @@ class _ClientShards:
         if not self._has_begun:
             self._has_begun = True
             return self._timeout
+
         left = self._deadline - self._clock.now()
         if left <= 0:
             raise self._caller.timed_out(f"not all shards of the lease responded within {self._timeout:g} s")
-        return floor(left * 10) / 10 or left
+        rounded = floor(left * 10) / 10
+        return rounded or left

@@ -31,7 +31,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from heapq import heapify, heappop, heappush
 from math import ceil, inf
-from typing import Final
+from typing import Final, NamedTuple
 
 from ostraka._calls.caller import REFRESH_POLL_S, ClusterCaller
 from ostraka._codec import SMALLEST_KEY
@@ -71,6 +71,17 @@ def renewed() -> set[int]:
     return {lease for keeper in keepers if keeper is not None for lease, _ in list(keeper._held)}
 
 
+class _GroupKey(NamedTuple):
+    """What the copies of leases must have in common to be renewed by one command."""
+
+    shard: int
+    all_shards: frozenset[int]
+    """The shards in which the lease has a copy."""
+    is_presumed: bool
+    """Presumed copies are kept apart, because an outdated layout does not distinguish a parent shard from its child."""
+    size_max: int
+
+
 class LeaseKeeper:
     """Renews one client's leases in the background, and reports those that expire or are lost."""
 
@@ -103,10 +114,10 @@ class LeaseKeeper:
     def keep(self, held: HeldLease) -> None:
         """Start renewing a lease."""
         held.keeper = self
-        for each in held.copies():
-            self._held[each.name] = each
-            self._enqueue(each)
-            if each.due_at < self._wakes_at:
+        for copy in held.copies():
+            self._held[copy.name] = copy
+            self._enqueue(copy)
+            if copy.due_at < self._wakes_at:
                 self._wake.set()
         if self._task is None or self._task.done():
             self._task = self._background.start(self._run())
@@ -122,7 +133,7 @@ class LeaseKeeper:
         self._unwatch(held)
         held.keeper = self
         if held.is_valid(self._clock.now()):
-            expiry = min(each.valid_until for each in held.copies())
+            expiry = min(copy.valid_until for copy in held.copies())
             self._watched[held] = self._clock.call_at(expiry, lambda: self.watch(held))
         else:
             self.lose(held)
@@ -166,9 +177,9 @@ class LeaseKeeper:
 
     def drop(self, held: HeldLease) -> None:
         """Stop renewing or watching a lease, without reporting a loss."""
-        for each in (held, *held.secondaries, *held.presumed_copies):
-            if self._is_kept(each):
-                del self._held[each.name]
+        for copy in (held, *held.secondaries, *held.presumed_copies):
+            if self._is_kept(copy):
+                del self._held[copy.name]
         held.presumed_copies.clear()
         self._unwatch(held)
 
@@ -187,7 +198,7 @@ class LeaseKeeper:
             if cached_at == changes:
                 return shards
 
-        shards = frozenset([self._router.shard_of(each.key) for each in held.copies()])
+        shards = frozenset([self._router.shard_of(copy.key) for copy in held.copies()])
         held.shards = changes, shards
         return shards
 
@@ -224,6 +235,7 @@ class LeaseKeeper:
             return False
         primary.shards = self._router.layout_changes, known | {shard}
 
+        # A copy that was presumed is already being renewed.
         presumed = self._held.get((primary.id, key))
         if presumed is not None and presumed in primary.presumed_copies:
             del primary.presumed_copies[presumed]
@@ -325,8 +337,9 @@ class LeaseKeeper:
             self._wakes_at = inf
 
     def _enqueue(self, held: HeldLease) -> None:
+        # A stale entry is otherwise removed only when it becomes due, which takes long if its TTL is long.
         if len(self._heap) > 2 * len(self._held) + STALE_MAX:
-            self._heap = [(each.due_at, each.name) for each in self._held.values()]
+            self._heap = [(copy.due_at, copy.name) for copy in self._held.values()]
             heapify(self._heap)
         heappush(self._heap, (held.due_at, held.name))
 
@@ -360,21 +373,17 @@ class LeaseKeeper:
         return due
 
     def _groups(self, due: Iterable[HeldLease]) -> Iterable[list[HeldLease]]:
-        """Group the per-shard copies of leases into renewal commands.
-
-        A group's copies are in one shard, and their leases exist on the same set of shards. Presumed copies have
-        their own groups, because an outdated layout does not distinguish a parent shard from its child.
-        """
-        groups: defaultdict[tuple[int, frozenset[int], bool, int], list[HeldLease]] = defaultdict(list)
+        """Divide the copies of leases into groups, each of which is renewed by one command."""
+        groups: defaultdict[_GroupKey, list[HeldLease]] = defaultdict(list)
         for held in due:
-            size = held.group_size or RENEWED_TOGETHER_MAX
             shard = self._router.shard_of(held.key)
             all_shards = self._shards_of(held.primary or held)
-            groups[shard, all_shards, held.is_presumed, size].append(held)
+            size_max = held.group_size or RENEWED_TOGETHER_MAX
+            groups[_GroupKey(shard, all_shards, held.is_presumed, size_max)].append(held)
 
         commands: list[list[HeldLease]] = []
-        for (*_, size), copies in groups.items():
-            commands += [copies[at : at + size] for at in range(0, len(copies), size)]
+        for group, copies in groups.items():
+            commands += [copies[at : at + group.size_max] for at in range(0, len(copies), group.size_max)]
         return commands
 
     async def _renew(self, due: list[HeldLease], now: float) -> bool:
@@ -410,38 +419,56 @@ class LeaseKeeper:
             if not await self._wait_for_shards(reply.renew, now + timeout):
                 return False
 
-        shard = self._router.shard_of(key)
-        others = list(reply.renew.shards)
-        remaining_ms = list(reply.renew.remaining_ms)
-        alive = len(remaining_ms) - remaining_ms.count(0)
+        return self._record_response(due, key, reply.renew, sent_at)
+
+    def _record_response(self, due: list[HeldLease], key: bytes, response: RenewResponse, sent_at: float) -> bool:
+        """Apply the response to a renewal that was routed by `key`. Return whether a retry may follow immediately."""
+        # These two differ if the layout already has a split that followed the renewal.
+        renewed_shards = (self._router.shard_of(key), response.header.shard)
+        named = list(response.shards)
+        remaining_ms = list(response.remaining_ms)
+        live_leases = len(remaining_ms) - remaining_ms.count(0)
+        pending = frozenset(response.pending_indexes)
+        confirmed = frozenset(zip(response.confirmed_indexes, response.confirmed_shards, strict=False))
+
         awaits_confirmation = False
-        pending = frozenset(reply.renew.pending_indexes)
-        confirmed = frozenset(zip(reply.renew.confirmed_indexes, reply.renew.confirmed_shards, strict=False))
         for index, (held, left_ms) in enumerate(zip(due, remaining_ms, strict=False)):
             if index in pending:
                 continue
-            # The two shards differ if the layout already has a split that followed the renewal.
-            if left_ms and self._router.shard_of(held.key) in (shard, reply.renew.header.shard):
-                held.is_confirmed = True
-                if held.is_presumed:
-                    self._add(held, held.key)
-                own = [other for other in others if alive == 1 or (index, other) in confirmed]
-                if self._follow(held, others, own):
-                    held.group_size = 0
-                    held.renewed(sent_at, left_ms / 1000)
-                else:
-                    # The response does not say which lease is in the new shard. Smaller groups will show that (rule 7).
-                    if not held.group_size:
-                        awaits_confirmation = True
-                    held.group_size = ceil(len(due) / SPLIT_FACTOR)
-            elif left_ms:  # A split has sent the renewal to another copy. Both are renewed next, concurrently.
-                self._follow(held, _named_shards(reply.renew), own=[])
-            elif self._is_answered_for(held, key, reply.renew) and self._is_kept(held):  # A released lease is not lost.
-                self._end(held)
+
+            if not left_ms:
+                # Only the copy's own shard can say that it has ended, and a lease that was released is not lost.
+                if self._is_answered_for(held, key, response) and self._is_kept(held):
+                    self._end(held)
+                continue
+
+            if self._router.shard_of(held.key) not in renewed_shards:
+                # A split has sent the renewal to another copy. Both are renewed next, concurrently.
+                self._follow(held, _named_shards(response), own=[])
+                continue
+
+            held.is_confirmed = True
+            if held.is_presumed:
+                self._add(held, held.key)
+
+            # A named shard certainly belongs to this lease if no other lease is alive, or if its copy is confirmed.
+            own = [shard for shard in named if live_leases == 1 or (index, shard) in confirmed]
+            if self._follow(held, named, own):
+                held.group_size = 0
+                held.renewed(sent_at, left_ms / 1000)
+            else:
+                # The response does not say which lease is in the new shard. Renewals in smaller groups will show that.
+                if not held.group_size:
+                    awaits_confirmation = True
+                held.group_size = ceil(len(due) / SPLIT_FACTOR)
+
         return bool(remaining_ms) and not (awaits_confirmation or pending)
 
     def _presume_in_parent(self, due: Iterable[HeldLease], key: bytes, response: RenewResponse) -> None:
-        """If a split has moved `key` to an unknown shard, renew the leases in the shard that had it (rule 5)."""
+        """If a split has moved `key` to an unknown shard, renew the leases in the shard that had it.
+
+        Their copies there could otherwise expire while the client waits for the new layout.
+        """
         parent = self._router.shard_of(key)
         if self._router.key_in(response.header.shard) is None and parent in response.shards:
             start = self._router.key_in(parent) or SMALLEST_KEY

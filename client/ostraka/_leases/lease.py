@@ -189,10 +189,12 @@ class Leasing(process.Local):
         # The callbacks run before the releases, so that the program can stop before another client gets its locks.
         if self._reporting is not None:
             await asyncio.wait((self._reporting,))
-        await self._wait_for([each for each in self._callbacks if each is not asyncio.current_task()], seconds)
+        # A callback that closes the client must not wait for itself.
+        callbacks = [task for task in self._callbacks if task is not asyncio.current_task()]
+        await self._wait_for(callbacks, seconds)
 
         # The waiters have been withdrawn first, so that they are not granted the locks that are released here.
-        endings = [self.begin(self.call(seconds).revoke(each)) for each in held]
+        endings = [self.begin(self.call(seconds).revoke(lease)) for lease in held]
         await self._wait_for([*leaving, *endings, *self._tasks], seconds)
 
     async def retire(self, seconds: float) -> None:
@@ -251,6 +253,7 @@ def logging_failure(*, unless: bool, what: str = "a lock or lease") -> Iterator[
 
 
 def _held_or_id(lease: Any, keeper: LeaseKeeper) -> HeldLease | int:
+    """Return the record of a lease if this event loop may change it, and otherwise the lease's id."""
     lease = getattr(lease, "_inner", lease)  # Unwrap a synchronous client's lease.
     if isinstance(lease, Lease) and not lease._is_foreign and not keeper.is_kept_elsewhere(lease._held):
         return lease._held
@@ -295,7 +298,9 @@ class Lease:
         self._leasing.keeper.check_not_elsewhere(self._held, f"lease {self.id}")
 
     def _restart_in_child(self) -> None:
-        if self._site is not None or (self._given_id is None and self._held.renewed_at):
+        """Leave a granted lease to the parent after a fork, and give a lease that is not yet granted another id."""
+        was_granted = self._site is not None or (self._given_id is None and self._held.renewed_at)
+        if was_granted:
             self._site = None
             self._is_foreign = True
             self._is_inherited = True
@@ -408,6 +413,7 @@ class Lease:
             if held is None or not await call.renew(held, ms_of(self._ttl)):
                 held = HeldLease(self.id, before.key, self._ttl)
                 await call.grant(held)
+
         if held.needs_renewal_before_use(leasing.clock.now()):
             with suppress(OstrakaError):  # The grant has been applied, so the call must not fail.
                 await call.renew(held)
@@ -444,7 +450,8 @@ class Lease:
         The lease is not revoked, so a lease that already existed keeps its keys until its TTL ends.
         """
         if self._site is site:
-            self._site = self._held.holder = None
+            self._site = None
+            self._held.holder = None
             self._leasing.keeper.drop(self._held)
 
     async def _is_found(self, call: LeaseCall) -> bool:

@@ -26,4 +26,6 @@ def current_actor() -> object:
 
 def is_alive(thread: object) -> bool:
     """Return False if a thread or greenlet has ended."""
-    return thread.is_alive() if hasattr(thread, "is_alive") else not getattr(thread, "dead", False)
+    if hasattr(thread, "is_alive"):
+        return bool(thread.is_alive())
+    return not getattr(thread, "dead", False)  # A greenlet has this attribute instead.

@@ -15,9 +15,10 @@ Each of those shards has a copy of the lease, which expires independently and na
    if the source has ended. The caller may crash first, so a new copy is also marked as *derived*: it names its own
    shard from the start. If only derived copies remain and a shard that they name has none, the lease has ended.
 8. A shard is revoked again after each copy that names it, because that copy may have been the source of a new one.
-9. Because of rule 2, a name alone does not reveal that a copy has expired. Every renewal therefore *confirms* the
-   derived copies in the other copies, and a split confirms the copies that it makes. If a confirmed copy is missing,
-   the lease has ended, and the renewal revokes the rest. Shards record confirmations from feature level 11 on.
+9. A shard is named before it has a copy, so a name alone does not reveal that a copy has expired. Every renewal
+   therefore *confirms* the derived copies in the other copies, and a split confirms the copies that it makes. If a
+   confirmed copy is missing, the lease has ended, and the renewal revokes the rest. Shards record confirmations from
+   feature level 11 on.
 10. A lease is not reported as renewed if access control has denied that in any shard. It has not ended, though.
 """
 
@@ -125,7 +126,7 @@ class Renewal:
         return min((response.remaining_ms[index] for response in self.copies(index).values()), default=0)
 
     def may_be_orphaned(self, index: int) -> bool:
-        """Return whether only derived copies of a lease may remain, whose source has ended (rule 7).
+        """Return whether only derived copies of a lease may remain, whose source has ended.
 
         The result is exact if only that lease was renewed.
         """
@@ -135,21 +136,33 @@ class Renewal:
         return lacks_a_copy and all(map(_is_derived, copies)) and index not in self._denied
 
     def missing(self, index: int) -> list[int]:
-        """Return the shards that have not reported their confirmed copy of a lease (rule 9)."""
-        copies = self.copies(index)
-        confirmed = {shard for key in copies for shard in self._confirmed[key, index]}
+        """Return the shards that have not reported their confirmed copy of a lease, which may have expired."""
         if index in self._denied:
             return []
+
+        copies = self.copies(index)
+        confirmed = {shard for key in copies for shard in self._confirmed[key, index]}
         reported = {copy.header.shard for copy in copies.values()}
         return sorted(confirmed - reported)
 
     def unconfirmed(self, index: int) -> list[tuple[bytes, int]]:
         """Return the key of each original copy of a lease, with each shard whose derived copy it has yet to confirm."""
         copies = self.copies(index)
-        shards = {key: copy.header.shard for key, copy in copies.items()}
-        derived = {key: shard for key, shard in shards.items() if shard in self._confirmed[key, index]}
-        pairs = ((key, shard) for key in copies if key not in derived for shard in derived.values())
-        return [(key, shard) for key, shard in pairs if shard not in self._confirmed[key, index]]
+        original_keys = []
+        derived_shards = []
+        for key, copy in copies.items():
+            # A derived copy is recognized by having confirmed its own shard.
+            if copy.header.shard in self._confirmed[key, index]:
+                derived_shards.append(copy.header.shard)
+            else:
+                original_keys.append(key)
+
+        return [
+            (key, shard)
+            for key in original_keys
+            for shard in derived_shards
+            if shard not in self._confirmed[key, index]
+        ]
 
 
 class LeaseProtocol:
@@ -168,6 +181,7 @@ class LeaseProtocol:
         while starts != self._shards.starts():  # A split during the search may have made another copy.
             starts = self._shards.starts()
             found = await asyncio.gather(*(self._search(lease, start) for start in starts))
+            # The lease of a lock follows the lock's name through a split, so that name is the key for its shard.
             copies = {info.lock or start: info for start, info in zip(starts, found, strict=True) if info is not None}
 
             # A search also covers shards that are not in the layout yet, to which these keys do not lead.
@@ -192,11 +206,11 @@ class LeaseProtocol:
         await scatter(self.revoke, lambda: ended)
         await self.confirm(renewal)
 
-        remaining_ms = [0 if each in ended else renewal.remaining_ms(at) for at, each in enumerate(request.leases)]
+        remaining_ms = [0 if lease in ended else renewal.remaining_ms(at) for at, lease in enumerate(request.leases)]
         return renewal, remaining_ms
 
     async def confirm(self, renewal: Renewal) -> None:
-        """Confirm the derived copies that a renewal has found, so that later renewals notice their expiry (rule 9)."""
+        """Confirm the derived copies that a renewal has found, so that later renewals notice their expiry."""
         leases = defaultdict[tuple[bytes, int], list[int]](list)
         for index, lease in enumerate(renewal.leases):
             for pair in renewal.unconfirmed(index):
@@ -224,15 +238,18 @@ class LeaseProtocol:
         responses = list[RevokeResponse]()
 
         async def revoke_in(key: bytes, is_named: bool) -> _Visited:
-            response = (await self._shards.write(Command(revoke=RevokeRequest(key=key, lease=lease)), key)).revoke
+            command = Command(revoke=RevokeRequest(key=key, lease=lease))
+            response = (await self._shards.write(command, key)).revoke
             responses.append(response)
+
             others = [shard for shard in response.shards if shard != response.header.shard]
             for shard in others:
                 on_named(await self._shards.key_in(shard))
             return _Visited(others, lacks_lease=not (response.revoked or is_named))
 
         def change() -> str | None:
-            return f"lease {lease} was revoked in some shards" if any(each.revoked for each in responses) else None
+            is_revoked = any(response.revoked for response in responses)
+            return f"lease {lease} was revoked in some shards" if is_revoked else None
 
         await self._visit([lease], revoke_in, change, keys)
         return responses
@@ -240,6 +257,7 @@ class LeaseProtocol:
     async def _renew_copies(
         self, request: RenewRequest, on_renewed: Callable[[bytes, RenewResponse], object] = lambda *_: None
     ) -> Renewal:
+        """Send a renewal to every shard that may have a copy of its leases, at most once for each key."""
         responses = dict[bytes, RenewResponse]()
         sent = set[bytes]()
 
@@ -247,6 +265,7 @@ class LeaseProtocol:
             if key in sent:
                 return _Visited((), lacks_lease=False)
             sent.add(key)
+
             part = RenewRequest(key=key, leases=request.leases, ttl_ms=request.ttl_ms, add=request.add)
             reply = await self._shards.write(Command(renew=part), key)
             response = reply.renew
@@ -267,13 +286,15 @@ class LeaseProtocol:
         change: Callable[[], str | None],
         keys: Iterable[bytes] | None = None,
     ) -> None:
-        """Call `write` for each shard that may have a copy of the leases (rule 1).
+        """Call `write` for each shard that may have a copy of the leases.
 
         `write` receives a key in the shard, and whether a copy has named the shard. `change` describes what the
-        successful writes have changed, for the error if another one fails.
+        successful writes have changed, for the error if another one fails. The visits begin in the shards of `keys`, or
+        by default in all shards, and continue in the shards that the responses name.
         """
         shards = self._shards
-        visits = dict.fromkeys(_Visit(key, 1) for key in keys or ())
+        # This is an ordered set. It grows while `scatter` runs, which executes each distinct visit once.
+        visits = dict.fromkeys(_Visit(key, round=1) for key in keys or ())
 
         async def step(visit: _Visit) -> None:
             if visit.key is None:
@@ -288,14 +309,18 @@ class LeaseProtocol:
                     return
 
             visited = await write(visit.key, is_named)
+
+            # A named shard is visited even if it was before, because this copy may have been the source of a new one.
             for shard in visited.named:
                 key = await shards.key_in(shard)
                 visits[_Visit(key, visit.round + 1)] = None
-            if visited.lacks_lease and keys is None:  # A split can move the lease of a lock without leaving a name.
-                visits[_Visit(None, len(shards.starts()))] = None
+
+            # A split can move the lease of a lock without leaving a name. Each layout is refreshed once to find it.
+            if visited.lacks_lease and keys is None:
+                visits[_Visit(key=None, round=len(shards.starts()))] = None
 
         def pending() -> Iterable[_Visit]:
-            searches = [_Visit(start, 0) for start in shards.starts()] if keys is None else []
+            searches = [_Visit(start, round=0) for start in shards.starts()] if keys is None else []
             return [*searches, *visits]
 
         try:
@@ -318,33 +343,38 @@ class LeaseProtocol:
         return next((info for info in found if info.lease == request.lease), None)
 
     async def _orphans(self, renewal: Renewal) -> set[int]:
-        """Return the leases that have ended although derived copies remain (rule 7).
+        """Return the leases that have ended although derived copies remain.
 
         A response names the shards of all its leases together, so the suspects are checked in ever smaller groups.
         """
         suspects = [lease for at, lease in enumerate(renewal.leases) if renewal.may_be_orphaned(at)]
         if len(renewal.leases) == 1:
             return set(suspects)
+
         orphans = set[int]()
         middle = len(suspects) // 2
-        for half in filter(None, (suspects[:middle], suspects[middle:])):
-            orphans |= await self._orphans(await self._renew_copies(RenewRequest(leases=half, add=True)))
+        for half in (suspects[:middle], suspects[middle:]):
+            if half:
+                renewal_of_half = await self._renew_copies(RenewRequest(leases=half, add=True))
+                orphans |= await self._orphans(renewal_of_half)
         return orphans
 
     async def _incomplete(self, renewal: Renewal) -> set[int]:
-        """Return the leases that have lost a confirmed copy (rule 9).
+        """Return the leases that have lost a confirmed copy, and have therefore ended.
 
         The shard is read again, because the copy may have been created and confirmed after its first response.
         """
 
-        async def lost(copy: tuple[int, int]) -> int:
+        async def lease_if_lost(copy: tuple[int, int]) -> int | None:
             lease, shard = copy
             key = await self._shards.key_in(shard)
             info = await self._describe(LeasesRequest(key=key, lease=lease), key)
-            return 0 if info is not None and info.remaining_ms else lease
+            is_alive = info is not None and info.remaining_ms > 0
+            return None if is_alive else lease
 
         missing = [(lease, shard) for at, lease in enumerate(renewal.leases) for shard in renewal.missing(at)]
-        return set(await scatter(lost, lambda: missing)) - {0}
+        results = await scatter(lease_if_lost, lambda: missing)
+        return {lease for lease in results if lease}
 
     # Copying
 
@@ -382,20 +412,22 @@ class LeaseProtocol:
     ) -> None:
         """Copy a lease to the shards of these keys, or wait for other calls that are already copying it there."""
         copying = self._copying
-        layout = len(self._shards.starts())
-        others = {shard: other for shard in keys if (other := copying.get((lease, shard, layout))) is not None}
+        layout = len(self._shards.starts())  # Shards are never merged, so their number identifies a layout.
+        others = {shard: copying[lease, shard, layout] for shard in keys if (lease, shard, layout) in copying}
         mine = {shard: key for shard, key in keys.items() if shard not in others}
 
         copied: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         copying.update({(lease, shard, layout): copied for shard in mine})
         is_copied = False
         try:
-            is_copied = bool(mine) and await copy(mine)
+            if mine:
+                is_copied = await copy(mine)
         finally:
             copied.set_result(is_copied)
             for shard in mine:
                 del copying[lease, shard, layout]
 
+        # This call takes over the shards in which another call has failed.
         for other in others.values():
             await self._shards.wait(other)
         failed = {shard: keys[shard] for shard, other in others.items() if not (other.done() and other.result())}
@@ -407,6 +439,7 @@ class LeaseProtocol:
         found, (remaining_ms,) = await self.renew(RenewRequest(leases=[lease], add=True))
         if not remaining_ms:
             return False
+
         copies = found.copies(0)
         originals = [key for key, copy in copies.items() if not _is_derived(copy)]
         source = originals[0] if originals else next(iter(copies))
@@ -418,7 +451,9 @@ class LeaseProtocol:
             _, remaining = await self.renew(RenewRequest(leases=[lease]))
             return all(remaining)
 
-        return await self.copy(lease, info.ttl_ms, info.lock or next(iter(info.keys), source), keys, renew)
+        # Unlike the start of the shard, the lease's lock or one of its keys still leads to the lease after a split.
+        source_key = info.lock or next(iter(info.keys), source)
+        return await self.copy(lease, info.ttl_ms, source_key, keys, renew)
 
     async def copy(
         self, lease: int, ttl_ms: int, source: bytes, keys: Mapping[int, bytes], renew: Callable[[], Awaitable[object]]
@@ -433,17 +468,20 @@ class LeaseProtocol:
             return True
 
         # The source names the shards before they get their copies, so the holder can find them after any interruption.
-        first = await self._link(lease, source, keys)
-        if not first.remaining_ms[0]:
+        linked = await self._link(lease, source, keys)
+        if not linked.remaining_ms[0]:
             return False
+        source_shard = linked.header.shard
         created = list[bytes]()
 
         async def create(shard: int) -> None:
             key = keys[shard]
-            existing = await self._link(lease, key, [first.header.shard])
+            existing = await self._link(lease, key, [source_shard])
             if existing.remaining_ms[0]:
                 return
-            granted_in = await self._derive(lease, ttl_ms, key, [first.header.shard, shard])
+
+            # Naming its own shard marks the new copy as derived.
+            granted_in = await self._derive(lease, ttl_ms, key, [source_shard, shard])
             if granted_in is None:
                 return
             created.append(key)
@@ -488,9 +526,9 @@ class LeaseProtocol:
     async def _catch_up(self, source: LeaseInfo, ttl_ms: int, key: bytes) -> None:
         """Keep a new copy from expiring before its source, whose TTL may have changed or to which time was added."""
         if source.ttl_ms != ttl_ms:
-            await self._shards.write(
-                Command(renew=RenewRequest(key=key, leases=[source.lease], ttl_ms=source.ttl_ms)), key
-            )
+            request = RenewRequest(key=key, leases=[source.lease], ttl_ms=source.ttl_ms)
+            await self._shards.write(Command(renew=request), key)
+
         more_ms = source.remaining_ms - source.ttl_ms
         if more_ms > 0:
             request = RenewRequest(key=key, leases=[source.lease], ttl_ms=more_ms, add=True)
@@ -506,4 +544,5 @@ def _linking(lease: int, key: bytes, named: Iterable[int]) -> Command:
 
 
 def _is_derived(response: RenewResponse) -> bool:
+    """Return whether a copy was made from another one, which it shows by naming its own shard."""
     return response.header.shard in response.shards

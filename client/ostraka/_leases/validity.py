@@ -110,8 +110,8 @@ class HeldLease:
         # A shorter TTL may have taken effect after this renewal, or may still do so.
         if remaining_s and sent_at < self.settled_at:
             return
-        for new in self.pending_ttls:
-            remaining_s = min(remaining_s, new.seconds)
+        for pending in self.pending_ttls:
+            remaining_s = min(remaining_s, pending.seconds)
 
         self.is_confirmed = True
         # Counting from the time of sending, the holder notices a loss before the cluster can pass its lock on.
@@ -138,7 +138,7 @@ class HeldLease:
 
         After this write, the pending TTL changes in `settled` can no longer take effect.
         """
-        self.pending_ttls = tuple(new for new in self.pending_ttls if new not in settled)
+        self.pending_ttls = tuple(pending for pending in self.pending_ttls if pending not in settled)
         self.renewed(sent_at, remaining_s, added=added)
         if settled:
             self.settled_at = now
