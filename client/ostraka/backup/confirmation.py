@@ -49,6 +49,13 @@ class HashedReplica(NamedTuple):
     parts: Sequence[HashRangeResponse]
 
 
+class _Count(NamedTuple):
+    """A hash of a shard, and the number of independent replicas that have returned it."""
+
+    row_hash: int
+    replicas: int
+
+
 @dataclass(slots=True)
 class _Votes:
     """The hashes that the voters of one shard have returned."""
@@ -56,18 +63,21 @@ class _Votes:
     shard: int
     hashes: dict[str, int] = field(default_factory=dict)
     replicas: dict[str, HashedReplica] = field(default_factory=dict)
+    """Like `hashes`, by the name of the node."""
     copies: set[str] = field(default_factory=set)
     """The nodes whose replica is a copy of another one, and has not been compared since."""
     problem: str = "it has no second replica"
+    """The reason to report if fewer than two independent replicas agree."""
 
-    def tally(self) -> list[tuple[int, int]]:
+    def tally(self) -> list[_Count]:
         """Return each hash with its number of independent replicas, the most common one first."""
+        # A hash that only copies have returned is included, with a count of 0.
         counts = Counter(dict.fromkeys(self.hashes.values(), 0))
         counts.update(value for node, value in self.hashes.items() if node not in self.copies)
-        return counts.most_common()
+        return [_Count(value, replicas) for value, replicas in counts.most_common()]
 
 
-class Witnesses:
+class ReplicaHashes:
     """The row hashes of all voters at one position. Obtain them from `ask_replicas`."""
 
     def __init__(self, votes: Sequence[_Votes]) -> None:
@@ -77,9 +87,13 @@ class Witnesses:
         """Return a replica of each shard that has the most common hash. A follower is preferred, as it is less busy."""
         chosen = []
         for votes in self._votes:
-            for value, _ in votes.tally()[:1]:
-                agreeing = (each for node, each in votes.replicas.items() if votes.hashes[node] == value)
-                chosen.append(min(agreeing, key=lambda each: each.is_leader))
+            tally = votes.tally()
+            if tally:
+                winner = tally[0]
+                agreeing = (
+                    replica for node, replica in votes.replicas.items() if votes.hashes[node] == winner.row_hash
+                )
+                chosen.append(min(agreeing, key=lambda replica: replica.is_leader))
         return chosen
 
     def differ_from(self, cut_hash: int) -> bool:
@@ -96,35 +110,42 @@ class Witnesses:
         gaps = list[str]()
         for votes in self._votes:
             tally = votes.tally()
-            value, count = tally[0] if tally else (0, 0)
-            if len(tally) > 1:
-                if tally[1][1] == count:
-                    raise BackupContradicted(f"the replicas of shard {votes.shard} differ, and none has a majority")
-                others = ", ".join(sorted(node for node, each in votes.hashes.items() if each != value))
-                dissent.append(f"shard {votes.shard} has other rows on {others}")
-            if count < 2:
+            if not tally or tally[0].replicas < 2:
                 gaps.append(f"shard {votes.shard}: {votes.problem}")
-            if tally:
-                agreed.append(value)
+            if not tally:
+                continue
+
+            winner, *losers = tally
+            agreed.append(winner.row_hash)
+            if losers:
+                if losers[0].replicas == winner.replicas:
+                    raise BackupContradicted(f"the replicas of shard {votes.shard} differ, and none has a majority")
+                outvoted = sorted(node for node, value in votes.hashes.items() if value != winner.row_hash)
+                dissent.append(f"shard {votes.shard} has other rows on {', '.join(outvoted)}")
+
+        # The cut has one hash for all shards, so it can be compared only if every shard has returned one.
         if len(agreed) == len(self._votes) and row_hash.combine(*agreed) != cut_hash:
             raise BackupContradicted("; ".join(["its rows differ from those of the replicas", *dissent]))
-        return Confirmation(not gaps, gaps[0] if gaps else "", "; ".join(dissent))
+        return Confirmation(is_confirmed=not gaps, reason=gaps[0] if gaps else "", dissent="; ".join(dissent))
 
 
 async def ask_replicas(
     client: Client, position: Position, *, by_checksums: bool = False, by_sums: bool = False
-) -> Witnesses:
+) -> ReplicaHashes:
     """Let every voter hash its shard at a position. A replica that fails is left out."""
     core = core_of(client)
-    turns = asyncio.Semaphore(SHARDS_AT_ONCE)
+    concurrency = asyncio.Semaphore(SHARDS_AT_ONCE)
+
+    # If a name is listed more than once, the entry that is reachable counts.
     nodes = (await client.nodes()).nodes
-    silent = {each.node for each in nodes} - {each.node for each in nodes if each.reachable}
-    addresses = {each.node: each.client_address for each in sorted(nodes, key=lambda each: each.reachable)}
+    silent = {node.node for node in nodes} - {node.node for node in nodes if node.reachable}
+    addresses = {node.node: node.client_address for node in sorted(nodes, key=lambda node: node.reachable)}
 
     async def ask(shard: Shard, revision: int, node: str, votes: _Votes) -> None:
         if node in silent:  # The node would otherwise cost a timeout for each shard.
             votes.problem = f"node {node} does not respond"
             return
+
         began = core.clock.now()
         parts = list[HashRangeResponse]()
         try:
@@ -142,6 +163,7 @@ async def ask_replicas(
             if isinstance(error, Retryable) and core.clock.now() - began >= core.timeout:
                 silent.add(node)
             return
+
         if (found.start, found.end) != (shard.start, shard.end):
             votes.problem = "it was split meanwhile"
             return
@@ -156,8 +178,9 @@ async def ask_replicas(
         if revision is None:
             return _Votes(shard.shard, problem="it was split meanwhile")
         votes = _Votes(shard.shard)
-        async with turns:
+        async with concurrency:
             await asyncio.gather(*(ask(shard, revision, node, votes) for node in shard.replica_nodes))
         return votes
 
-    return Witnesses(await asyncio.gather(*map(ask_voters, (await client.shards()).shards)))
+    shards = (await client.shards()).shards
+    return ReplicaHashes(await asyncio.gather(*map(ask_voters, shards)))

@@ -76,11 +76,15 @@ async def create_backup(
     """
     job = Job(client, observer or Observer(), run_blocking)
     with BackupWriter(path, overwrite=overwrite) as writer:
-        meta = meta_of(source := await describe(client))
+        source = await describe(client)
+        meta = meta_of(source)
         check = partial(_check_replaceable, path, source, overwrite=overwrite, is_stale=False)
         await run_blocking(check)
+
         async with Cuts(job) as cuts:
             taken = await cuts.take(meta)
+
+            # The leases come before the rows, so that few of them end between the cut and their listing.
             await copy_leases(job, taken, writer.add_leases)
             confirmer = await FirstCutConfirmer.begin(job, taken) if should_confirm else None
 
@@ -89,6 +93,7 @@ async def create_backup(
             except Compacted as error:
                 error.add_note("the backup's cut was compacted before it was read completely; create the backup again")
                 raise
+
             source = taken.source
             estimated = await estimate_expiries(job, writer, source, taken.taken_at, time_ms=source.time_ms)
             commit = partial(
@@ -103,6 +108,7 @@ async def create_backup(
             )
             cut = await job.access_file(commit)
             cuts.release_before(taken)
+
     result = Result(cut, source, estimated=estimated)
     return await record(client, result) if should_record else result
 
@@ -159,15 +165,17 @@ async def create_stale_backup(
             raise BackupRejected(f"node {source.node} has no replica of any shard; pass the endpoint of another node")
         check = partial(_check_replaceable, path, source, overwrite=overwrite, is_stale=True)
         await run_blocking(check)
+
         await copy_lease_pages(client, node_leases(client, endpoint, source), taken_at, writer.add_leases)
         async for page in node_rows(client, endpoint, source):
             writer.add_rows(page)
             job.observer.advance(len(page))
+
         estimated = await estimate_expiries(job, writer, source, taken_at, time_ms=source.time_ms, is_stale=True)
         commit = partial(
             writer.commit,
             time_ms=source.time_ms,
-            shards=[Shard(each.start, each.revision, each.generation, each.token_base) for each in source.shards],
+            shards=[Shard(shard.start, shard.revision, shard.generation, shard.token_base) for shard in source.shards],
             meta={**meta_of(source), "node": source.node},
             settings=source.settings,
             consistent=False,
@@ -185,7 +193,9 @@ async def _first_responding(client: Client, endpoints: Sequence[str]) -> tuple[s
             return endpoint, await describe_node(client, endpoint)
         except OstrakaError as error:
             errors.append(error)
-    raise errors[0] if errors else ValueError("endpoints is empty: pass the address of a node")
+    if errors:
+        raise errors[0]
+    raise ValueError("endpoints is empty: pass the address of a node")
 
 
 def _check_replaceable(path: str | os.PathLike[str], source: Source, *, overwrite: bool, is_stale: bool) -> None:
@@ -194,8 +204,9 @@ def _check_replaceable(path: str | os.PathLike[str], source: Source, *, overwrit
     After a disaster, that file may be the only copy of the data, and a scheduled backup of a new or recovered cluster
     must not destroy it. The check is repeated before the rename, because another process may have changed the file.
     """
-    if overwrite or not (os.path.exists(path) and os.path.getsize(path)):
+    if overwrite or not os.path.exists(path) or os.path.getsize(path) == 0:
         return
+
     remedy = "choose another file name, or pass --overwrite to replace it"
     try:
         with BackupReader(path) as existing:
@@ -203,13 +214,15 @@ def _check_replaceable(path: str | os.PathLike[str], source: Source, *, overwrit
             latest = existing.latest
     except BackupDamaged as error:
         raise BackupRejected(f"{path} is a damaged backup, which may still have useful data; {remedy}") from error
+
     if meta.get("cluster_id") != source.cluster_id:
         raise BackupRejected(f"{path} is a backup of {name_of(meta)}, not of {name_of(meta_of(source))}; {remedy}")
     if meta.get("recoveries") != str(source.recoveries):
         raise BackupRejected(f"{path} may have data that the cluster has lost through `ostraka recover`; {remedy}")
     if is_stale and latest.consistent:
         raise BackupRejected(f"{path} is a consistent backup, which may have data that a stale one lacks; {remedy}")
-    if is_stale and (node := meta.get("node")) != source.node:
+    node = meta.get("node")
+    if is_stale and node != source.node:
         raise BackupRejected(f"{path} is a stale backup of node {node}, which may have other data; {remedy}")
     if latest.number > 1:
         raise BackupRejected(f"{path} has {latest.number:,} cuts, which a new backup would discard; {remedy}")

@@ -15,7 +15,7 @@ from ostraka._shared import row_hash, row_sum
 from ostraka._shared.levels import CHECKSUMS_LEVEL, SUMS_LEVEL
 from ostraka._shared.row_hash import RowFields
 from ostraka.backup import source as sources
-from ostraka.backup.confirmation import HashedReplica, Witnesses, ask_replicas
+from ostraka.backup.confirmation import HashedReplica, ReplicaHashes, ask_replicas
 from ostraka.backup.hold import RELEASE_TIMEOUT_S
 from ostraka.backup.job import BackupRejected, Job
 from ostraka.backup.model import Confirmation, Lease, Shard
@@ -53,8 +53,8 @@ class TakenCut:
     def shards(self) -> list[Shard]:
         """The shards. If one has split since the cut, both halves have the revision of the parent."""
         return [
-            Shard(each.start, self.position.revision_of(each.start), each.generation, each.token_base)
-            for each in self.source.shards
+            Shard(shard.start, self.position.revision_of(shard.start), shard.generation, shard.token_base)
+            for shard in self.source.shards
         ]
 
 
@@ -62,7 +62,8 @@ class Cuts:
     """An asynchronous context manager that takes cuts. From the first cut on, it holds the history after `since`.
 
     If `since` is None, it holds the first cut. At the end it leaves a hold on the latest durable cut, which expires
-    after 60 s. An update that starts by then finds no gap, however short the history is.
+    after 60 s. An update that starts by then finds no gap, however short the history is. Under load, the history after
+    a cut is usually beyond its limit when `create` ends, and would be compacted before `--follow` has started.
     """
 
     def __init__(self, job: Job, since: Position | None = None) -> None:
@@ -109,6 +110,9 @@ class Cuts:
             position = self._hold.cut
         else:
             position = await self._hold.next_cut()
+
+        # The cut's time comes from a node, because clients run on arbitrary machines, and a restore derives revisions
+        # and tokens from the time since the cut.
         taken_at = core_of(client).clock.now()
         return TakenCut(position, await describe(client), taken_at)
 
@@ -139,24 +143,28 @@ def check_identity(meta: Mapping[str, str], source: Source) -> None:
 
 
 def name_of(meta: Mapping[str, str]) -> str:
-    """Return the words for a cluster in a message."""
+    """Return the name and the id of a cluster, formatted for a message."""
     return f"cluster {meta.get('cluster_name', '')!r} (id {meta.get('cluster_id', 'unknown')})"
 
 
 async def confirmer(job: Job, cut: TakenCut) -> Callable[[int], Confirmation]:
     """Let the replicas hash their rows at a cut. Return the function that compares the cut's row hash with theirs."""
-    return (await job.retry(lambda: ask_replicas(job.client, cut.position))).confirm
+    hashes = await job.retry(lambda: ask_replicas(job.client, cut.position))
+    return hashes.confirm
 
 
 class FirstCutConfirmer:
-    """Confirms a cut whose rows are all added to it. That allows the cheaper hashes, which no file records."""
+    """Compares the first cut of a backup with the replicas, using the cheapest hash that the cluster supports.
 
-    def __init__(self, job: Job, cut: TakenCut, level: int, witnesses: Witnesses) -> None:
+    Those hashes are computed from all rows of the cut. An update cannot use them, because the file records neither.
+    """
+
+    def __init__(self, job: Job, cut: TakenCut, level: int, replicas: ReplicaHashes) -> None:
         """Create the confirmer. Callers use `begin` instead."""
         self._job = job
         self._cut = cut
         self._level = level
-        self._witnesses = witnesses
+        self._replicas = replicas
         self._hash = 0
 
     @classmethod
@@ -170,7 +178,9 @@ class FirstCutConfirmer:
 
     def summed_replicas(self) -> list[HashedReplica]:
         """Return the replicas whose row sums allow an export, at most one for each shard."""
-        return [each for each in self._witnesses.sources() if each.address and self._level >= SUMS_LEVEL]
+        if self._level < SUMS_LEVEL:
+            return []
+        return [replica for replica in self._replicas.sources() if replica.address]
 
     def add_sum(self, total: int) -> None:
         """Include rows whose row sum the caller has computed."""
@@ -184,13 +194,13 @@ class FirstCutConfirmer:
             self._hash = row_hash.combine(self._hash, row_hash.hash_by_checksums(rows))
 
     async def finish(self) -> Callable[[int], Confirmation]:
-        """Return the same as `confirmer`, after the last page has been added."""
+        """Return the function that confirms the cut, as `confirmer` does. Call this after adding the last page."""
         if self._level < CHECKSUMS_LEVEL:
-            return self._witnesses.confirm
-        if self._level >= SUMS_LEVEL and self._witnesses.differ_from(self._hash):
-            # A row sum does not distinguish a damaged store, which must not count as a witness, from a diverged one.
+            return self._replicas.confirm
+        if self._level >= SUMS_LEVEL and self._replicas.differ_from(self._hash):
+            # A row sum does not distinguish a damaged store, which must have no vote, from a diverged one.
             return await confirmer(self._job, self._cut)
-        return lambda _: self._witnesses.confirm(self._hash)
+        return lambda _: self._replicas.confirm(self._hash)
 
 
 async def copy_leases(job: Job, cut: TakenCut, add: Callable[[list[Lease]], None]) -> None:
@@ -203,15 +213,18 @@ async def copy_lease_pages(
 ) -> None:
     """Pass pages of leases to `add`, with the remaining times that they had at the time `taken_at`."""
     async for page in pages:
+        # The time since the cut is added, because a lease must not expire early after a restore.
         elapsed_ms = int(1000 * (core_of(client).clock.now() - taken_at))
-        add(
-            [
-                Lease(id_, ttl_ms, _earlier(left_ms, ttl_ms, elapsed_ms), of_key, owner)
-                for id_, ttl_ms, left_ms, of_key, owner in page
-            ]
-        )
+        leases = [
+            Lease(lease, ttl_ms, _earlier(left_ms, ttl_ms, elapsed_ms), of_key, owner)
+            for lease, ttl_ms, left_ms, of_key, owner in page
+        ]
+        add(leases)
 
 
 def _earlier(remaining_ms: int, ttl_ms: int, elapsed_ms: int) -> int:
     """Return the remaining time of a lease `elapsed_ms` ago. One that was renewed since then gets its full TTL."""
-    return remaining_ms + elapsed_ms if remaining_ms > ttl_ms else min(remaining_ms + elapsed_ms, ttl_ms)
+    was_extended = remaining_ms > ttl_ms
+    if was_extended:
+        return remaining_ms + elapsed_ms
+    return min(remaining_ms + elapsed_ms, ttl_ms)

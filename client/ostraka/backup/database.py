@@ -17,6 +17,10 @@ from ostraka.backup.errors import BackupBusy, BackupDamaged, BackupFileError, Ne
 MAGIC: Final = b"SQLite format 3\0"
 """The first bytes of every SQLite database."""
 
+HEADER_BYTES: Final = 100
+"""The size of the header of a SQLite database."""
+_APPLICATION_ID_IN_HEADER: Final = slice(68, 72)
+
 LOCK_WAIT_S: Final = 1.0
 """The time for which one statement waits for a lock. SQLite cannot be interrupted while it waits."""
 
@@ -55,6 +59,11 @@ def code_of(error: sqlite3.Error) -> int:
     return getattr(error, "sqlite_errorcode", sqlite3.SQLITE_MISUSE)
 
 
+def primary_code_of(error: sqlite3.Error) -> int:
+    """Return the primary result code of an error, which is the lowest byte of its extended code."""
+    return code_of(error) & 0xFF
+
+
 def sidecar(path: Path, suffix: str) -> Path:
     """Return the path of a file that SQLite keeps next to the database `path`, such as its journal."""
     return path.with_name(path.name + suffix)
@@ -91,7 +100,7 @@ def decoding(name: str) -> Iterator[None]:
 
 
 def _explanation(error: sqlite3.Error, name: str, verb: str) -> BackupFileError:
-    match code_of(error) & 0xFF:
+    match primary_code_of(error):
         case sqlite3.SQLITE_BUSY:
             return BackupBusy(f"cannot {verb} {name}, because another program has locked it; end that program's query")
         case sqlite3.SQLITE_CORRUPT | sqlite3.SQLITE_NOTADB:
@@ -112,6 +121,7 @@ def check_format(path: Path, name: str) -> None:
     """
     if not stat.S_ISREG(path.stat().st_mode):
         raise NotABackup(f"{name} is not a regular file; pass the path of a backup")
+
     try:
         # Reading the header through SQLite keeps the locks of other connections: closing a file would release them.
         with closing(connect(uri_of(path, "mode=ro&immutable=1"))) as connection:
@@ -119,12 +129,14 @@ def check_format(path: Path, name: str) -> None:
             (application,) = connection.execute("PRAGMA application_id").fetchone()
             (version,) = connection.execute("PRAGMA user_version").fetchone()
     except sqlite3.Error:
-        application = version = 0
+        application = 0
+        version = 0
+
     if application == schema.INCOMPLETE_APPLICATION_ID:
         raise NotABackup(f"{name} is an incomplete backup, which is still being written or was interrupted")
     if application != schema.APPLICATION_ID:
         with path.open("rb") as file:
-            raise not_a_backup(name, file.read(100))
+            raise not_a_backup(name, file.read(HEADER_BYTES))
     if version > schema.FORMAT:
         raise NewerFormat(
             f"{name} has backup format {version}, but this release reads only formats up to {schema.FORMAT}; "
@@ -135,9 +147,9 @@ def check_format(path: Path, name: str) -> None:
 
 
 def not_a_backup(name: str, head: bytes) -> BackupFileError:
-    """Return the error for a file that is not a backup, given its first 100 bytes."""
+    """Return the error for a file that is not a backup, given its first `HEADER_BYTES` bytes."""
     if head and MAGIC.startswith(head[: len(MAGIC)]):
-        if len(head) < 100 or int.from_bytes(head[68:72]) == schema.APPLICATION_ID:
+        if len(head) < HEADER_BYTES or int.from_bytes(head[_APPLICATION_ID_IN_HEADER]) == schema.APPLICATION_ID:
             return BackupDamaged.because(name, "its header is truncated or corrupted")
         return NotABackup(f"{name} is a SQLite database, but not a backup; use a file from `ostraka backup create`")
     if head.startswith(ETCD_MAGIC):

@@ -1,10 +1,17 @@
-"""Reads a large shard from one replica in storage order, and sorts its rows. MAKING.md explains why.
+"""Reads a large shard from one replica in storage order, and sorts its rows.
+
+In key order, each value costs a random read, and each page searches more history than the one before. Storage order
+visits each page of the store once. The client sorts the rows, because verifying and restoring read them in key order.
 
 1. The replica lists the ids of the rows in its key index that were written by the cut. Each is a row of the cut.
 2. It reads these rows in the order of their ids. One that was replaced since then may be missing or have another lease.
 3. It then reads its history. That has every row of the cut which step 1 or 2 has missed, with the right lease.
 4. A key range is accepted only if its rows have the row sum that the replica computed before. No other step needs to
    be right, and after any failure the caller reads the remaining ranges in key order.
+
+An export needs the row sums of the confirmation (feature level 13), and a route to the replica's advertised address.
+Its memory is the spool's buffers, one key range, and 2 bytes for each key of the shard. The spool is next to the
+backup, and shrinks as the backup grows.
 """
 
 from __future__ import annotations
@@ -61,6 +68,7 @@ class Export:
         self._buckets = defaultdict[int, "array[int]"](lambda: array("H"))
         """The ids that are to be read, in 2 bytes each."""
         self._half_keys = 0
+        """The remainder of the progress that `_advance` has not reported yet."""
 
     async def run(self, add: Callable[[list[RowFields]], None]) -> list[HashRangeResponse]:
         """Pass the rows of as many ranges as possible to `add`, in key order. Return these ranges."""
@@ -78,6 +86,7 @@ class Export:
         return accepted
 
     async def _verified_ranges(self) -> AsyncIterator[tuple[HashRangeResponse, list[RowFields]]]:
+        """Yield each range whose rows have the replica's row sum, with those rows. Log a failure, and stop."""
         try:
             # This request is not retried, because the client may have no route to the node's advertised address.
             await describe_node(self._job.client, self._replica.address)
@@ -87,12 +96,15 @@ class Export:
 
             with closing(Spool(self._directory, [(part.start, part.end) for part in parts])) as spool:
                 located = await self._read_rows(spool)
+
+                # The history has the rows of the cut that were replaced or deleted since.
                 async for page in self._pages(Request(history=Request.History())):
                     spool.add(map(row_fields, page.kvs))
                 self._advance(max(0, sum(part.keys for part in parts) - located))
 
                 for number, part in enumerate(parts):
-                    if (rows := await self._job.run_blocking(partial(_take, spool, number, part))) is not None:
+                    rows = await self._job.run_blocking(partial(_take, spool, number, part))
+                    if rows is not None:
                         yield part, rows
         except (OstrakaError, OSError) as error:
             log.warning("the backup reads shard %d in key order, which is slower: %s", self._replica.shard, error)
@@ -108,8 +120,8 @@ class Export:
         # The size omits the rows that were replaced since the cut, so it is scaled to all rows.
         if not ids or size * part.keys > RANGE_BYTES_MAX * len(ids):
             return False
-        for each in ids:
-            self._buckets[each // BUCKET_IDS].append(each % BUCKET_IDS)
+        for row_id in ids:
+            self._buckets[row_id // BUCKET_IDS].append(row_id % BUCKET_IDS)
         return True
 
     async def _read_rows(self, spool: Spool) -> int:
@@ -120,12 +132,14 @@ class Export:
                 spool.add(map(row_fields, page.kvs))
             self._advance(len(ids))
 
+        # A request without ids measures the round trip.
         pacer = BulkPacer(self._job.core.clock, lambda key: read(()), TIMEOUT_S)
         await pacer.measure(b"")
         await pacer.for_each(self._ascending_ids(), read, REQUESTS_MIN)
         return sum(map(len, self._buckets.values()))
 
     async def _ascending_ids(self) -> AsyncIterator[Sequence[int]]:
+        """Yield the collected ids in storage order, in batches for one request each."""
         ids = list[int]()
         for bucket, offsets in sorted(self._buckets.items()):
             if len(ids) + len(offsets) > BUCKET_IDS:
@@ -156,4 +170,6 @@ class Export:
 def _take(spool: Spool, number: int, part: HashRangeResponse) -> list[RowFields] | None:
     """Return the rows of a range, or None if they are not those that the replica has summed."""
     rows = spool.take(number)
-    return rows if (len(rows), row_sum.sum_rows(rows)) == (part.keys, row_hash.decode(part.hash)) else None
+    if len(rows) != part.keys or row_sum.sum_rows(rows) != row_hash.decode(part.hash):
+        return None
+    return rows

@@ -44,7 +44,8 @@ async def visit_shards(client: Client, visit: Callable[[bytes], Awaitable[bytes]
     starts = dict.fromkeys(await shard_starts(client))
 
     async def step(start: bytes) -> None:
-        if end := await visit(start):
+        end = await visit(start)
+        if end:
             starts[end] = None
 
     await scatter(step, starts.keys)
@@ -68,7 +69,8 @@ class Hold:
 
     def advance(self, cut: Position) -> None:
         """Move the hold to a later cut, and allow the history before it to be compacted."""
-        self.cut = self._renewer.position = cut
+        self.cut = cut
+        self._renewer.position = cut
 
 
 @asynccontextmanager
@@ -132,10 +134,8 @@ class _Renewer:
             return response.end
 
         await visit_shards(self.client, hold)
-        current = WirePosition(
-            parts=[WirePosition.Part(start=key, revision=revisions[key]) for key in sorted(revisions)]
-        )
-        self.position = self.position or Position(current)
+        parts = [WirePosition.Part(start=key, revision=revisions[key]) for key in sorted(revisions)]
+        self.position = self.position or Position(WirePosition(parts=parts))
         for start in self._starts:
             self._background.start(self._renew(start, delay=RENEW_INTERVAL_S))
 
@@ -153,12 +153,14 @@ class _Renewer:
             await caller.pause(due)
             due = clock.now() + RENEW_INTERVAL_S
             with suppress(OstrakaError):
-                self._include((await self._send(start, RENEW_INTERVAL_S)).end)
+                response = await self._send(start, RENEW_INTERVAL_S)
+                self._include(response.end)
             if start == SMALLEST_KEY:  # The client may also know the child of a shard that has no leader.
                 for known in caller.router.starts:
                     self._include(known)
 
     def _include(self, start: bytes) -> None:
+        """Start to renew the hold in the shard that begins at `start`, unless that is being done already."""
         if start and start not in self._starts:
             self._starts[start] = None
             self._background.start(self._renew(start))

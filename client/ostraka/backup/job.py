@@ -28,7 +28,10 @@ __all__ = ["BackupRejected", "EstimatedExpiries", "Observer", "Result"]
 T = TypeVar("T")
 
 RETRY_LIMIT_S: Final = 60.0
-"""The time for which a backup that has started retries a step, while the cluster is unavailable or the file is busy."""
+"""The time for which a backup that has started retries a step, while the cluster is unavailable or the file is busy.
+
+It has work to lose by then. A command that cannot reach the cluster at its start fails immediately.
+"""
 BACKOFF: Final = Backoff(0.5)
 
 
@@ -135,7 +138,10 @@ class Job:
                 return result
 
     async def access_file(self, operation: Callable[[], T]) -> T:
-        """Run a slow file operation without stalling the hold's renewals, and repeat it while the file is busy."""
+        """Run a slow file operation without stalling the hold's renewals, and repeat it while the file is busy.
+
+        A cancellation waits for the operation, so an interrupted command may have added a complete cut.
+        """
         return await self.retry(lambda: self.run_blocking(operation))
 
     def verifier(self, name: str | None = None) -> Callable[[str | os.PathLike[str]], None]:

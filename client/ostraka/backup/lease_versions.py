@@ -43,7 +43,7 @@ def stage(connection: sqlite3.Connection, leases: Iterable[tuple[int, int, int, 
             of_key = of_key AND excluded.of_key,
             owner = CASE WHEN owner = '' THEN excluded.owner WHEN excluded.owner IN ('', owner) THEN owner
                 ELSE '{SEVERAL_OWNERS}' END""",
-        ((str(lease), ttl_ms, remaining_ms, +of_key, owner) for lease, ttl_ms, remaining_ms, of_key, owner in leases),
+        ((str(lease), ttl_ms, left_ms, int(of_key), owner) for lease, ttl_ms, left_ms, of_key, owner in leases),
     )
 
 
@@ -74,6 +74,8 @@ def unlisted_page(connection: sqlite3.Connection, after: bytes) -> list[tuple[by
 def record(connection: sqlite3.Connection, cut: int, time_ms: int) -> None:
     """Make the collected leases those of a new cut."""
     parameters = {"cut": cut, "now": time_ms}
+
+    # A row ends if its lease is gone or has changed, or if its rule no longer predicts the remaining time.
     connection.execute(
         f"""UPDATE lease_versions AS old SET until_cut = :cut WHERE until_cut IS NULL AND NOT EXISTS (
             SELECT 1 FROM listed
@@ -84,6 +86,9 @@ def record(connection: sqlite3.Connection, cut: int, time_ms: int) -> None:
             END)""",
         parameters,
     )
+
+    # Each lease without a current row gets one. If it has just been renewed and its previous row has ended with this
+    # cut, it counts as kept alive, which is stored as a NULL deadline.
     has_row = "EXISTS (SELECT 1 FROM lease_versions AS old WHERE old.until_cut IS {} AND old.lease = listed.lease)"
     connection.execute(
         f"""INSERT INTO lease_versions SELECT lease, ttl_ms,

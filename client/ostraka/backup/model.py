@@ -10,7 +10,9 @@ from ostraka.v1.common_pb2 import Position as WirePosition
 
 __all__ = ["Confirmation", "Cut", "Lease", "Shard"]
 
-TTL_MS_MIN, TTL_MS_MAX = 100, 366 * 86_400_000  # The range of TTLs that a node accepts.
+# The range of TTLs that a node accepts.
+TTL_MS_MIN = 100
+TTL_MS_MAX = 366 * 86_400_000
 
 
 class Shard(NamedTuple):

@@ -34,7 +34,10 @@ from ostraka.v1.watch_pb2 import ChangesRequest, ChangesResponse
 from ostraka.values import Event
 
 PAGE_KEYS: Final = 3000
-"""The number of rows in a page. For each page, a node searches the history of every flush since the cut."""
+"""The number of rows in a page. For each page, a node searches the history of every flush since the cut.
+
+Larger pages are no faster, unless the cluster is distant.
+"""
 PAGE_SCALE_MAX: Final = 8
 """The factor by which a page from a distant cluster can grow. A node also limits its size in bytes."""
 
@@ -49,26 +52,27 @@ async def copy_rows(
 ) -> None:
     """Pass the rows at a cut to `add` in key order, except those in the ranges `without`.
 
+    The shards are read one at a time, with at most two pages in memory. A retry continues at the page that failed.
     Raises Compacted if the hold was lost.
     """
-    parts = [
-        (start, end, revision)
-        for start, end, revision in _cursor(cut.position).divided(key for bounds in without for key in bounds).parts()
-        if not any(first <= start and (not last or start < last) for first, last in without)
-    ]
+    # After a division at the bounds of the excluded ranges, each part lies either inside one of them or outside all.
+    cursor = _cursor(cut.position).divided(key for bounds in without for key in bounds)
+    parts = [(start, end, revision) for start, end, revision in cursor.parts() if not _is_in_any(start, without)]
+
     background = Background()
     pacer = _pacer(job)
-    keys = growing(PAGE_KEYS, PAGE_SCALE_MAX)
+    page_keys = growing(PAGE_KEYS, PAGE_SCALE_MAX)
 
     async def read(start: bytes, end: bytes, revision: int) -> RangeResponse:
         began = pacer.clock.now()
-        page = await _read_rows(job, start, end, revision, int(keys.size))
+        page = await _read_rows(job, start, end, revision, int(page_keys.size))
         if page.more:
-            await pacer.after_batch(start, began, (keys, len(page.kvs)))
+            await pacer.after_batch(start, began, (page_keys, len(page.kvs)))
         return page
 
     def request(start: bytes, end: bytes, revision: int) -> asyncio.Task[RangeResponse]:
-        ignore_outcome(task := background.start(job.retry(partial(read, start, end, revision))))
+        task = background.start(job.retry(partial(read, start, end, revision)))
+        ignore_outcome(task)
         return task
 
     try:
@@ -91,6 +95,8 @@ async def copy_rows(
 async def copy_changes(job: Job, previous: Position, cut: TakenCut, add: Callable[[list[Event]], None]) -> None:
     """Pass the changes after `previous` and up to a cut to `add`. The changes of each key are in order.
 
+    A page may end inside a revision. From a distant cluster, up to eight key ranges are read concurrently.
+
     Raises:
         Compacted: The cluster no longer has all of these changes.
         NewBackupNeeded: The cluster has not reached `previous`.
@@ -99,6 +105,7 @@ async def copy_changes(job: Job, previous: Position, cut: TakenCut, add: Callabl
     until = _cursor(cut.position)
     if not until.has_reached(after):
         raise NewBackupNeeded("the cluster's state is older than the backup's latest cut, so it has lost some writes")
+
     requests = [
         ChangesRequest(key=start, range_end=end or END_OF_KEYS, after=revision, until=until.revision_of(start))
         for start, end, revision in after.divided(until.starts).parts()
@@ -109,36 +116,48 @@ async def copy_changes(job: Job, previous: Position, cut: TakenCut, add: Callabl
         check_cluster(page.header, cut.source)
         if page.end:  # The shard has split, and the page covers only its lower half.
             requests.append(_split_off(request, page.end))
-        add(events := list(map(_event, page.events)))
+
+        events = [_event(event) for event in page.events]
+        add(events)
         job.observer.advance(len(events))
+
         if page.through < request.until:
             request.after = page.through
             request.from_key = page.next_key
-            # A node scans the whole key range for each page. Halving the range avoids quadratic time.
-            if events and (middle := sorted(event.key for event in events)[len(events) // 2]) > request.key:
-                requests.append(_split_off(request, middle))
+            # The history has no index by revision, so a node scans the whole key range for each page. Halving the
+            # range avoids quadratic time.
+            if events:
+                middle = sorted(event.key for event in events)[len(events) // 2]
+                if middle > request.key:
+                    requests.append(_split_off(request, middle))
             requests.append(request)
 
     # The requests cover disjoint keys, so their pages can be added in any order.
     pacer = _pacer(job)
-    pages = growing(1)
+    concurrent_pages = growing(1)
     background = Background()
     try:
         while requests:
             began = pacer.clock.now()
-            count = min(len(requests), int(pages.size))
-            await asyncio.gather(*[background.start(copy_page(requests.pop())) for _ in range(count)])
+            count = min(len(requests), int(concurrent_pages.size))
+            tasks = [background.start(copy_page(requests.pop())) for _ in range(count)]
+            await asyncio.gather(*tasks)
             if requests:
-                await pacer.after_batch(requests[-1].key, began, (pages, count))
+                await pacer.after_batch(requests[-1].key, began, (concurrent_pages, count))
     finally:
         await background.cancel()
+
+
+def _is_in_any(key: bytes, ranges: Sequence[tuple[bytes, bytes]]) -> bool:
+    return any(start <= key and (not end or key < end) for start, end in ranges)
 
 
 def _split_off(request: ChangesRequest, key: bytes) -> ChangesRequest:
     """Limit a request to the keys below `key`, and return the same request for its other keys."""
     upper = ChangesRequest()
     upper.CopyFrom(request)
-    upper.key = request.range_end = key
+    upper.key = key
+    request.range_end = key
     return upper
 
 

@@ -7,7 +7,7 @@ from collections.abc import Generator, Iterator, Mapping
 from contextlib import closing, contextmanager
 from typing import Final, NamedTuple
 
-from ostraka.backup.database import code_of
+from ostraka.backup.database import primary_code_of
 from ostraka.backup.reader import BackupReader
 from ostraka.backup.verification import interruptible
 
@@ -21,8 +21,14 @@ Value = bytes | int | float | None
 
 _READING: Final = {sqlite3.SQLITE_SELECT, sqlite3.SQLITE_READ, sqlite3.SQLITE_FUNCTION, sqlite3.SQLITE_RECURSIVE}
 _INSPECTING_PRAGMAS: Final = {
-    *("table_list", "table_info", "table_xinfo", "index_list", "index_info", "index_xinfo"),
-    *("integrity_check", "quick_check"),
+    "table_list",
+    "table_info",
+    "table_xinfo",
+    "index_list",
+    "index_info",
+    "index_xinfo",
+    "integrity_check",
+    "quick_check",
 }
 _VALUE_PRAGMAS: Final = {"application_id", "user_version", "page_count", "page_size", "freelist_count"}
 """Pragmas that read a value if they have no argument."""
@@ -79,14 +85,15 @@ def _only_reading(connection: sqlite3.Connection) -> Iterator[None]:
         was_denied = True
         return sqlite3.SQLITE_DENY
 
-    text_factory, connection.text_factory = connection.text_factory, bytes
+    text_factory = connection.text_factory
+    connection.text_factory = bytes
     connection.set_authorizer(authorize)
     try:
         yield
     except UnicodeError as error:
         raise InvalidQuery("the statement is not valid UTF-8; write binary data as a literal such as x'ff'") from error
     except sqlite3.Error as error:
-        if code_of(error) & 0xFF in _FILE_ERRORS:
+        if primary_code_of(error) in _FILE_ERRORS:
             raise
         if was_denied or "VACUUM" in str(error):
             raise InvalidQuery("a backup can only be read; pass a SELECT statement") from error

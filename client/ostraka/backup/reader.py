@@ -20,6 +20,7 @@ from ostraka._shared.unix_time import timestamp
 from ostraka._shared.wall_times import is_unambiguous
 from ostraka.backup import schema
 from ostraka.backup.database import (
+    HEADER_BYTES,
     MAGIC,
     check_format,
     code_of,
@@ -37,7 +38,10 @@ from ostraka.clock import SystemWallClock
 
 __all__ = ["BackupReader"]
 
-PAGE_ROWS, PAGE_BYTES = 2000, 1 << 20  # The limits on what one transaction reads.
+# The limits on what one transaction reads.
+PAGE_ROWS = 2000
+PAGE_BYTES = 1 << 20
+
 LOCK_ATTEMPTS = 300
 """Limits the wait for a writer. Each attempt takes 1 s, and appending a large cut takes several seconds."""
 
@@ -52,6 +56,8 @@ class BackupReader:
                 print(key, value)
 
     The reader sees the cuts that existed when it was opened. All methods block, and raise BackupFileError.
+    It changes nothing, except that it rolls back the append of a killed process. On read-only media, it does that in a
+    temporary copy.
 
     Attributes:
         name: The name of the file in messages.
@@ -75,13 +81,13 @@ class BackupReader:
                 self.format: int = connection.execute("PRAGMA user_version").fetchone()[0]
                 self.meta: dict[str, str] = dict(connection.execute("SELECT name, value FROM meta"))
                 self.latest = self._read_cut(connection, latest_number(connection))
-            self._resources = self._resources.pop_all()
+            self._resources = self._resources.pop_all()  # From here on, only `close` releases them.
 
     @classmethod
     def from_stream(cls, stream: BinaryIO, name: str = "standard input") -> Self:
         """Copy a backup from a pipe to a private temporary file, and open it. Closing the reader deletes the file."""
         with ExitStack() as resources:
-            head = stream.read(100)
+            head = stream.read(HEADER_BYTES)
             if not head.startswith(MAGIC):
                 raise not_a_backup(name, head)
             with explained(f"a temporary copy of {name} (in TMPDIR)", "write"):
@@ -89,9 +95,12 @@ class BackupReader:
                 with copy.open("wb") as out:
                     out.write(head)
                     shutil.copyfileobj(stream, out)
+
             reader = cls(copy, name=name)
             if os.name == "posix":  # The open file stays readable, and even a killed process leaves nothing behind.
                 resources.close()
+
+            # Elsewhere, the reader closes the file first, and then deletes its directory.
             resources.push(reader._resources)
             reader._resources = resources.pop_all()
             return reader
@@ -117,31 +126,38 @@ class BackupReader:
         Raises NoSuchCut if there is none or a wrong clock has made it uncertain, and ValueError if both arguments are
         given.
         """
-        latest = self.latest.number
         if at_ms is not None:
             if number is not None:
                 raise ValueError("select a cut either by its number or by a time, but not both")
-            with self.transaction() as connection, decoding(self.name):
-                times = connection.execute(
-                    "SELECT time_ms, cut FROM cuts WHERE cut <= ? ORDER BY cut", (latest,)
-                ).fetchall()
-                if not is_unambiguous(times, at_ms, SystemWallClock().unix_ms()):
-                    raise NoSuchCut(
-                        f"it is unknown which cut of {self.name} was the latest at {timestamp(at_ms)}, because a clock "
-                        "is or was wrong; list the cuts with `ostraka backup info --all`, and select one with --cut"
-                    )
-                if found := max((cut for time_ms, cut in times if time_ms <= at_ms), default=0):
-                    return self._read_cut(connection, found)
-            raise NoSuchCut(
-                f"{self.name} has no cut at or before {timestamp(at_ms)}: its first cut was taken at "
-                f"{timestamp(self.cut(1).time_ms)}; choose a later time or an older backup"
-            )
+            return self._cut_at(at_ms)
         if number is None:
             return self.latest
+
+        latest = self.latest.number
         if not 1 <= number <= latest:
             raise NoSuchCut(f"{self.name} has no cut {number}: its latest is {latest}; see `ostraka backup info`")
         with self.transaction() as connection, decoding(self.name):
             return self._read_cut(connection, number)
+
+    def _cut_at(self, at_ms: int) -> Cut:
+        """Return the last cut that was taken at or before a Unix time. Raises NoSuchCut."""
+        with self.transaction() as connection, decoding(self.name):
+            select = "SELECT time_ms, cut FROM cuts WHERE cut <= ? ORDER BY cut"
+            times = connection.execute(select, (self.latest.number,)).fetchall()
+            if not is_unambiguous(times, at_ms, SystemWallClock().unix_ms()):
+                raise NoSuchCut(
+                    f"it is unknown which cut of {self.name} was the latest at {timestamp(at_ms)}, because a clock "
+                    "is or was wrong; list the cuts with `ostraka backup info --all`, and select one with --cut"
+                )
+
+            number = max((cut for time_ms, cut in times if time_ms <= at_ms), default=0)
+            if number:
+                return self._read_cut(connection, number)
+
+        raise NoSuchCut(
+            f"{self.name} has no cut at or before {timestamp(at_ms)}: its first cut was taken at "
+            f"{timestamp(self.cut(1).time_ms)}; choose a later time or an older backup"
+        )
 
     def rows(self, cut: Cut, start: Bytes = b"", end: Bytes = b"") -> Iterator[RowFields]:
         """Yield the rows of `cut` in key order, from `start` to the exclusive `end`, which is unbounded if empty.
@@ -154,7 +170,7 @@ class BackupReader:
         """Yield the same rows as `rows`, in pages of about 1 MiB at most."""
         start = as_bytes(start)  # SQLite sorts all text before any key.
         end = as_bytes(end)
-        in_range = "key >= :start AND cut <= :cut" + " AND key < :end" * bool(end)
+        in_range = _range_condition(end)
         select = (
             f"SELECT {schema.ROW_COLUMNS} FROM kv WHERE {in_range} UNION ALL "
             f"SELECT {schema.ROW_COLUMNS} FROM history WHERE {in_range} AND until_cut > :cut ORDER BY key"
@@ -164,14 +180,15 @@ class BackupReader:
                 page = schema.row_fields(page_of(connection, select, {"start": start, "end": end, "cut": cut.number}))
                 if not page:
                     return
-                start = page[-1][0] + b"\0"
+                last_key, *_ = page[-1]
+                start = last_key + b"\0"
             yield page
 
     def latest_cut_with_keys(self, start: Bytes, end: Bytes = b"") -> Cut | None:
         """Return the latest cut that has a key in a range, which is given as for `rows`, or None if no cut has one."""
         start = as_bytes(start)  # SQLite sorts all text before any key.
         end = as_bytes(end)
-        in_range = "key >= :start AND cut <= :cut" + " AND key < :end" * bool(end)
+        in_range = _range_condition(end)
         select = (
             f"SELECT CASE WHEN EXISTS (SELECT 1 FROM kv WHERE {in_range}) THEN :cut "
             f"ELSE (SELECT min(max(until_cut) - 1, :cut) FROM history WHERE {in_range}) END"
@@ -205,11 +222,14 @@ class BackupReader:
     def settings(self, cut: Cut) -> dict[bytes, bytes]:
         """Return the cluster settings of `cut`. Raises BackupDamaged if they do not match the cut's hash."""
         rows = self._versions(cut, "setting", schema.SETTING_AS_ROW, cut.settings_hash)
-        return dict(sorted(row[:2] for row in rows))
+        return dict(sorted((key, value) for key, value, *_ in rows))
 
     def _versions(self, cut: Cut, noun: str, columns: str, expected_hash: int) -> Iterator[RowFields]:
+        """Yield the leases or the settings of a cut as rows. Raises BackupDamaged if they have another hash."""
+        # The rowid is the last column, and serves as the cursor between transactions.
         select = f"SELECT {columns}, rowid FROM {noun}_versions WHERE rowid > :after AND {_AT_CUT} ORDER BY rowid"
-        after = total = 0
+        after = 0
+        total = 0
         while True:
             with self.transaction() as connection, decoding(self.name):
                 stored = page_of(connection, select, {"after": after, "cut": cut.number})
@@ -217,8 +237,9 @@ class BackupReader:
                 total = row_hash.combine(total, row_hash.hash_rows(page))
             if not page:
                 break
-            after = stored[-1][-1]
+            *_, after = stored[-1]
             yield from page
+
         if total != expected_hash:
             raise BackupDamaged.because(self.name, f"the {noun}s of cut {cut.number} do not match their hash")
 
@@ -236,6 +257,7 @@ class BackupReader:
         self._connection = self._resources.enter_context(closing(connect(uri_of(self._path, "mode=ro"))))
 
     def _begin(self) -> None:
+        """Begin a transaction. Wait for an append that is in progress, and undo one whose process was killed."""
         for attempt in range(1, LOCK_ATTEMPTS + 1):
             self._connection.execute("BEGIN")
             try:
@@ -267,9 +289,9 @@ class BackupReader:
 
     def _checked_size(self, connection: sqlite3.Connection) -> int:
         """Return the size of the file. SQLite itself does not notice that a part of the last page is missing."""
-        pages, page_size, mode = (
-            connection.execute(f"PRAGMA {name}").fetchone()[0] for name in ("page_count", "page_size", "journal_mode")
-        )
+        (pages,) = connection.execute("PRAGMA page_count").fetchone()
+        (page_size,) = connection.execute("PRAGMA page_size").fetchone()
+        (mode,) = connection.execute("PRAGMA journal_mode").fetchone()
         expected: int = pages * page_size
         status = self._path.stat()
         if status.st_size < expected and mode != "wal" and os.path.samestat(status, self._identity):
@@ -277,6 +299,8 @@ class BackupReader:
         return expected
 
     def _read_cut(self, connection: sqlite3.Connection, number: int) -> Cut:
+        """Read the description of a cut, and verify it against the chain of checksums."""
+
         def select(columns: str, table: str, of: int = number) -> list[Any]:
             return connection.execute(f"SELECT {columns} FROM {table} WHERE cut = ? ORDER BY 1", (of,)).fetchall()
 
@@ -286,8 +310,12 @@ class BackupReader:
             "cuts",
         )
         previous = select("checksum", "cuts", number - 1) if number > 1 else [(schema.meta_checksum(self.meta),)]
-        if not (found and previous):
-            raise BackupDamaged.because(self.name, f"cut {number - 1 if found else max(number, 1)} is missing")
+        if not found:
+            raise BackupDamaged.because(self.name, f"cut {max(number, 1)} is missing")
+        if not previous:
+            raise BackupDamaged.because(self.name, f"cut {number - 1} is missing")
+
+        (previous_checksum,) = previous[0]
         shown_time, time_ms, consistent, keys, size, leases, changes, of_rows, of_leases, of_settings, stored = found[0]
         cut = Cut(
             number=number,
@@ -304,15 +332,18 @@ class BackupReader:
             settings_hash=int(of_settings, 16),
             confirmation=self._read_confirmation(connection, number, stored),
         )
-        if stored != schema.cut_checksum(previous[0][0], cut) or shown_time != timestamp(time_ms):
+        if stored != schema.cut_checksum(previous_checksum, cut) or shown_time != timestamp(time_ms):
             raise BackupDamaged.because(self.name, f"the description of cut {number} does not match its checksum")
         return cut
 
     def _read_confirmation(self, connection: sqlite3.Connection, number: int, of_cut: str) -> Confirmation:
+        # The files of release 0.3 lack the table.
         has_table = connection.execute("SELECT 1 FROM sqlite_master WHERE name = 'confirmations'").fetchall()
         select = "SELECT confirmed, reason, dissent, checksum FROM confirmations WHERE cut = ?"
-        if not (has_table and (found := connection.execute(select, (number,)).fetchall())):
+        found = connection.execute(select, (number,)).fetchall() if has_table else []
+        if not found:
             return Confirmation()
+
         confirmed, reason, dissent, stored = found[0]
         confirmation = Confirmation(confirmed == 1, reason, dissent)
         if stored != schema.confirmation_checksum(of_cut, confirmation):
@@ -338,11 +369,17 @@ def page_of(connection: sqlite3.Connection, select: str, parameters: dict[str, A
     return page
 
 
+def _range_condition(end: bytes) -> str:
+    """Return the SQL condition for the rows from `:start` to `:end` that were stored by the cut `:cut`."""
+    condition = "key >= :start AND cut <= :cut"
+    return f"{condition} AND key < :end" if end else condition
+
+
 def _lease(row: RowFields, cut: Cut) -> Lease:
+    """Convert a lease from the form in which it is hashed. One without a deadline is being kept alive."""
     _, owner, ttl_ms, expires_ms, of_key, lease = row
-    return Lease(
-        lease, ttl_ms, expires_ms - cut.time_ms if expires_ms else ttl_ms, bool(of_key), owner.decode(errors="replace")
-    )
+    remaining_ms = expires_ms - cut.time_ms if expires_ms else ttl_ms
+    return Lease(lease, ttl_ms, remaining_ms, bool(of_key), owner.decode(errors="replace"))
 
 
 def _temporary_directory(resources: ExitStack) -> Path:

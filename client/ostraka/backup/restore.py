@@ -49,7 +49,7 @@ _SHOWN_KEYS_MAX: Final = 3
 _SHOWN_KEY_BYTES_MAX: Final = 100
 
 Progress = Callable[[str, int | None, str], AbstractContextManager[Callable[[int], None]]]
-"""Is entered for each long step with its name, its total amount and the unit. It provides a function to advance it."""
+"""Called for each long step with its name, total and unit. Its context provides the function that advances the step."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,13 +123,14 @@ async def restore(
 
     with progress("verify", stored_rows(backup), "rows") as advance:
         verify(backup, advance)
+
     # A time that is too late only skips more revisions and tokens, whereas one that is too early could repeat them.
     behind_ms = max(0, await cluster_time_ms(client) - clock.unix_ms())
 
     def start() -> Start:
         return _checked_start(backup, clock.unix_ms() + behind_ms, min_revision)
 
-    start()
+    start()  # A wrong clock is rejected now, before anything has changed.
     return await _Restore(client, backup, cut, progress).run(start, layout)
 
 
@@ -142,7 +143,8 @@ class _Layout:
     shards: int | None
 
     def __post_init__(self) -> None:
-        if (not self.split) + bool(self.split_at) + (self.shards is not None) > 1:
+        choices = [not self.split, bool(self.split_at), self.shards is not None]
+        if sum(choices) > 1:
             raise ValueError("pass at most one of split=False, split_at and shards")
         if self.shards is not None and not 1 <= self.shards <= SHARDS_MAX:
             raise ValueError(f"shards must be between 1 and {SHARDS_MAX}; got {self.shards}")
@@ -169,36 +171,50 @@ class _Restore:
         self._steps = Steps(client)
         source = backup.meta.get("cluster_id", "unknown")[:32]
         self._name = f"cut {cut.number} ({timestamp(cut.time_ms)}, hash {cut.row_hash >> 96:08x}) of cluster {source}"
+        """Identifies the cut. The shards store it, so that a later attempt recognizes its own restore."""
 
     async def run(self, start: Callable[[], Start], layout: _Layout) -> Restored:
+        """Begin or resume the restore, and finish it. `start` computes the first revision and the token floor."""
         steps = self._steps
-        wanted = self._backup.settings(self._cut).get(etcd_prefix.PREFIX_KEY)
-        key_bytes, value_bytes = self._longest_key_and_value(wanted)
-        with _as_rejection():
-            shards = await steps.survey(max([key_bytes, *map(len, layout.split_at)]), value_bytes)
-        prefix = await self._etcd_prefix(wanted, shards)
+        wanted_prefix = self._backup.settings(self._cut).get(etcd_prefix.PREFIX_KEY)
+        key_bytes, value_bytes = self._longest_key_and_value(wanted_prefix)
+        key_bytes = max([key_bytes, *map(len, layout.split_at)])
+        with _as_rejection():  # The survey also compares these sizes with the limits of the nodes.
+            shards = await steps.survey(key_bytes, value_bytes)
+        prefix = await self._etcd_prefix(wanted_prefix, shards)
+
         closed = [shard for shard in shards if shard.closed]
         if not closed and not all(shard.empty for shard in shards):
             return await self._confirm_finished(shards)
-        if other := next((shard.backup for shard in closed if shard.backup != self._name), None):
-            if other.startswith(etcd_prefix.IMPORT_NAME):
-                raise RestoreRejected("an import from etcd is unfinished: run `ostraka etcd import --abandon` first")
-            raise RestoreRejected(
-                f"the cluster is being restored from {other}, and not from {self._name}: resume that restore with its "
-                "file and --cut, or restore into a new cluster"
-            )
-        run = closed[0].run if closed else core_of(self._client).ids.getrandbits(64) or 1
+        run = self._choose_run(closed)
+
         # The first shard is opened only after the whole cluster has been verified.
         is_verified = any(shard.run == run and not shard.closed for shard in shards)
-        starts = [] if is_verified else self._boundaries(layout, prefix, shards)
         if not is_verified:
+            starts = self._boundaries(layout, prefix, shards)
             await self._begin(run)
             await self._write_settings(run)
-        with _as_incomplete(OstrakaError):
-            if not is_verified:
+            with _as_incomplete(OstrakaError):
                 await self._fill(run, prefix, starts)
+
+        with _as_incomplete(OstrakaError):
             shards = await steps.write_everywhere("restore_finish", run=run, **start()._asdict())
         return self._result(shards, resumed=bool(closed))
+
+    def _choose_run(self, closed: Sequence[RestoreResponse]) -> int:
+        """Return the run id of the closed shards, or a new one. Raises RestoreRejected if they restore another cut."""
+        if not closed:
+            return core_of(self._client).ids.getrandbits(64) or 1
+
+        other = next((shard.backup for shard in closed if shard.backup != self._name), None)
+        if not other:
+            return closed[0].run
+        if other.startswith(etcd_prefix.IMPORT_NAME):
+            raise RestoreRejected("an import from etcd is unfinished: run `ostraka etcd import --abandon` first")
+        raise RestoreRejected(
+            f"the cluster is being restored from {other}, and not from {self._name}: resume that restore with its "
+            "file and --cut, or restore into a new cluster"
+        )
 
     async def _etcd_prefix(self, wanted: bytes | None, shards: Sequence[RestoreResponse]) -> bytes | None:
         """Return the prefix of etcd's API that the restored cluster will have. `wanted` is that of the backup."""
@@ -208,7 +224,9 @@ class _Restore:
                 f"the backup has etcd's API on the prefix {wanted!r}, but the cluster has it on {status.prefix!r}, "
                 "which cannot be changed: restore into a new cluster, without enabling the API first"
             )
-        if wanted is not None and (inside := [s.start for s in shards if etcd_prefix.is_inside(s.start, wanted)]):
+
+        inside = [shard.start for shard in shards if wanted is not None and etcd_prefix.is_inside(shard.start, wanted)]
+        if inside:
             raise RestoreRejected(
                 f"the backup has etcd's API on the prefix {wanted!r}, which must be in one shard, but a shard of the "
                 f"cluster starts at {inside[0]!r}: restore into a new cluster that is not split there"
@@ -220,12 +238,17 @@ class _Restore:
         cut = self._cut
         if layout.shards is not None:
             starts = even_boundaries(self._backup.rows(cut), cut.size_bytes, layout.shards)
+        elif layout.split_at:
+            starts = list(layout.split_at)
+        elif layout.split:
+            starts = [shard.start for shard in cut.shards if shard.start]
         else:
-            starts = [*layout.split_at] or [shard.start for shard in cut.shards if shard.start and layout.split]
+            starts = []
 
         existing = {shard.start for shard in shards}
         if prefix is not None:
-            if inside := [key for key in layout.split_at if etcd_prefix.is_inside(key, prefix)]:
+            inside = [key for key in layout.split_at if etcd_prefix.is_inside(key, prefix)]
+            if inside:
                 raise RestoreRejected(
                     f"the keys of etcd's API, which have the prefix {prefix!r}, must be in one shard: do not split at "
                     f"{inside[0]!r}"
@@ -234,7 +257,8 @@ class _Restore:
             existing |= {prefix, prefix_end(prefix)}
 
         # The smallest valid key is a single zero byte, so the first shard starts there.
-        if (total := len({*existing, *starts} - {b"\0"})) > SHARDS_MAX:
+        total = len({*existing, *starts} - {b"\0"})
+        if total > SHARDS_MAX:
             raise RestoreRejected(
                 f"the restored cluster would have {total} shards, but the maximum is {SHARDS_MAX}: choose fewer with "
                 "--shards or --split-at (shards= or split_at=)"
@@ -264,7 +288,11 @@ class _Restore:
             raise await _not_empty(self._client, shards) from None
 
     async def _write_settings(self, run: int) -> None:
-        """Put the backup's access policy and etcd's prefix into effect before any data, or open the shards again."""
+        """Put the backup's access policy and etcd's prefix into effect before any data, or open the shards again.
+
+        The request waits until the nodes enforce the policy, and fails if the policy would lock out the client. If the
+        settings have etcd's prefix, the node enables that API, which pins its shard before any other split.
+        """
         with _as_incomplete(Retryable, OutcomeUnknown):
             try:
                 await self._steps.write_settings(run, self._backup.settings(self._cut))
@@ -273,6 +301,7 @@ class _Restore:
                 raise RestoreRejected(error.why, detail=error.detail) from None
 
     async def _fill(self, run: int, prefix: bytes | None, starts: Sequence[bytes]) -> None:
+        """Split the closed shards at `starts`, import the cut, and compare the result with it."""
         cut = self._cut
         if starts:
             with self._progress("split", len(starts), "shards") as advance:
@@ -302,7 +331,7 @@ class _Restore:
         return self._result(shards, resumed=True)
 
     async def _has_rows_of_cut(self, advance: Callable[[int], None], checksum_hash: int | None = None) -> bool:
-        """Compare the cluster with the cut. That is faster with the cut's hash by checksums."""
+        """Compare the cluster with the cut. From feature level 12 on, the cut's hash by checksums makes that faster."""
         by_checksums = checksum_hash is not None and await can_hash_by_checksums(self._client)
         hashes = await hash_shards(self._client, advance, by_checksums=by_checksums)
         expected = checksum_hash if by_checksums else self._cut.row_hash
@@ -310,12 +339,15 @@ class _Restore:
 
     def _longest_key_and_value(self, prefix: bytes | None) -> tuple[int, int]:
         """Return the sizes that the limits must allow. Under etcd's prefix, every node accepts larger values."""
-        key_bytes = value_bytes = 0
-        for row in self._backup.rows(self._cut):
-            if len(row[0]) > key_bytes or len(row[1]) > value_bytes:
-                key_bytes = max(key_bytes, len(row[0]))
-                if prefix is None or not row[0].startswith(prefix) or len(row[1]) > etcd_prefix.VALUE_BYTES_MAX:
-                    value_bytes = max(value_bytes, len(row[1]))
+        key_bytes = 0
+        value_bytes = 0
+        for key, value, _, _, _, _ in self._backup.rows(self._cut):
+            if len(key) > key_bytes:
+                key_bytes = len(key)
+            if len(value) > value_bytes:
+                is_etcd_key = prefix is not None and key.startswith(prefix)
+                if not is_etcd_key or len(value) > etcd_prefix.VALUE_BYTES_MAX:
+                    value_bytes = len(value)
         return key_bytes, value_bytes
 
     def _result(self, shards: Sequence[RestoreResponse], *, resumed: bool) -> Restored:

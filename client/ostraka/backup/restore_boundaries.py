@@ -22,8 +22,9 @@ def even_boundaries(rows: Iterable[RowFields], size_bytes: int, shards: int) -> 
     for key, value, *_ in rows:
         if part == shards - 1:
             break
-        if (reached := passed_bytes * shards // size_bytes) > part:
+        part_of_row = passed_bytes * shards // size_bytes
+        if part_of_row > part:
             boundaries.append(key)
-            part = reached
+            part = part_of_row
         passed_bytes += len(key) + len(value)
     return boundaries

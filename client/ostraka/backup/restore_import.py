@@ -21,7 +21,10 @@ from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.restore_pb2 import RestoredLease, RestoredRows, RestoreImportRequest
 
 IN_FLIGHT_MAX: Final = 4
-"""The number of concurrent imports into a nearby cluster. The client, the disks and the replicas then all have work."""
+"""The number of concurrent imports into a nearby cluster. The client, the disks and the replicas then all have work.
+
+A distant cluster gets up to 32.
+"""
 
 _ROW_BYTES: Final = 100
 """An upper bound on the encoded size of a row and its lease, apart from the key, the value and the owner."""
@@ -37,7 +40,8 @@ async def import_cut(
 
     Return the cut's hash by checksums, or None if the rows that were read do not have the cut's row hash.
     """
-    by_values = by_checksums = 0
+    by_values = 0
+    by_checksums = 0
 
     def rows() -> Iterator[RowFields]:
         nonlocal by_values, by_checksums
@@ -77,6 +81,8 @@ async def import_rows(
 
     # etcd's API looks for a lease only in the shard of its prefix, whereas the native API searches all shards.
     await importer.add_leases(etcd_prefix or FIRST_KEY, leases.without_keys(), batch_bytes)
+
+    # The copies of a lease can be linked only now that all of them are known.
     for shard, start in importer.starts.items():
         await importer.add_leases(start, leases.links_of(shard), batch_bytes)
 
@@ -106,6 +112,7 @@ class _Importer:
             leases = map(self._leases.get, sorted(set(lease_ids) - {0}))
             request = RestoreImportRequest(key=keys[0], run=self._run, rows=columns, leases=leases)
             response = await self._steps.write(Command(restore_import=request), keys[0])
+
             shard = response.header.shard
             taken = bisect_left(keys, response.end) if response.end else len(keys)
             self.starts[shard] = response.start or FIRST_KEY
@@ -115,7 +122,9 @@ class _Importer:
     async def add_leases(self, key: bytes, leases: Iterable[RestoredLease], batch_bytes: int) -> None:
         """Import leases, or links between their copies, into the shard of `key`."""
         remaining = iter(leases)
-        count = max(1, batch_bytes // (_ROW_BYTES + _OWNER_BYTES + 2 * len(self.starts)))
+        # A lease can name every shard, with up to 2 bytes for each number.
+        lease_bytes = _ROW_BYTES + _OWNER_BYTES + 2 * len(self.starts)
+        count = max(1, batch_bytes // lease_bytes)
         while batch := list(islice(remaining, count)):
             request = RestoreImportRequest(key=key, run=self._run, leases=batch)
             await self._steps.write(Command(restore_import=request), key)
@@ -125,10 +134,11 @@ class LeaseTable:
     """The leases to import and the shards that have their copies, in a temporary database on disk."""
 
     def __init__(self) -> None:
-        self._db = db = sqlite3.connect("")
-        db.execute("create table leases (id blob primary key, ttl_ms, remaining_ms, of_key, owner) without rowid")
-        db.execute("create table copies (lease, shard, primary key (lease, shard)) without rowid")
-        db.execute("create index copies_by_shard on copies (shard, lease)")
+        # SQLite has no unsigned 64-bit integers, so the id of a lease is stored as 8 bytes.
+        self._db = sqlite3.connect("")
+        self._db.execute("create table leases (id blob primary key, ttl_ms, remaining_ms, of_key, owner) without rowid")
+        self._db.execute("create table copies (lease, shard, primary key (lease, shard)) without rowid")
+        self._db.execute("create index copies_by_shard on copies (shard, lease)")
 
     def __len__(self) -> int:
         return int(self._db.execute("select count(*) from leases").fetchone()[0])
@@ -137,17 +147,22 @@ class LeaseTable:
         return self._db.execute("select 1 from leases where id = ?", (lease.to_bytes(8),)).fetchone() is not None
 
     def add(self, leases: Iterable[Lease]) -> None:
-        fields = ((each.id.to_bytes(8), each.ttl_ms, each.remaining_ms, each.of_key, each.owner) for each in leases)
+        fields = (
+            (lease.id.to_bytes(8), lease.ttl_ms, lease.remaining_ms, lease.of_key, lease.owner) for lease in leases
+        )
         self._db.executemany("insert into leases values (?, ?, ?, ?, ?)", fields)
 
     def close(self) -> None:
         self._db.close()
 
     def get(self, lease: int) -> RestoredLease:
-        return _restored(*self._db.execute("select * from leases where id = ?", (lease.to_bytes(8),)).fetchone())
+        fields = self._db.execute("select * from leases where id = ?", (lease.to_bytes(8),)).fetchone()
+        return _restored(*fields)
 
     def add_copies(self, shard: int, leases: Iterable[int]) -> None:
-        self._db.executemany("insert or ignore into copies values (?, ?)", ((id.to_bytes(8), shard) for id in leases))
+        """Record that a shard has received copies of these leases."""
+        copies = ((lease.to_bytes(8), shard) for lease in leases)
+        self._db.executemany("insert or ignore into copies values (?, ?)", copies)
 
     def without_keys(self) -> Iterator[RestoredLease]:
         """Yield the granted leases that no imported row has."""
@@ -173,4 +188,5 @@ def _restored(lease: bytes, ttl_ms: int, remaining_ms: int, of_key: int, owner: 
 
 
 def _row_bytes(row: RowFields) -> int:
-    return _ROW_BYTES + len(row[0]) + len(row[1]) + (_OWNER_BYTES if row[-1] else 0)
+    key, value, _, _, _, lease = row
+    return _ROW_BYTES + len(key) + len(value) + (_OWNER_BYTES if lease else 0)

@@ -35,19 +35,29 @@ class Start(NamedTuple):
 
 def start_after(cuts: Iterable[Cut], now_ms: int, min_revision: int = 0) -> Start:
     """Return the start of a cluster that is restored at `now_ms`. `cuts` are all cuts of the file, not only one."""
-    highest = floor = 0
-    age_ms = None  # The age of the oldest cut so far, going backward. No cut is younger than a later one.
-    latest_age_ms = 0
-    for cut in reversed(list(cuts)):
-        if age_ms is None:
-            is_wrong = cut.time_ms > now_ms + CLOCK_TOLERANCE_MS  # The cut can then be as old as any cluster.
-            age_ms = latest_age_ms = max(0, now_ms - (TOKEN_EPOCH_MS if is_wrong else cut.time_ms))
-        highest = max(highest, cut.highest_revision)
-        age_ms = max(age_ms, now_ms - cut.time_ms)
-        reached = max(cut.highest_revision + 1000 * age_ms, min_revision) + TOKEN_MARGIN
+    newest_first = list(cuts)[::-1]
+    latest_age_ms = _age_ms(newest_first[0], now_ms) if newest_first else 0
+
+    # Both terms of the floor grow by one per microsecond, which no cluster matches. A later restore therefore also
+    # exceeds an earlier one. The source's generation becomes part of the floor, because only the sum is visible.
+    microseconds_since_epoch = 1000 * (now_ms - TOKEN_EPOCH_MS)
+    token_floor = 0
+    age_ms = latest_age_ms
+    for cut in newest_first:
+        age_ms = max(age_ms, now_ms - cut.time_ms)  # No cut is younger than a later one, whatever its time says.
+        reached_revision = max(cut.highest_revision + 1000 * age_ms, min_revision) + TOKEN_MARGIN
         for shard in cut.shards:
-            count = max(shard.token_base + reached, 1000 * (now_ms - TOKEN_EPOCH_MS))
-            floor = max(floor, (shard.generation << _GENERATION_SHIFT) + count)
+            count = max(shard.token_base + reached_revision, microseconds_since_epoch)
+            token_floor = max(token_floor, (shard.generation << _GENERATION_SHIFT) + count)
+
+    highest_revision = max((cut.highest_revision for cut in newest_first), default=0)
     jump = min(REVISIONS_PER_MS * latest_age_ms, REVISION_JUMP_MAX)
     # A watch can start one revision before the first, so that one must be unknown to the source as well.
-    return Start(max(highest + jump + 2, min_revision), floor)
+    return Start(max(highest_revision + jump + 2, min_revision), token_floor)
+
+
+def _age_ms(cut: Cut, now_ms: int) -> int:
+    """Return the time since a cut. A cut in the future has a wrong time, and can be as old as any cluster."""
+    is_in_future = cut.time_ms > now_ms + CLOCK_TOLERANCE_MS
+    taken_ms = TOKEN_EPOCH_MS if is_in_future else cut.time_ms
+    return max(0, now_ms - taken_ms)

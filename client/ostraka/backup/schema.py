@@ -129,7 +129,10 @@ def is_text(data: bytes) -> bool:
 
 def row_fields(stored: Iterable[Any]) -> list[RowFields]:
     """Convert rows that have the `ROW_COLUMNS` to the form in which they are hashed."""
-    return [(k, v, created, modified, n, int(lease) if lease else 0) for k, v, created, modified, n, lease in stored]
+    return [
+        (key, value, created, modified, version, int(lease) if lease else 0)
+        for key, value, created, modified, version, lease in stored
+    ]
 
 
 LEASE_AS_ROW: Final = "x'', CAST(owner AS BLOB), ttl_ms, coalesce(expires_ms, 0), of_key, lease"
@@ -153,7 +156,9 @@ def cut_checksum(previous: str, cut: Cut) -> str:
     fields += [cut.keys, cut.size_bytes, cut.leases, cut.changes]
     fields += map(row_hash.encode, (cut.row_hash, cut.lease_hash, cut.settings_hash))
     for records in (cut.shards, cut.missing):
-        fields += [len(records), *(field for record in records for field in record)]
+        fields.append(len(records))
+        for record in records:
+            fields += record
     return _checksum(fields)
 
 
@@ -164,5 +169,12 @@ def confirmation_checksum(of_cut: str, confirmation: Confirmation) -> str:
 
 
 def _checksum(fields: Iterable[bytes | int]) -> str:
-    number = struct.Struct("<Q").pack
-    return sha256(b"".join(number(len(f)) + f if isinstance(f, bytes) else number(f) for f in fields)).hexdigest()
+    """Return the SHA-256 digest of numbers, and of byte strings that are each preceded by their length."""
+    encode_number = struct.Struct("<Q").pack
+    digest = sha256()
+    for field in fields:
+        if isinstance(field, bytes):
+            digest.update(encode_number(len(field)) + field)
+        else:
+            digest.update(encode_number(field))
+    return digest.hexdigest()

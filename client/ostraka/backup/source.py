@@ -117,14 +117,15 @@ async def describe(client: Client) -> Source:
         NotUpgraded: The cluster has not been upgraded to 0.3 or later.
         Retryable: The system group or a shard did not respond in time.
     """
+    shards = list[SourceShard]()
 
     async def describe_shard(start: bytes) -> bytes:
         reply = await core_of(client).query(Command(describe_shard=pb.DescribeShardRequest(key=start)), start)
-        shards.append(shard := _shard(reply.describe_shard.description))
+        shard = _shard(reply.describe_shard.description)
+        shards.append(shard)
         return shard.end
 
     response = await _with_all_settings(partial(_describe_cluster, client))
-    shards = list[SourceShard]()
     await visit_shards(client, describe_shard)
     return _source(response, sorted(shards, key=lambda shard: shard.start))
 
@@ -145,6 +146,7 @@ async def leases(client: Client) -> AsyncIterator[list[LeaseFields]]:
         NotUpgraded: The cluster has not been upgraded to 0.3 or later.
         Retryable: A shard did not respond in time.
     """
+    # For each shard that has more leases, by its first key: the cursor of its next page.
     after = dict.fromkeys(await shard_starts(client), 0)
     known = set(after)
 
@@ -153,12 +155,16 @@ async def leases(client: Client) -> AsyncIterator[list[LeaseFields]]:
         return (await core_of(client).query(Command(export_leases=request), start)).export_leases
 
     while after:
-        for start, page in zip(list(after), await scatter(read, after.keys), strict=True):
+        starts = list(after)
+        pages = await scatter(read, after.keys)
+        for start, page in zip(starts, pages, strict=True):
             if page.leases:
                 yield _lease_fields(page)
             if page.next:
                 after[start] = page.next
                 continue
+
+            # The shard is complete. If it ends at an unknown key, a split has created another shard there.
             del after[start]
             if page.end and page.end not in known:
                 known.add(page.end)
@@ -188,7 +194,8 @@ async def describe_node(client: Client, endpoint: str) -> Source:
         OstrakaError: The node did not respond. The request is not retried.
     """
     response = await _with_all_settings(lambda request: _call_node(client, endpoint, DESCRIBE_NODE, request))
-    return _source(response, *_divide([_shard(each) for each in response.replicas]))
+    shards, missing = _divide([_shard(replica) for replica in response.replicas])
+    return _source(response, shards, missing)
 
 
 async def node_rows(client: Client, endpoint: str, source: Source) -> AsyncIterator[list[RowFields]]:
@@ -218,7 +225,8 @@ async def node_leases(client: Client, endpoint: str, source: Source) -> AsyncIte
     Raises:
         OstrakaError: The node did not respond, or a replica was deleted during the read.
     """
-    for shard in dict.fromkeys(each.shard for each in source.shards):
+    # A replica can serve several ranges, but its leases are read once.
+    for shard in dict.fromkeys(part.shard for part in source.shards):
         request = pb.ReadReplicaLeasesRequest(shard=shard)
         while True:
             page = await _call_node(client, endpoint, READ_REPLICA_LEASES, request)
@@ -268,12 +276,16 @@ def _divide(replicas: Sequence[SourceShard]) -> tuple[list[SourceShard], list[tu
 
     A replica that has not applied a split overlaps its child shard. The child, which starts later, is the newer one.
     """
-    bounds = sorted({SMALLEST_KEY, *(bound for each in replicas for bound in (each.start, each.end) if bound)})
+    bounds = {bound for replica in replicas for bound in (replica.start, replica.end) if bound}
+    starts = sorted({SMALLEST_KEY, *bounds})
+
     shards = list[SourceShard]()
     missing = list[tuple[bytes, bytes]]()
-    for start, end in pairwise([*bounds, b""]):
-        if covering := [each for each in replicas if _covers(each, start)]:
-            shards.append(max(covering, key=lambda each: each.start)._replace(start=start, end=end))
+    for start, end in pairwise([*starts, b""]):
+        covering = [replica for replica in replicas if _covers(replica, start)]
+        if covering:
+            newest = max(covering, key=lambda replica: replica.start)
+            shards.append(newest._replace(start=start, end=end))
         else:
             missing.append((start, end))
     return shards, missing

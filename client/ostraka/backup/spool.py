@@ -18,8 +18,9 @@ FILES_MAX: Final = 16
 """Consecutive ranges share a file, which is deleted once they have been taken. That frees space as a backup grows."""
 
 BUFFER_BYTES_MAX: Final = 32 << 20
+"""The memory for rows that have not been written yet."""
 ROW_BYTES: Final = 256
-"""The memory for rows that have not been written yet, and what a row takes of it apart from its key and value."""
+"""The memory that a row takes apart from its key and value."""
 
 
 class Spool:
@@ -43,11 +44,11 @@ class Spool:
     def add(self, rows: Iterable[RowFields]) -> None:
         """Add the rows that lie in one of the ranges. A row replaces an earlier one with the same key."""
         for row in rows:
-            key = row[0]
+            key, value, _, _, _, _ = row
             number = bisect_right(self._starts, key) - 1
             if number >= 0 and (key < self._ends[number] or not self._ends[number]):
                 self._buffers[number].append(row)
-                self._buffered_bytes += ROW_BYTES + len(key) + len(row[1])
+                self._buffered_bytes += ROW_BYTES + len(key) + len(value)
 
         if self._buffered_bytes >= BUFFER_BYTES_MAX:
             self._write_buffers()
@@ -55,7 +56,8 @@ class Spool:
     def take(self, number: int) -> list[RowFields]:
         """Return the rows of a range in key order."""
         file_number = number // self._ranges_per_file
-        if (finished := self._files.pop(file_number - 1, None)) is not None:
+        finished = self._files.pop(file_number - 1, None)
+        if finished is not None:
             finished.close()
 
         rows = list[RowFields]()
@@ -81,6 +83,7 @@ class Spool:
 
             file = self._files[file_number]
             offset = file.seek(0, os.SEEK_END)
-            self._chunks[number].append((offset, file.write(marshal.dumps(rows))))
+            length = file.write(marshal.dumps(rows))
+            self._chunks[number].append((offset, length))
             rows.clear()
         self._buffered_bytes = 0

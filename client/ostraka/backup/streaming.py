@@ -66,15 +66,19 @@ def _parts(path: Path) -> Iterator[tuple[bytes, int]]:
     with path.open("rb") as file:
         while part := file.read(PART_BYTES):
             digest.update(part)
-            yield part, (remaining := remaining - len(part))
+            remaining -= len(part)
+            yield part, remaining
     yield digest.digest(), 0
 
 
 async def _run(directory: Path, free_bytes_min: int) -> str | None:
-    """Return the error message, if there is one."""
-    relay = Relay(*await asyncio.open_connection(sock=socket(fileno=os.dup(0))), BootClock())
+    """Stream a backup through the socket on standard input. Return the error message, if there is one."""
+    reader, writer = await asyncio.open_connection(sock=socket(fileno=os.dup(0)))
+    relay = Relay(reader, writer, BootClock())
     streaming = asyncio.create_task(stream_backup(relay, directory, free_bytes_min))
     receiving = asyncio.create_task(relay.run())
+
+    # The backup is abandoned if the node closes the socket or sends SIGTERM.
     receiving.add_done_callback(lambda _: streaming.cancel())
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, streaming.cancel)
     try:

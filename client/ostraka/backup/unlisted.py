@@ -2,7 +2,8 @@
 
 The cluster keeps no history of leases, and every put with a TTL ends the key's previous lease. The expiry that such a
 key had at the cut is therefore lost. The best substitute is the expiry that the key has now, because a restore then
-deletes no key earlier than the cluster would.
+deletes no key earlier than the cluster would. A second listing would miss a busy key again, so the TTL of each key is
+read instead, which works with every release that has backups.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ async def estimate_expiries(
         after = keys[-1]
 
         read = partial(_read_ttls, job, source, keys)
-        responses = [TtlResponse(exists=True)] * len(keys)
+        responses = [TtlResponse(exists=True)] * len(keys)  # A key that cannot be read counts as permanent.
         if not is_stale:
             responses = await job.retry(read)
         elif is_reachable:

@@ -114,31 +114,40 @@ async def follow_backup(
     meta, first, latest = await job.access_file(lambda: _inspect(path))
     check_identity(meta, await job.retry(lambda: describe(client)))
     async with Cuts(job, since=latest.position) as cuts:
-        verified_at = compared_at = -inf
+        verified_at = -inf
+        compared_at = -inf
         while True:
             due = clock.now() + interval
+
+            # A file that another process has replaced must be verified and compared again.
             known_first = first
             known_latest = latest
             _, first, latest = await job.access_file(lambda: _inspect(path))
             if first != known_first or latest.number < known_latest.number:
                 job.observer.replaced(latest)
-                verified_at = compared_at = -inf
+                verified_at = -inf
+                compared_at = -inf
+
+            # The verification is repeated, so that no backups are recorded for a file that cannot be restored.
             if should_verify and clock.now() >= verified_at + VERIFY_INTERVAL_S:
                 await _verify(job, cuts, path)
                 verified_at = clock.now()
-            compares = should_confirm and clock.now() >= compared_at + VERIFY_INTERVAL_S
+
+            should_compare = should_confirm and clock.now() >= compared_at + VERIFY_INTERVAL_S
             try:
-                result = await _append_cut(job, cuts, path, wall, should_confirm=compares)
-            except BackupChanged:
+                result = await _append_cut(job, cuts, path, wall, should_confirm=should_compare)
+            except BackupChanged:  # The next attempt continues from the cut that the other process has written.
                 continue
+
             latest = result.cut
-            compared_at = clock.now() if compares else compared_at
+            if should_compare:
+                compared_at = clock.now()
             on_cut(result)
             await clock.sleep(due - clock.now())
 
 
 async def _verify(job: Job, cuts: Cuts, path: str | os.PathLike[str]) -> None:
-    """Verify the file while the history is held."""
+    """Verify the file. The history is held first, because the verification can outlast it."""
     await cuts.hold()
     await job.access_file(partial(job.verifier(), path))
 
@@ -168,11 +177,13 @@ def _time_of_cut(previous_ms: int, cluster_ms: int, own_ms: int) -> int:
 async def _append_cut(
     job: Job, cuts: Cuts, path: str | os.PathLike[str], wall: WallClock | None, *, should_confirm: bool
 ) -> Result:
+    """Take a cut, append it to the file, and record it for the last-backup metric."""
     with ExitStack() as resources:
         writer = await job.access_file(lambda: resources.enter_context(CutWriter(path)))
         previous = _continuable(writer.previous)
         taken = await cuts.take(writer.meta)
         time_ms = _time_of_cut(previous.time_ms, taken.source.time_ms, (wall or SystemWallClock()).unix_ms())
+
         await copy_leases(job, taken, writer.add_leases)
         try:
             await copy_changes(job, previous.position, taken, writer.add_events)
@@ -182,10 +193,13 @@ async def _append_cut(
                 f"{timestamp(previous.time_ms)} ({error.why}). The existing cuts remain usable. To prevent "
                 "gaps, use `ostraka backup update --follow`, or raise history.age_ms and history.revisions"
             ) from error
+
         estimated = await estimate_expiries(job, writer, taken.source, taken.taken_at, time_ms=time_ms)
         confirm = await confirmer(job, taken) if should_confirm else None
         cut = await job.access_file(
             lambda: writer.commit(time_ms=time_ms, shards=taken.shards, settings=taken.source.settings, confirm=confirm)
         )
+
+    # The hold moves only now that the cut is durable, so that an update that fails can be repeated.
     cuts.release_before(taken)
     return await record(job.client, Result(cut, taken.source, estimated=estimated))

@@ -1,7 +1,7 @@
 """Verifies every cut of a backup in one pass over the file.
 
 A stored row belongs to a run of consecutive cuts. Its hash is added where the run starts and subtracted where it ends,
-so the running sum over the cuts gives the hash of each cut.
+so the running sum over the cuts gives the hash of each cut. Only a few numbers for each cut are kept in memory.
 """
 
 from __future__ import annotations
@@ -23,12 +23,21 @@ __all__ = ["verify"]
 _FIRST: Final = float("-inf")
 """Sorts before a value of any type, so that a scan also finds a key that was changed to text or to a number."""
 
-# Each query selects the columns of a row, `cut`, `until_cut`, and two columns that depend on the table.
+# Each query selects the six columns of a row, `cut`, `until_cut`, and further columns that depend on the table.
 _ROWS: Final = f"""
     SELECT {schema.ROW_COLUMNS}, cut, NULL, key_is_text, value_is_text FROM kv WHERE (key, cut) > (?, ?) UNION ALL
     SELECT {schema.ROW_COLUMNS}, cut, coalesce(until_cut, 0), key_is_text, value_is_text FROM history
     WHERE (key, cut) > (?, ?) ORDER BY key, cut"""
 _OTHERS: Final = "SELECT {}, cut, until_cut, rowid FROM {} WHERE rowid > ? ORDER BY rowid"
+
+# The positions of the columns in the results of those queries.
+_KEY: Final = 0
+_VALUE: Final = 1
+_CUT: Final = 6
+_UNTIL_CUT: Final = 7
+_KEY_IS_TEXT: Final = 8
+_VALUE_IS_TEXT: Final = 9
+_ROWID: Final = 8
 
 
 def verify(backup: BackupReader, advance: Callable[[int], None] | None = None) -> None:
@@ -75,6 +84,7 @@ def _check_structure(backup: BackupReader) -> None:
         (result,) = connection.execute("PRAGMA integrity_check(1)").fetchone()
         if result != "ok":
             raise BackupDamaged.because(backup.name, f"SQLite's integrity check failed ({result.splitlines()[-1]})")
+
         latest = latest_number(connection)
         for table in ("cuts", "shards", "missing_ranges"):
             if connection.execute(f"SELECT 1 FROM {table} WHERE cut NOT BETWEEN 1 AND ?", (latest,)).fetchall():
@@ -89,15 +99,18 @@ class _Sums:
         self._noun = noun
         self._hashes: defaultdict[int, int] = defaultdict(int)
         self._counts: defaultdict[int, int] = defaultdict(int)
-        self._hash = self._count = 0
+        self._hash = 0
+        self._count = 0
 
     def add(self, page: list[Any], latest: int) -> None:
         """Add stored rows. `latest` is the latest cut of the transaction that read them."""
         runs = defaultdict(list)
         for row in page:
-            runs[row[6:8]].append(row[:6])
+            runs[row[_CUT], row[_UNTIL_CUT]].append(row[:_CUT])
+
         for (first, until), rows in runs.items():
-            if not (1 <= first <= latest and (until is None or first < until <= latest)):
+            is_valid_run = 1 <= first <= latest and (until is None or first < until <= latest)
+            if not is_valid_run:
                 raise BackupDamaged.because(self._name, f"one of its {self._noun} refers to a cut that is missing")
             total = row_hash.hash_rows(schema.row_fields(rows))
             self._hashes[first] += total
@@ -118,11 +131,16 @@ class _Sums:
 
 
 def _sum_rows(backup: BackupReader, advance: Callable[[int], None] | None) -> _Sums:
-    sums = _Sums(backup.name, "keys")
     # The order is that of (key, cut), which an append does not change when it moves a row from `kv` to `history`.
-    for page in _pages(backup, sums, _ROWS, 2 * (_FIRST, _FIRST), lambda row: 2 * (row[0], row[6])):
-        if any(row[8] != schema.is_text(row[0]) or row[9] != schema.is_text(row[1]) for row in page):
-            raise BackupDamaged.because(backup.name, "a key or value does not match its text flag")
+    # The query takes that pair twice, once for each table.
+    def place_of(row: Any) -> tuple[Any, ...]:
+        return (row[_KEY], row[_CUT]) * 2
+
+    sums = _Sums(backup.name, "keys")
+    for page in _pages(backup, sums, _ROWS, (_FIRST, _FIRST) * 2, place_of):
+        for row in page:
+            if row[_KEY_IS_TEXT] != schema.is_text(row[_KEY]) or row[_VALUE_IS_TEXT] != schema.is_text(row[_VALUE]):
+                raise BackupDamaged.because(backup.name, "a key or value does not match its text flag")
         if advance:
             advance(len(page))
     return sums
@@ -130,7 +148,7 @@ def _sum_rows(backup: BackupReader, advance: Callable[[int], None] | None) -> _S
 
 def _sum_others(backup: BackupReader, noun: str, select: str) -> _Sums:
     sums = _Sums(backup.name, noun)
-    for _ in _pages(backup, sums, select, (_FIRST,), lambda row: row[8:]):
+    for _ in _pages(backup, sums, select, (_FIRST,), lambda row: (row[_ROWID],)):
         pass
     return sums
 

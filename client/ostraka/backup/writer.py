@@ -2,6 +2,8 @@
 
 Both collect their input without touching the existing file, and change that file only in `commit`. All methods block
 and raise BackupFileError. Any one thread at a time may use a writer.
+
+A writer that may have lost input cannot commit. BackupBusy is the only error after which a commit can be repeated.
 """
 
 from __future__ import annotations
@@ -21,7 +23,16 @@ from ostraka._shared.atomic_file import replacing
 from ostraka._shared.row_hash import RowFields
 from ostraka._shared.unix_time import timestamp
 from ostraka.backup import lease_versions, schema
-from ostraka.backup.database import check_format, code_of, connect, decoding, explained, is_same_file, sidecar, uri_of
+from ostraka.backup.database import (
+    check_format,
+    connect,
+    decoding,
+    explained,
+    is_same_file,
+    primary_code_of,
+    sidecar,
+    uri_of,
+)
 from ostraka.backup.errors import BackupChanged, BackupDamaged, BackupFileError, NewerFormat, NotABackup
 from ostraka.backup.model import Confirmation, Cut, Shard
 from ostraka.backup.reader import BackupReader
@@ -51,8 +62,9 @@ class _Totals:
     hash: int = 0
 
     def add(self, rows: Sequence[RowFields], sign: int = 1) -> None:
+        """Add rows, or subtract them if `sign` is -1."""
         self.count += sign * len(rows)
-        self.size_bytes += sign * sum(len(row[0]) + len(row[1]) for row in rows)
+        self.size_bytes += sign * sum(len(key) + len(value) for key, value, _, _, _, _ in rows)
         self.hash = row_hash.combine(self.hash, sign * row_hash.hash_rows(rows))
 
     def add_stored(self, rows: sqlite3.Cursor, sign: int = 1) -> None:
@@ -84,6 +96,7 @@ class _Writer:
 
     def close(self) -> None:
         """Release all resources, and discard the cut if it has not been committed."""
+        # The resources must see an exception, because a normal exit would give the temporary file its final name.
         with self._lock, suppress(_Abandoned), self._resources:
             self._is_incomplete = True
             raise _Abandoned
@@ -132,15 +145,13 @@ class _Writer:
         number = previous.number + 1 if previous else 1
         lease_versions.record(connection, number, time_ms)
         self._record_settings(number, settings or {})
-        leases = _Totals(previous.leases, 0, previous.lease_hash) if previous else _Totals()
-        of_settings = _Totals(hash=previous.settings_hash if previous else 0)
-        for totals, select in (
-            (leases, f"SELECT {schema.LEASE_AS_ROW} FROM lease_versions"),
-            (of_settings, f"SELECT {schema.SETTING_AS_ROW} FROM setting_versions"),
-        ):
-            with decoding(self._name):
-                totals.add_stored(connection.execute(f"{select} WHERE until_cut IS NULL AND cut = ?", (number,)))
-                totals.add_stored(connection.execute(f"{select} WHERE until_cut = ?", (number,)), -1)
+
+        # The hashes continue from the previous cut, so that an append cannot hide earlier damage to the file.
+        leases = _Totals(count=previous.leases, hash=previous.lease_hash) if previous else _Totals()
+        of_settings = _Totals(hash=previous.settings_hash) if previous else _Totals()
+        self._add_changes(leases, f"SELECT {schema.LEASE_AS_ROW} FROM lease_versions", number)
+        self._add_changes(of_settings, f"SELECT {schema.SETTING_AS_ROW} FROM setting_versions", number)
+
         cut = Cut(
             number=number,
             time_ms=time_ms,
@@ -156,7 +167,8 @@ class _Writer:
             settings_hash=of_settings.hash,
             confirmation=confirm(rows.hash) if confirm else Confirmation(),
         )
-        connection.executemany("INSERT INTO shards VALUES (?, ?, ?, ?, ?)", [(number, *each) for each in cut.shards])
+
+        connection.executemany("INSERT INTO shards VALUES (?, ?, ?, ?, ?)", [(number, *shard) for shard in cut.shards])
         connection.executemany("INSERT INTO missing_ranges VALUES (?, ?, ?)", [(number, *gap) for gap in cut.missing])
         counts = (cut.keys, cut.size_bytes, cut.leases, changes)
         hashes = map(schema.hash_text, (cut.row_hash, cut.lease_hash, cut.settings_hash))
@@ -170,6 +182,13 @@ class _Writer:
             sealed = schema.confirmation_checksum(checksum, cut.confirmation)
             connection.execute("INSERT INTO confirmations VALUES (?, ?, ?, ?, ?)", (number, *cut.confirmation, sealed))
         return cut
+
+    def _add_changes(self, totals: _Totals, select: str, number: int) -> None:
+        """Add the versions that begin with the cut `number` to `totals`, and subtract those that it ends."""
+        execute = self._connection.execute
+        with decoding(self._name):
+            totals.add_stored(execute(f"{select} WHERE until_cut IS NULL AND cut = ?", (number,)))
+            totals.add_stored(execute(f"{select} WHERE until_cut = ?", (number,)), sign=-1)
 
     def _record_settings(self, number: int, settings: Mapping[bytes, bytes]) -> None:
         before = dict(self._connection.execute("SELECT key, value FROM setting_versions WHERE until_cut IS NULL"))
@@ -254,7 +273,7 @@ class BackupWriter(_Writer):
         once the existing file can no longer be extended, and may raise an error to keep it. `Cut` explains the other
         arguments. Raises BackupBusy if the file that is to be replaced is being extended; the call can be repeated.
         """
-        if self._cut is None:
+        if self._cut is None:  # Otherwise an earlier call has completed the file, and has then raised BackupBusy.
             with self._adding():
                 meta = meta or {}
                 self._connection.executemany("INSERT INTO meta VALUES (?, ?)", sorted(meta.items()))
@@ -278,13 +297,14 @@ class BackupWriter(_Writer):
                 with self._adding():
                     verify(Path(self._partial.name))
             self._cut = cut
+
         with self._lock, explained(self._name, "write"):
             self._check_complete()
             self._check_replaceable()
             with _excluding_appends(self._path):
                 before_replacing()
                 self._is_incomplete = True
-                self._resources.close()
+                self._resources.close()  # This gives the file its final name.
         return self._cut
 
     def _check_replaceable(self) -> None:
@@ -296,7 +316,7 @@ class BackupWriter(_Writer):
             return
         try:
             check_format(self._path, self._name)
-        except BackupDamaged:
+        except BackupDamaged:  # It is a backup, so the caller decides whether it may be replaced.
             pass
         except (NotABackup, NewerFormat) as error:
             kind = "a backup from a newer release" if isinstance(error, NewerFormat) else "not a backup"
@@ -316,7 +336,7 @@ def _excluding_appends(path: Path) -> Iterator[None]:
                 connection.execute("PRAGMA journal_mode = DELETE")  # This applies the journals to the old file.
                 connection.execute("BEGIN IMMEDIATE")
             except sqlite3.Error as error:
-                if code_of(error) & 0xFF == sqlite3.SQLITE_BUSY:
+                if primary_code_of(error) == sqlite3.SQLITE_BUSY:
                     raise  # After any other error, no writer can use the file either.
         for suffix in ("-journal", "-wal", "-shm"):
             sidecar(path, suffix).unlink(missing_ok=True)
@@ -413,12 +433,16 @@ class CutWriter(_Writer):
             connection.execute("PRAGMA backup.synchronous = EXTRA")
             connection.execute("PRAGMA fullfsync = ON")
             connection.execute("BEGIN EXCLUSIVE")
+
+            # Another process may have replaced or extended the file before the lock was granted.
             latest = connection.execute("SELECT checksum FROM cuts ORDER BY cut DESC LIMIT 1").fetchall()
             self._check_unchanged(is_same_file(self._path, self._identity) and latest == [(self._checksum,)])
             yield
             connection.execute("COMMIT")
         except BaseException as error:
-            if not isinstance(error, sqlite3.Error) or code_of(error) & 0xFF != sqlite3.SQLITE_BUSY:
+            # A locked file is the only failure after which a commit can be repeated.
+            is_busy = isinstance(error, sqlite3.Error) and primary_code_of(error) == sqlite3.SQLITE_BUSY
+            if not is_busy:
                 self._is_incomplete = True
             with suppress(sqlite3.Error):
                 connection.rollback()
@@ -440,17 +464,21 @@ class CutWriter(_Writer):
     def _apply_staged(self, number: int) -> tuple[_Totals, int]:
         """Apply the changes to `kv` and keep the old rows in `history`. Return the totals and the number of changes."""
         execute = self._connection.execute
+        # A delete is staged with a NULL value. It is no change if the previous cut did not have the key.
         execute("DELETE FROM staged WHERE value IS NULL AND NOT EXISTS (SELECT 1 FROM kv WHERE kv.key = staged.key)")
+
         replaced = "kv WHERE key IN (SELECT key FROM staged)"
         puts = "staged WHERE value IS NOT NULL ORDER BY key"
         rows = _Totals(self.previous.keys, self.previous.size_bytes, self.previous.row_hash)
         with decoding(self._name):
-            rows.add_stored(execute(f"SELECT {ROW_COLUMNS} FROM {replaced}"), -1)
+            rows.add_stored(execute(f"SELECT {ROW_COLUMNS} FROM {replaced}"), sign=-1)
         rows.add_stored(execute(f"SELECT {ROW_COLUMNS} FROM {puts}"))
+
         execute(f"INSERT INTO history SELECT {STORED_COLUMNS}, ? FROM {replaced}", (number,))
         execute(f"DELETE FROM {replaced}")
         execute(f"INSERT INTO kv SELECT {ROW_COLUMNS}, key_is_text, value_is_text, ? FROM {puts}", (number,))
-        return rows, execute("SELECT count(*) FROM staged").fetchone()[0]
+        (changes,) = execute("SELECT count(*) FROM staged").fetchone()
+        return rows, changes
 
 
 def _row_of(put: Event) -> RowFields:
@@ -467,6 +495,7 @@ def _insert(connection: sqlite3.Connection, statement: str, rows: Sequence[RowFi
         fields = list[Any]()
         for key, value, created, modified, version, lease in chunk:
             fields += bytearray(key), bytearray(value), created, modified, version
-            fields += lease and str(lease), +is_text(key), +is_text(value)
+            # The statement turns a lease of 0 into NULL.
+            fields += str(lease) if lease else 0, int(is_text(key)), int(is_text(value))
         values = ", ".join(["(?, ?, ?, ?, ?, nullif(?, 0), ?, ?, 1)"] * len(chunk))
         connection.execute(f"{statement} VALUES {values}", fields)
