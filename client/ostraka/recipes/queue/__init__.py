@@ -199,7 +199,7 @@ class Queue:
         self, jobs: list[Enqueue], fence: Fence | Iterable[Fence] | None, timeout: Duration | None
     ) -> list[int]:
         directly = partial(puts.put_many, self._client, jobs, fence, timeout)
-        return await self._producer.add(jobs, fence, timeout, directly, lambda added: [each.id for each in added])
+        return await self._producer.add(jobs, fence, timeout, directly, lambda added: [job.id for job in added])
 
     def take(self, timeout: Duration | None = None) -> PendingJob:
         """Claim the oldest available job, and wait for one if there is none. The wait continues during an outage.
@@ -372,8 +372,10 @@ class Queue:
         return None if claim is None else self._job_of(claim)
 
     def _job_of(self, claim: Claim) -> Job:
-        if claim.job.version > 2:  # The job has returned to its place without a wait or a limit.
-            _loops.setdefault(self._client, {}).setdefault(self.name, _LoopWarning()).note(claim, self._client)
+        # A key has version 2 after its first claim. A higher one means that it has returned without a wait or a limit.
+        if claim.job.version > 2:
+            warnings = _loops.setdefault(self._client, {})
+            warnings.setdefault(self.name, _LoopWarning()).note(claim, self._client)
         return Job(claim)
 
 
@@ -389,14 +391,16 @@ class _LoopWarning:
         """Record a redelivery."""
         if self._has_warned:
             return
+
         now = core_of(client).clock.now()
         job = claim.entry
         if len(self._first) >= LOOP_JOBS_MAX:
             self._first.clear()
-        at, deliveries = self._first.setdefault(job.id, (now, job.deliveries))
-        if now - at > LOOP_S:
+
+        first_at, first_deliveries = self._first.setdefault(job.id, (now, job.deliveries))
+        if now - first_at > LOOP_S:
             self._first[job.id] = now, job.deliveries
-        elif job.deliveries - deliveries >= LOOP_DELIVERIES:
+        elif job.deliveries - first_deliveries >= LOOP_DELIVERIES:
             isolation.restore_after_test(self, "_has_warned")
             self._has_warned = True
             _logger.warning(
@@ -442,7 +446,7 @@ def _wait_of(timeout: Duration | None) -> float:
     seconds = seconds_of(timeout)
     if isinstance(seconds, bool) or not isinstance(seconds, int | float):
         raise TypeError(f"timeout must be a number of seconds, a timedelta or None; got {timeout!r:.100}")
-    if not seconds >= 0:
+    if not seconds >= 0:  # This also rejects NaN.
         raise ValueError(f"timeout must be 0 or more seconds, or None to wait indefinitely; got {timeout}")
     return seconds
 

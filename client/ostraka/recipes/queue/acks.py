@@ -1,4 +1,13 @@
-"""Acknowledges jobs in the commit of a `Transaction`. Invariants 14 to 17 and 19 of DESIGN.md apply."""
+"""Acknowledges jobs in the commit of a `Transaction`.
+
+1. A transaction's writes and its acknowledgements are one request, which compares each claim's owner. If it fails, it
+   reads the claims, so that a lost claim is not retried as a conflict.
+2. `Job.ack` joins a running transaction of its client that has buffered a write. Otherwise it is sent immediately, and
+   an enclosing transaction that writes logs a warning. A later run of the function can repeat such a call if it has no
+   operations, so that a conflict alone loses no writes. The end of a job's block is a call of `Job.ack`.
+3. A run that takes a job, and fails to commit its acknowledgement, returns the job before the next run begins. A
+   conflict uses no attempt.
+"""
 
 from __future__ import annotations
 
@@ -62,17 +71,25 @@ class Acks:
         self._track(job)
 
     def _track(self, job: Job) -> None:
-        """Apply invariants 15 and 17 to a job."""
+        """Make sure that a job is released, and not acknowledged without the writes, unless the commit succeeds."""
         job._has_joined = True
-        if (loop := job._taken_in.get(weakref.ref(self))) is not None:
+        loop = job._taken_in.get(weakref.ref(self))
+        if loop is not None:
             self._taken[job] = loop
         if not job._claim.ack_was_tried:
             self._marked[job] = None
             _mark(job)
 
     def accepts(self, job: Job) -> bool:
-        """Return whether a call of `Job.ack` becomes part of the commit (invariant 16)."""
-        return self.is_open and (job in self.jobs or (self._has_writes and job._claim._mover.client is self._client))
+        """Return whether a call of `Job.ack` becomes part of the commit."""
+        if not self.is_open:
+            return False
+        if job in self.jobs:
+            return True
+
+        # A function that only reads may rely on the results and the immediate effect of the call, and a transaction of
+        # another client may lack the permission for the queue.
+        return self._has_writes and job._claim._mover.client is self._client
 
     def note_write(self) -> None:
         """Record that the transaction has buffered a write."""
@@ -107,7 +124,9 @@ class Acks:
         self._check_jobs()
         claims = [job._claim for job in self.jobs]
         compares = list(txn.compares)
-        then = [*txn.then, *(each for operations in self.jobs.values() for each in operations)]
+        then = list(txn.then)
+        for operations in self.jobs.values():
+            then += operations
 
         freed: list[bytes] = []
         for claim in claims:
@@ -147,6 +166,7 @@ class Acks:
         claims = zip((job._claim for job in self.jobs), rows, strict=True)
         errors = [claim.note_lost() for claim, row in claims if row is None or row.value != claim.owner]
         if errors:
+            # JobLost would claim that no acknowledgement was applied, so an unknown outcome takes precedence.
             raise max(errors, key=lambda error: isinstance(error, OutcomeUnknown))
 
     async def prepare_retry(self) -> None:

@@ -47,11 +47,12 @@ class Claim:
     def __init__(self, claimant: Claimant, job: KeyValue, owner: bytes, held: HeldLease) -> None:
         """Create a claim. `job` is the job's row after the claim has updated it, and `owner` the claim's value."""
         self.claimant = claimant
-        self._mover = mover = claimant.mover
+        self._mover = claimant.mover
         self.job = job
         self.owner = owner
-        self.entry = mover.keys.entry(job.key).delivered(job.version - 1)
-        self.name = f"job {self.entry.id} of {mover.keys}"
+        # Each claim has raised the version of the job's key by one.
+        self.entry = self._mover.keys.entry(job.key).delivered(job.version - 1)
+        self.name = f"job {self.entry.id} of {self._mover.keys}"
         self.held = held
         self.is_finished = False
         """Whether the job was acknowledged or released through this claim."""
@@ -59,7 +60,7 @@ class Claim:
         """Whether the program has asked for an acknowledgement, so that the SDK must not send one of its own."""
         self.ack_error = ""
         """The description of the error with which the latest acknowledgement failed."""
-        self._leasing = core_of(mover.client).leasing
+        self._leasing = core_of(self._mover.client).leasing
         self._keeper = self._leasing.keeper
         self._ack_is_in_doubt = False
 
@@ -94,7 +95,9 @@ class Claim:
         report = leasing.reporter(None, None, self.name, kind="job", is_renewed=True)
 
         def on_lost() -> None:
-            if leasing.is_closed and (claim := reference()) is not None and claim._mover.policy:
+            claim = reference()
+            # With a policy, a job whose claim merely ends would count as abandoned by a worker that has died.
+            if leasing.is_closed and claim is not None and claim._mover.policy:
                 leasing.begin(claim._mover.put_back(claim.job, CLOSED))
             report()
 
@@ -120,12 +123,14 @@ class Claim:
         self.ack_was_tried = True
         self.check_can_ack()
         was_in_doubt = self._ack_is_in_doubt
+        # If the claim is gone but the job still exists, an earlier acknowledgement cannot have been applied.
+        otherwise = [Get(self.job.key)] if was_in_doubt else []
         try:
             with self.sending_ack():
                 if send is not None and not was_in_doubt:
                     done = await send()
                 else:
-                    done = await self._finish(operations, [Get(self.job.key)] if was_in_doubt else [], timeout)
+                    done = await self._finish(operations, otherwise, timeout)
         except Retryable as error:
             if was_in_doubt:
                 raise OutcomeUnknown(f"the earlier acknowledgement of {self.name} may have been applied") from error
@@ -134,7 +139,9 @@ class Claim:
         if done:
             self.note_acknowledged()
             return TxnResult(done.revision, True, done.results[: len(operations)], tuple(operations))
-        self._ack_is_in_doubt = was_in_doubt and done.results[0] is None
+
+        is_job_gone = was_in_doubt and done.results[0] is None
+        self._ack_is_in_doubt = is_job_gone
         raise self.note_lost()
 
     def check_can_ack(self) -> None:
@@ -174,7 +181,10 @@ class Claim:
         self.is_finished = True
 
     def note_lost(self) -> OstrakaError:
-        """Record that the claim no longer exists, and return the error for the acknowledgement (invariant 7)."""
+        """Record that the claim no longer exists, and return the error for the acknowledgement.
+
+        That is JobLost only if no acknowledgement of this delivery can have been applied.
+        """
         self._keeper.drop(self.held)
         self.held.is_lost = True
         if self._ack_is_in_doubt:
@@ -185,7 +195,7 @@ class Claim:
         """Return the job's marker if the operations add a job with the same deduplication key, and otherwise none."""
         keys = self._mover.keys
         key = self.entry.key
-        if key and any((each.queue, each.key) == (keys.raw_name, key) for each in puts.enqueued(operations)):
+        if key and any(job.queue == keys.raw_name and job.key == key for job in puts.enqueued(operations)):
             return [keys.marker(key)]
         return []
 
@@ -244,6 +254,8 @@ async def claim_first(claimant: Claimant, jobs: Sequence[bytes]) -> Claim | None
     except OstrakaError as error:
         await _withdraw(mover, jobs, owner, ttl)
         raise Retryable(f"a job of {mover.keys} could not be claimed: {error.why}") from error
+
+    # Each further candidate has a transaction that is nested in the `otherwise` branch of the previous one.
     while not done and done.results:
         done = done.results[0]  # type: ignore[assignment]
     if not done:
@@ -257,6 +269,8 @@ async def claim_first(claimant: Claimant, jobs: Sequence[bytes]) -> Claim | None
     await claim.confirm()
     if not leasing.is_closed and not claim.is_lost:
         return claim
+
+    # The claim cannot be used, so the job is returned.
     if mover.policy:
         with suppress(OstrakaError):
             await mover.put_back(claim.job, UNUSED, [_is_untouched(job.key)])
@@ -273,7 +287,8 @@ async def claim_again(claimant: Claimant, job: bytes) -> Claim | None:
     """
     client = claimant.mover.client
     key = job + CLAIM
-    if (found := await client.get(key)) is None or take_id_of(found.value) != claimant.take_id:
+    found = await client.get(key)
+    if found is None or take_id_of(found.value) != claimant.take_id:
         return None
 
     read = Get(job)
@@ -301,7 +316,7 @@ def _claiming(jobs: Sequence[bytes], owner: bytes, ttl: float, *, only_new: bool
     With `only_new`, it skips a key that has been claimed before.
     """
     job = jobs[0]
-    claim = jobs[0] + CLAIM
+    claim = job + CLAIM
     deliver = UpdateRequest(key=job, prev_kv=True)
     hold = UpdateRequest(key=claim, value=owner, expiry=UpdateRequest.SET, ttl_ms=ms_of(ttl))
     others = [_claiming(jobs[1:], owner, ttl, only_new=only_new)] if len(jobs) > 1 else []
@@ -319,23 +334,28 @@ def _releasing(job: bytes, owner: bytes) -> Txn:
 
 async def _withdraw(mover: Mover, jobs: Sequence[bytes], owner: bytes, ttl: float) -> None:
     """Return the job that `owner` may have claimed, as `Claim.discard` does."""
-    releases = [_releasing(job, owner) for job in jobs]
-    releases = [
-        Txn([*each.compares, _is_untouched(job)], then=each.then) for job, each in zip(jobs, releases, strict=True)
-    ]
+    releases = []
+    for job in jobs:
+        release = _releasing(job, owner)
+        releases.append(Txn([*release.compares, _is_untouched(job)], then=release.then))
+
     with suppress(OstrakaError):
         if not mover.policy:
             await mover.client.txn(then=releases)
             return
-        # The write makes this follow the claim, if that is still in flight. It raises the claim's version to 2.
+
+        # With a policy, the job must be moved, for which its row is needed. The write makes this read follow the claim,
+        # if that is still in flight. It raises the claim's version to 2.
         reads = [
-            Txn(each.compares, then=[Get(job), Expire(job + CLAIM, ttl)])
-            for job, each in zip(jobs, releases, strict=True)
+            Txn(release.compares, then=[Get(job), Expire(job + CLAIM, ttl)])
+            for job, release in zip(jobs, releases, strict=True)
         ]
         done = await mover.client.txn(then=reads)
-        for found in filter(None, (done[each] for each in reads)):
-            job = cast("KeyValue", found.results[0])
-            await mover.put_back(job, UNUSED, [version(job.key + CLAIM) == 2])
+        for read in reads:
+            found = done[read]
+            if found:
+                row = cast("KeyValue", found.results[0])
+                await mover.put_back(row, UNUSED, [version(row.key + CLAIM) == 2])
 
 
 async def _execute(client: Store, txn: Txn, conditions: Sequence[Compare]) -> TxnResult:

@@ -28,7 +28,10 @@ async def read_ms(core: Core, timeout: float) -> int:
         if response.unix_ms:
             core.caller.router.time_reading = response.unix_ms, sent_at
             return response.unix_ms
-        old_nodes += not response.HasField("unix_ms")
+
+        # A node of an older release lacks the field. A time of 0 means that the nodes could not confirm it.
+        if not response.HasField("unix_ms"):
+            old_nodes += 1
         if old_nodes == OLD_NODES_MAX:
             raise NotUpgraded(f"node {response.header.node} does not support delayed jobs (available since 0.4)")
         if not await retry.pause():
@@ -39,7 +42,10 @@ async def read_ms(core: Core, timeout: float) -> int:
 def estimate_ms(core: Core) -> int:
     """Return an upper bound on the cluster's time without a request, or 0 if no node has reported the time."""
     unix_ms, sent_at = core.caller.router.time_reading
-    return unix_ms and unix_ms + 1 + math.ceil(1000 * (core.clock.now() - sent_at))
+    if not unix_ms:
+        return 0
+    elapsed_ms = math.ceil(1000 * (core.clock.now() - sent_at))
+    return unix_ms + 1 + elapsed_ms  # The node has rounded its time down to a millisecond.
 
 
 async def after_ms(core: Core, delay: float, timeout: float, *, age_max: float = READING_AGE_S_MAX) -> int:

@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Sequence
 from functools import partial
 from itertools import islice
-from typing import Final
+from typing import Final, NamedTuple
 
 from ostraka._client.base import core_of
 from ostraka.errors import OstrakaError, OutcomeUnknown, TooLarge
@@ -21,7 +21,13 @@ from ostraka.values import TxnResult
 MEMBERS_MAX: Final = 42
 """The number of transactions that are merged. Each has up to 3 of the 128 operations that a node allows by default."""
 
-_Member = tuple[Txn, asyncio.Future[TxnResult | None]]
+
+class _Member(NamedTuple):
+    """A transaction that waits to be merged with others."""
+
+    txn: Txn
+    result: asyncio.Future[TxnResult | None]
+    """None tells the caller to send the transaction alone."""
 
 
 class Combiner:
@@ -42,25 +48,34 @@ class Combiner:
         timeout = None
         if not txn.otherwise:
             deadline = core.deadline(None)
-            shard = core.caller.router.shard_of(job)
-            result: asyncio.Future[TxnResult | None] = core.caller.check_loop().create_future()
-            members = self._waiting.get(shard)
-            if members is None or len(members) >= self._members_max:
-                members = self._waiting[shard] = []
-                core.leasing.begin(self._send(shard, members)).add_done_callback(partial(self._end, shard, members))
-            members.append((txn, result))
-            if (done := await result) is not None:
+            member = _Member(txn, core.caller.check_loop().create_future())
+            self._open_batch(core.caller.router.shard_of(job)).append(member)
+            done = await member.result
+            if done is not None:
                 return done
-            if (timeout := deadline - core.clock.now()) <= 0:
+
+            timeout = deadline - core.clock.now()
+            if timeout <= 0:
                 raise core.caller.timed_out("no time was left to send the transaction again")
         return await self._client.txn(txn.compares, then=txn.then, otherwise=txn.otherwise, timeout=timeout)
 
+    def _open_batch(self, shard: int) -> list[_Member]:
+        """Return a batch for a shard that can take another member. It is sent in the next iteration of the loop."""
+        members = self._waiting.get(shard)
+        if members is None or len(members) >= self._members_max:
+            members = []
+            self._waiting[shard] = members
+            sending = core_of(self._client).leasing.begin(self._send(shard, members))
+            sending.add_done_callback(partial(self._end, shard, members))
+        return members
+
     async def _send(self, shard: int, members: list[_Member]) -> None:
         self._close(shard, members)
-        members = [(txn, result) for txn, result in members if not result.cancelled()]
-        for (_, result), done in zip(members, await self._merged([txn for txn, _ in members]), strict=True):
-            if not result.done():
-                result.set_result(done)
+        members = [member for member in members if not member.result.cancelled()]
+        results = await self._merged([member.txn for member in members])
+        for member, done in zip(members, results, strict=True):
+            if not member.result.done():
+                member.result.set_result(done)
 
     def _close(self, shard: int, members: list[_Member]) -> None:
         if self._waiting.get(shard) is members:
@@ -69,26 +84,32 @@ class Combiner:
     def _end(self, shard: int, members: list[_Member], task: asyncio.Task[None]) -> None:
         """Pass the task's failure on to the callers. The task may have been cancelled before it began."""
         self._close(shard, members)
-        error = (
-            OutcomeUnknown("the task that carried this call was cancelled") if task.cancelled() else task.exception()
-        )
-        for _, result in members:
-            if error is not None and not result.done():
-                result.set_exception(error.again() if isinstance(error, OstrakaError) else error)
+        if task.cancelled():
+            error: BaseException | None = OutcomeUnknown("the task that carried this call was cancelled")
+        else:
+            error = task.exception()
+        if error is None:
+            return
+
+        for member in members:
+            if not member.result.done():
+                member.result.set_exception(error.again() if isinstance(error, OstrakaError) else error)
 
     async def _merged(self, txns: Sequence[Txn]) -> Sequence[TxnResult | None]:
         """Return the result of each transaction, or None for each if they must be sent separately."""
         if len(txns) < 2:
             return [None] * len(txns)
-        compares = [each for txn in txns for each in txn.compares]
-        then = [each for txn in txns for each in txn.then]
+
+        compares = [compare for txn in txns for compare in txn.compares]
+        then = [operation for txn in txns for operation in txn.then]
         try:
             done = await self._client.txn(compares, then=then)
         except TooLarge:  # The jobs are large, or the nodes allow fewer operations.
             self._members_max = len(txns) // 2
             return [None] * len(txns)
+        if not done:
+            return [None] * len(txns)
+
+        # Each member gets as many consecutive results as it has operations.
         results = iter(done.results)
-        return [
-            TxnResult(done.revision, True, tuple(islice(results, len(txn.then))), txn.then) if done else None
-            for txn in txns
-        ]
+        return [TxnResult(done.revision, True, tuple(islice(results, len(txn.then))), txn.then) for txn in txns]

@@ -24,7 +24,10 @@ from ostraka.values import TxnResult
 SERVICE_RETRY_S: Final = 60.0
 """The time for which a queue object claims its jobs itself after a node or a proxy has not offered the service."""
 UPGRADE_LAG_S: Final = 1.0
-"""The same time after a node has lacked the feature level that another has reported. A level is never lowered."""
+"""The time for which it does so after a node has lacked the feature level that another has reported.
+
+A level is never lowered, so that node is only lagging.
+"""
 LAYOUT_WAIT_S: Final = 0.5
 """The longest time for which a new client's `take` waits to learn the feature level."""
 COMBINED_ACKS_MAX: Final = 4
@@ -39,10 +42,10 @@ class Dispatcher:
         self._leasing = core.leasing
         self._keys = mover.keys
         self._claimant = Claimant(mover, Combiner(mover.client), ttl)
-        self._suspect = suspect = _Suspect()
-        self._service = service = _Service(core.leasing)
-        self._own = _OwnLine(mover, service.is_offered)
-        self._remote = RemoteLine(self._claimant, suspect.is_running)
+        self._suspect = _Suspect()
+        self._service = _Service(core.leasing)
+        self._own = _OwnLine(mover, self._service.is_offered)
+        self._remote = RemoteLine(self._claimant, self._suspect.is_running)
         self._combined_acks = 0
 
     async def take(self, seconds: float) -> Claim:
@@ -52,12 +55,14 @@ class Dispatcher:
         deadline = leasing.clock.now() + seconds
         who = leasing.who("")
         self._claimant.holder = f"{who.host}:{who.pid}"
+
+        # The feature level decides who claims the jobs, and a new client does not know it yet.
         if not leasing.caller.router.feature_level:
             await leasing.caller.wait_for_first_refresh(leasing.clock.now() + min(LAYOUT_WAIT_S, leasing.timeout))
 
         while True:
             line: Line = self._remote if self._service.is_offered() else self._own
-            taker = Taker(self._claimant, None, self._suspect.is_running)
+            taker = Taker(self._claimant, group=None, skips_suspects=self._suspect.is_running)
             try:
                 claims = await line.wait(taker, max(0.0, deadline - leasing.clock.now()))
             except _ServiceIsOffered:
@@ -68,6 +73,7 @@ class Dispatcher:
                 pause_s = SERVICE_RETRY_S if isinstance(error, Unsupported) else UPGRADE_LAG_S
                 self._service.avoided_until = leasing.clock.now() + pause_s
                 continue
+
             if not claims:
                 raise QueueEmpty(f"{self._keys} had no available job within the timeout")
             if self._keep(claims[0]):
@@ -78,7 +84,8 @@ class Dispatcher:
 
         It raises the errors of `Claim.ack`, and never waits for a job.
         """
-        if not self._service.is_offered() or len(self._remote) or self._combined_acks >= COMBINED_ACKS_MAX:
+        has_waiting_callers = len(self._remote) > 0  # They come first for the next job.
+        if not self._service.is_offered() or has_waiting_callers or self._combined_acks >= COMBINED_ACKS_MAX:
             await claim.ack((), None)
             return None
 
@@ -110,7 +117,8 @@ class Dispatcher:
         try:
             await claim.ack((), None, send)
         except (Retryable, OutcomeUnknown, Unsupported, NotUpgraded):
-            if (seconds := deadline - self._leasing.clock.now()) <= 0:
+            seconds = deadline - self._leasing.clock.now()
+            if seconds <= 0:
                 raise
             await claim.ack((), seconds)
         return response
@@ -163,4 +171,5 @@ class _Suspect:
         """A weak reference to the claim."""
 
     def is_running(self) -> bool:
-        return (claim := self.claim()) is not None and not (claim.is_finished or claim.is_lost)
+        claim = self.claim()
+        return claim is not None and not (claim.is_finished or claim.is_lost)

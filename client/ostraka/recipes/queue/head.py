@@ -57,6 +57,7 @@ class Head(ABC):
         """Make the next read find a job that has returned to its place."""
 
     def _page_size(self, wanted: int) -> int:
+        # A running job has two keys: its own and its claim.
         return 2 * self._claimed + wanted + SPARE_KEYS
 
     def _id_of(self, key: bytes) -> bytes:
@@ -70,15 +71,19 @@ class Head(ABC):
         later = self._keys.later
         claimed = 0
         has_delayed = False
+
+        # One job more than wanted is read, because the claim of a page's last job may begin the next page.
         while len(jobs) <= wanted and not scan.ended and not has_delayed:
             for row in await scan.page():
-                if has_delayed := row.key >= later:
+                if row.key >= later:
+                    has_delayed = True
                     break
+
                 rows.append(row)
                 if not row.key.endswith(CLAIM):
                     if self.skips is None or not self.skips(row):
                         jobs.append(row)
-                elif jobs and jobs[-1].key + CLAIM == row.key:
+                elif jobs and jobs[-1].key + CLAIM == row.key:  # A claim directly follows its job.
                     jobs.pop()
                     claimed += 1
 
@@ -86,7 +91,7 @@ class Head(ABC):
         if is_short:
             self.has_delayed = has_delayed
         self._claimed = claimed
-        return Found(jobs[:wanted], rows, is_short)  # The last key of a page is cut off, because its claim may follow.
+        return Found(jobs[:wanted], rows, is_short)
 
 
 class FloorHead(Head):
@@ -99,7 +104,8 @@ class FloorHead(Head):
 
     def __init__(self, client: Store, keys: Keys) -> None:
         super().__init__(client, keys)
-        self._floor = self._horizon = b""
+        self._floor = b""
+        self._horizon = b""
         self._assigned = b""
         """The highest id that is known to have been assigned."""
         self._is_short = False
@@ -113,6 +119,8 @@ class FloorHead(Head):
             jobs, _ = await self._read_from(self._floor, prefix_end(self._horizon), wanted)
             if jobs:
                 return jobs
+
+        # Otherwise a full read is needed. It is repeated if it finds only jobs beyond the horizon.
         while True:
             if not self._is_short:
                 await self._read_counter()
@@ -122,10 +130,12 @@ class FloorHead(Head):
             assert scan.position is not None
             if not jobs:
                 return scan.position
+
             if len(scan.position.revisions) == 1:  # A read of one shard is atomic, so it has missed no older job.
                 horizon = max(horizon, jobs[-1].key)
             self._assigned = max(self._assigned, jobs[-1].key)
-            if jobs := [job for job in jobs if job.key <= horizon]:
+            jobs = [job for job in jobs if job.key <= horizon]
+            if jobs:
                 self._horizon = b"" if self._is_short else horizon  # A short queue needs a full read each time anyway.
                 return jobs
 
@@ -135,7 +145,9 @@ class FloorHead(Head):
         later = Range(prefix=self._keys.later, limit=1, keys_only=True, without_count=True)
         found = await self._client.txn(then=[counter, later])
         self.has_delayed = bool(found[later].kvs)
-        if row := found[counter]:  # The bound follows every key of the job with that id.
+        row = found[counter]
+        if row:
+            # The keys of the job with that id continue with "/", which sorts before "0".
             self._assigned = max(self._assigned, self._keys.job(int(row.value)) + b"0")
 
     async def _read_from(self, start: bytes, end: bytes, wanted: int) -> tuple[list[KeyValue], Scan]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import AsyncIterator, Callable
-from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any, Final, Literal, NamedTuple, cast, get_args
@@ -20,7 +19,7 @@ from ostraka.errors import AnswerLost, NotUpgraded, OutcomeUnknown, Retryable
 from ostraka.position import Position
 from ostraka.recipes.queue.cluster_time import estimate_ms, read_ms
 from ostraka.recipes.queue.combiner import Combiner
-from ostraka.recipes.queue.keys import CLAIM, ID_DIGITS, Entry, Keys
+from ostraka.recipes.queue.keys import CLAIM, ID_DIGITS, Entry, Keys, holder_of
 from ostraka.recipes.queue.moves import Mover, Policy, all_of
 from ostraka.recipes.queue.puts import PutCall
 from ostraka.recipes.store import Store
@@ -114,29 +113,36 @@ class Inspector:
 
     def __init__(self, client: Store, name: bytes, progress: Progress = lambda jobs: None) -> None:
         self._client = client
-        self._keys = keys = Keys(name)
+        self._keys = Keys(name)
         self._progress = progress
-        self._mover = Mover(client, keys, Policy())
+        self._mover = Mover(client, self._keys, Policy())
 
     async def stats(self) -> QueueStats:
         """Count the jobs in each state."""
-        core = core_of(self._client)
         counts = Counter[State]()
-        oldest = dict[State, int]()
+        oldest_ms = dict[State, int]()
         async for page in self._pages(None, keys_only=True):
             for state, row, _ in page:
                 counts[state] += 1
-                if state != "failed" and (time_ms := self._keys.entry(row.key).time_ms):
-                    oldest[state] = min(time_ms, oldest.get(state, time_ms))
-        age = None
-        if oldest:
-            with suppress(NotUpgraded, Retryable):  # The counts are useful even if the time is unknown.
-                now_ms = await read_ms(core, core.timeout)
-                ages = [
-                    max(0, now_ms - ms) / 1000 for state, ms in oldest.items() if state != "delayed" or ms <= now_ms
-                ]
-                age = max(ages, default=None)
+                if state == "failed":
+                    continue
+                time_ms = self._keys.entry(row.key).time_ms
+                if time_ms:
+                    oldest_ms[state] = min(time_ms, oldest_ms.get(state, time_ms))
+
+        age = await self._age_of_oldest(oldest_ms) if oldest_ms else None
         return QueueStats(counts["ready"], counts["running"], counts["delayed"], counts["failed"], age)
+
+    async def _age_of_oldest(self, oldest_ms: dict[State, int]) -> float | None:
+        """Return the seconds since the oldest job became due, given the earliest time of the jobs in each state."""
+        core = core_of(self._client)
+        try:
+            now_ms = await read_ms(core, core.timeout)
+        except (NotUpgraded, Retryable):  # The counts are useful even if the time is unknown.
+            return None
+
+        due_ms = [time_ms for state, time_ms in oldest_ms.items() if state != "delayed" or time_ms <= now_ms]
+        return max(0, now_ms - min(due_ms)) / 1000 if due_ms else None
 
     async def jobs(self, state: State | None, limit: int | None) -> list[JobInfo]:
         """Describe the first jobs in one state, or in any."""
@@ -144,7 +150,8 @@ class Inspector:
             raise ValueError(f"limit must be at least 1, or None for all jobs; got {limit}")
         found: list[JobInfo] = []
         async for page in self._pages(state, size=min(limit or PAGE_KEYS, PAGE_KEYS) + 1):
-            found += await self._describe(page[: limit and limit - len(found)])
+            wanted = page if limit is None else page[: limit - len(found)]
+            found += await self._describe(wanted)
             if len(found) == limit:
                 break
         return found
@@ -152,10 +159,14 @@ class Inspector:
     async def job(self, job_id: int) -> JobInfo | None:
         """Describe one job."""
         found = await self._find(job_id)
-        return found and (await self._describe([found]))[0]
+        if found is None:
+            return None
+        (info,) = await self._describe([found])
+        return info
 
     async def retry(self, job_id: int) -> bool:
         """Make a failed or delayed job ready, and return whether it was in one of these states."""
+        # The job is looked up again if it has changed between the read and the write.
         while (found := await self._find(job_id)) and found.state in ("failed", "delayed"):
             if await self._retry(found.state, found.row):
                 return True
@@ -172,7 +183,7 @@ class Inspector:
         """Make the jobs ready that are failed now, and return their number."""
         count = 0
         async for page in self._pages("failed", size=CHANGED_TOGETHER):
-            count += sum(await all_of(self._retry(each.state, each.row) for each in page))
+            count += sum(await all_of(self._retry(job.state, job.row) for job in page))
         return count
 
     async def purge(self, state: State) -> int:
@@ -182,7 +193,7 @@ class Inspector:
         count = 0
         combiner = Combiner(self._client)
         async for page in self._pages(state, keys_only=True, size=CHANGED_TOGETHER):
-            count += sum(await all_of(self._delete(combiner, each.state, each.row) for each in page))
+            count += sum(await all_of(self._delete(combiner, job.state, job.row) for job in page))
         return count
 
     async def _pages(
@@ -191,28 +202,43 @@ class Inspector:
         """Yield the jobs of one snapshot in key order: failed, then ready or running, then delayed."""
         if state not in (*STATES, None):
             raise ValueError(f"state must be 'ready', 'running', 'delayed', 'failed' or None; got {state!r:.100}")
-        keys = self._keys
-        start = keys.failed if state in (None, "failed") else keys.later if state == "delayed" else keys.jobs
-        scan = self._client.range(start, prefix_end(start) if state else keys.end, page_size=size, keys_only=keys_only)
-        rows: list[KeyValue] = []
+
+        start, end = self._range_of(state)
+        scan = self._client.range(start, end, page_size=size, keys_only=keys_only)
+        held_back: list[KeyValue] = []
         while read := await scan.page():
-            rows += read
+            rows = held_back + read
+
             # The last job of a page waits for the next page, which may begin with its claim.
-            cut = len(rows) - (not scan.ended and not rows[-1].key.endswith(CLAIM))
-            page = self._with_states(rows[:cut])
-            rows = rows[cut:]
-            yield (page := [each for each in page if state in (None, each.state)])
+            may_have_claim = not scan.ended and not rows[-1].key.endswith(CLAIM)
+            held_back = [rows.pop()] if may_have_claim else []
+
+            page = [job for job in self._with_states(rows) if state in (None, job.state)]
+            yield page
             self._progress(len(page))
 
+    def _range_of(self, state: State | None) -> tuple[bytes, bytes]:
+        """Return the key range of the jobs in a state, or of all jobs. Ready and running jobs share their range."""
+        keys = self._keys
+        if state is None:
+            return keys.failed, keys.end
+        prefix = {"failed": keys.failed, "ready": keys.jobs, "running": keys.jobs, "delayed": keys.later}[state]
+        return prefix, prefix_end(prefix)
+
     def _with_states(self, rows: list[KeyValue]) -> list[_Found]:
+        """Return the jobs among consecutive rows. A claim directly follows its job, and makes that a running one."""
         keys = self._keys
         jobs = list[_Found]()
         for row in rows:
-            if not row.key.endswith(CLAIM):
-                state: State = "failed" if row.key < keys.jobs else "ready" if row.key < keys.later else "delayed"
-                jobs.append(_Found(state, row))
-            elif jobs and jobs[-1].row.key + CLAIM == row.key:
-                jobs[-1] = _Found("running", jobs[-1].row, row.value)
+            if row.key.endswith(CLAIM):
+                if jobs and jobs[-1].row.key + CLAIM == row.key:
+                    jobs[-1] = _Found("running", jobs[-1].row, row.value)
+            elif row.key < keys.jobs:
+                jobs.append(_Found("failed", row))
+            elif row.key < keys.later:
+                jobs.append(_Found("ready", row))
+            else:
+                jobs.append(_Found("delayed", row))
         return jobs
 
     async def _find(self, job_id: int) -> _Found | None:
@@ -222,47 +248,58 @@ class Inspector:
         padded = Entry(job_id).encode()
         if job_id < 1 or len(padded) > ID_DIGITS:
             return None
-        await (first := client.range(keys.failed, keys.end, page_size=1, keys_only=True)).page()
+
+        first = client.range(keys.failed, keys.end, page_size=1, keys_only=True)
+        await first.page()
         snapshot = cast("Position", first.position)
+
         for prefix in (keys.failed + padded, keys.jobs + padded):
             rows = [row async for row in client.range(prefix=prefix, revision=snapshot, keys_only=False)]
-            if found := self._with_states(rows):
+            found = self._with_states(rows)
+            if found:
                 return found[0]
+
+        # Delayed jobs are sorted by their time, so they must be searched. Each key ends with the id.
         scan = client.range(keys.later, keys.end, revision=snapshot, keys_only=True)
         while rows := await scan.page():
-            if key := next((row.key for row in rows if row.key.endswith(padded)), None):
-                return _Found("delayed", cast("KeyValue", await client.get(key, revision=snapshot)))
+            for row in rows:
+                if row.key.endswith(padded):
+                    with_value = await client.get(row.key, revision=snapshot)
+                    return _Found("delayed", cast("KeyValue", with_value))
             self._progress(len(rows))
         return None
 
     async def _describe(self, jobs: list[_Found]) -> list[JobInfo]:
         keys = self._keys
-        entries = [keys.entry(row.key).delivered(row.version - 1) for _, row, _ in jobs]
-        wanted = [
+        entries = [keys.entry(job.row.key).delivered(job.row.version - 1) for job in jobs]
+        error_keys = [
             keys.error(entry.id)
-            for (state, _, _), entry in zip(jobs, entries, strict=True)
-            if entry.deliveries and state in ("delayed", "failed")
+            for job, entry in zip(jobs, entries, strict=True)
+            if entry.deliveries and job.state in ("delayed", "failed")
         ]
-        errors = {row.key: row.text for row in await self._client.get_many(wanted) if row}
+        errors = {row.key: row.text for row in await self._client.get_many(error_keys) if row}
+
         return [
             JobInfo(
-                entry.id,
-                state,
-                row.value,
-                entry.deliveries,
-                entry.attempts,
-                entry.key or None,
-                datetime_of(entry.time_ms) if entry.time_ms else None,
-                errors.get(keys.error(entry.id)) or None,
-                claim.partition(b" ")[2].decode(errors="backslashreplace") or None,
+                id=entry.id,
+                state=job.state,
+                value=job.row.value,
+                deliveries=entry.deliveries,
+                attempts=entry.attempts,
+                key=entry.key or None,
+                time=datetime_of(entry.time_ms) if entry.time_ms else None,
+                error=errors.get(keys.error(entry.id)) or None,
+                worker=holder_of(job.claim) or None,
             )
-            for (state, row, claim), entry in zip(jobs, entries, strict=True)
+            for job, entry in zip(jobs, entries, strict=True)
         ]
 
     async def _retry(self, state: State, job: KeyValue) -> bool:
         entry = self._keys.entry(job.key)._replace(time_ms=estimate_ms(core_of(self._client)))
         if state == "delayed":
             return await self._mover.make_ready(job, entry)
+
+        # A failed job has freed its deduplication key, and gets it back only if it is still free.
         entry = entry._replace(attempts=0, interruptions=0, deaths=0)
         call = PutCall(self._client, None)
         if entry.key:

@@ -126,7 +126,8 @@ class Job:
         self._check_loop()
         running = running_acks()
         for acks in running:
-            if (earlier := acks.separate.get(self)) is not None and not (operations or earlier.results):
+            earlier = acks.separate.get(self)
+            if earlier is not None and not (operations or earlier.results):
                 return earlier  # The function runs again after a conflict, and must still reach its commit.
         for acks in running:
             if acks.accepts(self):
@@ -216,7 +217,12 @@ class Job:
             )
 
     async def _validate_reads(self) -> None:
-        """Validate the reads of the enclosing transaction functions, before the program ends the job (invariant 19)."""
+        """Validate the reads of the enclosing transaction functions, before the program ends the job.
+
+        The decision to end it may rest on outdated reads, and could not be undone when the function runs again. A
+        transaction's `with` block is exempt: its reads are linearizable, no run follows it, and it must be able to
+        release a job after a conflict.
+        """
         if not (self._claim.is_finished or self._claim.is_inherited):
             await validate_reads(self)
 
@@ -244,21 +250,26 @@ class Job:
 
     async def _release(self, ending: Ending = UNUSED) -> None:
         process.check_fork()
-        if (releasing := self._claim.release(ending)) is not None:
+        releasing = self._claim.release(ending)
+        if releasing is not None:
             await shielded(releasing)
 
     async def _leave(self, error: BaseException | None) -> None:
+        """Acknowledge or release the job at the end of its `with` block, which has raised `error` if there is one."""
         process.check_fork()
         claim = self._claim
         if claim.is_finished or claim.is_inherited or self._revocation:
             return
 
         self._check_loop()
+
+        # After a failed acknowledgement, another one would lack the program's writes, unless it joins a transaction.
         joins_again = self._has_joined and any(acks.accepts(self) for acks in running_acks())
         if error is not None or (claim.ack_was_tried and not joins_again):
             with logging_failure(unless=False, what=claim.name):
                 await self._release_after_block(error)
             return
+
         try:
             await self.ack()
         except BaseException as failure:

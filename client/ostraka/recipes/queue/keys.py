@@ -35,11 +35,18 @@ class Entry(NamedTuple):
     def encode(self) -> bytes:
         """Return the end of the job's key. A job about which only the id is known has the key that 0.3 gives it."""
         padded = b"%0*d" % (ID_DIGITS, self.id)
-        return b"%b/%d.%d.%d.%d.%d/%b/%b" % (padded, *self[1:], padded) if any(self[1:]) else padded
+        numbers = (self.time_ms, self.deliveries, self.attempts, self.interruptions, self.deaths)
+        if not any(numbers) and not self.key:
+            return padded
+
+        # The id is both the first and the last part, so that a worker of 0.3 orders and parses the key correctly.
+        return b"%b/%d.%d.%d.%d.%d/%b/%b" % (padded, *numbers, self.key, padded)
 
     def delivered(self, times: int) -> Entry:
         """Return the entry with further deliveries, all of which count."""
-        return Entry(self.id, self.time_ms, self.deliveries + times, self.attempts + times, *self[4:])
+        deliveries = self.deliveries + times
+        attempts = self.attempts + times
+        return Entry(self.id, self.time_ms, deliveries, attempts, self.interruptions, self.deaths, self.key)
 
 
 def owner_of(take_id: int, nonce: int, holder: str) -> bytes:
@@ -53,11 +60,18 @@ def take_id_of(owner: bytes) -> int:
     return int(found[1]) if found else 0
 
 
+def holder_of(owner: bytes) -> str:
+    """Return the name of the worker in the value of a claim, or "" if it has none."""
+    _, _, holder = owner.partition(b" ")
+    return holder.decode(errors="backslashreplace")
+
+
 class Keys:
     """The name and the keys of one queue."""
 
     def __init__(self, name: Bytes) -> None:
-        self._prefix = prefix = recipe_prefix("queue", name)
+        prefix = recipe_prefix("queue", name)
+        self._prefix = prefix
         self.raw_name = as_bytes(name)
         self.name = self.raw_name.decode(errors="backslashreplace")
         self.counter = prefix + b"counter"
@@ -93,7 +107,13 @@ class Keys:
 
     def entry(self, job: bytes) -> Entry:
         """Parse the key of a job in any state."""
-        start = job.index(b"/", len(self._prefix)) + 1 + (TIME_DIGITS + 1 if job.startswith(self.later) else 0)
-        numbers, _, key = job[start + ID_DIGITS + 1 : -ID_DIGITS - 1].partition(b"/")
+        # The entry follows the name of the state, and for a delayed job also its time.
+        start = job.index(b"/", len(self._prefix)) + 1
+        if job.startswith(self.later):
+            start += TIME_DIGITS + 1
+
+        # An entry is "<id>/<numbers>/<deduplication key>/<id>", or only "<id>".
+        between_ids = job[start + ID_DIGITS + 1 : -ID_DIGITS - 1]
+        numbers, _, key = between_ids.partition(b"/")
         time_ms, deliveries, attempts, interruptions, deaths = map(int, (numbers or b"0.0.0.0.0").split(b"."))
         return Entry(int(job[-ID_DIGITS:]), time_ms, deliveries, attempts, interruptions, deaths, key)

@@ -73,13 +73,17 @@ class Line(ABC):
         try:
             if seconds:
                 await leasing.caller.pause(leasing.clock.now() + seconds, taker.result)
+
+            # Only a read can show that the queue is empty, so the taker stays for one more round.
             if not taker.result.done():
                 self._overdue[taker] = None
                 await self._stop_waiting()
                 grace = min(LAST_ATTEMPT_S, leasing.timeout) if seconds else leasing.timeout
                 await leasing.caller.pause(leasing.clock.now() + grace, taker.result)
         except BaseException:
-            if taker.result.done() and isinstance(claims := taker.result.result(), list):
+            # The caller was interrupted, so the jobs that it has just received must be returned.
+            claims = taker.result.result() if taker.result.done() else None
+            if isinstance(claims, list):
                 self._discard(claims)
             raise
         finally:
@@ -90,9 +94,12 @@ class Line(ABC):
 
         leasing.check_open()
         if not taker.result.done():
-            why = f"{self._keys} did not respond in time"
-            raise self._failure.again() if self._failure else self._watching.caller.timed_out(why)
-        if isinstance(result := taker.result.result(), Exception):
+            if self._failure:
+                raise self._failure.again()
+            raise self._watching.caller.timed_out(f"{self._keys} did not respond in time")
+
+        result = taker.result.result()
+        if isinstance(result, Exception):
             raise result
         return result
 

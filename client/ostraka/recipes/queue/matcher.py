@@ -26,7 +26,10 @@ from ostraka.values import Event, KeyValue
 from ostraka.watches import Watch
 
 CANDIDATES_MAX: Final = 8
-"""The number of jobs that one transaction tries to claim in turn. It is the cluster's limit on nesting."""
+"""The number of jobs that one transaction tries to claim in turn. It is the cluster's limit on nesting.
+
+The shard picks the first one that is available.
+"""
 CONTENDED_ROUNDS: Final = 16
 """The number of rounds after a conflict in which claims have several candidates. Such claims cannot be batched."""
 DELAYED_CHECK_S: Final = 0.5
@@ -41,6 +44,13 @@ class _Share(NamedTuple):
     taker: Taker
     candidates: list[list[bytes]]
     """For each claim, the keys of the jobs that it tries in turn."""
+
+
+class _Recovery(NamedTuple):
+    """Abandoned jobs, and the mover of the taker whose policy decides where they go."""
+
+    mover: Mover
+    jobs: list[KeyValue]
 
 
 class Matcher(Line):
@@ -75,28 +85,37 @@ class Matcher(Line):
         overdue = list(self._overdue)
         counts = map(self._count_of, islice(self._takers, JOBS_PER_ROUND_MAX))
         wanted = min(sum(counts), JOBS_PER_ROUND_MAX) + CANDIDATES_MAX
-        first = next(iter(self._takers)).claimant.mover
-        if first.policy.backoff and not estimate_ms(core := core_of(first.client)):
-            await read_ms(core, core.timeout)  # An older cluster is rejected before a job has been claimed.
+
+        # A backoff needs the cluster's time. Reading it now rejects an older cluster before a job has been claimed.
+        first_mover = next(iter(self._takers)).claimant.mover
+        if first_mover.policy.backoff:
+            core = core_of(first_mover.client)
+            if not estimate_ms(core):
+                await read_ms(core, core.timeout)
 
         self._head.skips = self._skipped_by_all()
         self._head.must_confirm = partial(_must_confirm, overdue)
         found = await self._head.available(wanted)
         self._failure = None
         if not isinstance(found, Position):
-            return await self._serve(found, wanted)
+            await self._serve(found, wanted)
+            return
 
+        # No job is ready. If a delayed job has become due, the next round claims it.
         due = await self._promote(wanted) if self._head.has_delayed else Promotion()
         if due.jobs:
-            return None
+            return
+
         for taker in overdue:
             self._finish(taker, [])
         if self._takers and not self._overdue:
             await self._wait_for_a_job(found, due)
-        return None
 
     def _count_of(self, taker: Taker) -> int:
-        """Return how many jobs a taker gets. After a wait, some of the callers behind its count may have left."""
+        """Return how many jobs a taker gets. After a wait, some of the callers behind its count may have left.
+
+        It then gets only one, which also lets the other processes have their turn.
+        """
         return taker.count if taker.waits_before == self._waits else 1
 
     def _is_suspect(self, job: KeyValue, policy: Policy) -> bool:
@@ -121,17 +140,16 @@ class Matcher(Line):
         self._contended_rounds = max(0, self._contended_rounds - 1)
         tasks = [self._leasing.begin(self._claim(share)) for share in shares]
         if recovery is not None:
-            tasks.append(self._leasing.begin(recovery[0].recover(recovery[1])))
+            tasks.append(self._leasing.begin(recovery.mover.recover(recovery.jobs)))
         if tasks:
             await asyncio.wait(tasks)
         for task in tasks:
             task.result()
 
-    def _divide(self, free: list[KeyValue]) -> tuple[list[_Share], tuple[Mover, list[KeyValue]] | None]:
-        """Assign jobs to the first takers.
+    def _divide(self, free: list[KeyValue]) -> tuple[list[_Share], _Recovery | None]:
+        """Assign jobs to the first takers, and remove them from `free`.
 
-        A taker with a policy must move the abandoned jobs first. The assignment then ends, and the second result has
-        the taker's mover and those jobs.
+        A taker with a policy must move the abandoned jobs first, so the assignment ends with a recovery at that taker.
         """
         shares = list[_Share]()
         with_suspect = set[Hashable]()
@@ -141,19 +159,23 @@ class Matcher(Line):
             if not free:
                 break
             mover = taker.claimant.mover
-            if has_abandoned and mover.policy and (abandoned := [job for job in free if job.version > 1]):
-                return shares, (mover, abandoned)
+            if has_abandoned and mover.policy:
+                abandoned = [job for job in free if job.version > 1]
+                if abandoned:
+                    return shares, _Recovery(mover, abandoned)
 
             own = list[bytes]()
             index = 0
             while len(own) < self._count_of(taker) and index < len(free):
                 if self._is_suspect(free[index], mover.policy):
+                    # A group runs only one suspect at a time, so that one cannot make the others fail with it.
                     if taker.group in with_suspect or taker.skips_suspects():
                         index += 1
                         continue
                     with_suspect.add(taker.group)
                 own.append(free.pop(index).key)
 
+            # After a conflict with another process, each claim gets further jobs to fall back on.
             others = [job.key for job in free[:spare] if not self._is_suspect(job, mover.policy)]
             if own:
                 shares.append(_Share(taker, [[job, *others] for job in own]))
@@ -182,9 +204,10 @@ class Matcher(Line):
             if outcome is None or (isinstance(outcome, Claim) and outcome.job.key != jobs[0]):
                 self._contended_rounds = CONTENDED_ROUNDS
 
-        claims = sorted((each for each in outcomes if isinstance(each, Claim)), key=lambda claim: claim.job.key)
-        error = next((each for each in outcomes if isinstance(each, BaseException)), None)
-        taker = next((each for each in self._takers if each.group == share.taker.group), None)
+        claims = [outcome for outcome in outcomes if isinstance(outcome, Claim)]
+        claims.sort(key=lambda claim: claim.job.key)
+        error = next((outcome for outcome in outcomes if isinstance(outcome, BaseException)), None)
+        taker = next((waiting for waiting in self._takers if waiting.group == share.taker.group), None)
         if taker is None:
             self._discard(claims)
         elif claims:
@@ -196,13 +219,22 @@ class Matcher(Line):
             raise error
 
     async def _wait_for_a_job(self, position: Position, due: Promotion) -> None:
-        """Wait until a job may have become available after `position`, or until `_stop_waiting` is called."""
+        """Wait until a job may have become available after `position`, or until `_stop_waiting` is called.
+
+        `position` is that of the read that found no job, so no wake-up is missed. The wait also ends when the first
+        delayed job is due.
+        """
         clock = self._leasing.clock
         wait_s = due.wait_s if self._head.skips is None else min(due.wait_s, SUSPECT_CHECK_S)
         until = clock.now() + min(wait_s, SLEEP_S_MAX) if wait_s < math.inf else None
-        self._watch = watch = self._client.watch(self._keys.jobs, self._keys.end, after=position)
+
+        def left_s() -> float | None:
+            return None if until is None else max(0.0, until - clock.now())
+
+        watch = self._client.watch(self._keys.jobs, self._keys.end, after=position)
+        self._watch = watch
         try:
-            while events := await watch.poll_revision(until and max(0.0, until - clock.now())):
+            while events := await watch.poll_revision(left_s()):
                 if _offers_a_job(events, due.next_key or self._keys.end):
                     break
         finally:
@@ -220,6 +252,10 @@ def _must_confirm(overdue: Sequence[Taker]) -> bool:
 
 def _offers_a_job(events: Sequence[Event], next_delayed: bytes) -> bool:
     """Return whether one revision adds a job that precedes the next delayed one, or deletes a claim without its job."""
+    for event in events:
+        is_new_job = event.version == 1 and not event.key.endswith(CLAIM)
+        if is_new_job and event.key < next_delayed:
+            return True
+
     deleted = {event.key for event in events if event.kind == "delete"}
-    is_added = any(each.version == 1 and each.key < next_delayed and not each.key.endswith(CLAIM) for each in events)
-    return is_added or any(key.removesuffix(CLAIM) not in deleted for key in deleted)
+    return any(key.removesuffix(CLAIM) not in deleted for key in deleted)

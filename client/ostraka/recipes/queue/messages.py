@@ -51,7 +51,7 @@ def parse_receipt(data: bytes) -> tuple[JobReceipt, Keys]:
         receipt = JobReceipt.FromString(data)
         keys = Keys(receipt.queue)
         key = receipt.key
-        policy_of(receipt.retry)
+        policy_of(receipt.retry)  # This validates the policy.
         is_job = key.startswith(keys.jobs) and keys.ready(keys.entry(key)) == key
         if is_job and receipt.version > 1 and receipt.owner and receipt.lease:
             return receipt, keys

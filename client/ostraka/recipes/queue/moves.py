@@ -47,11 +47,13 @@ class Policy:
                 raise ValueError(f"max_deliveries must be at least 1, or None for no limit; got {max_deliveries}")
         if backoff is None:
             return cls(None, max_deliveries)
+
         try:
             first, last = backoff
         except (TypeError, ValueError):
             raise TypeError(f"backoff must be a pair of waits, such as (1, 300); got {backoff!r:.100}") from None
-        shortest, longest = (delay_of(each, "a wait of backoff") for each in (first, last))
+        shortest = delay_of(first, "a wait of backoff")
+        longest = delay_of(last, "a wait of backoff")
         if not 0 < shortest <= longest:
             raise ValueError(f"backoff must be (shortest, longest) with 0 < shortest <= longest; got {backoff}")
         return cls((shortest, longest), max_deliveries)
@@ -68,7 +70,7 @@ class Policy:
         if self.backoff is None:
             return 0.0
         shortest, longest = self.backoff
-        limit = min(longest, shortest * 2.0 ** min(attempts, 100))
+        limit = min(longest, shortest * 2.0 ** min(attempts, 100))  # A higher power could overflow.
         return random.uniform(max(shortest, limit / 2), limit)
 
 
@@ -126,15 +128,16 @@ def describe(error: BaseException | str | None) -> str:
     if isinstance(error, BaseException):
         error = "".join(traceback.format_exception_only(error)).strip()
     start = "" if error is None else str(error)[: ERROR_CHARACTERS_MAX + 1]
-    text = "".join(each if each.isprintable() else each.encode("unicode_escape").decode() for each in start)
+    text = "".join(char if char.isprintable() else char.encode("unicode_escape").decode() for char in start)
     return text if len(text) <= ERROR_CHARACTERS_MAX else text[: ERROR_CHARACTERS_MAX - 3] + "..."
 
 
 async def all_of(calls: Iterable[Coroutine[Any, Any, Result]]) -> list[Result]:
     """Run calls concurrently, and raise the first error only after all have ended."""
     results = await asyncio.gather(*calls, return_exceptions=True)
-    if error := next((each for each in results if isinstance(each, BaseException)), None):
-        raise error
+    for result in results:
+        if isinstance(result, BaseException):
+            raise result
     return results  # type: ignore[return-value]
 
 
@@ -150,24 +153,35 @@ class Mover:
         """Move a job whose latest delivery has ended, and delete its claim. The row's version includes that claim."""
         core = core_of(self.client)
         keys = self.keys
-        limit = self.policy.max_deliveries or math.inf
         entry = keys.entry(job.key).delivered(job.version - 1)
-        is_excused = ending.kind == "interrupted" and entry.interruptions < INTERRUPTIONS_MAX
-        if is_excused or ending.kind == "unused":
-            entry = entry._replace(attempts=entry.attempts - 1, interruptions=entry.interruptions + is_excused)
+
+        # A job that the program never received, or that a shutdown interrupted, returns without using an attempt.
+        if ending.kind == "interrupted" and entry.interruptions < INTERRUPTIONS_MAX:
+            entry = entry._replace(attempts=entry.attempts - 1, interruptions=entry.interruptions + 1)
             return await self._move(job, keys.ready(entry), conditions)
-        entry = entry._replace(deaths=entry.deaths + (ending.kind == "abandoned"))
-        if ending.kind == "postponed":
+        if ending.kind == "unused":
             entry = entry._replace(attempts=entry.attempts - 1)
-            limit = math.inf
-        if ending.kind == "fatal" or entry.attempts >= limit:
-            target = keys.failed + entry._replace(time_ms=estimate_ms(core)).encode()
-        elif delay := self.policy.wait(entry.attempts, core.ids) if ending.delay is None else ending.delay:
-            # An old reading is good enough here, because a job that cannot be moved would block the head of the queue.
-            target = keys.delayed(entry._replace(time_ms=await after_ms(core, delay, core.timeout, age_max=math.inf)))
-        else:
             return await self._move(job, keys.ready(entry), conditions)
-        return await self._move(job, target, conditions, Put(keys.error(entry.id), ending.error))
+
+        if ending.kind == "abandoned":
+            entry = entry._replace(deaths=entry.deaths + 1)
+        elif ending.kind == "postponed":
+            entry = entry._replace(attempts=entry.attempts - 1)
+        store_error = Put(keys.error(entry.id), ending.error)
+
+        limit = self.policy.max_deliveries or math.inf
+        is_exhausted = ending.kind != "postponed" and entry.attempts >= limit
+        if ending.kind == "fatal" or is_exhausted:
+            failed = entry._replace(time_ms=estimate_ms(core))
+            return await self._move(job, keys.failed + failed.encode(), conditions, store_error)
+
+        delay = self.policy.wait(entry.attempts, core.ids) if ending.delay is None else ending.delay
+        if not delay:
+            return await self._move(job, keys.ready(entry), conditions)
+
+        # An old reading is good enough here, because a job that cannot be moved would block the head of the queue.
+        due_ms = await after_ms(core, delay, core.timeout, age_max=math.inf)
+        return await self._move(job, keys.delayed(entry._replace(time_ms=due_ms)), conditions, store_error)
 
     async def make_ready(self, job: KeyValue, entry: Entry, conditions: Sequence[Compare] = ()) -> bool:
         """Move a delayed or failed job to its place among the ready ones."""
@@ -175,7 +189,8 @@ class Mover:
 
     async def recover(self, jobs: Sequence[KeyValue]) -> None:
         """Treat the last delivery of these unclaimed jobs as failed. Their rows need no values."""
-        for batch in _limited(await self.client.get_many([job.key for job in jobs])):
+        with_values = await self.client.get_many([job.key for job in jobs])
+        for batch in _limited(with_values):
             await _repeatable(self.put_back(job, ABANDONED, [absent(job.key + CLAIM)]) for job in batch)
 
     async def promote(self, limit: int) -> Promotion:
@@ -185,25 +200,37 @@ class Mover:
         rows = await self.client.range(keys.later, keys.end, page_size=limit + 1, keys_only=True).page()
         if not rows:
             return Promotion()
+
+        # Only a time that a node has reported makes a job due. The rows are sorted by time, so the due ones come first.
         now_ms = await read_ms(core, min(TIME_TIMEOUT_S, core.timeout))
         read_at = core.clock.now()
         entries = [keys.entry(row.key) for row in rows]
         due = [entry.id for entry in entries[:limit] if entry.time_ms <= now_ms]
-        for batch in _limited(await self.client.get_many([row.key for row in rows[: len(due)]])):
+
+        with_values = await self.client.get_many([row.key for row in rows[: len(due)]])
+        for batch in _limited(with_values):
             await _repeatable(self.make_ready(job, keys.entry(job.key)) for job in batch)
         if len(due) == len(rows):
             return Promotion(due)
-        wait_s = (entries[len(due)].time_ms - now_ms) / 1000 - (core.clock.now() - read_at)
-        return Promotion(due, rows[len(due)].key, wait_s)
+
+        first_delayed = len(due)
+        elapsed_s = core.clock.now() - read_at
+        wait_s = (entries[first_delayed].time_ms - now_ms) / 1000 - elapsed_s
+        return Promotion(due, rows[first_delayed].key, wait_s)
 
     async def _move(self, job: KeyValue, target: bytes, conditions: Sequence[Compare], *more: Operation[Any]) -> bool:
+        """Give a job the key `target`, and execute `more` in the same transaction. Return whether that was done."""
         keys = self.keys
         operations = [Delete(job.key), Put(target, job.value), *more]
         if job.key.startswith(keys.jobs):
             operations.append(Delete(job.key + CLAIM))
-        if key := keys.entry(target).key:
-            marker = keys.marker(key)
+
+        # A failed job frees its deduplication key, which would otherwise block new work until an operator noticed.
+        deduplication_key = keys.entry(target).key
+        if deduplication_key:
+            marker = keys.marker(deduplication_key)
             operations.append(Delete(marker) if target.startswith(keys.failed) else Put(marker, target))
+
         try:
             return bool(await self.client.txn([version(job.key) == job.version, *conditions], then=operations))
         except AnswerLost as lost:  # The transaction was applied, but its condition may have been false.
@@ -213,12 +240,13 @@ class Mover:
 def _limited(jobs: Iterable[KeyValue | None]) -> list[list[KeyValue]]:
     """Divide the jobs that still exist into batches whose values can be sent together."""
     batches = list[list[KeyValue]]()
-    size = math.inf
+    size = 0
     for job in filter(None, jobs):
-        if (size := size + len(job.value)) > VALUES_TOGETHER_MAX:
+        if not batches or size + len(job.value) > VALUES_TOGETHER_MAX:
             batches.append([])
-            size = len(job.value)
+            size = 0
         batches[-1].append(job)
+        size += len(job.value)
     return batches
 
 

@@ -7,12 +7,12 @@ from functools import partial
 from typing import Final, TypeVar
 
 from ostraka._client.base import core_of
-from ostraka._codec import Duration, at_ms_of, delay_of, ms_of
+from ostraka._codec import Duration, delay_of, ms_of
 from ostraka._shared import isolation
 from ostraka._shared.levels import SERVICE_LEVEL
 from ostraka.errors import OstrakaError, OutcomeUnknown, PermissionDenied
 from ostraka.recipes.queue.keys import Keys
-from ostraka.recipes.queue.puts import PutCall
+from ostraka.recipes.queue.puts import PutCall, due_ms_of
 from ostraka.recipes.store import Store
 from ostraka.transport import Method
 from ostraka.txn import Enqueue
@@ -45,7 +45,7 @@ class Producer:
             try:
                 return await directly()
             except PermissionDenied:
-                if fence is not None:
+                if fence is not None:  # The service does not support fences.
                     await PutCall(self._client, timeout).record_denial(jobs)
                     raise
                 await core.caller.wait_for_first_refresh(core.deadline(timeout))
@@ -57,9 +57,8 @@ class Producer:
             for job in jobs:
                 request = partial(_request_of, job)
                 seconds = core.seconds(timeout)
-                responses.append(
-                    await core.caller.call_leader(PUT, request, self._keys.jobs, write=True, timeout=seconds)
-                )
+                response = await core.caller.call_leader(PUT, request, self._keys.jobs, write=True, timeout=seconds)
+                responses.append(response)
                 isolation.restore_after_test(self, "_needs_service")
                 self._needs_service = True
         except OstrakaError as error:
@@ -73,7 +72,10 @@ class Producer:
 def _request_of(job: Enqueue) -> PutJobRequest:
     request = PutJobRequest(queue=job.queue, value=job.value, deduplication_key=job.key or b"")
     if job.at is not None:
-        request.at_unix_ms = at_ms_of(job.at) + bool(job.at.microsecond % 1000)
-    elif delay := delay_of(job.delay or 0):
+        request.at_unix_ms = due_ms_of(job.at)
+        return request
+
+    delay = delay_of(job.delay or 0)
+    if delay:
         request.delay_ms = ms_of(delay)
     return request

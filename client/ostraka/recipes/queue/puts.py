@@ -7,11 +7,11 @@ The ids are assigned beforehand. The markers of deduplication keys are read befo
 from __future__ import annotations
 
 import itertools
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from datetime import datetime
-from typing import Any, Final, cast
+from typing import Any, Final, NamedTuple, cast
 
 from ostraka._calls.reservations import CommitCompares
 from ostraka._client.base import core_of
@@ -40,16 +40,18 @@ class PutCall:
 
     def left(self) -> float:
         """Return the seconds until the deadline. Raises Retryable if there are none."""
-        if (seconds := self._deadline - self.core.clock.now()) <= 0:
+        seconds = self._deadline - self.core.clock.now()
+        if seconds <= 0:
             raise self.core.caller.timed_out("the job could not be added in time")
         return seconds
 
     async def assign(self, keys: Keys, count: int) -> int:
         """Reserve consecutive job ids, and return the first."""
         try:
-            return await self.client.increment(keys.counter, count, timeout=self.left()) - count + 1
+            last = await self.client.increment(keys.counter, count, timeout=self.left())
         except (OutcomeUnknown, AnswerLost) as error:  # An unused id is harmless.
             raise Retryable(f"{keys} did not assign an id to the job: {error.why}") from error
+        return last - count + 1
 
     async def record_denial(self, jobs: Iterable[Enqueue]) -> None:
         """Have the audit log record that these jobs were denied, if the Queue service cannot add them instead.
@@ -57,7 +59,8 @@ class PutCall:
         A node does not record the denial of a producer's first step, after which the SDK usually calls that service.
         This transaction needs the same permission. It has no compares, so its branch never runs.
         """
-        if names := dict.fromkeys(job.queue for job in jobs):
+        names = dict.fromkeys(job.queue for job in jobs)
+        if names:
             increments = [Increment(Keys(name).counter) for name in names]
             with suppress(OstrakaError):
                 await self.client.txn([], otherwise=increments, timeout=self.left())
@@ -68,23 +71,37 @@ class PutCall:
         delay = delay_of(job.delay or 0)
         if not delay and job.at is None:
             return keys.ready(Entry(job_id, estimate_ms(self.core), key=key))
-        due_ms = await after_ms(self.core, delay, self.left())  # With `at`, this rejects a cluster that has no time.
-        if job.at is not None:
-            now_ms, due_ms = due_ms, at_ms_of(job.at) + bool(job.at.microsecond % 1000)
-            if due_ms <= self.core.caller.router.time_reading[0]:  # A node has reported that the time has passed.
-                return keys.ready(Entry(job_id, now_ms, key=key))
+        if job.at is None:
+            due_ms = await after_ms(self.core, delay, self.left())
+            return keys.delayed(Entry(job_id, due_ms, key=key))
+
+        # Reading the time also rejects a cluster that has none, and in which the job would never become due.
+        now_ms = await after_ms(self.core, delay, self.left())
+        due_ms = due_ms_of(job.at)
+        reported_ms, _ = self.core.caller.router.time_reading
+        if due_ms <= reported_ms:
+            return keys.ready(Entry(job_id, now_ms, key=key))
         return keys.delayed(Entry(job_id, due_ms, key=key))
 
     async def holder(self, keys: Keys, key: bytes) -> tuple[int | None, list[Compare]]:
         """Return the id of the unfinished job with a deduplication key, if any, and the guards of that result."""
         marker = keys.marker(key)
-        if (found := await self.client.get(marker, timeout=self.left())) is None:
+        found = await self.client.get(marker, timeout=self.left())
+        if found is None:
             return None, [absent(marker)]
+
+        # The marker counts only if its job exists, because a worker of 0.3 leaves it behind.
         guard = value(marker) == found.value
         job = found.value
         if await self.client.txn([exists(job)], timeout=self.left()):
             return keys.entry(job).id, [guard, exists(job)]
         return None, [guard, absent(job)]
+
+
+def due_ms_of(at: datetime) -> int:
+    """Return a time in Unix milliseconds. It is rounded up, so that a job is never due early."""
+    has_fraction = at.microsecond % 1000 != 0
+    return at_ms_of(at) + (1 if has_fraction else 0)
 
 
 def enqueued(operations: Iterable[Operation[Any]]) -> Iterator[Enqueue]:
@@ -133,26 +150,30 @@ def jobs_of(
     if isinstance(values, Bytes) or isinstance(keys, Bytes):
         raise TypeError("values and keys must be lists or other iterables, not single strings: use put() for one job")
     if keys is None:
-        return [Enqueue(queue, each, delay=delay, at=at) for each in values]
+        return [Enqueue(queue, content, delay=delay, at=at) for content in values]
 
     values = list(values)
     keys = list(keys)
     if len(keys) != len(values):
         raise ValueError(f"keys must have one key for each of the {len(values)} values; got {len(keys)}")
-    return [Enqueue(queue, each, delay=delay, at=at, key=key) for each, key in zip(values, keys, strict=True)]
+    return [Enqueue(queue, content, delay=delay, at=at, key=key) for content, key in zip(values, keys, strict=True)]
 
 
 async def put_many(
     client: KeyStore, jobs: Sequence[Enqueue], fence: Fence | Iterable[Fence] | None, timeout: Duration | None
 ) -> list[int]:
-    """Add jobs with one transaction after another, so that they keep their order. Return their ids."""
+    """Add jobs with one transaction after another, and return their ids.
+
+    Concurrent transactions could be applied out of order, and a failure would leave gaps.
+    """
     fence = reusable_fence(fence)
     ids: list[int] = []
     jobs_max = BATCH_OPERATIONS // 2 if any(job.key for job in jobs) else BATCH_OPERATIONS  # A marker is a second put.
     while len(ids) < len(jobs):
         batch = jobs[len(ids) : len(ids) + jobs_max]
-        sizes = itertools.accumulate(len(job.value) for job in batch)
-        batch = batch[: max(1, sum(size <= BATCH_BYTES for size in sizes))]
+        running_sizes = itertools.accumulate(len(job.value) for job in batch)
+        fitting = sum(size <= BATCH_BYTES for size in running_sizes)
+        batch = batch[: max(1, fitting)]
 
         try:
             done, _ = await _execute(PutCall(client, timeout), Txn(then=batch), fence)
@@ -183,9 +204,17 @@ async def _execute(
         plan = _Plan(call, freed)
         await plan.read(jobs)
         resolved = await plan.resolve(txn)
+
+        # A false guard must be distinguishable from a false compare of the caller, and must execute neither branch.
         guards = plan.guards
         is_nested = bool(guards and (txn.compares or txn.otherwise))
-        sent = Txn(guards, then=[resolved] if is_nested else resolved.then) if guards else resolved
+        if is_nested:
+            sent = Txn(guards, then=[resolved])
+        elif guards:
+            sent = Txn(guards, then=resolved.then)
+        else:
+            sent = resolved
+
         compares = CommitCompares(sent.compares, reservation)
         try:
             done = await client.txn(
@@ -195,8 +224,18 @@ async def _execute(
             if guards:  # The transaction was applied, but a guard may have been false.
                 raise OutcomeUnknown(f"the response to the write that adds a job was lost: {lost.why}") from None
             raise
+
         if done or not guards:
-            return plan.result(txn, done[resolved] if is_nested else done, done.revision), plan
+            outcome = done[resolved] if is_nested else done
+            return plan.result(txn, outcome, done.revision), plan
+
+
+class _Replacement(NamedTuple):
+    """Describes the operations that stand for one `Enqueue`."""
+
+    job_id: int
+    puts: int
+    """The number of those operations. It is 0 if a job with the deduplication key exists."""
 
 
 class _Plan:
@@ -211,12 +250,14 @@ class _Plan:
         """The id of the unfinished job for each marker."""
         self._ids: dict[bytes, Iterator[int]] = {}
         """The reserved ids for each queue."""
-        self._results: dict[tuple[Txn, bool], list[tuple[int, int]]] = {}
-        """For each `Enqueue` of each branch, the id of its job and the number of operations that replace it."""
+        self._replacements: dict[tuple[Txn, bool], list[_Replacement]] = {}
+        """The replacement of each `Enqueue`, by its transaction and by whether it is in the `then` branch."""
 
     async def read(self, jobs: Sequence[Enqueue]) -> None:
         """Look up the deduplication keys, and reserve an id for each job that may be new."""
-        self._keys = keys = {name: Keys(name) for name in dict.fromkeys(job.queue for job in jobs)}
+        keys = {name: Keys(name) for name in dict.fromkeys(job.queue for job in jobs)}
+        self._keys = keys
+
         marked = {keys[job.queue].marker(job.key): (keys[job.queue], job.key) for job in jobs if job.key}
         unknown = [marker for marker in marked if marker not in self._holders]
         lookups = (self._call.holder(*marked[marker]) for marker in unknown)
@@ -228,11 +269,13 @@ class _Plan:
             self._holders[marker] = holder
             self.guards += guards
 
-        new = Counter(
-            job.queue for job in jobs if not job.key or self._holders[keys[job.queue].marker(job.key)] is None
-        )
-        for name, count in new.items():
-            self._ids[name] = itertools.count(await self._call.assign(keys[name], count))
+        def is_new(job: Enqueue) -> bool:
+            return not job.key or self._holders[keys[job.queue].marker(job.key)] is None
+
+        new_jobs = Counter(job.queue for job in jobs if is_new(job))
+        for name, count in new_jobs.items():
+            first_id = await self._call.assign(keys[name], count)
+            self._ids[name] = itertools.count(first_id)
 
     @property
     def has_new_jobs(self) -> bool:
@@ -241,43 +284,59 @@ class _Plan:
 
     async def resolve(self, txn: Txn) -> Txn:
         """Return the transaction with puts in place of each `Enqueue`."""
-        return Txn(txn.compares, then=await self._branch(txn, True), otherwise=await self._branch(txn, False))
+        then = await self._branch(txn, succeeded=True)
+        otherwise = await self._branch(txn, succeeded=False)
+        return Txn(txn.compares, then=then, otherwise=otherwise)
 
-    async def _branch(self, txn: Txn, succeeded: bool) -> list[Operation[Any]]:
-        operations = list[Operation[Any]]()
+    async def _branch(self, txn: Txn, *, succeeded: bool) -> list[Operation[Any]]:
+        """Return the operations of one branch, with puts in place of each `Enqueue`."""
+        # Only one branch is executed, so the deduplication keys that it takes must not affect the other.
         holders = dict(self._holders)
-        results = list[tuple[int, int]]()
-        for each in txn.then if succeeded else txn.otherwise:
-            if not isinstance(each, Enqueue):
-                operations.append(await self.resolve(each) if isinstance(each, Txn) and each.enqueues else each)
-                continue
-            keys = self._keys[each.queue]
-            puts = []
-            marker = keys.marker(each.key) if each.key else None
-            if marker is None or (job_id := holders[marker]) is None:
-                place = await self._call.place(keys, each, job_id := next(self._ids[each.queue]))
-                puts.append(Put(place, each.value))
-                if marker is not None:
-                    puts.append(Put(marker, place))
-                    holders[marker] = job_id
-            operations += puts
-            results.append((job_id, len(puts)))
-        self._results[txn, succeeded] = results
+        operations = list[Operation[Any]]()
+        replacements = list[_Replacement]()
+        for operation in txn.then if succeeded else txn.otherwise:
+            if isinstance(operation, Enqueue):
+                job_id, puts = await self._puts_for(operation, holders)
+                operations += puts
+                replacements.append(_Replacement(job_id, len(puts)))
+            elif isinstance(operation, Txn) and operation.enqueues:
+                operations.append(await self.resolve(operation))
+            else:
+                operations.append(operation)
+
+        self._replacements[txn, succeeded] = replacements
         return operations
+
+    async def _puts_for(self, job: Enqueue, holders: dict[bytes, int | None]) -> tuple[int, list[Put]]:
+        """Return the id of a job and the puts that add it, and record its deduplication key in `holders`."""
+        keys = self._keys[job.queue]
+        marker = keys.marker(job.key) if job.key else None
+        existing_id = None if marker is None else holders[marker]
+        if existing_id is not None:
+            return existing_id, []
+
+        job_id = next(self._ids[job.queue])
+        place = await self._call.place(keys, job, job_id)
+        puts = [Put(place, job.value)]
+        if marker is not None:
+            puts.append(Put(marker, place))
+            holders[marker] = job_id
+        return job_id, puts
 
     def result(self, txn: Txn, done: TxnResult, revision: int) -> TxnResult:
         """Convert the result of the resolved transaction to that of the original one."""
         branch = txn.then if done else txn.otherwise
-        jobs = iter(self._results[txn, done.succeeded])
+        replacements = iter(self._replacements[txn, done.succeeded])
+        unread = deque[Any](done.results)
         results = list[Any]()
-        resolved = list[Any](reversed(done.results))
-        for each in branch:
-            if isinstance(each, Enqueue):
-                job_id, puts = next(jobs)
-                results.append(job_id)
-                del resolved[len(resolved) - puts :]
-            elif isinstance(each, Txn) and each.enqueues:
-                results.append(self.result(each, resolved.pop(), revision))
+        for operation in branch:
+            if isinstance(operation, Enqueue):
+                replacement = next(replacements)
+                results.append(replacement.job_id)
+                for _ in range(replacement.puts):
+                    unread.popleft()
+            elif isinstance(operation, Txn) and operation.enqueues:
+                results.append(self.result(operation, unread.popleft(), revision))
             else:
-                results.append(resolved.pop())
+                results.append(unread.popleft())
         return TxnResult(revision, done.succeeded, tuple(results), branch)

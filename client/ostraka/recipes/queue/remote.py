@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from itertools import islice
 from typing import Final
 
 from ostraka._client.base import core_of
@@ -33,10 +34,10 @@ class RemoteTake:
         self._claimant = claimant
         self._skips_suspects = skips_suspects
         self._keys = claimant.mover.keys
-        self._leasing = leasing = core_of(claimant.mover.client).leasing
-        self._id = leasing.draw()
+        self._leasing = core_of(claimant.mover.client).leasing
+        self._id = self._leasing.draw()
         self._sent_at = 0.0
-        leasing.waiting[self._id] = self._send_withdrawal  # Closing the client calls it.
+        self._leasing.waiting[self._id] = self._send_withdrawal  # Closing the client calls it.
 
     async def send(self, count: int, wait_s: float) -> pb.TakeJobsResponse:
         """Request up to `count` jobs."""
@@ -102,12 +103,16 @@ class RemoteTake:
         value = job.value
         ttl = self._claimant.ttl
         if job.is_value_omitted:
-            if (row := await self._claimant.mover.client.get(receipt.key)) is None:
+            row = await self._claimant.mover.client.get(receipt.key)
+            if row is None:
                 return None
             value = row.value
 
         claim = claim_of(receipt, self._claimant, value)
-        claim.held.renewed(self._sent_at + job.valid_ms / 1000 * (1 - DRIFT) - ttl, ttl)
+
+        # The node reports how long the claim lasts from the request. That equals a renewal one TTL before its end.
+        ends_at = self._sent_at + job.valid_ms / 1000 * (1 - DRIFT)
+        claim.held.renewed(ends_at - ttl, ttl)
         await claim.confirm()
         return claim
 
@@ -121,7 +126,11 @@ class RemoteTake:
 
 
 class RemoteLine(Line):
-    """A line whose rounds ask the node for jobs. One request stands for all takers, which want one job each."""
+    """A line whose rounds request jobs from the node. Each taker wants one job.
+
+    One request stands for all takers, because an RPC costs more than a claim. A taker whose timeout ends makes the line
+    repeat the request without a wait.
+    """
 
     def __init__(self, claimant: Claimant, skips_suspects: Callable[[], bool]) -> None:
         super().__init__(claimant.mover.client, claimant.mover.keys)
@@ -134,23 +143,34 @@ class RemoteLine(Line):
     async def _round(self) -> None:
         overdue = list(self._overdue)
         count = min(len(self._takers), JOBS_PER_ROUND_MAX)
-        wait_s = 0.0 if overdue else SUSPECT_CHECK_S if self._skips_suspects() else POLL_S
-        take = self._take = self._take or RemoteTake(self._claimant, self._skips_suspects)
+        if overdue:
+            wait_s = 0.0
+        elif self._skips_suspects():
+            wait_s = SUSPECT_CHECK_S
+        else:
+            wait_s = POLL_S
+
+        take = self._take or RemoteTake(self._claimant, self._skips_suspects)
+        self._take = take
 
         response = None
         async with interruptible() as interrupt:
             self._poll = interrupt if wait_s else None
             response = await take.send(count, wait_s)
-        if response is None:
+        if response is None:  # `_stop_waiting` has interrupted the request.
             return
 
         claims = await take.accept(response)
-        self._take = self._failure = None
-        takers = [taker for taker, _ in zip(self._takers, claims, strict=False)]
+        self._take = None
+        self._failure = None
+
+        takers = list(islice(self._takers, len(claims)))
         for taker, claim in zip(takers, claims, strict=False):
             self._finish(taker, [claim])
         self._discard(claims[len(takers) :])
-        if not (response.jobs or response.id_was_used):
+
+        is_queue_empty = not response.jobs and not response.id_was_used
+        if is_queue_empty:
             for taker in overdue:
                 self._finish(taker, [])
 

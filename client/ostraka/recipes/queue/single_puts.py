@@ -1,9 +1,13 @@
-"""Adds one job with one write, by predicting its id. Invariant 18 of DESIGN.md applies."""
+"""Adds one job with one write, by predicting its id.
+
+A transaction cannot use its own result in a key, so a job otherwise needs an increment followed by a put. A predicted
+id is used only by the transaction that raises the counter to it. That transaction compares the counter and the marker,
+so the prediction needs no confirmed read.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -98,8 +102,11 @@ async def _add_predicted(call: puts.PutCall, keys: Keys, job: Enqueue, fence: Fe
     if latest is None:
         return None
 
+    place = await call.place(keys, job, latest + 1)
+    txn = _adding(keys, job, latest, place)
+
+    # If the prediction is wrong, the same transaction reserves an id for a job without a deduplication key.
     increment = Increment(keys.counter)
-    txn = _adding(keys, job, latest, await call.place(keys, job, latest + 1))
     otherwise = [] if job.key else [increment]
     try:
         done = await call.client.txn(txn.compares, then=txn.then, otherwise=otherwise, fence=fence, timeout=call.left())
@@ -108,13 +115,17 @@ async def _add_predicted(call: puts.PutCall, keys: Keys, job: Enqueue, fence: Fe
     if done:
         return latest + 1
 
+    # A remembered id may merely have been outdated. An id that was just read is wrong only if producers compete.
     counter.contended_puts = 0 if is_remembered else CONTENDED_PUTS
-    return None if job.key else await _add_with_id(call, keys, job, fence, done[increment])
+    if job.key:
+        return None
+    return await _add_with_id(call, keys, job, fence, done[increment])
 
 
 def _adding(keys: Keys, job: Enqueue, latest: int, place: bytes) -> Txn:
     """Return the transaction that adds a job at the key `place`, if the counter still has the value `latest`."""
-    compares = [value(keys.counter) == b"%d" % latest if latest else absent(keys.counter)]
+    is_unchanged = (value(keys.counter) == b"%d" % latest) if latest else absent(keys.counter)
+    compares = [is_unchanged]
     then: list[Operation[Any]] = [Increment(keys.counter), Put(place, job.value)]
     if job.key:
         compares.append(absent(keys.marker(job.key)))
@@ -126,7 +137,11 @@ async def _read_latest(call: puts.PutCall, keys: Keys, job: Enqueue) -> int | No
     """Return the latest id, or None if the job's deduplication key may be in use."""
     wanted = [keys.counter, keys.marker(job.key)] if job.key else [keys.counter]
     counter, *markers = await all_of(_peek(call, key) for key in wanted)
-    with suppress(ValueError):  # The increment reports a counter that is not a number.
+    if any(markers):
+        return None
+    try:
+        return int(counter or 0)
+    except ValueError:  # The increment reports a counter that is not a number.
         return None if any(markers) else int(counter or 0)
     return None
 

@@ -253,7 +253,9 @@ class Worker:
         return task
 
     def _check(self, task: asyncio.Task[Any]) -> None:
-        if not task.cancelled() and isinstance(error := task.exception(), Exception):
+        """Stop the worker if one of its tasks has failed."""
+        error = None if task.cancelled() else task.exception()
+        if isinstance(error, Exception):
             self._error = self._error or error
             self.stop()
             if isinstance(error, ClientClosed):  # Closing the client has released the jobs.
@@ -272,7 +274,8 @@ class Worker:
             if not has_job:
                 slot.cancel()
 
-        if running := sum(self._slots.values()):
+        running = sum(self._slots.values())
+        if running:
             _logger.info("the worker is stopping, and waits for %s", counted(running, "running job"))
 
         async def ended() -> None:
@@ -301,7 +304,7 @@ class Worker:
         delivery = None
         while not self._is_stopping:
             delivery = await self._picker.next(delivery)
-            if delivery is None:
+            if delivery is None:  # In burst mode, no job is left.
                 self.stop()
             elif not self._is_stopping:
                 self._slots[slot] = True
@@ -315,8 +318,10 @@ class Worker:
     async def _process(self, source: Source, job: Job) -> Delivery | None:
         """Run the handler, and finish the job. Return the next job if the acknowledgement has brought one."""
         began = self._clock.now()
-        with self._calls.tracking(job) if self._settings.time_limit_s < math.inf else nullcontext():
+        has_time_limit = self._settings.time_limit_s < math.inf
+        with self._calls.tracking(job) if has_time_limit else nullcontext():
             handling = source.start(job)
+
         try:
             await within(self._clock, began + self._settings.time_limit_s, asyncio.wait((handling,)))
         except asyncio.CancelledError:
@@ -340,11 +345,9 @@ class Worker:
             finishing.add_done_callback(self._return_unused)
             raise
 
-        if (
-            job.attempts > 1
-            and not source.queue._mover.policy
-            and (handling.cancelled() or handling.result() is not None)
-        ):
+        # Without a policy, a job that keeps failing is redelivered immediately, which would be a tight loop.
+        is_repeated = job.attempts > 1 and not source.queue._mover.policy
+        if is_repeated and (handling.cancelled() or handling.result() is not None):
             await within(self._clock, self._clock.now() + FAILURE_PAUSE_S, self._stopped.wait())
         return finishing.result()
 
@@ -354,15 +357,18 @@ class Worker:
         ending = Ending("failed", problem)
         blockers = self._calls.blockers_of(job)
         self._calls.abandon(job)
-        if _report_late(job, problem):
-            pass
-        elif blockers:
-            ending = UNUSED
-            _logger.error("%s is returned without using an attempt, because %s", job._claim.name, BLOCKED)
-        else:
-            _report_failure(job, problem)
 
-        await asyncio.wait((self._finish(self._take_away(job, handling, ending)),))
+        is_reported = _report_late(job, problem)
+        if not is_reported:
+            if blockers:
+                ending = UNUSED
+                _logger.error("%s is returned without using an attempt, because %s", job._claim.name, BLOCKED)
+            else:
+                _report_failure(job, problem)
+
+        releasing = self._finish(self._take_away(job, handling, ending))
+        await asyncio.wait((releasing,))
+
         if blockers and not self._is_stopping:  # The slot's next job would wait for the same executor.
             slot = asyncio.current_task()
             assert slot is not None
@@ -381,7 +387,10 @@ class Worker:
 
     def _return_unused(self, finishing: asyncio.Task[Delivery | None]) -> None:
         """Release the job that an acknowledgement has brought for a slot that was cancelled meanwhile."""
-        if not finishing.cancelled() and finishing.exception() is None and (delivery := finishing.result()):
+        if finishing.cancelled() or finishing.exception() is not None:
+            return
+        delivery = finishing.result()
+        if delivery is not None:
             self._finish(self._release(delivery.job, UNUSED))
 
     def _conclude(
@@ -406,13 +415,18 @@ class Worker:
         return self._finish(self._release(job, Ending("failed", problem)))
 
     def _finish(self, work: Coroutine[Any, Any, Result]) -> asyncio.Task[Result]:
+        """Start an acknowledgement or a release, which continues if its slot is cancelled."""
         task = self._spawn(work)
         self._finishing.add(task)
         task.add_done_callback(self._finishing.discard)
         return task
 
     async def _acknowledge(self, source: Source, job: Job, retries: int = 0) -> Delivery | None:
-        """Acknowledge a job. After a temporary error, another task continues, so that the slot is free."""
+        """Acknowledge a job. After a temporary error, another task continues, so that the slot is free.
+
+        That task waits until the queue is available again. Leases stand still during an outage, so the claim often
+        still exists.
+        """
         claim = job._claim
         try:
             if retries:
@@ -421,7 +435,11 @@ class Worker:
                 return None
             if retries or self._is_stopping or not self._picker.comes_first(source):
                 await claim.ack((), None)
-            elif following := await source.queue._ack_and_take(job):
+                return None
+
+            # The slot's next job comes from the same queue, so requesting it now saves a round trip.
+            following = await source.queue._ack_and_take(job)
+            if following is not None:
                 return Delivery(source, following)
         except asyncio.CancelledError:
             _logger.warning("%s may run again, because the worker has stopped before acknowledging it", claim.name)
@@ -435,7 +453,8 @@ class Worker:
 
             # After an error that the cluster has confirmed, the claim is lost and a repetition would fail too.
             is_temporary = isinstance(error, Retryable | OutcomeUnknown)
-            if is_temporary and retries < ACK_RETRIES_MAX and not (retries and claim.held.is_lost):
+            is_hopeless = retries > 0 and claim.held.is_lost
+            if is_temporary and retries < ACK_RETRIES_MAX and not is_hopeless:
                 source.report(error)
                 self._finish(self._acknowledge(source, job, retries + 1))
             else:
@@ -444,7 +463,10 @@ class Worker:
         return None
 
     async def _take_away(self, job: Job, handling: asyncio.Future[Any], ending: Ending) -> None:
-        """Release a job whose handler has not ended. A task is cancelled first, and a thread keeps running."""
+        """Release a job whose handler has not ended. A task is cancelled first, and a thread keeps running.
+
+        From then on, the handler's `job.lost` is true, and its `ack` raises JobLost.
+        """
         if not job._claim.is_finished:
             # This comes first, so that the handler's cleanup cannot finish the job.
             job._revocation = BLOCKED if ending is UNUSED else ending.error

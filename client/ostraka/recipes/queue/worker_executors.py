@@ -1,7 +1,11 @@
-"""Keeps the hung executor calls of one asyncio handler from failing other jobs. WORKER.md has the reasons.
+"""Keeps the hung executor calls of one asyncio handler from failing other jobs.
 
 `asyncio.to_thread` and similar functions call the loop's `run_in_executor`. This module wraps that method, and passes
-the calls that do not come from a handler through unchanged. All state changes happen on the event loop.
+the calls that do not come from a handler through unchanged. A context variable attributes each call to its job. All
+state changes happen on the event loop.
+
+The default executor is not replaced, because the loop belongs to the application, whose other calls must not change.
+The wrapper also sees explicit executors, such as that of Django's `sync_to_async`.
 """
 
 from __future__ import annotations
@@ -58,7 +62,8 @@ class ExecutorCalls:
     @contextmanager
     def tracking(self, job: object) -> Iterator[None]:
         """Attribute the calls of the tasks that are created in the block, and of their descendants, to a job."""
-        self._loop = loop = asyncio.get_running_loop()
+        loop = asyncio.get_running_loop()
+        self._loop = loop
         self._thread = threading.get_ident()
         if "_ostraka_tracks_calls" not in vars(loop):
             wrapper = partial(_run_in_executor, loop, loop.run_in_executor)
@@ -105,7 +110,8 @@ class ExecutorCalls:
 
     def _submit(self, job: object, executor: Executor | None, function: Callable[[], object]) -> asyncio.Future[Any]:
         loop = asyncio.get_running_loop()
-        call = _ExecutorCall(job, executor, function, Future() if executor is None else executor.submit(function))
+        result = Future[Any]() if executor is None else executor.submit(function)
+        call = _ExecutorCall(job, executor, function, result)
         self._calls.add(call)
         call.result.add_done_callback(lambda _: _call_soon(loop, self._forget, call))
         if executor is None:
@@ -127,6 +133,7 @@ class ExecutorCalls:
         self._vacate(call)
 
     def _vacate(self, call: _ExecutorCall) -> None:
+        """Give a call's place among the worker's threads to a waiting call, and wake whoever waits for a change."""
         self._active.discard(call)
         self._assign()
         self._changed.set()
@@ -159,7 +166,7 @@ class ExecutorCalls:
 
             _call_soon(loop, self._count_idle_thread)  # This comes first, so that the next call reuses the thread.
             report()
-            del call, report
+            del call, report  # An idle thread must not keep the job alive.
         self._assigned.put(None)  # The next thread must end too.
 
     def _count_idle_thread(self) -> None:

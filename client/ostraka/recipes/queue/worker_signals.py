@@ -19,8 +19,10 @@ from ostraka._shared.init_process import exit_now
 class _Handler:
     """A handler of SIGTERM that stops workers, and then calls the handler that it has replaced.
 
-    It is never installed again after its last worker has ended. The application may have installed a handler that
-    calls it, and the two would then call each other.
+    A web server that runs a worker as a task therefore still gets its signal.
+
+    The handler is never installed again after its last worker has ended. The application may have installed a
+    handler that calls it, and the two would then call each other.
     """
 
     def __init__(self, previous: Any) -> None:
@@ -62,7 +64,8 @@ def _installed() -> _Handler | None:
 
 def _forget_workers() -> None:
     """Let SIGTERM end a process that a job's handler has forked, as `Process.terminate` expects."""
-    if isinstance(handler := signal.getsignal(signal.SIGTERM), _Handler):
+    handler = signal.getsignal(signal.SIGTERM)
+    if isinstance(handler, _Handler):
         handler.restore()
 
 
@@ -73,7 +76,8 @@ if hasattr(os, "register_at_fork"):
 @contextmanager
 def on_sigterm(stop: Callable[[], object]) -> Iterator[None]:
     """Call `stop` if SIGTERM arrives during the `with` block. This has an effect only on the main thread."""
-    if (handler := _installed()) is None:
+    handler = _installed()
+    if handler is None:
         yield
         return
 

@@ -1,4 +1,4 @@
-"""Chooses a worker's next job among its queues, and tracks which of them are available. WORKER.md has the rules."""
+"""Chooses a worker's next job among its queues, and tracks which of them are available."""
 
 from __future__ import annotations
 
@@ -117,7 +117,7 @@ class Source:
             await self._changed.wait()
 
     async def probe(self) -> None:
-        """Keep `is_available` up to date until this call is cancelled."""
+        """Keep `is_available` up to date until this call is cancelled. A waiting `take` does not report outages."""
         while True:
             try:
                 with suppress(Permanent):  # The cluster has responded. If the error matters, a `take` raises it too.
@@ -138,7 +138,12 @@ class Delivery(NamedTuple):
 
 
 class Picker:
-    """Finds a job for each free slot of a worker."""
+    """Finds a job for each free slot of a worker.
+
+    Idle slots share one waiting `take` for each queue, so the cost of an idle worker does not depend on its
+    concurrency. A slot that gets a job wakes `WOKEN_SLOTS` others, so a backlog fills all slots in a logarithmic number
+    of round trips.
+    """
 
     def __init__(self, sources: Sequence[Source], slots: int, *, burst: bool, rotate: bool) -> None:
         self._sources = deque(sources)
@@ -160,26 +165,42 @@ class Picker:
         `found` is the job that the slot's acknowledgement has brought, if any.
         """
         if len(self._sources) == 1 and not self._burst:
-            return found or Delivery(self._sources[0], await self._sources[0].take())
+            (source,) = self._sources
+            return found or Delivery(source, await source.take())
 
-        while (found := found or await self._poll()) is None:
-            if self._burst and not all(source.is_available for source in self._sources):
-                await core_of(self._sources[0].queue._client).clock.sleep(RETRY_PAUSE_S)
-            elif self._burst and len(self._idle) == self._slots - 1:
-                return None
-            elif (found := await self._wait()) is not None:
-                break
+        found = found or await self._search()
+        if found is None:
+            return None
 
-        if self._rotate:
+        if self._rotate:  # The queue that has just been served comes last.
             self._sources.rotate(-1 - self._sources.index(found.source))
         if len(self._takes) < len(self._sources):  # Otherwise the waiting calls notice any further job.
             for _ in range(WOKEN_SLOTS):
                 self._wake(None)
         return found
 
+    async def _search(self) -> Delivery | None:
+        """Look at the queues in order, and wait as an idle slot, until there is a job or a burst has ended."""
+        while True:
+            found = await self._poll()
+            if found is not None:
+                return found
+
+            # A burst ends only when every queue is known to be empty, and all other slots are idle.
+            if self._burst and not all(source.is_available for source in self._sources):
+                await core_of(self._sources[0].queue._client).clock.sleep(RETRY_PAUSE_S)
+                continue
+            if self._burst and len(self._idle) == self._slots - 1:
+                return None
+
+            found = await self._wait()
+            if found is not None:
+                return found
+
     async def _poll(self) -> Delivery | None:
         for source in self._sources.copy():
-            if (job := await source.poll()) is not None:
+            job = await source.poll()
+            if job is not None:
                 return Delivery(source, job)
         return None
 
@@ -197,12 +218,15 @@ class Picker:
         except asyncio.CancelledError:
             if woken in self._idle:
                 self._idle.remove(woken)
-            elif not woken.cancelled() and isinstance(unused := woken.result(), Delivery):
-                unused.job._claim.release(UNUSED)
+            elif not woken.cancelled():  # The slot was woken just before it was cancelled.
+                unused = woken.result()
+                if isinstance(unused, Delivery):
+                    unused.job._claim.release(UNUSED)
             raise
         finally:
             while self._takes and not self._idle:
-                self._takes.popitem()[1].cancel()
+                _, take = self._takes.popitem()
+                take.cancel()
 
         if isinstance(result, BaseException):
             raise result
@@ -215,15 +239,20 @@ class Picker:
 
         if take.cancelled():
             return
-        if (error := take.exception()) is not None:
+        error = take.exception()
+        if error is not None:
             self._wake(error)
-        elif not self._wake(Delivery(source, take.result())):
-            take.result()._claim.release(UNUSED)
+            return
+
+        job = take.result()
+        if not self._wake(Delivery(source, job)):
+            job._claim.release(UNUSED)
 
     def _wake(self, result: Delivery | BaseException | None) -> bool:
         """Resume the slot that has been idle for the longest time. Return False if there is none."""
         while self._idle:
-            if not (woken := self._idle.popleft()).done():
+            woken = self._idle.popleft()
+            if not woken.done():
                 woken.set_result(result)
                 return True
         return False
